@@ -1,7 +1,8 @@
-"""Published traces that benchmarks replay, in the folder that FOFOCA_TRACES names.
+"""Benchmarks read published traces from the directory in FOFOCA_TRACES.
 
-KTH-SP2-1996-2-raw.swf.gz is in the Parallel Workloads Archive (cs.huji.ac.il/labs/parallel/workload); the folder openb
-is data/csv of the repository hkust-adsl/kubernetes-scheduler-simulator, Alibaba's pods and nodes with GPUs.
+KTH-SP2-1996-2-raw.swf.gz is available from the Parallel Workloads Archive (cs.huji.ac.il/labs/parallel/workload). The
+openb directory is data/csv of the repository hkust-adsl/kubernetes-scheduler-simulator, and contains Alibaba's pods and
+GPU nodes.
 """
 
 from __future__ import annotations
@@ -16,6 +17,6 @@ OPENB = TRACES_DIRECTORY / "openb"
 
 
 def require_trace(trace: Path) -> None:
-    """End with a word about where it is to be had, if it is not there."""
+    """Exit with download instructions if the trace is missing."""
     if not trace.exists():
         sys.exit(f"Trace {trace} not found.\n{__doc__}")

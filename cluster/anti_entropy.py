@@ -1,13 +1,15 @@
-"""Anti-entropy: joins the cluster, compares whole tables with single members, and keeps trying to reach lost ones.
+"""Anti-entropy: join the cluster, synchronize the full table with individual members, and retry failed ones.
 
-Owns the comparisons under way and the attempts to reach seeds and lost members. It knows nothing of suspicion or
-probes; what it hears goes to the judge and the state store. After Demers et al. 1987 (anti-entropy) and Scuttlebutt;
-digests in buckets, so that a comparison of equal tables costs one small frame whatever the cluster's size, are ours.
+This module tracks the synchronizations in progress and the attempts to reach seeds and failed members. Received records
+go to `MemberStateMachine` and the state store. Probes and suspicions are handled elsewhere.
+
+The design follows Demers et al. 1987 and Scuttlebutt. Fofoca adds bucketed digests, so that comparing equal tables
+costs one small frame at any cluster size.
 
     client                                        server
     Compare(me, digests of k buckets)        ->
                                              <-   Differences(me, k, buckets, (id, digest) of their members)
-    Exchange(records, wanted ids)            ->   (only if something differs, on a stream of its own)
+    Exchange(records, wanted ids)            ->   (only if something differs, on a separate stream)
                                              <-   Records(records, more)
 """
 
@@ -28,12 +30,12 @@ from cluster.wire import Status
 MEMBERS_PER_BUCKET: Final = 8
 SYNCS_MAX: Final = 8
 JOIN_SYNCS: Final = 2
-QUIET_S: Final = 1.0  # A table at rest for this long should equal others at rest.
+QUIET_S: Final = 1.0  # Tables that are unchanged for this long should be equal.
 RECORDS_BYTES_MAX: Final = FRAME_BYTES_MAX - 4096
 
 
 class _Sync:
-    """One comparison that this node opened."""
+    """A synchronization that this node initiated."""
 
     __slots__ = ("address", "name")
 
@@ -43,7 +45,7 @@ class _Sync:
 
 
 class AntiEntropy:
-    """Compares tables, and reaches for seeds and lost members."""
+    """Synchronizes member tables, and contacts seeds and failed members."""
 
     def __init__(
         self, core: Core, membership: MemberStateMachine, seeds: Iterable[Address], known_peers: Iterable[Address]
@@ -59,7 +61,7 @@ class AntiEntropy:
 
     @property
     def joined(self) -> bool:
-        """Whether the table was compared with as many members as a join wants."""
+        """Whether this node has synchronized with enough members to complete its join."""
         return len(self._joined) >= min(JOIN_SYNCS, len(self._core.table.live))
 
     def _without_self(self, contacts: Iterable[Address]) -> list[Address]:
@@ -76,7 +78,7 @@ class AntiEntropy:
         self._rejoin()
         core.timers.at(core.now_s + core.rng.random() * core.config.sync_interval_s, self._tick)
 
-    # -- when to compare, and with which member
+    # -- Scheduling synchronizations
 
     def _tick(self) -> None:
         core = self._core
@@ -85,7 +87,7 @@ class AntiEntropy:
             self._open(entry.address, entry.name)
 
     def on_digest_hint(self, digest: int, sender: Entry | None) -> None:
-        """A ping carried the sender's digest: if both tables should be at rest and yet differ, compare."""
+        """Synchronize with the sender of a ping if its digest differs although the local table has been stable."""
         core = self._core
         if sender is None or digest == core.buckets.root & 0xFFFFFFFF:
             return
@@ -134,7 +136,7 @@ class AntiEntropy:
         entry = core.table.get(sync.name)
         core.open_stream(stream_id, sync.address, frame, entry, core.config.stream_timeout_s)
 
-    # -- the server's side
+    # -- Server side
 
     def handle_request(self, frame: wire.Compare | wire.Exchange) -> wire.Frame:
         if isinstance(frame, wire.Exchange):
@@ -153,7 +155,7 @@ class AntiEntropy:
         self._membership.apply(frame.me, frame.me.name)
         return reply
 
-    # -- the client's side
+    # -- Client side
 
     def owns_stream(self, stream_id: int) -> bool:
         return stream_id in self._syncs
@@ -169,7 +171,7 @@ class AntiEntropy:
                 self._open(sync.address, sync.name)
 
     def on_stream_failed(self, stream_id: int) -> None:
-        """Give a comparison up; another one will come."""
+        """Abandon a synchronization. A later one will repair the table."""
         self._syncs.pop(stream_id)
         self._core.counters.sync_failures += 1
 
@@ -202,7 +204,7 @@ class AntiEntropy:
             entry = self._core.rng.choice(fresh)
             self._open(entry.address, entry.name)
 
-    # -- records
+    # -- Records
 
     def _records(self, numbers: Iterable[int]) -> tuple[tuple[wire.Record, ...], bool]:
         records: list[wire.Record] = []
@@ -255,8 +257,8 @@ class AntiEntropy:
             self._membership.apply(alive, source)
 
     def _merge_failed(self, alive: wire.Alive, by: str, source: str) -> None:
-        # A peer's verdict may stem from the other side of a partition: a member this node believes alive gets the
-        # chance to refute it first.
+        # The peer's verdict may come from the other side of a partition. A member that is alive in the local table
+        # first gets a chance to refute it.
         entry = self._core.table.get(alive.name)
         about = (alive.name, alive.boot_epoch, alive.incarnation)
         if entry is not None and not entry.live:
@@ -265,13 +267,15 @@ class AntiEntropy:
             self._membership.apply(wire.Suspect(*about, by, False), source)
 
     def on_delta(self, delta: wire.Delta, source: str) -> None:
-        """Take in what is new of a member's state, and pass it on, unless its owner tells all itself."""
+        """Merge newer entries of a member's state, and forward them unless the owner sends them to all members
+        directly.
+        """
         core = self._core
         if delta.name == core.identity.name:
             return
         entry = core.table.get(delta.name)
-        # State of a life not heard of yet could not be repaired: records carry a life and its state together. What is
-        # refused here for coming before its Alive is found by the digests.
+        # State from an unknown boot cannot be repaired, because records carry a boot and its state together. A delta
+        # that arrives before its `Alive` is dropped here and recovered through the digests.
         if entry is None or delta.boot_epoch != entry.alive.boot_epoch:
             return
         changes = core.store.merge(delta.name, delta.boot_epoch, delta.entries)

@@ -1,7 +1,7 @@
-"""Settings of the gossip layer: meaning, trade-off, default and bound of each. Relations are checked at construction.
+"""Gossip settings, with their defaults, bounds and trade-offs. They are validated on construction.
 
-Defaults suit a local network of up to a few thousand nodes. `memberlist_like()` gives the rules of HashiCorp
-memberlist's LAN profile on the same machine, to compare with on the same seeds.
+The defaults suit a local network of up to a few thousand nodes. `memberlist_like()` configures the same state machine
+with HashiCorp memberlist's LAN profile, for comparisons on the same seeds.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ PROTOCOL_MIN: Final = 1
 PROTOCOL_MAX: Final = 2
 PACKET_BYTES_MAX: Final = 1200
 FRAME_BYTES_MAX: Final = 1 << 20
-ENTRY_BYTES_MAX: Final = 1024  # a key with its value: has to fit into a packet
+ENTRY_BYTES_MAX: Final = 1024  # a key and its value must fit in a packet
 STATE_BYTES_MAX: Final = 3 * ENTRY_BYTES_MAX
 STATE_KEYS_MAX: Final = 16
 KEY_CHARS_MAX: Final = 32
@@ -28,7 +28,7 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 
 def check_name(name: str) -> str:
-    """Return the node name if it is one: letters, digits, dot, underscore, hyphen. Errors: InvalidConfig."""
+    """Return `name` if it is a valid node name. Raises InvalidConfig otherwise."""
     if not _NAME.fullmatch(name):
         raise InvalidConfig(
             "name", name, "Use 1 to 64 letters, digits, '.', '_' or '-', starting with a letter or digit."
@@ -38,71 +38,77 @@ def check_name(name: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class GossipConfig:
-    """How a node gossips. All nodes of a cluster should agree; nothing breaks while they don't."""
+    """The gossip settings of a node. All nodes should use the same values, but differences do no harm."""
 
-    # Probing. One ping a probe interval: shorter finds failures sooner and costs about 160 B a ping and its answer.
+    # Probing. One ping is sent per interval. A shorter interval detects failures sooner, at about 160 B per ping and
+    # ack.
     probe_interval_s: float = 1.0
-    # How long a direct ping may take before others are asked and TCP is tried; above any healthy round trip.
+    # Timeout of a direct ping, after which indirect probes and TCP are tried. It must exceed any healthy round trip.
     probe_timeout_s: float = 0.4
-    # How many others are asked to ping a silent member; more stand more loss; they cost only while one is silent.
+    # Number of members that ping an unresponsive member on this node's behalf. More tolerate more packet loss, and cost
+    # traffic only while a member is unresponsive.
     indirect_probes: int = 3
-    # Every second probe goes to the next member on the ring: bounds how long nobody looks at a member to two intervals.
+    # Send every second probe to the next member on the ring, so that every member is probed at least every two
+    # intervals.
     ring_probes: bool = True
-    # How many members, on average, check a suspicion they hear of; more shrink the time-out sooner.
+    # Mean number of members that verify a suspicion when they receive it. More shorten the timeout sooner.
     confirm_probes: int = 6
 
-    # Suspicion. The shortest time a suspected member has to answer; every confirmation moves the time-out towards it.
+    # Suspicion. The minimum time that a suspect has to refute. Each confirmation moves the timeout towards it.
     suspicion_min_s: float = 3.0
-    # For clusters above ten nodes the shortest time grows by this much per factor of ten (memberlist: 4, and min 0).
+    # Above ten nodes, the minimum grows by this much per factor of ten (memberlist uses 4, with a base of 0).
     suspicion_per_decade_s: float = 0.0
-    # The time without any confirmation, in shortest times.
+    # The timeout without any confirmation, as a multiple of the minimum.
     suspicion_max_factor: float = 6.0
-    # Confirmations that bring the time-out down to the shortest.
+    # Number of confirmations that reduce the timeout to the minimum.
     suspicion_confirmations: int = 3
-    # A member whose host takes connections while the agent says nothing is starved, not gone: its shortest time is
-    # this many times longer. 1 treats both alike.
+    # A member whose host accepts connections while its agent does not respond is probably starved of CPU. Its minimum
+    # timeout is multiplied by this factor. 1 treats it like any other suspect.
     silent_factor: float = 6.0
-    # Others that must also be refused before an agent counts as down; 0 switches the state off.
+    # Number of other members that must also be refused before an agent is marked down. 0 disables that state.
     down_confirmations: int = 2
 
-    # Local health (Lifeguard): how far a node that misses answers slows its own judgement, in steps.
+    # Local health (Lifeguard). The maximum number of steps by which a node that misses acks extends its own timeouts.
     health_max: int = 8
-    # A loop late by more than this was starved: its deadlines move by as much, and its health falls.
+    # An event loop that is later than this was starved. Its deadlines are postponed by the lag, and its health worsens.
     lag_threshold_s: float = 0.2
 
-    # Spreading. Rounds between repeated sends of a rumour.
+    # Dissemination. The interval between rounds that retransmit a rumour.
     spread_interval_s: float = 0.2
-    # Peers a round.
+    # Number of peers per round.
     spread_fanout: int = 4
-    # Sends of a rumour by each node: at most this times log10 of the cluster's size, rounded up (memberlist's rule) ...
+    # Each node sends a rumour at most this many times per power of ten in the cluster size, rounded up (memberlist's
+    # rule).
     retransmit_factor: int = 4
-    # ... and at most this many more than its natural logarithm, which is what reaching everybody takes: a rumour that
-    # every node tells to ln(n) + c others misses anybody with a probability of about exp(-c), before any repair.
+    # Each node also sends a rumour at most ln(n) plus this many times, which is enough to reach everyone. With ln(n) +
+    # c sends per node, the probability of missing any node is about exp(-c) before anti-entropy.
     retransmit_extra: int = 4
-    # What a node says of itself all the time, it tells up to so many others itself, and nobody passes it on: who misses
-    # a word hears the next one, or repairs. With more members, rounds that bundle what many say cost less.
+    # Up to this many peers, a node sends its frequently changing state directly and nobody forwards it. A missed update
+    # is replaced by the next or repaired. In larger clusters, rounds that bundle updates cost less.
     direct_peers: int = 31
-    # The key of a node's state that it changes all the time: what a node misses of it, it hears anew or repairs ...
+    # The state key that changes constantly. A missed update of it is replaced by the next or repaired.
     brief_key: str = "load"
-    # ... so that others pass it on no more often than this, which 94 of 100 nodes hear of.
+    # Other nodes forward that key at most this many times, which reaches 94 of 100 nodes.
     brief_sends: int = 3
-    # A new rumour goes on after at most this; 0 waits for the next round. A little bundles and avoids collisions.
+    # Maximum delay before a new rumour is forwarded. A small delay bundles rumours and avoids collisions. 0 waits for
+    # the next round.
     forward_jitter_s: float = 0.004
-    # The second round of a new rumour follows after this.
+    # Delay between the first and second round of a new rumour.
     forward_again_s: float = 0.02
 
-    # Repair. A whole comparison with one random member over TCP; never stretched with the cluster's size.
+    # Anti-entropy. The interval between full synchronizations with one random member over TCP. It does not grow with
+    # the cluster.
     sync_interval_s: float = 30.0
-    # How long a stream may take to connect and to answer.
+    # Timeout for a stream to connect and respond.
     stream_timeout_s: float = 10.0
-    # Attempts to reach seeds and lost members: first and longest pause between them.
+    # Initial and maximum backoff between attempts to reach seeds and failed members.
     rejoin_min_s: float = 0.25
     rejoin_max_s: float = 15.0
-    # Failed and down members are forgotten after this, those that left much sooner.
+    # Time after which failed and down members are forgotten. Members that left are forgotten much sooner.
     forget_after_s: float = 24 * 3600.0
     forget_left_after_s: float = 600.0
 
-    # What this node can speak; for tests and upgrades.
+    # The protocol versions that this node supports. Used for tests and upgrades.
     protocol_min: int = PROTOCOL_MIN
     protocol_max: int = PROTOCOL_MAX
 
@@ -147,7 +153,7 @@ class GossipConfig:
 
     @classmethod
     def memberlist_like(cls) -> GossipConfig:
-        """Return memberlist's LAN rules (v0.5): no ring, no eager rumours, no confirming probes."""
+        """Return memberlist's LAN profile (v0.5), which has no ring probes, eager forwarding or confirming probes."""
         return cls(
             probe_timeout_s=0.5,
             ring_probes=False,
@@ -167,6 +173,6 @@ class GossipConfig:
         )
 
     def retransmissions(self, members: int) -> int:
-        """Return how often a node sends each rumour in a cluster with this number of live members."""
+        """Return how many times a node sends each rumour in a cluster of `members` live members."""
         decades = max(1, math.ceil(math.log10(members + 1)))
         return min(self.retransmit_factor * decades, math.ceil(math.log(members + 1)) + self.retransmit_extra)

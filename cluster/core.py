@@ -1,11 +1,11 @@
-"""The state that all parts of a gossip machine share: own identity, tables, queues, timers, outgoing packets.
+"""The state shared by all parts of the gossip state machine: identity, tables, queues, timers and outgoing packets.
 
-Owns time as the machine sees it, packet assembly and the spreading rounds. It does not know what a probe, a suspicion
-or a repair is: these parts hold this core, and call each other only through the machine.
+`Core` tracks the state machine's time, assembles packets and runs the dissemination rounds. Probing, suspicion and
+anti-entropy are separate parts that each hold a reference to it and are connected by `Gossip`.
 
-The machine's time stands still while the node was starved: an input that comes later than the next timer by more than
-lag_threshold_s moves all deadlines by that much. A node that was stopped for ten seconds so gives everybody the rest
-of their time, and reads what has come in meanwhile before it judges.
+The state machine's time stops while the node is starved. An input that arrives more than `lag_threshold_s` after the
+next timer postpones all deadlines by that lag. A node that was paused for ten seconds therefore gives every peer its
+remaining time, and reads the queued packets before it declares a failure.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ from cluster.membership import Address, Entry, Identity, MemberTable, short_id
 from cluster.state import Buckets, StateStore
 from cluster.suspicion import LocalHealth
 
-# A datagram's content: the packet less the seal and the array's head. The shortest rumour has ten bytes, so that a full
-# packet stays below wire.MESSAGES_MAX.
+# The payload size of a datagram: the packet minus the encryption overhead and the array header. The shortest rumour is
+# ten bytes, so a full packet stays below `wire.MESSAGES_MAX`.
 PAYLOAD_BYTES_MAX: Final = PACKET_BYTES_MAX - ENCRYPTION_OVERHEAD_BYTES - 3
 
 
 @dataclass(slots=True)
 class Counters:
-    """What the machine did since its start; numbers only grow, except loop_lag_s and health."""
+    """Statistics since the start. All are monotonic counters except `loop_lag_s` and `health`."""
 
     probes: int = 0
-    probe_losses: int = 0  # direct pings without an answer in time
-    probe_failures: int = 0  # no answer by any way
+    probe_losses: int = 0  # direct pings that timed out
+    probe_failures: int = 0  # probes with no ack on any path
     acks_by_stream: int = 0
     acks_by_others: int = 0
     refused: int = 0
@@ -58,8 +58,8 @@ class Counters:
     bytes_out_state: int = 0
     bytes_out_streams: int = 0
     stalls: int = 0
-    loop_lag_s: float = 0.0  # the last lag beyond the threshold
-    health: int = 0  # Lifeguard's score at present, 0 is healthy
+    loop_lag_s: float = 0.0  # the last lag above the threshold
+    health: int = 0  # the current Lifeguard score; 0 is healthy
 
     def as_dict(self) -> dict[str, float]:
         return asdict(self)
@@ -111,7 +111,7 @@ class Timers:
 
 
 class Core:
-    """The shared state of one node. The machine sets `now_s` at every input."""
+    """The shared gossip state of one node. `Gossip` sets `now_s` on every input."""
 
     def __init__(self, config: GossipConfig, identity: Identity, key_ring: KeyRing | None, rng: random.Random) -> None:
         self.config = config
@@ -140,10 +140,10 @@ class Core:
         self._first_fanout = 0
         self.alive = self._local_alive()
 
-    # -- the own identity
+    # -- Local identity
 
     def assert_identity(self, boot_epoch: int, incarnation: int) -> None:
-        """Take a higher incarnation (or boot epoch), and let the shell keep it and everybody hear it."""
+        """Adopt a higher incarnation or boot epoch, have the driver persist it, and announce it."""
         if boot_epoch != self.identity.boot_epoch:
             self.store.rebase(self.identity.name, boot_epoch)
         self.identity = msgspec.structs.replace(self.identity, boot_epoch=boot_epoch, incarnation=incarnation)
@@ -179,14 +179,14 @@ class Core:
             self.buckets.put(number, digest)
             self.changed_s = self.now_s
 
-    # -- packets
+    # -- Packets
 
     def version_for(self, alive: wire.Alive | None) -> int:
-        """Return the highest protocol version both sides speak; the lowest of ours for strangers."""
+        """Return the highest protocol version that both sides support, or the lowest local one for an unknown peer."""
         return self.config.protocol_min if alive is None else min(self.config.protocol_max, alive.protocol_max)
 
     def send(self, address: Address, parts: list[bytes], to: Entry | None) -> None:
-        """Send a datagram, filled up with rumours and state the receiver isn't known to know."""
+        """Send a datagram, piggybacking rumours and state that the receiver is not known to have."""
         counters = self.counters
         if to is not None and (self.rumours or self.deltas):
             counters.bytes_out_probes += sum(map(len, parts)) + ENCRYPTION_OVERHEAD_BYTES
@@ -196,7 +196,7 @@ class Core:
         self.emit(address, parts, to)
 
     def gather(self, peer: str, bytes_max: int) -> list[bytes]:
-        """Return rumours, then state, for a peer, at most `room` bytes."""
+        """Return up to `bytes_max` bytes of rumours, followed by state deltas, for a peer."""
         sends_max = self.config.retransmissions(len(self.table.live) + 1)
         rumours = self.rumours.take(peer, bytes_max, sends_max) if self.rumours else []
         used = sum(map(len, rumours))
@@ -208,14 +208,14 @@ class Core:
         return rumours + deltas
 
     def emit(self, address: Address, parts: list[bytes], to: Entry | None) -> None:
-        """Seal and send a datagram as it is."""
+        """Encrypt and send a datagram without piggybacking."""
         version = self.version_for(None if to is None else to.alive)
         data = self.datagram_encryptor.encrypt(version, wire.join(parts))
         self.counters.packets_out += 1
         self.effects.append(SendDatagram(address, data))
 
     def encrypt_frame(self, frame: wire.Frame, to: Entry | None, request_nonce: bytes = b"") -> bytes:
-        """Return a stream's frame; a reply is bound to its request."""
+        """Encode and encrypt a stream frame. A reply is bound to its request by `request_nonce`."""
         version = self.version_for(None if to is None else to.alive)
         data = self.stream_encryptor.encrypt(version, wire.encode(frame), request_nonce)
         self.counters.bytes_out_streams += len(data)
@@ -226,25 +226,25 @@ class Core:
         self.stream_nonces[stream_id] = data[:HEADER_BYTES]
         self.effects.append(OpenStream(stream_id, address, data, wait_s))
 
-    # -- spreading
+    # -- Dissemination
 
     def spread(self, about: str, message: wire.Rumour, source: str = "") -> None:
-        """Queue a rumour and see that it goes on soon."""
+        """Queue a rumour and schedule an early round."""
         self.rumours.add(about, wire.encode(message), source)
         self._schedule_early_round(is_local=not source)
 
     def spread_accusation(self, message: wire.Suspect, source: str = "") -> None:
-        """Queue a suspicion beside those of other accusers, since each of them counts."""
+        """Queue a suspicion without replacing those from other accusers, because each one counts."""
         self.rumours.add((message.name, message.by), wire.encode(message), source)
         self._schedule_early_round(is_local=not source)
 
     def drop_accusations(self, name: str, accusers: list[str]) -> None:
-        """Stop telling suspicions that a newer statement has settled."""
+        """Stop spreading suspicions that a newer statement has resolved."""
         for by in accusers:
             self.rumours.drop((name, by))
 
     def spread_state(self, name: str, boot_epoch: int, changes: list[wire.Entry], source: str = "") -> None:
-        """Queue changed keys of a node's state; a brief one waits for the next round, with others."""
+        """Queue changed keys of a node's state. A change of `brief_key` alone waits for the next regular round."""
         config = self.config
         brief = [entry.key == config.brief_key for entry in changes]
         for entry, is_brief in zip(changes, brief, strict=True):
@@ -257,7 +257,10 @@ class Core:
             self._schedule_round(self.now_s + config.spread_interval_s)
 
     def send_directly(self, change: wire.Entry) -> None:
-        """Tell all members a changed key of the own state; those of version 1 will pass it on."""
+        """Send a changed key of the local state directly to every member.
+
+        Members on protocol version 1 also forward it.
+        """
         about = (self.identity.name, self.identity.boot_epoch, (change,))
         by_version = {1: wire.encode(wire.Delta(*about)), 2: wire.encode(wire.Direct(*about))}
         for entry in self.table.live:
@@ -266,14 +269,14 @@ class Core:
             self.emit(entry.address, [part, *self.gather(entry.name, PAYLOAD_BYTES_MAX - len(part))], entry)
 
     def _skipped_sends(self) -> int:
-        """Return how many sends less than others a brief rumour gets."""
+        """Return how many fewer times than other rumours an update of `brief_key` is sent."""
         return max(0, self.config.retransmissions(len(self.table.live) + 1) - self.config.brief_sends)
 
     def _schedule_early_round(self, is_local: bool) -> None:
         self._round = 0
         config = self.config
         if is_local and config.forward_jitter_s:
-            # No other node spreads this, so it needs no common schedule, and more sends.
+            # No other node has this rumour yet, so send it without jitter and with a higher fanout.
             self._first_fanout = 2 * config.spread_fanout
             self._schedule_round(self.now_s)
             return
@@ -290,7 +293,7 @@ class Core:
             return
         self._round_due_s = None
         if not self.spread_once(self._first_fanout or self.config.spread_fanout):
-            # Perhaps all know everything, and a small cluster has fewer members than a rumour has sends.
+            # All members may have everything already. A small cluster has fewer members than a rumour has sends.
             live = {entry.name for entry in self.table.live}
             self.rumours.drop_known(live)
             self.deltas.drop_known(live)
@@ -301,7 +304,7 @@ class Core:
             self._schedule_round(self.now_s + (self.config.forward_again_s if again else self.config.spread_interval_s))
 
     def spread_once(self, fanout: int) -> bool:
-        """Send news to some live members; return whether any was new to them."""
+        """Send queued rumours to `fanout` random live members, and return whether anything was sent."""
         anything_new = False
         for entry in self.table.sample(self.rng, fanout):
             if parts := self.gather(entry.name, PAYLOAD_BYTES_MAX):

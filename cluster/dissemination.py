@@ -1,8 +1,10 @@
-"""Spreads rumours: chooses those for the next packet, and drops each after it was told often enough.
+"""The rumour queue: choose the rumours for the next packet, and drop each after enough transmissions.
 
-Owns a queue of encoded messages with a send budget each. It knows nothing of what they say, of packets or of timers.
-After SWIM's piggyback queue and memberlist's transmit-limited queue (fewest sends first, newer replaces older); that
-no rumour goes to a peer that has told it, or was told it by us, is ours.
+The queue holds encoded messages, each with a send budget. It does not interpret them and has no access to packets or
+timers.
+
+It follows SWIM's piggyback queue and memberlist's transmit-limited queue: the least-sent rumour goes first, and a newer
+one replaces an older one. In addition, Fofoca never sends a rumour to a peer that is known to have it.
 """
 
 from __future__ import annotations
@@ -10,11 +12,11 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Final
 
-SCAN_MAX: Final = 256  # Items looked at for one packet; bounds the work when the queue is long.
+SCAN_MAX: Final = 256  # Items scanned per packet. Bounds the work for a long queue.
 
 
 class QueuedRumour:
-    """One rumour under way."""
+    """A queued rumour. `knowers` holds the peers that are known to have it."""
 
     __slots__ = ("data", "key", "knowers", "sends")
 
@@ -26,7 +28,7 @@ class QueuedRumour:
 
 
 class RumourQueue:
-    """The rumours still to tell, by how often they were told. One item a key, so keys bound its length."""
+    """The rumours to send, grouped by send count. There is one item per key, so the keys bound the queue's length."""
 
     def __init__(self) -> None:
         self._items: dict[Hashable, QueuedRumour] = {}
@@ -36,7 +38,7 @@ class RumourQueue:
         return len(self._items)
 
     def add(self, key: Hashable, data: bytes, source: str = "", sends: int = 0) -> None:
-        """Queue a rumour, replacing the one of the same key; it counts as told `sends` times already."""
+        """Queue a rumour, replacing any with the same key. It starts with a send count of `sends`."""
         self.drop(key)
         item = self._items[key] = QueuedRumour(key, data, {source} if source else set(), sends)
         self._add_to_tier(item)
@@ -47,18 +49,21 @@ class RumourQueue:
             del self._tiers[item.sends][key]
 
     def drop_known(self, peers: set[str]) -> None:
-        """Forget rumours that all of these members know. Members that come later compare whole tables."""
+        """Drop the rumours that all of `peers` have. Members that join later get them by anti-entropy."""
         for key in [key for key, item in self._items.items() if peers <= item.knowers]:
             self.drop(key)
 
     def mark_known(self, key: Hashable, data: bytes, source: str) -> None:
-        """Note that a peer knows this rumour, so that it isn't sent to it again."""
+        """Record that `source` has this rumour, so that it is not sent there."""
         item = self._items.get(key)
         if item is not None and item.data == data:
             item.knowers.add(source)
 
     def take(self, peer: str, bytes_max: int, sends_max: int) -> list[bytes]:
-        """Return what to tell a peer now, at most `room` bytes, least told first; what was told enough is dropped."""
+        """Return up to `bytes_max` bytes of rumours for a peer, the least-sent first.
+
+        Rumours that reach `sends_max` are dropped.
+        """
         taken: list[QueuedRumour] = []
         scanned = 0
         for tier in self._tiers:

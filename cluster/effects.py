@@ -1,7 +1,7 @@
-"""The output of the gossip machine: what its shell has to do, and what it reports.
+"""The outputs of the gossip state machine: I/O for its driver to perform, and notifications.
 
-Owns the values that cross the border outwards. A shell carries out the first three, keeps IdentityChanged on disk and
-passes the rest on.
+The driver carries out `SendDatagram`, `OpenStream` and `StreamReply`, persists `IdentityChanged`, and forwards the
+rest.
 """
 
 from __future__ import annotations
@@ -15,14 +15,17 @@ from cluster.wire import Status
 
 
 class SendDatagram(msgspec.Struct, frozen=True):
-    """Send these bytes, at most PACKET_BYTES_MAX of them, by UDP."""
+    """Send `data`, which is at most `PACKET_BYTES_MAX` bytes, over UDP."""
 
     address: Address
     data: bytes
 
 
 class OpenStream(msgspec.Struct, frozen=True):
-    """Connect by TCP, send one frame and read one. Answer with handle_reply or handle_stream_failed and `stream_id`."""
+    """Connect over TCP, send one frame and read one.
+
+    Then call `handle_reply` or `handle_stream_failed` with `stream_id`.
+    """
 
     stream_id: int
     address: Address
@@ -31,21 +34,21 @@ class OpenStream(msgspec.Struct, frozen=True):
 
 
 class StreamReply(msgspec.Struct, frozen=True):
-    """Send this frame back on the stream whose request was just handled; without one, close it."""
+    """Send this frame on the stream whose request was just handled. Without this effect, close the stream."""
 
     data: bytes
 
 
 class IdentityChanged(msgspec.Struct, frozen=True):
-    """The node's own incarnation or boot epoch rose: keep it on disk."""
+    """This node's incarnation or boot epoch has increased and must be persisted."""
 
     identity: Identity
 
 
 class MemberChanged(msgspec.Struct, frozen=True):
-    """A member came (old is None), changed its state or address, or was forgotten (new is None).
+    """A member joined (`old` is None), changed its state or address, or was forgotten (`new` is None).
 
-    `why` is for people. `by` names the node that said so.
+    `why` is a human-readable reason. `by` is the node that reported the change.
     """
 
     member: Member
@@ -56,7 +59,7 @@ class MemberChanged(msgspec.Struct, frozen=True):
 
 
 class StateChanged(msgspec.Struct, frozen=True):
-    """A member's key has a new value; None when it was deleted or belonged to an earlier boot."""
+    """A member's key has a new value. The value is None if the key was deleted or belonged to an earlier boot."""
 
     name: str
     key: str
@@ -64,9 +67,9 @@ class StateChanged(msgspec.Struct, frozen=True):
 
 
 class NameConflict(msgspec.Struct, frozen=True):
-    """Another node at that address uses this node's name and is newer, so this node is ignored by others.
+    """A newer node at `address` uses this node's name, so other members ignore this node.
 
-    If no node is there, `Gossip.reclaim_name` takes the name back.
+    If no node responds at that address, call `Gossip.reclaim_name`.
     """
 
     address: Address

@@ -1,14 +1,21 @@
-"""Encrypts and authenticates packets, so that nobody without the key can read, change, replay or invent one.
+"""Encrypt and authenticate packets, so that they cannot be read, modified, replayed or forged without the key.
 
-Owns the key ring, the derivation of sub-keys, nonces and replay windows. Does not know what the bytes mean, nor sockets
-or clocks. AES-256-GCM; keys by HKDF-SHA256 (RFC 5869); windows as in IPsec (RFC 4303, 3.4.3).
+This module manages the key ring, subkeys, nonces and replay windows. It does not interpret payloads or use sockets. The
+cipher is AES-256-GCM, keys are derived with HKDF-SHA256 (RFC 5869), and replay windows work as in IPsec (RFC 4303,
+3.4.3).
 
-Every sender draws a random 8-byte session at each boot. A packet is sealed under a key derived from the cluster's
-key, the purpose and that session, with a counter as nonce: so no nonce can come twice under one key, whatever a node
-forgets when it restarts. Layout of everything sealed (sizes in bytes):
+Each sender picks a random 8-byte session ID at every boot. A packet's key is derived from the cluster key, the purpose
+and that session, and its nonce is a counter. No nonce is therefore reused with a key, even if a node loses its state on
+restart.
 
-    1 marker and version (0xF0 + version; 0xE0 + version: not sealed)   2 key id   8 session   5 counter
-    n ciphertext   16 tag
+Packet layout, with sizes in bytes:
+
+     1  marker and version (0xF0 + version, or 0xE0 + version if unencrypted)
+     2  key ID
+     8  session
+     5  counter
+     n  ciphertext
+    16  tag
 """
 
 from __future__ import annotations
@@ -32,7 +39,7 @@ HEADER_BYTES: Final = 1 + KEY_ID_BYTES + SESSION_BYTES + COUNTER_BYTES
 TAG_BYTES: Final = 16
 ENCRYPTION_OVERHEAD_BYTES: Final = HEADER_BYTES + TAG_BYTES
 WINDOW_PACKETS: Final = 1024
-SESSIONS_MAX: Final = 16_384  # Remembered senders; the one unheard longest goes first.
+SESSIONS_MAX: Final = 16_384  # Cached senders; the least recently seen is evicted.
 KEYS_MAX: Final = 8
 BODY_LIFETIME_S: Final = 30.0
 
@@ -47,9 +54,10 @@ _WINDOW_MASK: Final = (1 << WINDOW_PACKETS) - 1
 
 
 def derive_key(cluster_key: bytes, purpose: str) -> bytes:
-    """Return the 32-byte sub-key for one purpose; keys of different purposes say nothing of each other.
+    """Derive the 32-byte subkey for one purpose. Subkeys for different purposes are independent.
 
-    Errors: InvalidKey. Source: HKDF-SHA256 with a fixed salt, one block.
+    This is HKDF-SHA256 with a fixed salt and one output block. Raises InvalidKey if the cluster key has the wrong
+    length.
     """
     if len(cluster_key) != KEY_BYTES:
         raise InvalidKey(f"The cluster key has {len(cluster_key)} bytes, but must have {KEY_BYTES}.")
@@ -58,19 +66,22 @@ def derive_key(cluster_key: bytes, purpose: str) -> bytes:
 
 
 class KeyRing:
-    """The cluster's keys: every one opens, the primary seals. At most KEYS_MAX, known by their ids (4 hex digits)."""
+    """The cluster's keys. The primary key encrypts, and every key can decrypt.
+
+    The ring holds at most `KEYS_MAX` keys, each identified by four hexadecimal digits.
+    """
 
     def __init__(self, cluster_key: bytes, *others: bytes, label: str = "fofoca") -> None:
         self.label = label
         self._keys: dict[bytes, bytes] = {}
         self._ciphers: OrderedDict[tuple[bytes, bytes, str], AESGCM] = OrderedDict()
         self.primary = bytes.fromhex(self.add(cluster_key))
-        """The id of the key that seals."""
+        """The ID of the key that is used for encryption."""
         for key in others:
             self.add(key)
 
     def add(self, cluster_key: bytes) -> str:
-        """Take a key in for opening and return its id; a key already there changes nothing."""
+        """Add a key for decryption and return its ID. Adding a key that is already present has no effect."""
         key_id = derive_key(cluster_key, "key id")[:KEY_ID_BYTES]
         present = self._keys.get(key_id)
         if present is not None and not hmac.compare_digest(present, cluster_key):
@@ -85,11 +96,11 @@ class KeyRing:
         return key_id.hex()
 
     def use(self, key_id: str) -> None:
-        """Seal with this key from now on."""
+        """Make a key the primary key."""
         self.primary = self._find(key_id)
 
     def remove(self, key_id: str) -> None:
-        """Forget a key; the primary one can't be removed."""
+        """Remove a key. Raises InvalidKey if it is the primary key."""
         raw_id = self._find(key_id)
         if raw_id == self.primary:
             raise InvalidKey(f"Cannot remove key {key_id}: it is the primary key. Switch to another key first.")
@@ -99,7 +110,7 @@ class KeyRing:
         )
 
     def replace(self, cluster_key: bytes, *others: bytes) -> None:
-        """Hold these keys and no others; the first one seals. Errors: InvalidKey, and then nothing has changed."""
+        """Replace all keys, making the first one primary. If this raises InvalidKey, nothing has changed."""
         fresh = KeyRing(cluster_key, *others, label=self.label)
         same = {key_id for key_id, key in fresh._keys.items() if self._keys.get(key_id) == key}
         self._keys, self.primary = fresh._keys, fresh.primary
@@ -109,30 +120,33 @@ class KeyRing:
 
     @property
     def keys(self) -> tuple[bytes, ...]:
-        """The keys themselves, the primary one first."""
+        """The keys, with the primary key first."""
         primary = self._keys[self.primary]
         return primary, *(key for key in self._keys.values() if key != primary)
 
     def list(self) -> tuple[tuple[str, bool], ...]:
-        """Return (id, is primary) of every key, in the order they were added."""
+        """Return (ID, is primary) for every key, in the order of addition."""
         return tuple((key_id.hex(), key_id == self.primary) for key_id in self._keys)
 
     def __contains__(self, key_id: bytes) -> bool:
         return key_id in self._keys
 
     def cached_cipher(self, key_id: bytes, session: bytes, purpose: str) -> AESGCM | None:
-        """Return the kept cipher of a sender's session."""
+        """Return the cached cipher for a sender's session, or None."""
         return self._ciphers.get((key_id, session, purpose))
 
     def make_cipher(self, key_id: bytes, session: bytes, purpose: str) -> AESGCM:
-        """Make the cipher of one sender's session for one purpose. Errors: BadPacket for an unknown key."""
+        """Create the cipher for a sender's session and purpose. Raises BadPacket if the key is unknown."""
         cluster_key = self._keys.get(key_id)
         if cluster_key is None:
             raise BadPacket("key", key_id.hex())
         return AESGCM(derive_key(cluster_key, f"{purpose}\0{self.label}\0{session.hex()}"))
 
     def cache_cipher(self, key_id: bytes, session: bytes, purpose: str, make_cipher: AESGCM) -> None:
-        """Remember the cipher of a sender that proved itself; forged sessions must not push real ones out."""
+        """Cache a sender's cipher.
+
+        Call this only after authentication, so that forged sessions cannot evict real ones.
+        """
         self._ciphers[key_id, session, purpose] = make_cipher
         if len(self._ciphers) > SESSIONS_MAX:
             self._ciphers.popitem(last=False)
@@ -149,7 +163,7 @@ class KeyRing:
 
 
 class Encryptor:
-    """One sender's outgoing half: seals under its session, counting. A ring of None leaves bytes readable."""
+    """Encrypts one sender's packets, with a counter as the nonce. Without a key ring, packets are sent in plaintext."""
 
     def __init__(self, key_ring: KeyRing | None, session: bytes, purpose: str) -> None:
         if len(session) != SESSION_BYTES:
@@ -160,9 +174,10 @@ class Encryptor:
         self._counter = 0
 
     def encrypt(self, version: int, data: bytes, request: bytes = b"") -> bytes:
-        """Return the packet. `request`: the header of what it answers; not sent, yet the same is needed at opening.
+        """Return `data` as an encrypted and authenticated packet.
 
-        An answer is sealed under its request's key: a node that was away while the keys changed can read it.
+        For a reply, `request` is the header of the request. It is authenticated but not sent, so the receiver must
+        supply the same value. A reply uses its request's key, so that a node that missed a key rotation can read it.
         """
         self._counter += 1
         if self._counter > _COUNTER_MAX:
@@ -182,7 +197,7 @@ class Encryptor:
 
 
 class Decryptor:
-    """The incoming half: opens any sender's packets of one purpose and refuses what came before."""
+    """Decrypts packets of one purpose from any sender, and rejects replays."""
 
     def __init__(self, key_ring: KeyRing | None, purpose: str) -> None:
         self._ring = key_ring
@@ -190,7 +205,7 @@ class Decryptor:
         self._windows: OrderedDict[bytes, tuple[int, int]] = OrderedDict()
 
     def decrypt(self, packet: bytes, context: bytes = b"") -> tuple[int, bytes, bytes]:
-        """Return (version, session of the sender, data). Errors: BadPacket, and then nothing has changed."""
+        """Return the version, the sender's session and the plaintext. If this raises BadPacket, nothing has changed."""
         marker = packet[0] & 0xF0 if packet else 0
         if len(packet) < (ENCRYPTION_OVERHEAD_BYTES if self._ring is not None else HEADER_BYTES):
             raise BadPacket("short", f"{len(packet)} bytes")
@@ -239,11 +254,12 @@ class Decryptor:
 
 
 class BodyCipher:
-    """Seals the bodies of requests and replies between nodes; each peer keeps one.
+    """Encrypts and decrypts the bodies of requests and replies between nodes. Each node has one instance.
 
-    A body carries its sender's name and the time it was sealed, and is refused when it is older than `lifetime_s` or
-    was opened before. A reply is bound to its request: pass the request's `nonce_of` to both seal and open.
-    `clock` gives wall-clock seconds; the lifetime must cover the clocks' skew.
+    A body carries its sender's name and a timestamp. It is rejected if it is older than `lifetime_s` or is a replay. To
+    bind a reply to its request, pass the request's `nonce_of` to both `encrypt` and `decrypt`.
+
+    `clock` returns wall-clock seconds, so the lifetime must cover the clock skew between nodes.
     """
 
     def __init__(
@@ -264,12 +280,12 @@ class BodyCipher:
         self._decryptor = Decryptor(key_ring, "body")
 
     def encrypt(self, body: bytes, reply_to: bytes = b"") -> bytes:
-        """Return the sealed body; `reply_to` is the nonce of the request that it answers."""
+        """Return the encrypted body. For a reply, `reply_to` is the nonce of the request."""
         sent_ms = int(self._clock() * 1000).to_bytes(8, "big")
         return self._encryptor.encrypt(1, sent_ms + self._prefix + body, reply_to)
 
     def decrypt(self, encrypted: bytes, reply_to: bytes = b"") -> tuple[str, bytes]:
-        """Return (sender's name, body). Errors: BadPacket."""
+        """Return the sender's name and the decrypted body. Raises BadPacket if the body is invalid."""
         version, _, data = self._decryptor.decrypt(encrypted, reply_to)
         if version != 1:
             raise BadPacket("version", f"body version {version}")
@@ -288,5 +304,5 @@ class BodyCipher:
 
     @staticmethod
     def nonce_of(encrypted: bytes) -> bytes:
-        """Return what identifies a sealed request, to bind its reply to."""
+        """Return the bytes that identify an encrypted request, for binding its reply."""
         return encrypted[:HEADER_BYTES]

@@ -1,17 +1,17 @@
-"""Errors of the gossip layer, by whose fault they are: the caller's, a peer's, or a bug of ours.
+"""Errors of the gossip layer, classified by cause: the caller, a peer or an internal bug.
 
-A call that raises one of these has changed nothing.
+A call that raises one of them has changed nothing.
 """
 
 from __future__ import annotations
 
 
 class ClusterError(Exception):
-    """The root of the gossip layer's errors; its text is fit for a user's eyes."""
+    """Base class of the gossip layer's errors. The message is suitable for users."""
 
 
 class InvalidConfig(ClusterError):
-    """The caller's fault: names the field, the value and what would be right."""
+    """The caller passed an invalid setting. The error carries the field, the value and the requirement."""
 
     def __init__(self, field: str, value: object, expected: str) -> None:
         super().__init__(f"{field}: {value!r} is not valid. {expected}")
@@ -21,25 +21,25 @@ class InvalidConfig(ClusterError):
 
 
 class InvalidState(ClusterError):
-    """The caller's fault: a state key or value that can't be gossiped, or too much of it."""
+    """The caller passed a state key or value that cannot be gossiped, or too much state."""
 
 
 class InvalidKey(ClusterError):
-    """The caller's fault: no such key on the ring, or bytes that can't be one."""
+    """The caller passed a malformed key, or the ID of a key that is not in the key ring."""
 
 
 class NotRunning(ClusterError):
-    """The caller's fault: the machine was not started, was started twice, or has left."""
+    """The caller used a state machine that was not started, was started twice, or has left the cluster."""
 
 
 class IllegalTransition(ClusterError):
-    """Our bug: the table of member states has no such step."""
+    """An internal bug: the transition is not in the table of member states."""
 
 
 class BadPacket(ClusterError):
-    """The peer's fault: bytes that are no packet of this cluster.
+    """A peer sent bytes that are not a valid packet for this cluster.
 
-    `reason` is one of: "short", "version", "key", "forged", "replayed", "expired", "malformed", "too-long".
+    `reason` is one of "short", "version", "key", "forged", "replayed", "expired", "malformed" and "too-long".
     """
 
     def __init__(self, reason: str, detail: str = "") -> None:

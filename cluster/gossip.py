@@ -1,13 +1,13 @@
-"""One node's gossip machine, without any I/O.
+"""The gossip state machine of one node. It performs no I/O.
 
-Owns the order in which things happen: every input sets the machine's time, is opened and decoded, goes to the
-department it concerns (probe, judge, repair), and returns the effects. It knows nothing of sockets, clocks or trio;
-the node's shell and the simulators drive the same object.
+Each input advances the time, is decrypted and decoded, and is dispatched to the prober, the membership state machine or
+anti-entropy. The call returns the resulting effects. There are no sockets, clocks or trio here, so the agent and the
+simulators drive the same object.
 
     gossip = Gossip(config, Identity("n1", ("10.0.0.1", 7946), boot_epoch=3), key_ring, rng, seeds=[("10.0.0.2", 7946)])
     effects = gossip.start(now)
     effects = gossip.handle_datagram(now, data, source)
-    wake up at gossip.next_timer() and call gossip.handle_timer(now)
+    # Wake up at gossip.next_timer() and call gossip.handle_timer(now).
 """
 
 from __future__ import annotations
@@ -29,14 +29,15 @@ from cluster.probe import Prober
 from cluster.wire import Status
 
 LEAVE_FANOUT: Final = 8
-# Sums and differences of times round differently; without this a timer due "now" could wait for ever, never reached.
+# Tolerance for floating-point rounding. Without it, a timer that is due now might never fire.
 ROUNDING_S: Final = 1e-6
 
 
 class Gossip:
-    """One node's membership and state. Every input returns what is to be done, in order; times are monotonic seconds.
+    """The membership and replicated state of one node.
 
-    A peer's bad packet is counted and otherwise ignored. Errors: NotRunning, and those named at the methods.
+    Every input method returns the effects to carry out, in order. Times are monotonic seconds. A bad packet from a peer
+    is counted and otherwise ignored. Input methods raise NotRunning before `start`.
     """
 
     def __init__(
@@ -60,10 +61,10 @@ class Gossip:
         self._started = False
         self._stalled_s = 0.0
 
-    # -- inputs
+    # -- Inputs
 
     def start(self, now: float) -> list[Effect]:
-        """Begin to probe and to join. Errors: NotRunning when started before."""
+        """Start probing and joining. Raises NotRunning if called twice."""
         if self._started:
             raise NotRunning("This gossip state machine has already been started. Create a new one.")
         self._started = True
@@ -76,14 +77,14 @@ class Gossip:
         return self._take_effects()
 
     def adopt(self, now: float, members: Iterable[wire.Alive]) -> list[Effect]:
-        """Take members for alive, silently: a simulated cluster starts formed."""
+        """Add live members without notifications, so that a simulated cluster starts fully formed."""
         self._advance_time(now)
         for alive in members:
             self._membership.adopt(alive)
         return self._take_effects()
 
     def handle_datagram(self, now: float, data: bytes, source: Address) -> list[Effect]:
-        """Take in one UDP packet."""
+        """Handle one UDP packet."""
         self._advance_time(now)
         core = self._core
         core.counters.packets_in += 1
@@ -116,7 +117,7 @@ class Gossip:
             self._membership.apply(message, "" if sender is None else sender.name)
 
     def handle_stream(self, now: float, data: bytes, source: Address) -> list[Effect]:
-        """Take in the request frame of a stream that a peer opened; a StreamReply among the effects is its answer."""
+        """Handle the request frame of a stream that a peer opened. The response, if any, is a `StreamReply` effect."""
         self._advance_time(now)
         core = self._core
         core.counters.bytes_in += len(data)
@@ -139,7 +140,7 @@ class Gossip:
         raise BadPacket("malformed", "received a reply instead of a request")
 
     def handle_reply(self, now: float, stream_id: int, data: bytes) -> list[Effect]:
-        """Take in the reply frame of a stream this node opened."""
+        """Handle the reply frame of a stream that this node opened."""
         self._advance_time(now)
         core = self._core
         core.counters.bytes_in += len(data)
@@ -157,7 +158,10 @@ class Gossip:
         return self._take_effects()
 
     def handle_stream_failed(self, now: float, stream_id: int, reason: str) -> list[Effect]:
-        """A stream brought no reply: `reason` is "refused", "unreachable" (never connected) or "silent" (connected)."""
+        """Handle a stream that got no reply.
+
+        `reason` is "refused", "unreachable" (never connected) or "silent" (connected).
+        """
         self._advance_time(now)
         self._core.stream_nonces.pop(stream_id, None)
         self._fail_stream(stream_id, reason)
@@ -170,26 +174,27 @@ class Gossip:
             self._anti_entropy.on_stream_failed(stream_id)
 
     def handle_refused(self, now: float, address: Address) -> list[Effect]:
-        """A datagram of ours met a host without an agent (ICMP port unreachable)."""
+        """Handle an ICMP port unreachable error, which means that the host at `address` has no agent."""
         self._advance_time(now)
         self._prober.on_refused(address)
         return self._take_effects()
 
     def handle_timer(self, now: float) -> list[Effect]:
-        """Do what is due."""
+        """Run the timers that are due."""
         self._advance_time(now)
         self._core.timers.run(self._core.now_s + ROUNDING_S)
         return self._take_effects()
 
     def next_timer(self) -> float | None:
-        """Return when handle_timer wants to be called, None while nothing is due ever."""
+        """Return the time at which to call `handle_timer`, or None if no timer is set."""
         due_s = self._core.timers.next_s()
         return None if due_s is None else due_s + self._stalled_s
 
     def set_state(self, now: float, key: str, value: bytes | None, often: bool = False) -> list[Effect]:
-        """Publish a key of this node's state; None deletes it. Errors: InvalidState, and then nothing has changed.
+        """Publish a key of this node's state, or delete it if `value` is None.
 
-        `often`: the key changes all the time, so that single values may be missed.
+        Set `often` for a key that changes constantly, so that peers may miss individual values. Raises InvalidState
+        without changing anything if a limit is exceeded.
         """
         self._advance_time(now)
         core = self._core
@@ -204,7 +209,7 @@ class Gossip:
         return self._take_effects()
 
     def reclaim_name(self, now: float, conflict: NameConflict) -> list[Effect]:
-        """No node answers at the other address of this node's name: continue with a higher incarnation."""
+        """Resolve a name conflict with a higher incarnation, after no node responded at the conflicting address."""
         self._advance_time(now)
         claimed = (conflict.boot_epoch, conflict.incarnation)
         if claimed > (self._core.identity.boot_epoch, self._core.identity.incarnation):
@@ -212,13 +217,16 @@ class Gossip:
         return self._take_effects()
 
     def join(self, now: float, contacts: Iterable[Address]) -> list[Effect]:
-        """Reach for these members, where none were given at the start."""
+        """Contact the given members in order to join, if no seeds were passed at construction."""
         self._advance_time(now)
         self._anti_entropy.join(contacts)
         return self._take_effects()
 
     def leave(self, now: float) -> list[Effect]:
-        """Announce that this node leaves for good. Run on for a moment, so that the news spreads."""
+        """Announce that this node is leaving permanently.
+
+        Keep driving the state machine briefly so that the rumour spreads.
+        """
         self._advance_time(now)
         core = self._core
         if not self._membership.leaving:
@@ -229,15 +237,18 @@ class Gossip:
         return self._take_effects()
 
     def remove(self, now: float, name: str) -> list[Effect]:
-        """Say good-bye for a member that failed and won't come back, so that all forget it soon. Others stay."""
+        """Mark a failed member as having left, so that all nodes forget it soon.
+
+        Members in other states are not affected.
+        """
         self._advance_time(now)
         self._membership.remove(name)
         return self._take_effects()
 
-    # -- queries
+    # -- Queries
 
     def members(self) -> Sequence[Member]:
-        """Return all members, this node first."""
+        """Return all members, with this node first."""
         return [self.self_member(), *(entry.snapshot() for entry in self._core.table)]
 
     def member(self, name: str) -> Member | None:
@@ -256,12 +267,12 @@ class Gossip:
 
     @property
     def identity(self) -> Identity:
-        """This node's present identity, to be stored on disk when it changes."""
+        """This node's current identity, which must be persisted when it changes."""
         return self._core.identity
 
     @property
     def alive_message(self) -> wire.Alive:
-        """What this node says of itself; others adopt it in simulations."""
+        """This node's `Alive` message. Simulations pass it to other nodes' `adopt`."""
         return self._core.alive
 
     @property
@@ -271,15 +282,15 @@ class Gossip:
 
     @property
     def joined(self) -> bool:
-        """Whether the table was compared with two members (or with all there are)."""
+        """Whether this node has synchronized with two members, or with all if there are fewer."""
         return self._anti_entropy.joined
 
     @property
     def digest(self) -> int:
-        """64 bits that are equal on two nodes when their tables and states are."""
+        """A 64-bit digest that is equal on two nodes whose member tables and states are equal."""
         return self._core.buckets.root
 
-    # -- time
+    # -- Time
 
     def _advance_time(self, now: float) -> None:
         if not self._started:

@@ -1,8 +1,8 @@
-"""Asks a member, without joining, what it knows of a name, and whether that name's node is at an address.
+"""Query a member without joining: fetch its record of a node name, or check whether a node is at an address.
 
-So a node can ask before it says anything of itself. The first question is the second half of a comparison of tables
-(`anti_entropy.py`) without any records, the second one a probe by stream (`probe.py`): every release answers both.
-Pure.
+A node can thus check its name before it announces itself. The first query is an `Exchange` without records (see
+`anti_entropy.py`), and the second is a probe over a stream (see `probe.py`). Every release responds to both. This
+module is pure.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from cluster.membership import short_id
 
 
 class Inquiry:
-    """Makes the questions of one start, and reads the answers."""
+    """Builds the queries for one agent start and decodes the replies."""
 
     def __init__(self, config: GossipConfig, key_ring: KeyRing | None, rng: random.Random) -> None:
         self._version = config.protocol_min
@@ -25,22 +25,22 @@ class Inquiry:
         self._decryptor = Decryptor(key_ring, "stream")
 
     def record_request(self, name: str) -> bytes:
-        """Return the question what a member knows of a name."""
+        """Return a request for a member's record of `name`."""
         return self._encrypt(wire.Exchange((), (short_id(name),)))
 
     def identity_request(self, name: str) -> bytes:
-        """Return the question that only the node of this name answers."""
+        """Return a request that only the node called `name` responds to."""
         return self._encrypt(wire.Ping(1, short_id(name), 0))
 
     def read_record(self, request: bytes, reply: bytes, name: str) -> wire.Record | None:
-        """Return what the member knows, None for nothing. BadPacket for what is no answer to this question."""
+        """Return the record of `name` in a reply, or None. Raises BadPacket if the reply does not match the request."""
         frame = self._decrypt(request, reply)
         if not isinstance(frame, wire.Records):
             raise BadPacket("malformed", "unexpected type of reply to an inquiry")
         return next((read_record for read_record in frame.records if read_record.alive.name == name), None)
 
     def confirms_identity(self, request: bytes, reply: bytes) -> bool:
-        """Whether the node asked for has answered; BadPacket."""
+        """Return whether the reply comes from the requested node. Raises BadPacket if it is invalid."""
         return isinstance(self._decrypt(request, reply), wire.Ack)
 
     def _encrypt(self, frame: wire.Frame) -> bytes:

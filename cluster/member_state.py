@@ -1,8 +1,8 @@
-"""Applies statements about members, runs suspicions, and refutes accusations of this node.
+"""Apply statements about members, run suspicion timeouts, and refute accusations against this node.
 
-Owns the transitions of the member table and what follows from them: notifications, rumours, suspicion time-outs. It
-knows nothing of packets or of how evidence is gathered. After SWIM's suspicion mechanism and Lifeguard; `down` is
-ours.
+This module performs all transitions in the member table and produces the resulting notifications and rumours. It does
+not handle packets or gather evidence. It follows SWIM's suspicion mechanism and Lifeguard. The `down` state is specific
+to Fofoca.
 """
 
 from __future__ import annotations
@@ -24,17 +24,20 @@ STATUS_OF: Final = {wire.Down: Status.DOWN, wire.Failed: Status.FAILED, wire.Lef
 
 
 class MemberStateMachine:
-    """Decides each member's state, as this node sees it. `check` is called to probe a member that others accused."""
+    """Decides the state of each member as seen from this node.
+
+    `check` is called to probe a member that another node has accused.
+    """
 
     def __init__(self, core: Core, check: Callable[[Entry], None]) -> None:
         self._core = core
         self._check = check
         self.leaving = False
 
-    # -- what others say
+    # -- Statements from other nodes
 
     def apply(self, message: wire.Rumour, source: str) -> None:
-        """Apply one statement; stale ones change nothing."""
+        """Apply one statement about a member. Stale statements have no effect."""
         if message.name == self._core.identity.name:
             self._apply_about_self(message)
         elif isinstance(message, wire.Alive):
@@ -45,7 +48,7 @@ class MemberStateMachine:
             self._apply_departure(message, STATUS_OF[type(message)], source)
 
     def apply_alive(self, alive: wire.Alive, source: str, status: Status = Status.ALIVE, since_s: float = 0.0) -> None:
-        """Take in a new member, or a member's newer assertion of itself."""
+        """Add a new member, or apply a member's `Alive` with a newer boot epoch or incarnation."""
         core = self._core
         entry = core.table.get(alive.name)
         if entry is None:
@@ -84,7 +87,7 @@ class MemberStateMachine:
             self._schedule_forget(entry)
 
     def adopt(self, alive: wire.Alive) -> None:
-        """Add a member without notifying anybody."""
+        """Add a member without any notification or rumour."""
         core = self._core
         if alive.name != core.identity.name and core.table.get(alive.name) is None:
             entry = Entry(alive, Status.ALIVE, core.now_s)
@@ -114,7 +117,10 @@ class MemberStateMachine:
         )
 
     def _is_current(self, entry: Entry, boot_epoch: int, incarnation: int) -> bool:
-        """Return whether a statement is about the member's present life, taking over a higher incarnation."""
+        """Return whether a statement applies to the member's current boot and incarnation.
+
+        A higher incarnation is adopted.
+        """
         alive = entry.alive
         if boot_epoch != alive.boot_epoch or incarnation < alive.incarnation:
             return False
@@ -124,29 +130,32 @@ class MemberStateMachine:
             self._change(entry, Status.ALIVE, "new incarnation", alive.name, newer)
         return True
 
-    # -- what this node finds out itself
+    # -- Local observations
 
     def accuse(self, entry: Entry, silent: bool) -> None:
-        """Start or confirm a suspicion in this node's own name."""
+        """Start or confirm a suspicion with this node as the accuser."""
         self._accuse(entry, self._core.identity.name, silent, "")
 
     def declare_down(self, entry: Entry, refused_by: list[str]) -> None:
-        """Declare an agent gone, its host having refused this node and others."""
+        """Mark an agent as down because its host refused packets from this node and others."""
         if entry.live:
             self._core.counters.downs += 1
             self._mark_departed(entry, Status.DOWN, f"refused {', '.join(refused_by)}", self._core.identity.name, "")
 
     def remove(self, name: str) -> None:
-        """Say good-bye for a member that failed; for no other, as its containers may run on."""
+        """Mark a failed member as having left.
+
+        Other members are not removed, because their containers may still run.
+        """
         entry = self._core.table.get(name)
         if entry is not None and entry.status == Status.FAILED:
             self._mark_departed(entry, Status.LEFT, "removed", self._core.identity.name, "")
 
     def confirm_down(self, entry: Entry) -> None:
-        """Note that the host of an agent that is down still answers."""
+        """Clear the suspicion of a member that is down, because its host still responds."""
         self._clear_suspicion(entry)
 
-    # -- suspicion
+    # -- Suspicion
 
     def _accuse(self, entry: Entry, by: str, silent: bool, source: str) -> None:
         core = self._core
@@ -182,7 +191,7 @@ class MemberStateMachine:
         if entry.suspicion is not suspicion or suspicion.deadline_s != deadline_s:
             return
         if entry.status == Status.DOWN and suspicion.confirmations < min(2, len(core.table.live) - 1):
-            # One node's bad link must not turn "agent gone" into "host gone", as no agent is left to refute it.
+            # One node's bad link must not turn a down agent into a failed host, because no agent is left to refute it.
             self._clear_suspicion(entry)
             return
         core.counters.failures += 1
@@ -195,7 +204,7 @@ class MemberStateMachine:
             self._core.drop_accusations(entry.name, entry.suspicion.accusers)
             entry.suspicion = None
 
-    # -- transitions
+    # -- Transitions
 
     def _mark_departed(self, entry: Entry, status: Status, reason: str, by: str, source: str) -> None:
         alive = entry.alive
@@ -243,7 +252,7 @@ class MemberStateMachine:
         self._drop_state(entry.name)
         core.effects.append(MemberChanged(entry.snapshot(), status, None, "forgotten", core.identity.name))
 
-    # -- being spoken of
+    # -- Statements about this node
 
     def _apply_about_self(self, message: wire.Rumour) -> None:
         identity = self._core.identity
@@ -263,7 +272,7 @@ class MemberStateMachine:
         if alive.session == core.session:
             return
         if (alive.host, alive.port) == core.identity.address:
-            # An earlier life that counted further than our disk remembers: go on above it.
+            # An earlier run reached a higher incarnation than the stored one. Continue above it.
             core.assert_identity(alive.boot_epoch, alive.incarnation + 1)
         elif claimed > (core.identity.boot_epoch, core.identity.incarnation):
             core.effects.append(NameConflict((alive.host, alive.port), alive.boot_epoch, alive.incarnation))

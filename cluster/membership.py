@@ -1,10 +1,10 @@
-"""The members of the cluster and their states, and which of two statements about a member wins.
+"""The member table, the valid state transitions and the probe ring.
 
-Owns the member table, the precedence of statements and the ring. It knows nothing of packets, timers or probes. After
-SWIM (Das, Gupta, Motivala 2002); the boot epoch before the incarnation and the state `down` are ours.
+A statement about a member carries (boot epoch, incarnation, status). It wins if that tuple is lexicographically greater
+than the one in the table. Two tables that have received the same statements therefore agree, regardless of order.
 
-A statement about a member carries (boot epoch, incarnation, status) and wins if it is lexicographically greater than
-what the table holds; so any two tables that heard the same statements, in any order, agree.
+This follows SWIM (Das, Gupta, Motivala 2002). Fofoca adds the boot epoch and the `down` state. The module has no access
+to packets, timers or probes.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from cluster.wire import Status
 Address = tuple[str, int]
 
 _REFUSED: Final = "refuses this node and two others"
-# Every change of state there is, and what leads to it. Down the list of states at the same boot and incarnation; back
-# to alive only with a newer one, which only the member itself can make.
+# Every valid transition and its cause. Within one boot and incarnation, the status only increases. Returning to alive
+# takes a newer incarnation or boot, which only the member itself can create.
 TRANSITIONS: Final[dict[tuple[Status | None, Status | None], str]] = {
     (None, Status.ALIVE): "is announced",
     (None, Status.DOWN): "is learned by anti-entropy",
@@ -64,7 +64,7 @@ class Identity(msgspec.Struct, frozen=True):
 
 
 class Member(msgspec.Struct, frozen=True):
-    """What this node believes of a member; `since_s` is the machine's time of its last change of state."""
+    """This node's view of a member. `since_s` is the state machine's time of the last state change."""
 
     name: str
     address: Address
@@ -76,7 +76,7 @@ class Member(msgspec.Struct, frozen=True):
 
 @lru_cache(MEMBERS_MAX)
 def short_id(name: str) -> int:
-    """Return the 32-bit name of a node on the wire."""
+    """Return the 32-bit ID that represents a node name on the wire."""
     return int.from_bytes(hashlib.blake2b(name.encode(), digest_size=4).digest(), "big")
 
 
@@ -87,7 +87,7 @@ def _digest(name: str, boot_epoch: int, incarnation: int, status: int) -> int:
 
 
 class Entry:
-    """One row of the table. Only MemberTable changes it, in place."""
+    """A row of the member table. Only `MemberTable` modifies it, in place."""
 
     __slots__ = ("alive", "digest", "position", "ring_key", "short_id", "since_s", "status", "suspicion")
 
@@ -118,20 +118,20 @@ class Entry:
         return Member(alive.name, self.address, self.status, alive.incarnation, alive.boot_epoch, self.since_s)
 
     def compute_digest(self) -> int:
-        """Return 63 bits that differ whenever two tables disagree on more than a passing suspicion."""
+        """Return a 63-bit digest of the row. Suspect counts as alive, so a temporary suspicion does not change it."""
         alive = self.alive
         settled = Status.ALIVE if self.status == Status.SUSPECT else self.status
         return _digest(alive.name, alive.boot_epoch, alive.incarnation, settled)
 
 
 class MemberTable:
-    """All members but this node itself, with constant-time draws among the live ones and a ring ordered by hash."""
+    """All members except this node, with constant-time sampling of live members and a ring ordered by hash."""
 
     def __init__(self, local_name: str) -> None:
         self._local_key = (short_id(local_name), local_name)
         self._entries: dict[str, Entry] = {}
         self.live: list[Entry] = []
-        """The alive and suspect members, in no particular order; like `failed` not to be changed by others."""
+        """The alive and suspect members, in arbitrary order. Callers must not modify this or `failed`."""
         self.failed: dict[str, Entry] = {}
         self._ring: list[tuple[int, str]] = []
         self._by_session: dict[bytes, Entry] = {}
@@ -169,7 +169,10 @@ class MemberTable:
             self.failed[entry.name] = entry
 
     def change(self, entry: Entry, status: Status, since_s: float, alive: wire.Alive | None = None) -> None:
-        """Change a row's state, and with `alive` its identity too. Errors: IllegalTransition."""
+        """Change a row's status, and its identity if `alive` is given.
+
+        Raises IllegalTransition for an invalid change.
+        """
         if status != entry.status and (entry.status, status) not in TRANSITIONS:
             raise IllegalTransition(f"Member {entry.name} cannot change from {entry.status.name} to {status.name}.")
         if alive is not None and alive is not entry.alive:
@@ -201,7 +204,7 @@ class MemberTable:
         del self._ring[bisect.bisect_left(self._ring, entry.ring_key)]
 
     def sample(self, rng: random.Random, count: int, without: str = "") -> list[Entry]:
-        """Return up to `count` different live members, drawn evenly."""
+        """Return up to `count` distinct live members, chosen uniformly at random."""
         live = self.live
         if count + 1 >= len(live):
             chosen = [entry for entry in live if entry.name != without]
@@ -215,7 +218,7 @@ class MemberTable:
         return chosen
 
     def ring_targets(self, down_max: int) -> list[Entry]:
-        """Return the members that this node watches: the next live one on the ring, and those down in between."""
+        """Return the members that this node monitors: the next live member on the ring, and down members before it."""
         start = bisect.bisect(self._ring, self._local_key)
         targets: list[Entry] = []
         for step in range(len(self._ring)):

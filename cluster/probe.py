@@ -1,8 +1,10 @@
-"""Failure detection: probes members directly, through others and by stream, and notices hosts that refuse.
+"""Failure detection: probe members directly, indirectly and over TCP, and detect hosts that refuse packets.
 
-Owns the order of probes, the probes under way and the pings made for others. It knows nothing of what follows from a
-failed probe: it hands the judge its evidence. After SWIM (round-robin order, indirect probes) and Lifeguard (nacks,
-local health). The ring, the stream as evidence of a host that still takes connections, and refusals are ours.
+The prober chooses the probe order and tracks its own probes and those that it relays for others. It passes the evidence
+to `MemberStateMachine`, which decides the consequences.
+
+It follows SWIM (round-robin order, indirect probes) and Lifeguard (nacks, local health). Fofoca adds the ring,
+refusals, and the TCP probe as evidence that a host still accepts connections.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ class _Probe:
 
 
 class _Relay:
-    """One ping made for another node."""
+    """A ping that this node sent on behalf of another node."""
 
     __slots__ = ("address", "for_sequence", "origin", "origin_address", "timer")
 
@@ -50,12 +52,12 @@ class _Relay:
 
 
 class Prober:
-    """Probes one member a probe interval; also accused ones, and any that a refusal points at."""
+    """Probes one member per interval, as well as accused members and those whose host refused a packet."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
         self.membership: MemberStateMachine
-        # At random, so that answers recorded before a restart, when replay windows are forgotten, match nothing.
+        # Start at a random number. A restart clears the replay windows, and acks recorded before it must not match.
         self._sequence = core.rng.getrandbits(31)
         self._probes: dict[int, _Probe] = {}
         self._probed: dict[str, _Probe] = {}
@@ -66,12 +68,12 @@ class Prober:
         self._ring_count = 0
 
     def start(self) -> None:
-        """Begin, at a random point of the interval."""
+        """Start probing at a random point in the first interval."""
         self._core.timers.at(
             self._core.now_s + self._core.rng.random() * self._core.config.probe_interval_s, self._tick
         )
 
-    # -- choosing members to probe
+    # -- Target selection
 
     def _tick(self) -> None:
         core = self._core
@@ -101,7 +103,7 @@ class Prober:
         return None
 
     def check_soon(self, entry: Entry) -> None:
-        """Perhaps probe a member accused by others, so that some but not all confirm or refute at once."""
+        """Probe a member that another node accused, with a probability that makes only some nodes verify it at once."""
         core = self._core
         confirmers = core.config.confirm_probes
         if confirmers and core.rng.random() * len(core.table.live) < confirmers:
@@ -111,10 +113,10 @@ class Prober:
         if entry.suspicion is suspicion:
             self.probe(entry)
 
-    # -- one probe
+    # -- Running a probe
 
     def probe(self, entry: Entry) -> None:
-        """Ping a member, unless that is under way."""
+        """Ping a member, unless a probe of it is in progress."""
         core = self._core
         if entry.name in self._probed:
             return
@@ -133,7 +135,7 @@ class Prober:
         parts = [wire.encode(wire.Ping(sequence, entry.short_id, core.buckets.root & 0xFFFFFFFF))]
         alive, suspicion = entry.alive, entry.suspicion
         if suspicion is not None:
-            # The accused hears of it at the first chance and can refute.
+            # Include the accusation, so that the member can refute it as early as possible.
             by = suspicion.accusers[0]
             parts.append(
                 wire.encode(wire.Suspect(alive.name, alive.boot_epoch, alive.incarnation, by, suspicion.silent))
@@ -159,7 +161,7 @@ class Prober:
             core.open_stream(stream_id, entry.address, wire.Ping(sequence, entry.short_id, 0), entry, rest_s * 0.9)
 
     def next_stream_id(self) -> int:
-        """Return an odd number; repairs take even ones."""
+        """Return a new odd stream ID. Anti-entropy uses the even ones."""
         self._sequence += 1
         return self._sequence * 2 + 1
 
@@ -189,17 +191,17 @@ class Prober:
         self._finish(probe)
         self._core.health.change(-1)
 
-    # -- what comes back
+    # -- Incoming messages
 
     def on_ping(self, ping: wire.Ping, sender: Entry | None, source: Address) -> bool:
-        """Answer a ping that means this node; return whether it did."""
+        """Acknowledge a ping if it is addressed to this node, and return whether it was."""
         if ping.target != self._core.short_id:
             return False
         self._core.send(source, [wire.encode(wire.Ack(ping.sequence))], sender)
         return True
 
     def on_ack(self, ack: wire.Ack, sender: Entry | None) -> None:
-        """Finish a probe, or pass the answer on to the node that asked for it."""
+        """Complete a probe, or forward the ack to the node that requested the ping."""
         relay = self._relays.pop(ack.sequence, None)
         if relay is not None:
             relay.timer.cancel()
@@ -212,14 +214,14 @@ class Prober:
             self._on_probe_acked(probe)
 
     def on_nack(self, nack: wire.Nack, sender: Entry | None) -> None:
-        """Count a helper's failure: it proves that this node hears well."""
+        """Count a helper's nack, which shows that this node still receives packets."""
         probe = self._probes.get(nack.sequence)
         if probe is None:
             return
         probe.nacks += 1
         if nack.refused and probe.entry.status == Status.DOWN:
-            # This node's own route may be broken, but a refusal that another node got shows that the host still
-            # answers.
+            # This node's own route may be broken, but a refusal that another node received shows that the host still
+            # responds.
             self._finish(probe)
             self.membership.confirm_down(probe.entry)
         elif nack.refused and sender is not None and sender.name not in probe.helpers_refused:
@@ -227,7 +229,7 @@ class Prober:
             self._conclude_refusal(probe)
 
     def on_ping_request(self, request: wire.PingRequest, sender: Entry | None, source: Address) -> None:
-        """Ping a member for another node."""
+        """Ping a member on behalf of another node."""
         core = self._core
         entry = core.table.get(request.name)
         if entry is None or len(self._relays) >= RELAYS_MAX:
@@ -252,10 +254,12 @@ class Prober:
             nack = [wire.encode(wire.Nack(relay.for_sequence, refused))]
             self._core.send(relay.origin_address, nack, relay.origin)
 
-    # -- refusals
+    # -- Refusals
 
     def on_refused(self, address: Address) -> None:
-        """A packet or connection of ours was refused at this address: the host is there, the agent is not."""
+        """Handle a packet or connection that `address` refused, which means that the host is up but the agent is
+        not.
+        """
         core = self._core
         for sequence in [number for number, relay in self._relays.items() if relay.address == address]:
             self._nack_relay(sequence, refused=True)
@@ -279,26 +283,26 @@ class Prober:
 
     def _conclude_refusal(self, probe: _Probe) -> None:
         core = self._core
-        # Suspects may be gone, too. Waiting for them would delay the verdict when many nodes fail at once.
+        # Suspects may be gone too. Waiting for them would delay the verdict when many nodes fail at once.
         others = sum(entry.status == Status.ALIVE and entry is not probe.entry for entry in core.table.live)
         if probe.refused and len(probe.helpers_refused) >= min(core.config.down_confirmations, others):
             self._finish(probe)
             self.membership.declare_down(probe.entry, [core.identity.name, *probe.helpers_refused])
 
-    # -- the stream
+    # -- TCP probes
 
     def owns_stream(self, stream_id: int) -> bool:
         return stream_id in self._streams
 
     def on_stream_reply(self, stream_id: int, ack: wire.Frame) -> None:
-        """The member answered by stream: alive, though datagrams get lost."""
+        """Handle an ack over TCP, which shows that the member is alive although datagrams are being lost."""
         probe = self._streams.pop(stream_id)
         if isinstance(ack, wire.Ack) and self._probes.get(ack.sequence) is probe:
             self._core.counters.acks_by_stream += 1
             self._on_probe_acked(probe)
 
     def on_stream_failed(self, stream_id: int, reason: str) -> None:
-        """The stream brought no answer; how it failed is evidence."""
+        """Handle a TCP probe without a reply. The kind of failure shows whether the host is up."""
         probe = self._streams.pop(stream_id)
         if reason == "silent":
             probe.silent = True

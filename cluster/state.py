@@ -1,9 +1,10 @@
-"""The keys and values that every node publishes, in versions. Only the owner writes them.
+"""The versioned key-value state that each node publishes. Only the owning node writes its keys.
 
-Owns the values of all nodes, their versions and digests. It knows nothing of who is alive, packets or timers. After
-Scuttlebutt (van Renesse, Dumitriu, Gough, Thomas 2008): an owner numbers its writes, the newest version of a key
-wins, and replicas that compare digests exchange only what differs. Versions count within one boot of the owner; a
-newer boot replaces everything. A deleted key stays as a version without value until the next boot.
+This follows Scuttlebutt (van Renesse, Dumitriu, Gough, Thomas 2008). An owner numbers its writes, the newest version of
+a key wins, and replicas compare digests to exchange only the differences. Versions count within one boot of the owner,
+and a newer boot replaces all of its state. A deleted key stays as a tombstone until the next boot.
+
+This module has no access to membership, packets or timers.
 """
 
 from __future__ import annotations
@@ -37,30 +38,36 @@ def _size(entries: Mapping[str, Entry]) -> int:
 
 
 class StateStore:
-    """The state of all nodes, this one included; bounded by members x (STATE_KEYS_MAX, STATE_BYTES_MAX)."""
+    """The state of all nodes, including this one.
+
+    Each node's state is bounded by `STATE_KEYS_MAX` and `STATE_BYTES_MAX`.
+    """
 
     def __init__(self) -> None:
         self._owners: dict[str, _Owner] = {}
 
     def values(self, name: str) -> Mapping[str, bytes]:
-        """Return a node's keys and values; empty for one never heard."""
+        """Return a node's keys and values. The result is empty for an unknown node."""
         owner = self._owners.get(name)
         if owner is None:
             return {}
         return {entry.key: entry.value for entry in owner.entries.values() if entry.value is not None}
 
     def entries(self, name: str) -> tuple[Entry, ...]:
-        """Return a node's entries with versions, deleted ones included."""
+        """Return a node's versioned entries, including tombstones."""
         owner = self._owners.get(name)
         return () if owner is None else tuple(owner.entries.values())
 
     def digest(self, name: str) -> int:
-        """Return 63 bits that differ whenever two stores hold different versions of the node's state."""
+        """Return a 63-bit digest of the versions in a node's state."""
         owner = self._owners.get(name)
         return 0 if owner is None else owner.digest
 
     def write(self, name: str, boot_epoch: int, key: str, value: bytes | None) -> Entry | None:
-        """Write a key of the own state; None when it already has that value. Errors: InvalidState."""
+        """Write a key of the local state and return the new entry, or None if the value is unchanged.
+
+        Raises InvalidState if a limit is exceeded.
+        """
         if not 1 <= len(key) <= KEY_CHARS_MAX:
             raise InvalidState(f"state key: {key[:80]!r} is not valid. Use 1 to {KEY_CHARS_MAX} characters.")
         owner = self._owners.setdefault(name, _Owner(boot_epoch))
@@ -74,7 +81,7 @@ class StateStore:
         return entry
 
     def merge(self, name: str, boot_epoch: int, entries: tuple[Entry, ...]) -> list[Entry]:
-        """Take in what is newer of another node's state and return just that; an older boot's writes are ignored."""
+        """Merge another node's entries and return those that were newer. Entries from an older boot are ignored."""
         owner = self._owners.get(name)
         if owner is None or owner.boot_epoch < boot_epoch:
             owner = self._owners[name] = _Owner(boot_epoch)
@@ -89,7 +96,7 @@ class StateStore:
         return changes
 
     def rebase(self, name: str, boot_epoch: int) -> None:
-        """Move the own state to another boot, keeping values and versions."""
+        """Move the local state to another boot epoch, preserving its values and versions."""
         old = self._owners.get(name)
         if old is not None:
             owner = self._owners[name] = _Owner(boot_epoch)
@@ -97,7 +104,7 @@ class StateStore:
                 self._put(name, owner, entry)
 
     def forget(self, name: str) -> tuple[str, ...]:
-        """Drop a node's state; return the keys that had a value."""
+        """Drop a node's state, and return the keys that had a value."""
         keys = tuple(self.values(name))
         self._owners.pop(name, None)
         return keys
@@ -112,8 +119,8 @@ class StateStore:
 
     @staticmethod
     def _fits(owner: _Owner, entry: Entry) -> bool:
-        # A peer that breaks the bound loses the write, not our memory. Replacing may pass in any order of arrival,
-        # hence the factor: an honest owner's keys may overlap while old and new values mix.
+        # Drop writes from a peer that exceeds the limit, to bound memory use. The factor of 2 allows for updates that
+        # arrive out of order, which mix a well-behaved owner's old and new values.
         if entry.key not in owner.entries and len(owner.entries) >= STATE_KEYS_MAX:
             return False
         return _size(owner.entries) + len(entry.key) + len(entry.value or b"") <= 2 * STATE_BYTES_MAX
@@ -138,7 +145,9 @@ class StateStore:
 
 
 class Buckets:
-    """Digests of the whole table in BUCKETS_MAX buckets, kept up to date by exclusive-or, folded to fewer on demand."""
+    """Digests of the whole table in `BUCKETS_MAX` buckets, updated incrementally by XOR and folded to fewer on
+    demand.
+    """
 
     COUNT: Final = BUCKETS_MAX
 
@@ -148,7 +157,7 @@ class Buckets:
         self.root = 0
 
     def put(self, short_id: int, digest: int) -> None:
-        """Put in or replace a member's digest; 0 takes it out."""
+        """Set a member's digest. A digest of 0 removes the member."""
         change = self._digests.get(short_id, 0) ^ digest
         if digest:
             self._digests[short_id] = digest
@@ -158,11 +167,11 @@ class Buckets:
         self.root ^= change
 
     def get(self, short_id: int) -> int:
-        """Return a member's digest, 0 for one that isn't in."""
+        """Return a member's digest, or 0 if it is absent."""
         return self._digests.get(short_id, 0)
 
     def fold(self, count: int) -> tuple[int, ...]:
-        """Return the digests of `count` (a power of two, at most COUNT) buckets."""
+        """Return the digests folded to `count` buckets. `count` must be a power of two and at most `COUNT`."""
         folded = self._buckets
         while len(folded) > count:
             half = len(folded) // 2
@@ -170,5 +179,5 @@ class Buckets:
         return tuple(folded)
 
     def members(self, count: int, buckets: set[int]) -> list[tuple[int, int]]:
-        """Return (short id, digest) of the members in some of `count` buckets."""
+        """Return (short ID, digest) for the members in the given buckets, out of `count` in total."""
         return [item for item in self._digests.items() if item[0] % count in buckets]

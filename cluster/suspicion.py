@@ -1,8 +1,7 @@
-"""How long a suspected node has to answer, and how far a node trusts its own judgement.
+"""The suspicion timeout formula and the local health score.
 
-Owns the time-out formula and the local health score. It knows nothing of probes, packets or clocks: times are handed
-in. Follows Lifeguard (Dadgar, Phillips, Currey 2018, sections IV.A to IV.C); the longer time-out for members whose
-host still takes connections is ours.
+This follows Lifeguard (Dadgar, Phillips, Currey 2018, sections IV.A to IV.C). Fofoca adds a longer timeout for members
+whose host still accepts connections. The caller passes in all times, and the module has no access to probes or packets.
 """
 
 from __future__ import annotations
@@ -13,15 +12,15 @@ from cluster.config import GossipConfig
 
 
 def min_timeout_s(config: GossipConfig, members: int, silent: bool) -> float:
-    """Return the time-out that confirmations can bring a suspicion down to, in seconds."""
+    """Return the minimum timeout of a suspicion in seconds, which applies once it has enough confirmations."""
     base = config.suspicion_min_s + config.suspicion_per_decade_s * max(0.0, math.log10(max(1, members)) - 1)
     return base * config.silent_factor if silent else base
 
 
 def timeout_s(config: GossipConfig, members: int, confirmations: int, silent: bool) -> float:
-    """Return how long after its start a suspicion expires; confirmations move it from the longest to the shortest.
+    """Return the timeout of a suspicion from its start. Confirmations reduce it from the maximum to the minimum.
 
-    `members` counts the live ones. Two nodes can't confirm for each other, so then the shortest time holds at once.
+    `members` is the number of live members. With only two nodes nobody can confirm, so the minimum applies at once.
     """
     shortest = min_timeout_s(config, members, silent)
     needed = min(config.suspicion_confirmations, members - 2)
@@ -35,7 +34,7 @@ def timeout_s(config: GossipConfig, members: int, confirmations: int, silent: bo
 
 
 class Suspicion:
-    """One suspected member: since when, its accusers, and whether any node reached its host."""
+    """A suspicion of one member: its start, its accusers, and whether any node reached the member's host."""
 
     __slots__ = ("accusers", "deadline_s", "silent", "started_s")
 
@@ -47,11 +46,11 @@ class Suspicion:
 
     @property
     def confirmations(self) -> int:
-        """How many have confirmed the first accuser."""
+        """The number of accusers after the first."""
         return len(self.accusers) - 1
 
     def confirm(self, by: str, silent: bool, confirmations_max: int) -> bool:
-        """Count another accuser; return whether that tells anything new."""
+        """Record another accusation, and return whether it adds information."""
         is_new = silent and not self.silent
         self.silent = self.silent or silent
         if by in self.accusers or self.confirmations >= confirmations_max:
@@ -61,7 +60,10 @@ class Suspicion:
 
 
 class LocalHealth:
-    """Lifeguard's score: 0 is healthy; every step stretches this node's probe interval and time-outs by one unit."""
+    """Lifeguard's local health score, where 0 is healthy.
+
+    Each point adds one base length to probe intervals and timeouts.
+    """
 
     def __init__(self, score_max: int) -> None:
         self._score_max = score_max
@@ -69,9 +71,9 @@ class LocalHealth:
 
     @property
     def factor(self) -> int:
-        """The factor by which intervals and time-outs are stretched."""
+        """The multiplier for probe intervals and timeouts."""
         return self.score + 1
 
     def change(self, steps: int) -> None:
-        """Move the score by some steps, down for answers in time, up for signs of own trouble."""
+        """Adjust the score: down for a timely ack, up for a sign of a local problem."""
         self.score = min(max(self.score + steps, 0), self._score_max)

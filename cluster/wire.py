@@ -1,9 +1,11 @@
-"""The wire format of gossip: typed msgpack with a bound on everything.
+"""The gossip wire format: typed msgpack in which every field is bounded.
 
-Owns the messages and their codec. It knows nothing of seals, sockets or what a message leads to. A datagram's content
-is a msgpack array of messages; a message is an array whose first element is its kind. Decoding is typed (msgspec): a
-field of another type, a longer string, a longer list or an unknown kind is refused as a whole, in time linear in the
-packet. Messages are encoded once and joined as bytes, since the same rumour goes into many packets.
+A datagram's payload is a msgpack array of messages. A message is an array whose first element is its type tag. msgspec
+rejects the whole payload if it has a wrong field type, an overlong string or list, or an unknown tag. Decoding takes
+time linear in the packet size.
+
+Messages are encoded once and concatenated as bytes, because the same rumour goes into many packets. Encryption and
+message handling are in other modules.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ Value: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=ENTRY_BYTES_MAX)]
 
 
 class Status(enum.IntEnum):
-    """A member's state as told to others; at the same boot and incarnation the higher one wins."""
+    """A member's status on the wire. Within one boot and incarnation, the higher value wins."""
 
     ALIVE = 0
     SUSPECT = 1
@@ -47,9 +49,10 @@ class _Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 
 
 class Ping(_Message, frozen=True, tag=1):
-    """Are you there? `target` is the short id of the node meant, so that an address's new owner stays silent.
+    """A liveness probe.
 
-    `digest` are 32 bits of the sender's table, so that tables at rest that differ find out.
+    `target` is the short ID of the intended node, so that a new owner of the address does not respond. `digest` is 32
+    bits of the sender's table digest, which reveals stable tables that differ.
     """
 
     sequence: Number
@@ -58,20 +61,20 @@ class Ping(_Message, frozen=True, tag=1):
 
 
 class Ack(_Message, frozen=True, tag=2):
-    """I am here, or a member you asked me to ping is."""
+    """The response to a `Ping`, sent directly or forwarded for a `PingRequest`."""
 
     sequence: Number
 
 
 class Nack(_Message, frozen=True, tag=3):
-    """The member you asked me to ping did not answer me, or its host refused."""
+    """The response to a `PingRequest` whose target did not respond, or whose host refused the ping."""
 
     sequence: Number
     refused: bool
 
 
 class PingRequest(_Message, frozen=True, tag=4):
-    """Ping this member for me."""
+    """A request to ping a member on the sender's behalf."""
 
     sequence: Number
     name: Name
@@ -80,7 +83,7 @@ class PingRequest(_Message, frozen=True, tag=4):
 
 
 class Alive(_Message, frozen=True, tag=5):
-    """A member says of itself that it lives; only the member makes this message, others pass it on."""
+    """A member's statement that it is alive. Only the member creates it, and other nodes forward it."""
 
     name: Name
     host: Host
@@ -93,7 +96,7 @@ class Alive(_Message, frozen=True, tag=5):
 
 
 class Suspect(_Message, frozen=True, tag=6):
-    """`by` had no answer from the member; `silent`: its host still takes connections."""
+    """Node `by` got no response from the member. `silent` means that its host still accepts connections."""
 
     name: Name
     boot_epoch: Number
@@ -103,7 +106,7 @@ class Suspect(_Message, frozen=True, tag=6):
 
 
 class Down(_Message, frozen=True, tag=7):
-    """The member's agent is gone while its host answers: `by` and others were refused."""
+    """The member's agent is gone but its host responds: it refused packets from `by` and others."""
 
     name: Name
     boot_epoch: Number
@@ -112,7 +115,7 @@ class Down(_Message, frozen=True, tag=7):
 
 
 class Failed(_Message, frozen=True, tag=8):
-    """The member did not answer a suspicion in time; `by` let it expire."""
+    """The member did not refute a suspicion before it expired on node `by`."""
 
     name: Name
     boot_epoch: Number
@@ -121,7 +124,7 @@ class Failed(_Message, frozen=True, tag=8):
 
 
 class Left(_Message, frozen=True, tag=9):
-    """The member says of itself that it goes for good."""
+    """The member has left the cluster permanently."""
 
     name: Name
     boot_epoch: Number
@@ -129,7 +132,7 @@ class Left(_Message, frozen=True, tag=9):
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """One key of a node's state; a value of None deletes it."""
+    """One key of a node's state. A value of None is a tombstone."""
 
     key: Key
     version: Number
@@ -137,7 +140,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 
 
 class Delta(_Message, frozen=True, tag=10):
-    """Some of a node's state, as its owner wrote it in this boot."""
+    """Some entries of a node's state from one boot."""
 
     name: Name
     boot_epoch: Number
@@ -145,11 +148,11 @@ class Delta(_Message, frozen=True, tag=10):
 
 
 class Direct(Delta, frozen=True, tag=11):
-    """A Delta that its owner tells every member itself: nobody passes it on. Since version 2."""
+    """A `Delta` that its owner sends to every member directly, so it is not forwarded. Added in protocol version 2."""
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """All that one node knows of a member: for repair. `age_s`: for how long it has been in that status."""
+    """All of one node's data about a member, for anti-entropy. `age_s` is the time spent in the current status."""
 
     alive: Alive
     status: Status
@@ -158,14 +161,16 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
 
 
 class Compare(_Message, frozen=True, tag=20):
-    """Opens a repair: the sender and the digests of its table, in a power of two of buckets."""
+    """The first message of a synchronization: the sender and its table's digests, in a power-of-two number of
+    buckets.
+    """
 
     me: Alive
     buckets: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=BUCKETS_MAX)]
 
 
 class Differences(_Message, frozen=True, tag=21):
-    """Answers Compare: (short id, digest) of every member in the buckets that differ."""
+    """The response to `Compare`: (short ID, digest) for every member in the buckets that differ."""
 
     me: Alive
     count: Annotated[int, msgspec.Meta(ge=1, le=BUCKETS_MAX)]
@@ -176,14 +181,16 @@ class Differences(_Message, frozen=True, tag=21):
 
 
 class Exchange(_Message, frozen=True, tag=22):
-    """Goes on after Differences: records you may lack, and members whose records I want."""
+    """The follow-up to `Differences`: records that the receiver may lack, and the members whose records the sender
+    needs.
+    """
 
     records: Annotated[tuple[Record, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
     wanted: Annotated[tuple[ShortId, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
 
 
 class Records(_Message, frozen=True, tag=23):
-    """Answers Exchange; `more`: some did not fit, compare again."""
+    """The response to `Exchange`. If `more` is true, some records did not fit and the client should compare again."""
 
     records: Annotated[tuple[Record, ...], msgspec.Meta(max_length=MEMBERS_MAX)]
     more: bool
@@ -202,14 +209,14 @@ encode = _encoder.encode
 
 
 def join(parts: Sequence[bytes]) -> bytes:
-    """Return a datagram's content from encoded messages, at most MESSAGES_MAX."""
+    """Join at most `MESSAGES_MAX` encoded messages into a datagram payload."""
     count = len(parts)
     head = bytes((0x90 | count,)) if count < 16 else b"\xdc" + count.to_bytes(2, "big")
     return head + b"".join(parts)
 
 
 def decode_datagram(data: bytes) -> list[Datagram]:
-    """Return a datagram's messages. Errors: BadPacket."""
+    """Decode a datagram payload into messages. Raises BadPacket if it is malformed."""
     try:
         return _datagram_decoder.decode(data)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
@@ -217,7 +224,7 @@ def decode_datagram(data: bytes) -> list[Datagram]:
 
 
 def decode_frame(data: bytes) -> Frame:
-    """Return a stream's message. Errors: BadPacket."""
+    """Decode a stream frame. Raises BadPacket if it is malformed."""
     try:
         return _frame_decoder.decode(data)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:

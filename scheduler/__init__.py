@@ -1,6 +1,15 @@
-"""The scheduler: everything one node decides about jobs, as a pure machine without I/O or clock.
+"""The scheduling logic of one node, as a pure state machine without I/O or a clock.
 
-Names are imported on first use, so that a program which needs only a part loads only that part.
+`Scheduler` receives events and returns ledger changes and actions. `SchedulerConfig` holds its settings. Every node
+plays three roles, which communicate only through messages:
+
+- `home/` owns the records of the jobs that this node accepted.
+- `queue/` orders the waiting jobs of the whole cluster while this node is the queue leader.
+- `executor/` admits and tracks the tasks that run on this node.
+
+Start with `scheduler.py`, which dispatches every event and message, and with the types in `model/`.
+
+The public names are imported lazily, so that a program which needs one submodule loads only that submodule.
 """
 
 from __future__ import annotations

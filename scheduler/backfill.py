@@ -1,4 +1,4 @@
-"""Where the released manual imports `Easy` from; it lives in `sim.replay.backfill`."""
+"""A compatibility alias for `sim.replay.backfill`. The released manual imports `Easy` from this module."""
 
 from __future__ import annotations
 

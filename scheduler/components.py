@@ -1,6 +1,6 @@
-"""Builds the parts of one node's scheduler and connects them: the three roles, sites, services and schedules.
+"""Create and connect the components of a node's scheduler: the three roles, sites, services and schedules.
 
-Knows which part needs which others. May not know: events and messages (`scheduler/scheduler.py`).
+This module only wires up dependencies. `scheduler/scheduler.py` dispatches events and messages to the components.
 """
 
 from __future__ import annotations
@@ -31,7 +31,10 @@ from scheduler.sites.site_state import HomeJobs
 
 
 class Components:
-    """Each owns its own facts; the view, the wall clock, the rules and the timers are shared."""
+    """The components of one scheduler.
+
+    Each owns its state. They share the cluster view, clock, job policy and timers.
+    """
 
     def __init__(self, config: SchedulerConfig, node: str, number: int, boot_epoch: int) -> None:
         self.node, self.config, self.timers = node, config, Timers()
@@ -55,10 +58,10 @@ class Components:
         self.executor.reporter.leader_updates.on_local_member_ended = self.leader.on_gang_member_ended
 
     def explain(self, job_id: int, now: float = inf) -> Explanation:
-        """Say why a job of this home waits, or where and why it runs; raises UnknownJob."""
+        """Explain why one of this home's jobs is waiting, or where and why it was placed. Raises UnknownJob."""
         job, leader, policy = self.home.job(job_id), self.leader, self.job_policy
         position = job.queue_status.position
-        waiting = max(self.home.queue_client.waiting, position + 1)  # a job's status comes only when its place changes
+        waiting = max(self.home.queue_client.waiting, position + 1)  # A status arrives only when the position changes.
         if leader.leading:
             position, waiting = leader.position(job_id), leader.waitlist.waiting
         reserved = policy.reserved_nodes(job.spec, min(now, policy.wall.now)) if job.waiting else NO_RESERVED_NODES

@@ -1,7 +1,8 @@
-"""Predicts where and when a job would start if it were submitted now, as far as estimates tell.
+"""Estimate where and when a job would start if it were submitted now.
 
-Pure reading, with the same rules as for a real submission. The moment is the earliest at which a node is expected to
-have room, by the time limits of what runs there; jobs that wait before it can only make it later.
+The forecast is read-only and uses the same rules as a real submission. It is the earliest time at which enough capacity
+is expected to be free, based on the time limits of running tasks. Jobs that are ahead in the queue can only delay the
+start.
 """
 
 from __future__ import annotations
@@ -21,27 +22,31 @@ from scheduler.queue.releases import ReleaseEstimates
 from scheduler.settings.job_policy import JobPolicy
 
 BOUNDARIES_MAX = 20
-"""How many beginnings and ends of reservations a forecast looks ahead: each costs a look at all nodes."""
+"""The number of reservation starts and ends that a forecast looks ahead. Each one costs a scan of all nodes."""
 BOUNDARY_MARGIN_S = 0.001
-"""Past the rounding between the wall clock and the monotonic one."""
+"""A margin for rounding errors between the wall clock and the monotonic clock."""
 
 
 class Forecast(msgspec.Struct, frozen=True):
-    """`places`: where its tasks could be now, {node: how many}. `start_in_s`: 0 now; None when no estimate tells.
-
-    `waiting` jobs are before it; `why` explains as it would for the job itself.
-    """
+    """The predicted start of a job."""
 
     places: dict[str, int]
+    """The number of tasks that could start on each node now."""
     start_in_s: float | None
+    """The time until the job can start. 0 means now, and None means that there is no estimate."""
     waiting: int
+    """The number of jobs that are ahead of it in the queue."""
     why: Explanation
+    """The explanation that the job would get if it were submitted."""
 
 
 def start_in_s(
     spec: JobSpec, job_policy: JobPolicy, view: ClusterView, releases: ReleaseEstimates, now: float
 ) -> float | None:
-    """Return in how many seconds a job could start: now, or when a reservation has begun or ended. None for never."""
+    """Return the time until a job could start, or None if there is no estimate.
+
+    The search considers the present and each later start or end of a reservation.
+    """
     from_s = now
     for _ in range(BOUNDARIES_MAX):
         if not any(job_policy.pending_reasons(spec, from_s)):
@@ -57,7 +62,9 @@ def start_in_s(
 def _earliest_capacity_s(
     spec: JobSpec, constraints: tuple[Constraint, ...], view: ClusterView, releases: ReleaseEstimates
 ) -> float:
-    """Return when enough nodes should have room for a task, or for a gang."""
+    """Return the earliest time at which enough nodes are expected to have capacity for one task, or for a whole
+    gang.
+    """
     amount = spec.request * (spec.gang.tasks_per_node if spec.gang else 1)
     times = sorted(
         releases.earliest_free_s(node, amount)
@@ -71,7 +78,7 @@ def _earliest_capacity_s(
 def find_stranded(
     services: Iterable[Allocation], view: ClusterView, job_policy: JobPolicy, now: float
 ) -> list[Allocation]:
-    """Return those of this node's tasks of services for which no other node has room now, if all have to leave."""
+    """Return the local service tasks that would fit on no other node if all of them were evicted now."""
     stranded: list[Allocation] = []
     claims: list[tuple[str, AllocationId]] = []
     for each in services:

@@ -1,4 +1,4 @@
-"""Summaries of jobs from the nodes that run their tasks, for the time that the jobs' homes are away."""
+"""Build job summaries from a node's local allocations, for jobs whose home is unreachable."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from scheduler.views import JobSummary, TaskView
 def held_jobs(
     held: Iterable[LocalAllocation], node: str, homes: Collection[str], job_filter: JobFilter
 ) -> Iterator[JobSummary]:
+    """Yield a summary of each job of `homes` that has local allocations and matches the filter."""
     by_job: defaultdict[int, list[LocalAllocation]] = defaultdict(list)
     for each in held:
         if each.allocation.home in homes and _matches(each.allocation, job_filter):
@@ -37,7 +38,7 @@ def _matches(allocation: Allocation, job_filter: JobFilter) -> bool:
 
 
 def _ids(allocation: Allocation) -> tuple[int, ...]:
-    """The ids that mean a task: its job's, and of an array's element its own."""
+    """Return the IDs that refer to a task: the job ID and, for an array element, the element's ID."""
     id_, array = allocation.id, allocation.spec.array
     if array is None or not array.elements_have_ids:
         return (id_.job,)
@@ -65,7 +66,7 @@ def _summarize_job(job: int, tasks: Sequence[LocalAllocation], node: str, shown:
 
 
 def _task_view(held: LocalAllocation, node: str) -> TaskView:
-    """Return a task; one that has ended counts as running until its home says what comes of it."""
+    """Return the view of a local task. An exited task counts as running until its home has processed the result."""
     id_, result = held.allocation.id, held.result
     state = State.RUNNING if held.running or result is not None else State.PENDING
     started_unix_s = held.started_unix_s if result is None else result.started_unix_s

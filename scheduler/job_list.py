@@ -1,6 +1,6 @@
-"""Filters and sorts a home's jobs for lists, a page at a time.
+"""Filter, sort and paginate a home's jobs.
 
-Pure reading: the oldest job is first unless the newest is asked for, and a page ends where the next one's cursor is.
+Jobs are listed oldest first unless `newest_first` is set. The last job of a page is the cursor for the next page.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from scheduler.home.jobs import Job
 from scheduler.model.job import State
 
 TASKS_LISTED_MAX = 10_000
-"""How many tasks of one job a list shows."""
+"""The maximum number of tasks that a job list shows for one job."""
 SCAN_BATCH_SIZE = 200
 
 
 class ShownTasks(enum.StrEnum):
-    """Which tasks of each job come with a list: those that have not ended, or all that were ever attempted."""
+    """The tasks that a job list includes: none, the unfinished ones, or all that were ever attempted."""
 
     NONE = "none"
     LIVE = "live"
@@ -29,26 +29,26 @@ class ShownTasks(enum.StrEnum):
 
 
 class JobFilter(msgspec.Struct, frozen=True, kw_only=True):
-    """What a list is asked for; what is left out does not count.
-
-    `since_unix_s`: submitted then or later; `active_since_unix_s`: unfinished, or ended then or later. `after`: the
-    (submitted, id) of the last job of the page before. An id of an array's element means the array.
-    """
+    """The criteria of a job list. A field at its default value does not filter."""
 
     owner: str | None = None
     states: frozenset[State] = frozenset()
     name: str | None = None
     service: str | None = None
     ids: frozenset[int] = frozenset()
+    """The job IDs to list. The ID of an array element selects the whole array."""
     since_unix_s: float = 0.0
+    """Selects the jobs that were submitted at or after this time."""
     active_since_unix_s: float = 0.0
+    """Selects the jobs that are unfinished, or that finished at or after this time."""
     after: tuple[float, int] | None = None
+    """The (submission time, ID) of the last job of the previous page."""
     newest_first: bool = False
     limit: int | None = None
     tasks: ShownTasks = ShownTasks.NONE
 
     def matches(self, job: Job) -> bool:
-        """Whether the list has this job; the cheapest questions come first."""
+        """Return whether a job matches the filter. The cheapest checks come first."""
         record = job.record
         return (
             self.owner in (None, record.owner)
@@ -68,7 +68,7 @@ class JobFilter(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _last_seen(job: Job) -> float:
-    """When it ended; of one that an earlier release cancelled before it ran only its submission is known."""
+    """Return a job's finish time, or its submission time if an earlier release cancelled it before it ran."""
     return job.ended_unix_s or job.record.submitted_unix_s
 
 
@@ -76,12 +76,15 @@ EVERY_JOB = JobFilter()
 
 
 def select(jobs: JobTable, job_filter: JobFilter) -> Iterator[Job]:
-    """Yield the wanted jobs of a home, whose own order is that of their submission."""
+    """Yield the matching jobs in submission order, or in reverse with `newest_first`."""
     return chain.from_iterable(select_in_batches(jobs, job_filter))
 
 
 def select_in_batches(jobs: JobTable, job_filter: JobFilter) -> Iterator[list[Job]]:
-    """Yield the same, each list after a look at a few jobs more: there may be 100,000, and others want their turn."""
+    """Yield the matching jobs in batches, examining a bounded number of jobs per batch.
+
+    A home can have 100,000 jobs, so the caller must be able to do other work between batches.
+    """
     if job_filter.ids:
         named = filter(None, map(jobs.resolve, job_filter.ids))
         candidates = sorted(

@@ -1,4 +1,4 @@
-"""Read-only queries to one node's scheduler."""
+"""Read-only queries of a node's scheduler."""
 
 from __future__ import annotations
 
@@ -52,7 +52,10 @@ from scheduler.views import (
 
 
 class Queries:
-    """What a part answers is asked there. `seed`: draws among near-equal nodes where a job's place is forecast."""
+    """The read-only interface of `Scheduler`. Queries that one component can serve are bound directly to its methods.
+
+    `seed` breaks ties between nearly equal nodes in a forecast.
+    """
 
     def __init__(self, parts: Components, seed: int) -> None:
         self.parts = parts
@@ -79,38 +82,41 @@ class Queries:
     def job(
         self, job_id: int, first: int = 0, count: int | None = None, tasks: Ranges = (), states: Collection[State] = ()
     ) -> JobView:
-        """Return a job of this home with `count` of its tasks from the `first`-th on; raises UnknownJob.
+        """Return one of this home's jobs with `count` of its tasks, starting at offset `first`. Raises UnknownJob.
 
-        `tasks`: of those with these indices, `states`: of those in these states, () for all.
+        `tasks` and `states` filter the tasks by index and by state. An empty filter matches all tasks.
         """
         job = self.parts.home.job(job_id)
         reason = "" if job.finished else self.explain(job_id).summary
         return job_view(job, self.parts.node, reason, chosen_tasks(job, tasks, states), first, count)
 
     def element(self, id_: int) -> tuple[int, int] | None:
-        """Return the job and the index of the array's element with this id; None if the id is not an element's own."""
+        """Return the (job ID, task index) for the ID of an array element, or None for any other ID."""
         named = self.parts.home.jobs.resolve(id_)
         return None if named is None or named[1] is None else (named[0].id, named[1])
 
     def script(self, job_id: int) -> str:
-        """Return the text of a job's script, "" if it has none; raises UnknownJob."""
+        """Return the text of a job's script, or "" if it has none. Raises UnknownJob."""
         script = self.parts.home.job(job_id).spec.script
         return script.text if script is not None else ""
 
     def jobs(self, job_filter: JobFilter = EVERY_JOB) -> list[JobSummary]:
-        """Return a line on each job of this home that is wanted, oldest first unless it says otherwise."""
+        """Return a summary of each matching job of this home, oldest first by default."""
         return list(self._summaries(select(self.parts.home.jobs, job_filter), job_filter))
 
     def jobs_in_batches(self, job_filter: JobFilter) -> Iterator[list[JobSummary]]:
-        """Yield the same in lists, each at the cost of a few looks; jobs may come and go between them."""
+        """Yield the summaries of `jobs` in batches of bounded cost. Jobs may be added or removed between batches."""
         for batch in select_in_batches(self.parts.home.jobs, job_filter):
             yield list(self._summaries(batch, job_filter))
 
     def _summaries(self, jobs: Iterable[Job], job_filter: JobFilter) -> Iterator[JobSummary]:
-        """Yield a line on each. Jobs that only others' reservations keep from starting wait for these, not for room."""
+        """Yield a summary of each job.
+
+        A job that is blocked only by other users' reservations gets that as its reason.
+        """
         policy, diagnoses = self.parts.job_policy, self.parts.diagnoses
         now = policy.wall.now
-        blocked_by_reservation: dict[object, bool] = {}  # a look at all nodes serves all jobs that ask for the same
+        blocked_by_reservation: dict[object, bool] = {}  # One node scan serves all jobs with equal requirements.
         for job in jobs:
             summary, spec = job_summary(job, self.parts.node, job_filter.tasks), job.spec
             if summary.waits_for in ("resources", "priority") and (names := policy.conflicting_reservations(spec, now)):
@@ -133,7 +139,7 @@ class Queries:
         return [self.parts.sites.view(key, now) for key in self.parts.sites.site_keys_for_host(host)]
 
     def served(self) -> dict[str, list[tuple[str, Instance]]] | None:
-        """Return the instances that requests go to, with their nodes, by service; None until all are known."""
+        """Return the (node, instance) pairs that serve each service, or None until all instances are known."""
         services = self.parts.services
         return {each: services.serving(each) for each in services.table.services()} if services.table.settled else None
 
@@ -143,16 +149,16 @@ class Queries:
         return {each.key: each.address_step for each in services}
 
     def published_ports(self) -> set[tuple[str, int]]:
-        """Return the ports of all nodes that services have, or had until their last instance is gone."""
+        """Return the ports that services publish on every node, including old ports that an instance still serves."""
         specs = (each.spec_of(each.version) for each in self.parts.services.definitions.all())
         declared = {(each.protocol.value, each.host_port) for spec in specs if spec for each in spec.networking.publish}
         instances = (each for served in (self.served() or {}).values() for _, each in served)
         return declared | {(port.protocol, port.port) for each in instances for port in each.ports}
 
     def services_named(self, name: str) -> list[tuple[str, list[tuple[str, Instance]]]] | None:
-        """Return all services of a name: the owner, and the instances that requests go to, with their nodes.
+        """Return the owner and the serving (node, instance) pairs of each service with this name.
 
-        None until all instances are known.
+        Return None until all instances are known.
         """
         if not self.parts.services.table.settled:
             return None
@@ -160,7 +166,10 @@ class Queries:
         return [(each.owner, self.parts.services.serving(each.key)) for each in named]
 
     def resolve_service_name(self, container: str, name: str) -> str:
-        """Return what service of its owner a name means to a container that runs here, "" for none."""
+        """Resolve a service name, as used by a local container, to a service of the container's owner.
+
+        Return "" if the name refers to no service.
+        """
         local = self.parts.executor.allocations().get(AllocationId.parse(container))
         requests = self.parts.service_requests
         if local is None:
@@ -172,29 +181,32 @@ class Queries:
         return candidates[0] if len(candidates) == 1 else name
 
     def job_state(self, job_id: int) -> State:
-        """Return a job's state, at the cost of one look; raises UnknownJob."""
+        """Return a job's state in constant time. Raises UnknownJob."""
         return self.parts.home.job(job_id).state
 
     def spec(self, job_id: int) -> JobSpec:
-        """Return what a job was submitted as, at the cost of one look; raises UnknownJob."""
+        """Return a job's spec in constant time. Raises UnknownJob."""
         return self.parts.home.job(job_id).spec
 
     def nodes(self) -> list[NodeStatus]:
-        """Return all nodes this one has heard of, itself included, by name."""
+        """Return all known nodes, including this one, sorted by name."""
         nodes = [NodeStatus(node.name, node.number, node.membership, node.report) for node in self.parts.view.nodes()]
         return sorted(nodes, key=lambda each: each.name)
 
     def node_status(self, name: str) -> NodeStatus | None:
-        """Return a node's status; None for a node never heard of."""
+        """Return a node's status, or None if the node is unknown."""
         node = self.parts.view.get(name)
         return NodeStatus(node.name, node.number, node.membership, node.report) if node is not None else None
 
     def waiting(self, now: float = 0.0, owner: str | None = None, count: int | None = None) -> list[WaitingView]:
-        """Return the leader's line in order, if this node leads; those set aside come last, with position -1."""
+        """Return the queue in order, if this node is the leader.
+
+        Jobs that are set aside come last, with position -1.
+        """
         return queue_view(self.parts.leader, now, owner, count)
 
     def queue_length(self, now: float) -> QueueLength:
-        """Return how many jobs wait, if this node leads, and for how long the oldest in line has."""
+        """Return the number of waiting jobs and the longest waiting time, if this node is the leader."""
         waitlist = self.parts.leader.waitlist
         since_s = waitlist.queue.oldest_since_s()
         oldest_wait_s = max(0.0, now - since_s) if since_s is not None else 0.0
@@ -202,11 +214,11 @@ class Queries:
         return QueueLength(len(waitlist.entries), waitlist.waiting, len(waitlist.queue), oldest_wait_s, startable_s)
 
     def ended_tasks(self, owner: str | None, after: tuple[int, int], count: int) -> EndedPage:
-        """Return a page of the ended tasks of this home, after that (job, index); only `owner`'s if given."""
+        """Return a page of this home's finished tasks after the cursor (job, index), optionally for one owner only."""
         return EndedPage(self.parts.node, *ended_tasks(self.parts.home.jobs, owner, after, count))
 
     def snapshot(self, now: float, after: int, count: int) -> NodeSnapshot:
-        """Return a page of what this node knows for good, from the jobs after that id on; `after` 0 is the first."""
+        """Return a page of this node's durable state, starting after the job ID `after`. Use 0 for the first page."""
         page = copy_jobs(self.parts.node, self.parts.clock.unix_s(now), self.parts.home.jobs, after, count)
         if after:
             return page
@@ -218,23 +230,30 @@ class Queries:
         return list(self.parts.home.usage.of_jobs(self.parts.home.jobs))
 
     def settings(self) -> list[tuple[str, AnySetting]]:
-        """Return the cluster's settings as this node knows them, by name."""
+        """Return this node's copy of the cluster settings, sorted by name."""
         return sorted(
             (each.name, each.value) for each in self.parts.settings.settings.entries() if each.value is not None
         )
 
     def allocations(self) -> list[Allocation]:
-        """Return what this node holds and has not seen end: after a restart, the shell makes it so."""
+        """Return the local allocations that have not exited.
+
+        After a restart, the driver reconciles containers with them.
+        """
         return [held.allocation for held in self.parts.executor.allocations().values() if held.result is None]
 
     def stranded_services(self, now: float) -> list[Allocation]:
-        """Return the tasks of services here that would wait if they had to leave, for want of room elsewhere."""
+        """Return the local service tasks that would have to wait if they were evicted, because no other node has
+        capacity.
+        """
         live = (each.allocation for each in self.parts.executor.allocations().values() if each.live)
         services = [each for each in live if each.spec.kind is JobKind.SERVICE]
         return find_stranded(services, self.parts.view, self.parts.job_policy, now)
 
     def held_tasks(self) -> list[HeldTask]:
-        """Return what this node runs, and what ended here and is kept for its home, by job."""
+        """Return the local tasks, sorted by job: those that are running, and those whose result the home has not
+        acknowledged.
+        """
         held = sorted(self.parts.executor.allocations().items())
         absence_of, orphans = self.parts.home.known_homes.describe_home, self.parts.executor.orphans
         return [
@@ -246,7 +265,7 @@ class Queries:
         ]
 
     def held_jobs(self, homes: Collection[str], job_filter: JobFilter) -> list[JobSummary]:
-        """Return the jobs of other homes that have tasks here, as far as this node knows them."""
+        """Return partial summaries of the jobs of `homes` that have tasks on this node."""
         held = self.parts.executor.allocations().values()
         return list(held_jobs(held, self.parts.node, homes, job_filter))
 
@@ -255,12 +274,12 @@ class Queries:
         return list(executor.learning.needs(executor.allocations()))
 
     def frozen(self) -> dict[AllocationId, int]:
-        """Return what this node froze for jobs of higher tiers, or is about to, and the jobs."""
+        """Map each allocation that is frozen, or about to be frozen, by preemption to the job that preempted it."""
         held = self.parts.executor.allocations().items()
         return {id_: each.frozen_for.job for id_, each in held if each.frozen_for is not None}
 
     def forecast(self, owner: str, spec: JobSpec, now: float) -> Forecast:
-        """Return what would become of this job; raises InvalidSpec unless it could be taken of this owner."""
+        """Predict where and when a job would start. Raises InvalidSpec if this owner could not submit it."""
         unix_s = self.parts.clock.unix_s(now)
         spec = self.validate_for(owner, spec, unix_s)
         job = Job(JobRecord(0, owner, spec, unix_s), now)
@@ -287,13 +306,16 @@ class Queries:
         )
 
     def feasible_nodes(self, owner: str, spec: JobSpec, now: float) -> list[str]:
-        """Return the nodes that could take a task of this job, were they empty; InvalidSpec as `forecast`."""
+        """Return the nodes that could run a task of this job if they were empty. Raises InvalidSpec like `forecast`."""
         spec, view = self.validate_for(owner, spec, self.parts.clock.unix_s(now)), self.parts.view
         constraints = requirements(spec)
         return [node.name for node in view.nodes() if view.is_feasible_on(node.name, spec.request, constraints)]
 
     def runtimes(self, spec: JobSpec) -> tuple[str, ...]:
-        """Return what runs tasks on the nodes that could take one of this job; all nodes' where these are alike."""
+        """Return the runtimes of the nodes that could run this job.
+
+        If all nodes use one runtime, return that runtime.
+        """
         all_runtimes = self.parts.view.label_values(RUNTIME, Resources(), ())
         return (
             all_runtimes
@@ -302,7 +324,10 @@ class Queries:
         )
 
     def warnings(self, owner: str, spec: JobSpec, now: float) -> list[JobWarning]:
-        """Return why a job would wait however little else ran; nothing of one that can't be taken of this owner."""
+        """Return the reasons why a job would wait even in an idle cluster.
+
+        A job that the policy rejects has no warnings.
+        """
         absent = ((each, self.parts.home.eligibility.unavailable_reason(each)) for each in spec.queueing.after)
         warnings = [self._missing_dependency_warning(each, reason) for each, reason in absent if reason]
         limits = describe_exceeded_quotas(self.parts.settings.settings, owner, spec)
@@ -310,7 +335,7 @@ class Queries:
         plain = spec.gang is None and next(self.parts.settings.settings.of_kind(Partition), None) is None
         reserved = self.parts.job_policy.reserved_nodes(spec, now)
         if plain and not reserved and self.parts.view.is_feasible(spec.request, requirements(spec)):
-            return warnings  # so nearly all end here, at no cost
+            return warnings  # Fast path for almost all jobs.
         unix_s = self.parts.clock.unix_s(now)
         try:
             spec = self.parts.job_policy.apply(owner, spec, unix_s)
@@ -331,16 +356,16 @@ class Queries:
         return JobWarning(f"{format_dependency(dependency)}: {reason}", code)
 
     def validate_for(self, owner: str, spec: JobSpec, unix_s: float) -> JobSpec:
-        """Return the job as it would be queued; raises InvalidSpec unless it could be taken of this owner."""
+        """Return the spec as it would be queued. Raises InvalidSpec if this owner could not submit it."""
         validate(spec)
         return self.parts.job_policy.apply(owner, spec, unix_s)
 
     @property
     def timelines(self) -> tuple[Timeline, ...]:
-        """Those that this home answers for, newest first."""
+        """The timelines that this home is responsible for, newest first."""
         return self.parts.home.job_ids.timelines
 
     @property
     def leader(self) -> str:
-        """The node that should keep the queue's order, as this node sees it."""
+        """The node that should be the queue leader, according to this node's view."""
         return self.parts.view.leader

@@ -1,10 +1,14 @@
-"""One node's scheduler: home, queue leader and executing node behind one interface.
+"""The scheduler of one node, which combines the home, queue leader and executing node roles.
 
-Owns the one mutating entry, `handle(now, event) -> Outcome`: first make the changes durable, then carry out the
-actions. Two tables say which part (`components.py`) handles each event and each message; the parts enter their timers
-in a third (`core/timers.py`). Owns the order in which parts get an event, because one may need what another learnt from
-it; does not know what they do with it. Pure: no clock, no I/O; time is an argument, randomness a seed. An event that
-raises has changed nothing.
+`handle(now, event) -> Outcome` is the only entry point that changes state. The caller must make the outcome's changes
+durable before it executes the actions.
+
+Two dispatch tables map each event and each message to a component (see `components.py`). The components register their
+timer handlers in `core/timers.py`. This module also fixes the order in which components receive an event, because a
+component can depend on state that another one updates.
+
+The scheduler is deterministic and performs no I/O. Time is an argument, and randomness comes from a seed. An event that
+raises an exception leaves the state unchanged.
 """
 
 from __future__ import annotations
@@ -43,7 +47,7 @@ from scheduler.settings.replication import GOSSIP_KEY
 
 
 class Scheduler(Queries):
-    """The machine. `boot_epoch` must be higher at each start of this node's agent."""
+    """The scheduling state machine of one node. `boot_epoch` must increase with every start of the node's agent."""
 
     def __init__(self, config: SchedulerConfig, node: str, number: int, boot_epoch: int, seed: int) -> None:
         super().__init__(Components(config, node, number, boot_epoch), seed)
@@ -55,7 +59,10 @@ class Scheduler(Queries):
         self.parts.timers.handle(expected_homes=self._forget_expected)
 
     def restore(self, now: float, unix_s: float, rows: Rows) -> Outcome:
-        """Begin: with empty rows at the first start, with the ledger's rows at any later one. Call it once, first."""
+        """Initialize the state from the ledger's rows, which are empty at the first start.
+
+        Call this once, before `handle`.
+        """
         fx, parts = Effects(now), self.parts
         parts.leader.epoch_seen = parts.executor.reporter.epoch = get_meta_number(rows, "epoch")
         parts.clock.sync(now, unix_s)
@@ -74,7 +81,10 @@ class Scheduler(Queries):
         return self._finish(fx)
 
     def handle(self, now: float, event: events.Event) -> Outcome:
-        """Take one event; everything due by `now` is done too. Raises SchedulerError and then has changed nothing."""
+        """Process one event, and all timers that are due at `now`.
+
+        Raises SchedulerError without changing any state if the event is rejected.
+        """
         fx, timers = Effects(now), self.parts.timers
         self.parts.clock.sync(now, getattr(event, "unix_s", 0.0))
         fx.answer = self._events[type(event)](fx, event)
@@ -83,12 +93,13 @@ class Scheduler(Queries):
             fx.report_only = False
             timers.fire(fx, key)
         if fx.report_only and self.parts.leader.is_idle:
-            # Most of what a large cluster's nodes hear: no part has anything to do about it before it is asked.
+            # Fast path for node reports, which are most events in a large cluster. No component reacts to them
+            # directly.
             return fx.outcome()
         return self._finish(fx)
 
     def next_timer(self) -> float | None:
-        """Return when `handle(now, Timer())` is due next, if ever."""
+        """Return the time at which `handle(now, Timer())` must be called next, or None if no timer is set."""
         return self.parts.timers.next()
 
     def _finish(self, fx: Effects) -> Outcome:
@@ -112,7 +123,7 @@ class Scheduler(Queries):
             self.counts[event] += times
         return fx.outcome()
 
-    # --- events
+    # --- Events
 
     def _event_handlers(self) -> dict[type[events.Event], Callable[[Effects, Any], Any]]:
         home, node, sites, services = (
@@ -235,14 +246,14 @@ class Scheduler(Queries):
             case events.MemberLeft():
                 failed = self.parts.view.membership(event.node) is Membership.FAILED
                 self.parts.view.set_membership(event.node, Membership.LEFT)
-                if not failed:  # a host that was lost and is removed doesn't have its tasks wait anew
+                if not failed:  # Removing a failed host does not restart the grace period.
                     self.parts.home.on_node_unreachable(fx, event.node, self.parts.config.left_grace_s)
         self.parts.leader.on_home_unreachable(fx, event.node)
         self.parts.executor.on_home_unreachable(fx, event.node)
         self.parts.executor.reporter.clock_check.forget(event.node)
 
     def _forget(self, fx: Effects, node: str) -> None:
-        """Gossip has forgotten a node for good, and so do we, once no task of ours is bound to it."""
+        """Discard the state of a node that gossip has dropped permanently, once no local job has a task on it."""
         if node != self.node and not self.parts.view.alive(node):
             self.parts.home.on_forgotten(fx, node)
             self.parts.leader.on_forgotten(node)
@@ -279,7 +290,7 @@ class Scheduler(Queries):
             self.parts.home.queue_client.on_leader_status(event.node, leader_status)
 
     def _on_node_gossip(self, fx: Effects, event: events.GossipReceived) -> None:
-        """What a node says of itself, in up to three parts."""
+        """Handle one of the three parts of a node's gossiped state: its report, its overflow labels or its load."""
         node = self.parts.view.get(event.node)
         if event.key == REPORT_KEY:
             report = decode_gossip(event.value, Report)
@@ -301,7 +312,7 @@ class Scheduler(Queries):
             self.parts.home.on_home_changed(fx, report.node)
         self.parts.executor.reporter.clock_check.on_report(fx.now, report)
 
-    # --- messages of other nodes' machines, and epochs, which nearly all of them carry
+    # --- Messages from other schedulers, and the leader epochs that most of them carry
 
     def _on_messages(self, fx: Effects, event: events.MessagesReceived) -> None:
         decoded = [codec.decode(message) for message in (event.message, *event.more)]
@@ -421,7 +432,7 @@ class Scheduler(Queries):
 
 
 def _with_newest_report(items: list[messages.Item]) -> list[messages.Item]:
-    """Keep only the newest of a node's reports, in the place of the first: it includes the others."""
+    """Replace all reports in `items` with the newest one, which supersedes the others, at the position of the first."""
     reports = [item for item in items if isinstance(item, messages.ReportUpdate)]
     if len(reports) < 2:
         return items

@@ -1,7 +1,8 @@
-"""Copies a node's lasting state: the unfinished jobs of its home, and the allocations that it holds.
+"""Take a snapshot of a node's durable state: its home's unfinished jobs and its local allocations.
 
-Pure reading, for planners that try something on a copy of the cluster. A page is bounded, in jobs and in tasks, and the
-next one begins after it. Commands, environments and secrets are left out, as planning does not need them.
+Planners use snapshots to simulate changes on a copy of the cluster. Snapshots are paginated, and each page has a
+bounded number of jobs and tasks. Command arguments, environments and secrets are omitted, because planning does not
+need them.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ CHARGES_MAX = 1_000
 
 
 class AllocationCopy(msgspec.Struct, frozen=True):
-    """An allocation as its node holds it; `ends_in_s` by the time limit, None for what has none to end by."""
+    """A local allocation. `ends_in_s` is the time until its time limit, or None if it has no expected end."""
 
     id: str
     home: str
@@ -41,19 +42,19 @@ class AllocationCopy(msgspec.Struct, frozen=True):
 
 
 class JobCopy(msgspec.Struct, frozen=True):
-    """A job that has not ended: its tasks that were tried and have not ended, and the others that have, by state.
-
-    `tasks_left_out`: the number of live tasks that the page has no room for.
-    """
+    """An unfinished job."""
 
     record: JobRecord
     tasks: tuple[tuple[int, TaskRecord], ...] = ()
+    """The unfinished tasks that have been attempted, with their indices."""
     ended: tuple[tuple[str, int, int], ...] = ()
+    """The finished tasks, as (state, first index, last index)."""
     tasks_left_out: int = 0
+    """The number of unfinished tasks that did not fit on the page."""
 
 
 class Rules(msgspec.Struct, frozen=True):
-    """What decides on this node, and how far it lets itself be overcommitted."""
+    """The node's scheduling policies and overcommit ratios."""
 
     policy: str
     near_equal_permille: int
@@ -65,24 +66,24 @@ class Rules(msgspec.Struct, frozen=True):
 
 
 class NodeSnapshot(msgspec.Struct, frozen=True):
-    """One page. `report`, `rules`, `settings`, `charges` (core seconds, decayed, by account and user) and `held` are
-    on the first; `next` is where the following page begins, None after the last.
-    """
+    """One page of a snapshot. Only the first page has `report`, `rules`, `settings`, `charges` and `held`."""
 
     node: str
     unix_s: float
     jobs: tuple[JobCopy, ...] = ()
     next: int | None = None
+    """The cursor of the next page, or None on the last page."""
     report: Report | None = None
     rules: Rules | None = None
     settings: tuple[tuple[str, AnySetting], ...] = ()
     charges: tuple[tuple[str, str, float], ...] = ()
+    """The decayed usage, as (account, user, core seconds)."""
     held: tuple[AllocationCopy, ...] = ()
     held_left_out: int = 0
 
 
 def copy_jobs(node: str, unix_s: float, jobs: Mapping[int, Job], after: int, count: int) -> NodeSnapshot:
-    """Return a page of unfinished jobs with ids above `after`, at most `count` of them."""
+    """Return a page of at most `count` unfinished jobs with IDs above `after`."""
     copies: list[JobCopy] = []
     tasks = 0
     for job_id in sorted(job_id for job_id, job in jobs.items() if job_id > after and not job.finished):
@@ -101,7 +102,7 @@ def copy_node(
     usage: UsageCounters,
     now: float,
 ) -> NodeSnapshot:
-    """Return the first page: with what the node holds, says of itself and counted."""
+    """Add the node's report, rules, settings, usage and allocations to the first page."""
     held, omitted = _allocations(executor, now)
     charges = usage.charges_s(now, settings.ranking.half_life_s, partial(charged_account, settings))
     by_usage = sorted(((*key, round(charge_s, 3)) for key, charge_s in charges.items()), key=lambda each: -each[2])

@@ -1,6 +1,6 @@
-"""Decodes files that people wrote, recognises those that are no text, and locates errors in TOML.
+"""Decode user-written text files, detect files that are not text, and describe TOML errors.
 
-Pure, and here because both `node` and `sim` read files that people wrote, while neither may know the other.
+This module is here because both `node` and `sim` read such files, and neither may import the other.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ DEPTH_MAX = 64
 TOO_DEEP = f"is nested more than {DEPTH_MAX} levels deep, which is the limit"
 NUMBER_LENGTH_MAX = 100
 """The most characters of a number in TOML. Python refuses to convert numbers with thousands of digits."""
-# UTF-32 begins as UTF-16 does, so it goes first.
+# The UTF-32 marks come first, because the UTF-16 mark is a prefix of one of them.
 _BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),
@@ -54,25 +54,25 @@ _WORD_SEPARATOR = re.compile(rb"[\s,;|\"']")
 
 
 class BadText(ValueError):
-    """Bytes that are no text, or not in an encoding that can be told; says where, and what to do."""
+    """The bytes are not text, or cannot be decoded. The message gives the location and a remedy."""
 
 
 def detect_archive_format(head: bytes) -> str:
-    """Return what a file is packed with, "" for nothing known."""
+    """Return the archive or compression format of a file that starts with `head`, or "" if none is recognized."""
     if head[257:262] == b"ustar":
         return "tar"
     return next((name for name, magic in _ARCHIVE_MAGIC.items() if magic.match(head)), "")
 
 
 def describe_non_text(head: bytes) -> str:
-    """Return what a file is that people mistake for text, and what to do; "" for one that may be text."""
+    """Return a description and remedy if a file is of a kind that is often mistaken for text, or else ""."""
     kind = next((kind for kind, magic in _NON_TEXT_MAGIC.items() if magic.match(head)), "")
     archive_format = detect_archive_format(head)
     return kind or (f"is a {archive_format} archive; extract it first" if archive_format else "")
 
 
 def detect_encoding(head: bytes) -> str:
-    """Return the name of the encoding: UTF-8, unless a mark or the zeros of UTF-16 say otherwise."""
+    """Detect a file's encoding from a byte order mark or the zero bytes of UTF-16. The default is UTF-8."""
     marked = next((name for mark, name in _BYTE_ORDER_MARKS if head.startswith(mark)), None)
     if marked:
         return marked
@@ -83,7 +83,7 @@ def detect_encoding(head: bytes) -> str:
 
 
 def decode_text(content: bytes) -> str:
-    """Return a whole file's text, its lines ended by newlines alone; raises BadText."""
+    """Decode a whole file and normalize its line endings to newlines. Raises BadText."""
     if reason := describe_non_text(content[:SAMPLE_BYTES]):
         raise BadText(reason)
     try:
@@ -95,11 +95,11 @@ def decode_text(content: bytes) -> str:
 
 
 def parse_toml(text: str) -> dict[str, Any]:
-    """Return what a TOML file's text holds; raises BadText, with the sign where it goes wrong."""
+    """Parse TOML text. Raises BadText, whose message includes the offending character."""
     import tomllib
 
     _check_toml_limits(text)
-    # A no-break space looks like a space, and typographic quotes like quotes: the sign is what helps.
+    # Show the offending character, because no-break spaces and typographic quotes look like their ASCII forms.
     try:
         tables = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
@@ -164,7 +164,7 @@ def parse_json(text: str) -> Any:
 
 
 def describe_field_error(error: Exception) -> tuple[str, str]:
-    """Return the field of a TOML file that msgspec refuses, and why, in TOML's terms."""
+    """Return the field and the reason of a msgspec validation error, in TOML terms."""
     reason, _, path = str(error).partition(" - at `$")
     field = path.removesuffix("`").replace("[...]", "").removeprefix(".")
     if fault := _FIELD_ERROR.fullmatch(reason):
@@ -176,7 +176,7 @@ def describe_field_error(error: Exception) -> tuple[str, str]:
 
 
 def translate_type_names(reason: str) -> str:
-    """Translate msgspec's names of types in a message into TOML's."""
+    """Replace msgspec's type names in a message with their TOML equivalents."""
     return re.sub("`([^`]*)`", _translate_union, f"{reason[:1].lower()}{reason[1:]}")
 
 
@@ -188,7 +188,7 @@ def _translate_union(match: re.Match[str]) -> str:
 
 
 def undecodable_word(error: UnicodeDecodeError) -> str:
-    """Return the word that is not UTF-8, as Windows-1252 has it, for a message."""
+    """Return the word that is not valid UTF-8, decoded as Windows-1252 and quoted for an error message."""
     around = error.object[max(0, error.start - 20) : error.start], error.object[error.start : error.start + 20]
     word = _WORD_SEPARATOR.split(around[0])[-1] + _WORD_SEPARATOR.split(around[1])[0]
     return repr(word.decode("cp1252", "replace"))

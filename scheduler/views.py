@@ -1,5 +1,4 @@
-"""Jobs, tasks, nodes and the queue as the scheduler shows them: read-only. The API's JSON is
-node/api/schema/documents.py."""
+"""Read-only views of jobs, tasks, nodes and the queue. node/api/schema/documents.py defines their JSON form."""
 
 from __future__ import annotations
 
@@ -25,7 +24,7 @@ from scheduler.placement.node import Membership
 from scheduler.queue.leader import QueueLeader
 
 RANGES_LISTED_MAX = 5_000
-"""The most ranges of never attempted tasks that a job is shown with."""
+"""The maximum number of index ranges that a job's list of unattempted tasks shows."""
 
 
 class TaskView(msgspec.Struct, frozen=True):
@@ -41,16 +40,16 @@ class TaskView(msgspec.Struct, frozen=True):
     started_unix_s: float = 0.0
     previous: tuple[PreviousAttempt, ...] = ()
     time_limit_s: float | msgspec.UnsetType | None = msgspec.UNSET
-    """Where it is another than the job's."""
+    """The task's time limit, if it differs from the job's."""
 
     @property
     def freeze_totals(self) -> FreezeTotals:
-        """How often and how long its newest attempt stood still for higher tiers, without what goes on now."""
+        """The number and total duration of the latest attempt's completed freezes for higher-tier jobs."""
         return (self.result.stood if self.result is not None else self.condition.freeze_totals) or FreezeTotals()
 
 
 class JobFacts(msgspec.Struct, frozen=True):
-    """What is always told of a job; `counts` has the number of tasks in each state."""
+    """The fields that all views of a job have. `counts` is the number of tasks in each state."""
 
     id: int
     name: str
@@ -62,28 +61,30 @@ class JobFacts(msgspec.Struct, frozen=True):
 
 
 class JobSummary(JobFacts, frozen=True):
-    """One line of a list of jobs; `frozen` tasks are running, too.
-
-    `waits_for`: one word for what keeps it from starting (a PendingReason's kind, else limit, priority or resources).
-    `tasks` are those asked for with the list; `untouched`: the indices that were never attempted, from first to last.
-    `untried`: the same as lists such as `0-24,30`, by what becomes of them: waiting, held, cancelled.
-    """
+    """One row of a job list."""
 
     frozen: int = 0
+    """The number of frozen tasks. They also count as running."""
     unhealthy: int = 0
     spec: JobSpec | None = None
     started_unix_s: float = 0.0
     ended_unix_s: float = 0.0
     waits_for: str = ""
+    """The kind of reason why the job is waiting: the kind of a `PendingReason`, or "limit", "priority" or
+    "resources".
+    """
     why: str = ""
     tasks: tuple[TaskView, ...] = ()
+    """The tasks that the list request selected."""
     untouched: tuple[int, int] | None = None
+    """The first and last index among the tasks that were never attempted."""
     untried: dict[str, str] = {}
+    """The tasks that were never attempted, as lists such as `0-24,30`, keyed by "waiting", "held" and "cancelled"."""
     schedule: str = ""
 
 
 class JobView(JobFacts, frozen=True):
-    """A whole job; `tasks` are those asked for, untouched ones of an array filled in."""
+    """The full view of a job. `tasks` has the requested tasks, including array tasks that were never attempted."""
 
     spec: JobSpec
     tasks: tuple[TaskView, ...]
@@ -92,7 +93,7 @@ class JobView(JobFacts, frozen=True):
 
 
 class NodeStatus(msgspec.Struct, frozen=True):
-    """A node as another one sees it: what gossip says of it, and its newest report (None before the first)."""
+    """A node's membership state and its latest report. The report is None until the first one arrives."""
 
     name: str
     number: int
@@ -101,10 +102,7 @@ class NodeStatus(msgspec.Struct, frozen=True):
 
 
 class HeldTask(msgspec.Struct, frozen=True):
-    """A task as the node that runs it knows it. `ended`: how, while its home has not heard of it; "" before.
-
-    `home_away`: why its home can't be asked, or that it no longer knows the task; "" if it can.
-    """
+    """A task as seen by the node that runs it."""
 
     job: int
     index: int
@@ -117,41 +115,46 @@ class HeldTask(msgspec.Struct, frozen=True):
     cpu_milli: int
     memory_bytes: int
     ended: str = ""
+    """A description of the result that the home has not acknowledged yet, or "" while the task is running."""
     home_away: str = ""
+    """The reason why the home is unreachable or has no record of the task, or "" if neither applies."""
 
 
 class QueueLength(NamedTuple):
-    """How many jobs wait, as the leader knows: in all, those that hold others up, and those in line for a place.
-
-    `startable_wait_s`: for how long the oldest has waited that there is room for. It starts at once while all is well.
-    """
+    """The leader's queue statistics."""
 
     known: int
+    """The total number of pending jobs."""
     waiting: int
+    """The number of pending jobs that later jobs must wait behind."""
     queued: int
+    """The number of jobs that are queued for placement."""
     oldest_wait_s: float
     startable_wait_s: float = 0.0
+    """The waiting time of the oldest job for which capacity is available.
+
+    In a healthy cluster, such a job starts immediately.
+    """
 
 
 class WaitingView(msgspec.Struct, frozen=True):
-    """A job in the leader's line; `position` 0 is next, -1 is set aside or has all its orders on their way.
-
-    `quota`: the one that has no room for it, and so it is aside. `start_in_s`: when its reservation begins,
-    None without one. `making_room`: on how many nodes lower tiers give way to it. `cpu_milli` and `memory_bytes` are
-    what each of its tasks asks for.
-    """
+    """A job in the leader's queue. `cpu_milli` and `memory_bytes` are the request of each task."""
 
     job: int
     home: str
     wanted: int
     priority: int
     position: int
+    """0 is the head of the queue. -1 means that the job is set aside, or that all its directives are in flight."""
     owner: str = ""
     account: str = ""
     waiting_s: float = 0.0
     quota: str = ""
+    """The exhausted quota for which the job is set aside, if any."""
     start_in_s: float | None = None
+    """The time until the job's reservation starts, or None if it has no reservation."""
     making_room: int = 0
+    """The number of nodes on which lower-tier tasks are being preempted for the job."""
     cpu_milli: int = 0
     memory_bytes: int = 0
 
@@ -162,7 +165,7 @@ def _facts(job: Job, home: str) -> tuple[int, str, str, State, str, float, dict[
 
 
 def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> JobSummary:
-    """Return one line about a job. Its cost only grows with the number of tasks that need words of their own."""
+    """Return a job's summary. The cost grows only with the number of tasks that are described individually."""
     record = job.record
     frozen = sum(each.frozen for each in job.conditions.values())
     unhealthy = sum(each.health is HealthState.UNHEALTHY for each in job.conditions.values())
@@ -185,7 +188,7 @@ def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> Job
 
 
 def _listed_indices(job: Job, tasks: ShownTasks) -> Iterable[int]:
-    """Yield the tasks to show: those that are somewhere or wait to be tried again, or all that were ever attempted."""
+    """Return the indices of the tasks to list: the attempted but unfinished ones, or all that were ever attempted."""
     match tasks:
         case ShownTasks.NONE:
             return ()
@@ -196,7 +199,7 @@ def _listed_indices(job: Job, tasks: ShownTasks) -> Iterable[int]:
 
 
 def _unattempted_bounds(job: Job) -> tuple[int, int] | None:
-    """Return the first and the last index that was never attempted; tasks that wait one by one have no such order."""
+    """Return the first and last index among the tasks that were never attempted, or None if there are none."""
     if not job.untouched:
         return None
     free, held = job.unattempted_ranges
@@ -205,7 +208,7 @@ def _unattempted_bounds(job: Job) -> tuple[int, int] | None:
 
 
 def _unattempted_by_state(job: Job) -> dict[str, str]:
-    """Return the tasks that were never attempted as lists of indices, by what becomes of them."""
+    """Return the tasks that were never attempted as index lists, keyed by "waiting", "held" and "cancelled"."""
     free, held = job.unattempted_ranges
     if job.record.cancelled:
         by_state = {"cancelled": union_ranges(free, held, job.record.cancelled_tasks)}
@@ -215,7 +218,7 @@ def _unattempted_by_state(job: Job) -> dict[str, str]:
 
 
 def _format_indices(job: Job, positions: Ranges) -> str:
-    """Write tasks as `0-24,30`, or `0-20:5` where the job has every fifth."""
+    """Format task indices as `0-24,30`, or as `0-20:5` for an array with a step."""
     array = job.spec.array or ArrayRange()
     step, shown = array.step, positions[:RANGES_LISTED_MAX]
     ranges: Ranges = tuple((job.indices[first], job.indices[last]) for first, last in shown)
@@ -226,7 +229,10 @@ def _format_indices(job: Job, positions: Ranges) -> str:
 
 
 def _waits_for(job: Job) -> tuple[str, str]:
-    """Return a word for what keeps a job's tasks from starting, and a few more; empty where none waits."""
+    """Return the kind and the text of the reason why a job's tasks are waiting.
+
+    Both are empty if no task is waiting.
+    """
     if job.finished or not job.waiting:
         return "", ""
     if job.pending_reasons:
@@ -239,7 +245,10 @@ def _waits_for(job: Job) -> tuple[str, str]:
 
 
 def chosen_tasks(job: Job, tasks: Ranges, states: Collection[State]) -> Iterable[int] | None:
-    """Return the indices of a job's tasks that are among `tasks` and in one of `states`, () for any; None: all."""
+    """Return the indices of the tasks that are in `tasks` and in one of `states`.
+
+    An empty filter matches all tasks. Return None if both filters are empty.
+    """
     if not tasks and not states:
         return None
     chosen = (
@@ -258,7 +267,7 @@ def _state(job: Job, index: int) -> State:
 def job_view(
     job: Job, home: str, pending_reason: str, chosen: Iterable[int] | None, first: int, count: int | None
 ) -> JobView:
-    """Return a job with `count` of its tasks (None: all), beginning with the `first`-th; `chosen`: of these alone."""
+    """Return a job with `count` of its tasks (None for all), starting at offset `first` among the `chosen` tasks."""
     end = None if count is None else first + count
     indices = islice(chosen, first, end) if chosen is not None else job.indices[first:end]
     record = job.record
@@ -307,7 +316,7 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
 
 
 def held_task(held: LocalAllocation, home_status: str) -> HeldTask:
-    """Return a task that this node runs, or that ended here and is kept for its home."""
+    """Return the view of a local task that is running, or whose result the home has not acknowledged."""
     allocation, result = held.allocation, held.result
     return HeldTask(
         job=allocation.id.job,
@@ -326,7 +335,10 @@ def held_task(held: LocalAllocation, home_status: str) -> HeldTask:
 
 
 def startable_wait_s(leader: QueueLeader, view: ClusterView, now: float) -> float:
-    """Return for how long the oldest job has waited that has its order already, or is first and would find room."""
+    """Return the longest waiting time among the jobs that could start now.
+
+    These are the jobs that already have a placement directive, and the head of the queue if it fits on a node.
+    """
     waitlist = leader.waitlist
     startable = [entry for entry in waitlist.entries.values() if entry.directives]
     if waitlist.queue:
@@ -338,10 +350,10 @@ def startable_wait_s(leader: QueueLeader, view: ClusterView, now: float) -> floa
 
 
 def queue_view(leader: QueueLeader, now: float, owner: str | None, count: int | None) -> list[WaitingView]:
-    """Return the waiting jobs in order, if this node leads; those set aside come last, with position -1.
+    """Return the first `count` waiting jobs in order, optionally for one owner only, if this node is the leader.
 
-    Of all jobs, or of one owner's, the first `count`: there may be 100,000, and the agent answers no other request
-    meanwhile.
+    Jobs that are set aside come last, with position -1. The limit matters because the queue can have 100,000 jobs, and
+    the agent serves no other request during this call.
     """
     starts_s, queued = leader.expected_starts_s(), len(leader.waitlist.queue)
     shown = (

@@ -1,6 +1,17 @@
-"""Fofoca tries: the machines of `scheduler` and `cluster` in virtual time. These names are for users of the library.
+"""Simulate Fofoca clusters and replay workload traces in virtual time.
 
-They are imported when asked for, so that one part costs nothing to those who need another.
+The names exported here are the public library interface. They are imported lazily, so a program pays only for the parts
+that it uses. Invalid arguments and unreadable files raise `SimulationError`.
+
+- `traces` reads workload traces, such as SWF files and Slurm's accounting. Start with `read_batch`.
+- `replay` runs a workload against a single planner with a complete, current view of the cluster. Start with
+  `replay_jobs`, `place` and `overcommit`.
+- `results` computes metrics and writes HTML reports. Start with `summarise`.
+- `planning` sizes clusters, sweeps parameters and forecasts the effect of changes. Start with `size` and `what_if`.
+- `agents` and `gossip` run the real state machines of `scheduler` and `cluster` on a simulated network.
+- `faults` injects crashes, partitions and message loss, and checks the system's guarantees.
+
+`kernel.py` provides the virtual clock and the seeded random streams, and `network.py` provides the simulated network.
 """
 
 from __future__ import annotations

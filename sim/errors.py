@@ -1,17 +1,21 @@
-"""What a simulation's user can get wrong, in one place: each message names the thing, its value and what is right.
+"""Errors for invalid input to a simulation.
 
-Bugs of ours are not here: they raise whatever they raise.
+Each message identifies the input, its value and the values that are accepted. Internal bugs do not use these classes.
 """
 
 from __future__ import annotations
 
 
 class SimulationError(Exception):
-    """The caller's fault; nothing was simulated and nothing written. Its text is one line for a user's eyes."""
+    """Base class for errors in the caller's input.
+
+    Nothing was simulated or written when this error is raised. The message is a single line that can be shown to a
+    user.
+    """
 
 
 class BadTrace(SimulationError):
-    """A file that cannot be read, or a line in it that makes no sense."""
+    """A file cannot be read, or it contains an invalid line."""
 
     def __init__(self, path: str, why: str, line: int = 0) -> None:
         super().__init__(f"{path}{f':{line}' if line else ''}: {why}")
@@ -21,7 +25,10 @@ class BadTrace(SimulationError):
 
 
 class BadValue(SimulationError):
-    """An argument that can't be: its name, its value, and what would be right."""
+    """An argument has an invalid value.
+
+    `expected` is one or more complete sentences that describe the accepted values.
+    """
 
     def __init__(self, name: str, value: object, expected: str) -> None:
         super().__init__(f"{name}: {value} is not valid. {expected}")

@@ -1,7 +1,7 @@
-"""What programs print as JSON, as the tables that the readers know: `sacct --json`, `kubectl get pods|nodes -o json`.
+"""Convert the output of `sacct --json` and `kubectl get pods|nodes -o json` to CSV tables.
 
-Owns these forms and nothing of what values mean: the readers of Slurm's columns, of pods and of nodes do the rest.
-(Slurm's OpenAPI data parsers; Kubernetes API, core/v1.)
+This module handles only the structure of the documents. The readers for Slurm jobs, pods and nodes interpret the
+resulting columns. The formats are defined by Slurm's OpenAPI data parsers and by the Kubernetes core/v1 API.
 """
 
 from __future__ import annotations
@@ -30,7 +30,10 @@ Row = Iterable[object]
 
 
 def as_table(text: str) -> str | None:
-    """Return the table that a JSON document is, None for one of another kind; ValueError if it is no JSON."""
+    """Convert a JSON document to CSV text, or return None if it is not a list of Slurm jobs, pods or nodes.
+
+    Raises ValueError if the text is not valid JSON or an item is malformed.
+    """
     check_json_depth(text)
     try:
         document = msgspec.json.decode(text)
@@ -87,7 +90,10 @@ def _job_row(job: Mapping[str, Any]) -> Row:
 
 
 def _number(value: object) -> object:
-    """Newer versions say of a number whether it is set and whether it is infinite; "" stands for no number."""
+    """Return a number from Slurm's JSON, or "" if the number is unset or infinite.
+
+    Newer Slurm versions wrap numbers in an object with `set` and `infinite` flags.
+    """
     if isinstance(value, dict):
         value = value.get("number") if value.get("set") and not value.get("infinite") else None
     return "" if value is None else int(value) if isinstance(value, float) and value.is_integer() else value
@@ -110,7 +116,7 @@ def _pod_row(pod: Mapping[str, Any]) -> Row:
 
 
 def _container_request(container: Mapping[str, Any], name: str) -> float:
-    """What a container asks for; where it has limits alone, these."""
+    """Return a container's request for a resource, or its limit if it has no request."""
     resources = container.get("resources") or {}
     return _amount({**(resources.get("limits") or {}), **(resources.get("requests") or {})}, name)
 
@@ -133,7 +139,10 @@ def _node_row(node: Mapping[str, Any]) -> Row:
 
 
 def _amount(amounts: Mapping[str, object], name: str) -> float:
-    """Return an amount; GPUs are all extended resources whose names end so, such as nvidia.com/gpu."""
+    """Return the amount of a resource.
+
+    For "gpu", sum all extended resources whose names end in `/gpu`, such as `nvidia.com/gpu`.
+    """
     matches: Callable[[str], bool] = (lambda each: each.endswith("/gpu")) if name == "gpu" else name.__eq__
     return sum(_quantity(str(value)) for each, value in amounts.items() if matches(each))
 

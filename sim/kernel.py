@@ -1,20 +1,19 @@
-"""The simulator's clock: an event heap, virtual time and one seed.
+"""The simulator's event loop: an event heap, a virtual clock and seeded random streams.
 
-Owns the order of events and every random stream. It knows nothing of networks, nodes or machines, and never looks at
-the wall clock. The same seed and the same calls give the same run, byte for byte (the idea of FoundationDB's and
-TigerBeetle's simulators).
+The kernel is independent of networks, nodes and state machines, and it never reads the wall clock. The same seed and
+the same calls reproduce a run exactly, as in the simulators of FoundationDB and TigerBeetle.
 
     kernel = Kernel(seed=7)
-    kernel.at(2.5, callback, *arguments)      -> Handle    run at virtual second 2.5 (never before `now`)
-    kernel.after(0.2, callback, *arguments)   -> Handle    run 0.2 s from now
-    handle.cancel()                                        safe at any time, also after it ran
-    kernel.random("node", "n7", "probe")      -> random.Random    a stream of its own for that id, drawn from the seed
-    kernel.run_until(120.0)                   run all that is due up to and including 120.0, then now == 120.0
-    kernel.run_until(120.0, until=predicate)  the same, but stop after the event that makes predicate() true
+    handle = kernel.at(2.5, callback, *arguments)  # Run at virtual second 2.5, but never before `now`.
+    kernel.after(0.2, callback, *arguments)        # Run 0.2 s from now.
+    handle.cancel()                                # Safe at any time, even after the event has run.
+    kernel.random("node", "n7", "probe")           # An independent `random.Random` for this ID.
+    kernel.run_until(120.0)                        # Run all events up to and including 120.0.
+    kernel.run_until(120.0, until=predicate)       # Stop early when `predicate()` becomes true.
     kernel.now, kernel.events_run
 
-Events at the same instant run in the order they were scheduled. A stream depends on the seed and on its id only, so a
-new consumer of randomness does not shift the draws of the others.
+Events with the same timestamp run in the order in which they were scheduled. A random stream depends only on the seed
+and the stream's ID, so adding a consumer of randomness does not change the values that other consumers draw.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ COMPACT_ABOVE = 10_000
 
 
 class Handle:
-    """One scheduled event, to cancel it."""
+    """A handle for cancelling a scheduled event."""
 
     __slots__ = ("_kernel", "arguments", "callback")
 
@@ -51,7 +50,7 @@ class Handle:
 
 
 class Kernel:
-    """Virtual time in seconds, starting at 0.0, and the heap of what is to happen."""
+    """A virtual clock, in seconds from 0.0, and the heap of scheduled events."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
@@ -62,7 +61,10 @@ class Kernel:
         self._cancelled = 0
 
     def at(self, time_s: float, callback: Callable[..., object], *arguments: Any) -> Handle:
-        """Schedule a call at a virtual time; a time already past means now, a time that is no number is our bug."""
+        """Schedule a call at a virtual time. A time in the past is treated as the current time.
+
+        Raises ValueError if the time is NaN, which indicates a bug in the caller.
+        """
         if math.isnan(time_s):
             raise ValueError("time_s: nan is not valid. Use a virtual time in seconds.")
         handle = Handle(self, callback, arguments)
@@ -74,12 +76,15 @@ class Kernel:
         return self.at(self.now + delay_s, callback, *arguments)
 
     def random(self, *stream: str | int) -> random.Random:
-        """Return a fresh generator for a stable id; the same seed and id always give the same draws."""
+        """Return a new random generator for a stream ID. The same seed and ID always produce the same values."""
         identity = repr((self.seed, stream)).encode()
         return random.Random(int.from_bytes(hashlib.blake2b(identity, digest_size=16).digest()))
 
     def run_until(self, end_s: float, until: Callable[[], bool] | None = None) -> None:
-        """Run everything due up to `end_s`, or until the predicate holds after an event."""
+        """Run all events up to and including `end_s`, and advance the clock to `end_s`.
+
+        If `until` returns True after an event, stop at the time of that event.
+        """
         heap = self._heap
         while heap and heap[0][0] <= end_s:
             time_s, _, handle = heapq.heappop(heap)
@@ -96,7 +101,8 @@ class Kernel:
         self.now = max(self.now, end_s)
 
     def _count_cancelled(self) -> None:
-        # Cancelled events stay in the heap until due; without this, timers reset all the time would grow it for ever.
+        # Cancelled events stay in the heap until they are due. Without compaction, timers that are reset constantly
+        # would make the heap grow without bound.
         self._cancelled += 1
         if self._cancelled > COMPACT_ABOVE and self._cancelled * 2 > len(self._heap):
             self._heap[:] = [entry for entry in self._heap if entry[2].callback is not None]

@@ -1,30 +1,19 @@
-"""The simulator's network: datagrams and request streams between named endpoints, and all that can go wrong there.
+"""A simulated network that carries datagrams and requests between named endpoints.
 
-Owns delay, loss, duplication, reordering, cuts and dead hosts. It knows nothing of what the bytes mean; payloads may be
-any object and are handed over as they are. Endpoints are named by any hashable value (a string, a (host, port) pair).
+The network models delay, loss, duplication, reordering, broken links and dead hosts. A payload can be any object and is
+delivered unchanged. An endpoint's name can be any hashable value, such as a string or a (host, port) pair.
 
     network = Network(kernel, Link(delay_min_s=0.0002, delay_max_s=0.001, loss=0.01))
     network.attach(name, on_datagram=f, on_request=g, on_refused=h)
-        f(source, payload)              a datagram arrived
-        g(source, payload, reply)       a request arrived; call reply(payload) at once, later or never
-        h(target)                       a datagram of ours met a host without that endpoint (ICMP port unreachable)
-    network.detach(name)                the process died; its host still refuses: senders hear h(name), requests REFUSED
-    network.set_host(name, up=False)    the host died or lost its cable: silence both ways; up=True brings it back
-    network.send(source, target, payload)               a datagram; loss, duplication and reordering apply
-    network.request(source, target, payload, on_reply, on_failure, timeout_s=...)   -> Request, with .cancel()
-        on_reply(payload)               at most once
-        on_failure(reason)              at most once, reason is REFUSED, UNREACHABLE (no connection before the time-out)
-                                        or SILENT (connected, but no reply before the time-out)
-    network.set_default(Link(...))                      how all links behave from now on
-    network.partition([a, b], [c, d])                   endpoints of different groups can't reach each other;
-                                                        one that is in no group reaches everybody
-    network.cut(source, target), network.mend(source, target)     one direction
-    network.heal()                                      undo partitions and cuts (hosts, attachments stay)
-    network.counters                                    datagrams sent, lost and cut
+    network.send(source, target, payload)
+    network.request(source, target, payload, on_reply, on_failure, timeout_s=2.0)
 
-Streams lose nothing: loss costs them delay (a retransmission time each), a cut in either direction starves them.
-Whether a payload passes is decided at sending and checked for cuts again on arrival, so a cut also takes what is under
-way. Randomness is one stream a sender, named by it.
+Inject faults with `detach`, `set_host`, `set_default`, `partition` and `cut`. Undo cuts and partitions with
+`restore_link` and `heal`. `counters` has the number of datagrams that were sent, lost and blocked.
+
+Requests use reliable streams. Each lost packet delays a stream by a retransmission timeout, and a cut in either
+direction stalls it. Reachability is checked when a payload is sent and again when it arrives, so a cut also drops
+payloads in flight. Each sender has its own random stream, which is derived from its name.
 """
 
 from __future__ import annotations
@@ -46,7 +35,10 @@ Endpoint = Hashable
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """How one direction behaves. Delays in seconds, drawn uniformly; the rest are probabilities for each datagram."""
+    """The behaviour of one direction of a link.
+
+    Delays are in seconds and are drawn uniformly. `loss`, `duplicate` and `reorder` are probabilities per datagram.
+    """
 
     delay_min_s: float = 0.0002
     delay_max_s: float = 0.001
@@ -83,7 +75,7 @@ class NetworkCounters:
 
 @dataclass(slots=True, eq=False)
 class Request:
-    """One request under way; exactly one of its two callbacks is called, unless it is cancelled."""
+    """A request in flight. Exactly one of its two callbacks is called, unless the request is cancelled."""
 
     on_reply: Callable[[Any], object]
     on_failure: Callable[[str], object]
@@ -116,31 +108,47 @@ class Network:
         on_request: Callable[[Endpoint, Any, Callable[[Any], None]], object] | None = None,
         on_refused: Callable[[Endpoint], object] | None = None,
     ) -> None:
+        """Register an endpoint with its callbacks.
+
+        - `on_datagram(source, payload)` is called when a datagram arrives.
+        - `on_request(source, payload, reply)` is called when a request arrives. The handler can call `reply(payload)`
+          immediately, later or never.
+        - `on_refused(target)` is called when a datagram from this endpoint reaches a host without the target endpoint
+          (ICMP port unreachable).
+        """
         self._ports[name] = _Port(on_datagram, on_request, on_refused)
 
     def detach(self, name: Endpoint) -> None:
+        """Simulate the death of an endpoint's process. Its host stays up and refuses datagrams and requests."""
         self._ports.pop(name, None)
 
     def set_host(self, name: Endpoint, *, up: bool) -> None:
+        """Take a host down or bring it back up. A host that is down silently drops traffic in both directions."""
         if up:
             self._dead_hosts.discard(name)
         else:
             self._dead_hosts.add(name)
 
     def set_default(self, link: Link) -> None:
+        """Set the behaviour of all links from now on."""
         self._default = link
 
     def partition(self, *groups: Iterable[Endpoint]) -> None:
-        """Part the groups from each other, replacing the partition before; endpoints in no group reach everybody."""
+        """Isolate the groups from each other, replacing any previous partition.
+
+        An endpoint that is in no group can reach all other endpoints.
+        """
         self._groups = {name: number for number, group in enumerate(groups) for name in group}
 
     def cut(self, source: Endpoint, target: Endpoint) -> None:
+        """Block traffic from `source` to `target`. The opposite direction is not affected."""
         self._cuts.add((source, target))
 
     def restore_link(self, source: Endpoint, target: Endpoint) -> None:
         self._cuts.discard((source, target))
 
     def heal(self) -> None:
+        """Undo all partitions and cuts. Dead hosts stay down, and detached endpoints stay detached."""
         self._groups = {}
         self._cuts.clear()
 
@@ -155,6 +163,7 @@ class Network:
         return True
 
     def send(self, source: Endpoint, target: Endpoint, payload: Any) -> None:
+        """Send a datagram, subject to loss, duplication and reordering."""
         counters = self.counters
         counters.datagrams_sent += 1
         if not self.reachable(source, target):
@@ -179,6 +188,11 @@ class Network:
         *,
         timeout_s: float,
     ) -> Request:
+        """Send a request, and later call either `on_reply(payload)` or `on_failure(reason)`.
+
+        The reason is `REFUSED`, `UNREACHABLE` (no connection before the timeout) or `SILENT` (connected, but no reply
+        before the timeout).
+        """
         request = Request(on_reply, on_failure)
         request.timer = self._kernel.after(timeout_s, self._time_out, request)
         if self.reachable(source, target) and self.reachable(target, source):

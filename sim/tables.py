@@ -1,7 +1,8 @@
-"""Tables as text: where the columns of a format are, and its rows.
+"""Parse delimited text tables and locate their columns.
 
-Owns separators, quotes, and the search for the line that names the columns: titles may stand above it, and names may
-come in any order and letter case, quoted, or with other signs between words. What a value means is the format's.
+This module detects the separator, handles quoting and finds the header line. Title lines may precede the header. Column
+names may appear in any order and letter case, with quotes, or with different punctuation between words. The reader for
+each format interprets the values.
 """
 
 from __future__ import annotations
@@ -31,22 +32,25 @@ NAMES_SHOWN = 12
 NAMES_LENGTH_MAX = 200
 SIMILARITY_MIN = 0.8
 FREE_TEXTS = frozenset(("submitline", "jobname", "comment", "admincomment", "systemcomment", "extra"))
-"""Columns of Slurm's whose texts may have line ends, plainly named."""
+"""Normalized names of the Slurm columns whose values can contain line breaks."""
 TOTALS = frozenset(("total", "totals", "sum"))
 
 _DECORATION = re.compile(r"[\s:=+-]*|\(\d+ rows?\)")
-"""Nothing, or what databases and Markdown draw around their tables."""
+"""Matches blank lines and the borders and row counts that databases and Markdown print around tables."""
 
 _RULER = re.compile(r"\s*-{2,}( +-{2,})+\s*")
 
 Row = Sequence[str]
 Result = TypeVar("Result")
 Names = Sequence[str]
-"""What a column may be called, the best first."""
+"""The accepted names of a column, in order of preference."""
 
 
 class Table:
-    """The rows below the names. `places` says where each wanted column is, -1 for one that is not there."""
+    """The data rows of a table.
+
+    `columns` maps each requested field to its column index, or to -1 if the column is missing.
+    """
 
     def __init__(
         self, findings: Findings, rows: _csv.Reader | _UnquotedRows, lines_above: int, names: list[str],
@@ -62,11 +66,14 @@ class Table:
 
     @property
     def line(self) -> int:
-        """Where the row that was read last ends."""
+        """The number of the line on which the most recently read row ends."""
         return self._lines_above + self._rows.line_num
 
     def read(self, convert: Callable[[Row], Result | None], rows_max: int = ROWS_MAX) -> list[Result]:
-        """Return what `make` makes of each row, without the Nones; a ValueError of it is a bad line."""
+        """Convert each row with `convert`, and return the results that are not None.
+
+        If `convert` raises ValueError or IndexError, the row is recorded as a bad line.
+        """
         results: list[Result] = []
         last: Row = ()
         try:
@@ -94,17 +101,17 @@ class Table:
         if _DECORATION.fullmatch("".join(row)) or self._is_continuation(row):
             return
         if len(row) == len(self.names) and [cell.strip() for cell in row] == self.names:
-            return  # several files one after the other
+            return  # A repeated header in concatenated files.
         reason = f"too few columns ({len(row)})" if isinstance(error, IndexError) else str(error)
         self._findings.add(self.line, reason, has_good_rows, isinstance(error, Ambiguous))
 
     def _is_continuation(self, row: Row) -> bool:
-        """Whether a line is the rest of a text in the last column."""
+        """Return whether a row continues a multi-line value in the last column of the previous row."""
         return isinstance(self._rows, _UnquotedRows) and len(row) == 1 and normalize_name(self.names[-1]) in FREE_TEXTS
 
 
 class _Header(NamedTuple):
-    """A line as one that names the columns; `missing` are those it should name and does not."""
+    """A candidate header line. `missing` lists the required columns that the line lacks."""
 
     line: int
     separator: str
@@ -120,9 +127,10 @@ def open_table(
     separator: str = "",
     advice: str = "",
 ) -> Iterator[Table]:
-    """Open a table whose columns are named; raises BadTrace, with the advice, when one that is not optional is missing.
+    """Open a table that has a header line.
 
-    The separator is told from the names, unless it is given.
+    The separator is detected from the header unless `separator` is given. Raises BadTrace, with `advice` appended, if a
+    required column is missing.
     """
     needed = [names for field, names in wanted.items() if field not in optional]
     with open_text(findings) as lines:
@@ -156,7 +164,10 @@ def open_table(
 
 @contextmanager
 def open_headerless_table(findings: Findings, width: int, separator: str = "") -> Iterator[Table]:
-    """Open a table without names that has so many columns or more; raises BadTrace."""
+    """Open a table that has no header and at least `width` columns.
+
+    Raises BadTrace if the file cannot be read.
+    """
     with open_text(findings) as lines:
         head = list(islice(lines, HEADER_LINES_MAX))
         lines_above = int(bool(head) and head[0].startswith("sep="))
@@ -166,18 +177,18 @@ def open_headerless_table(findings: Findings, width: int, separator: str = "") -
 
 
 def _find_ruler(lines: Sequence[str]) -> list[slice]:
-    """Return where columns are that a line of dashes under their names shows, as sacct prints them for people."""
+    """Return the column positions given by a line of dashes under the header, as in sacct's default output."""
     line = next((line for line in lines if _RULER.fullmatch(line)), "")
     return [slice(*match.span()) for match in re.finditer("-+", line)]
 
 
 def _split_fixed_width(line: str, ruler: Sequence[slice]) -> str:
-    """Return a line of such a table with bars between its columns."""
+    """Convert a line of a fixed-width table to a `|`-separated line."""
     return "|".join(line[each].strip().replace("|", " ") for each in ruler) + "\n" if line.strip() else line
 
 
 def find_header(lines: Sequence[str], needed: Sequence[Names], separators: str = SEPARATORS) -> _Header:
-    """Return the first line that names all that is needed, or else the one that names the most."""
+    """Return the first line that contains all required columns, or else the line that contains the most."""
     headers = []
     for number, line in enumerate(lines, 1):
         for separator in separators:
@@ -192,7 +203,10 @@ def find_header(lines: Sequence[str], needed: Sequence[Names], separators: str =
 
 
 def _find_column(names: Sequence[str], wanted: Names) -> int:
-    """Return where a column is, by its exact name or else by one that people would call the same; -1 for nowhere."""
+    """Return the index of a column, matching first its exact and then its normalized name.
+
+    Return -1 if it is missing.
+    """
     plain = [normalize_name(each) for each in names]
     for name in wanted:
         if name in names:
@@ -203,7 +217,7 @@ def _find_column(names: Sequence[str], wanted: Names) -> int:
 
 
 def normalize_name(name: str) -> str:
-    """Return a column's name without what people change in it: letter case, blanks, signs between words."""
+    """Normalize a column name by removing differences in letter case, whitespace and punctuation."""
     return "".join(filter(str.isalnum, unicodedata.normalize("NFKC", name).casefold()))
 
 
@@ -215,7 +229,7 @@ def _describe_missing(header: _Header) -> str:
 
 
 def _warn_about_typos(findings: Findings, names: Sequence[str], columns: Mapping[str, int]) -> None:
-    """An optional column that is missing while a similar one is there may be a slip of the pen."""
+    """Warn if an optional column is missing and an unused column has a similar name, which suggests a typo."""
     others = [name for index, name in enumerate(names) if name and index not in columns.values()]
     for field in (field for field, index in columns.items() if index < 0):
         similar = next((name for name in others if _are_similar(field, name)), None)
@@ -248,7 +262,10 @@ def _reader(lines: Iterable[str], separator: str, header: str = '"', width: int 
 
 
 class _UnquotedRows:
-    """What Slurm prints between bars: texts may have lone quotes in them, and line ends, where csv ends a row."""
+    """A reader for Slurm's `|`-separated output.
+
+    Values can contain unbalanced quotes and line breaks, which the `csv` module would misinterpret.
+    """
 
     def __init__(self, lines: Iterable[str], separator: str, width: int) -> None:
         self._rows = csv.reader(lines, delimiter=separator, skipinitialspace=True, quoting=csv.QUOTE_NONE)
@@ -273,7 +290,10 @@ class _UnquotedRows:
 
 
 def read_with_format_detection(findings: Findings, read: Callable[[], Result]) -> Result:
-    """Read a file, and anew where one of its values shows how all are written: with decimal commas, the day first."""
+    """Call `read`, and restart it when a value reveals that the file uses decimal commas or a particular date order.
+
+    Raises BadTrace if a restart is needed and the file is a pipe.
+    """
     assumptions: list[str] = []
     while True:
         try:
@@ -299,7 +319,10 @@ def read_with_format_detection(findings: Findings, read: Callable[[], Result]) -
 
 
 def first_lines(path: str | Path) -> list[str]:
-    """Return how a file begins; raises BadTrace, also for a pipe: what is read of it here, nobody reads again."""
+    """Return the first lines of a file.
+
+    Raises BadTrace if the file cannot be read. Pipes are rejected, because the consumed lines could not be read again.
+    """
     if Path(path).is_fifo():
         raise BadTrace(str(path), "cannot detect the format of a pipe; save its contents to a file")
     with open_text(Findings(path)) as lines:
@@ -307,5 +330,5 @@ def first_lines(path: str | Path) -> list[str]:
 
 
 def has_columns(lines: Sequence[str], columns: Iterable[str]) -> bool:
-    """Whether one of the lines names all these columns."""
+    """Return whether one of the lines is a header that contains all of `columns`."""
     return not find_header(lines, [(name,) for name in columns]).missing

@@ -1,7 +1,7 @@
-"""Opening any text input of the simulator, and keeping account of what is to be said of it.
+"""Open the simulator's text inputs and collect diagnostics about them.
 
-Owns encodings, packings and the bounds on what is hopeless. Whoever reads gets lines of text; what the bytes leave open
-(a legacy code page) is settled here and told through `Findings`.
+This module detects the encoding and compression of a file, and limits how much unusable input is read. Readers receive
+decoded lines. Guesses, such as the use of a legacy code page, are recorded in `Findings`.
 """
 
 from __future__ import annotations
@@ -43,9 +43,9 @@ from sim.values import (
 BAD_LINES_STORED = 100
 BAD_LINES_QUOTED = 2
 BAD_LINES_MIN, BAD_SHARE_MAX = 3, 0.1
-"""With so many bad lines, and this share of all, a file is not what it was taken for."""
+"""A file is rejected as being in the wrong format if its bad lines reach both this count and this fraction."""
 JSON_CHARS_MAX = 1 << 30
-# A file that has nothing good in so many lines is none of its format, however long it goes on.
+# Reject a file after this many bad lines without a good one, regardless of its length.
 LEADING_BAD_LINES_MAX = 100_000
 LINE_BYTES_MAX = 1 << 20
 BUFFER_BYTES = 1 << 16
@@ -55,11 +55,16 @@ _JSON = re.compile(r"\s*(?:\{|\[\s*\{)")
 
 
 class Findings:
-    """What is to be said of a file that was read: bad lines, what was left out, and what was assumed.
+    """Diagnostics from reading a file: bad lines, skipped rows and assumptions.
 
-    With `strict`, the first bad line is fatal. `decimal` is the sign before fractions, "" where nobody said it;
-    `separator` stands between columns; `day_first` is the order of dates such as 1/2/2026, None where nothing shows it;
-    `good` counts the rows that make sense.
+    - `strict`: whether the first bad line is fatal.
+    - `decimal`: the decimal separator, or "" if it is unknown.
+    - `separator`: the column separator.
+    - `day_first`: whether the day comes first in dates such as 1/2/2026, or None if this is unknown.
+    - `good`: the number of valid rows.
+    - `count`: the number of bad lines.
+    - `first`: the line number and reason of the first bad lines.
+    - `left_out`: the number of valid rows that were skipped, by reason.
     """
 
     def __init__(self, path: str | Path, strict: bool = False, decimal: str = "") -> None:
@@ -69,7 +74,7 @@ class Findings:
         self.begin_again(decimal)
 
     def begin_again(self, decimal: str, day_first: bool | None = None) -> None:
-        """Forget what was found: the file is read anew, with this sign before fractions and this order of dates."""
+        """Clear all diagnostics, so that the file can be read again with this decimal separator and date order."""
         self.decimal, self.day_first = decimal, day_first
         self.good = 0
         self.points_in_dates = False
@@ -80,9 +85,10 @@ class Findings:
         self._assumed: dict[str, str] = {}
 
     def add(self, line: int, why: str, hopeful: bool = True, ambiguous: bool = False) -> None:
-        """Note a bad line; raises BadTrace when strict, or when it is one of many and nothing good came before.
+        """Record a bad line.
 
-        What is ambiguous may be settled by what follows, and is fatal at the end only (`settle`).
+        Raises BadTrace in strict mode, or after very many bad lines without a good one. An ambiguous value may be
+        resolved by a later line, so it becomes fatal only in `check_resolved`.
         """
         if self.strict and not ambiguous:
             raise BadTrace(self.path, why, line)
@@ -94,31 +100,37 @@ class Findings:
             self.refuse(f"no valid row in the first {line} lines")
 
     def settle(self) -> None:
-        """The whole file is read: raises BadTrace, when strict, for what is still ambiguous."""
+        """In strict mode, raise BadTrace if a value is still ambiguous.
+
+        Call this after the whole file has been read.
+        """
         if self.strict and self.unsettled is not None:
             raise BadTrace(self.path, self.unsettled[1], self.unsettled[0])
 
     def check_share(self) -> None:
-        """Raise BadTrace if so much makes no sense that what is left does not stand for the whole."""
+        """Raise BadTrace if so many rows are invalid that the remaining rows are not representative."""
         if self.count >= BAD_LINES_MIN and self.count > BAD_SHARE_MAX * (self.good + self.count):
             self.refuse(
                 f"{self.count} of {self.good + self.count} rows cannot be read, so the rest are not representative"
             )
 
     def leave_out(self, why: str, count: int = 1) -> None:
-        """Count what is as it should be and does not take part."""
+        """Count rows that are valid but excluded from the simulation."""
         self.left_out[why] = self.left_out.get(why, 0) + count
 
     def assume(self, assumption: str, example: str = "") -> None:
-        """Say, once and with its first example, what the file leaves open and how it was taken."""
+        """Record how an ambiguity in the file was resolved. Each assumption is stored once, with its first example."""
         self._assumed.setdefault(assumption, example)
 
     def number(self, text: str, read: Callable[[str, str], float] = parse_number) -> float:
-        """Return a number of the file, as `values.number` does; where commas part columns, they are no decimal ones."""
+        """Parse a number as `values.parse_number` does.
+
+        If commas separate the columns, a comma in an ambiguous number is read as a thousands separator.
+        """
         try:
             return read(text, self.decimal)
         except Ambiguous as ambiguity:
-            # Where the month comes first in dates, a comma parts thousands, too.
+            # Locales that write the month first also use the comma as a thousands separator.
             is_resolved = not self.decimal and (self.separator == "," or self.day_first is False)
             if not is_resolved or ambiguity.point != ambiguity.point:
                 raise
@@ -129,12 +141,15 @@ class Findings:
         return int(self.number(text, parse_integer))
 
     def moment_s(self, text: str, form: str = "") -> float:
-        """Return a date of the file in seconds, as `values.moment_s` does."""
+        """Parse a date into Unix seconds, as `values.parse_timestamp_s` does."""
         self.points_in_dates = self.points_in_dates or DOTTED_DATE.match(text) is not None
         return parse_timestamp_s(text, self.assume, self.day_first, form)
 
     def time_s(self, text: str) -> float:
-        """Return a time that is a number of seconds, a span or a date; tell of a point that may part thousands."""
+        """Parse a time, given as seconds, a duration or a date, into seconds.
+
+        Record an assumption if a period could be a thousands separator.
+        """
         if not self.decimal and self.separator != "," and GROUPED.fullmatch(text.strip()):
             self.assume("periods in numbers are read as decimal points", text.strip())
         try:
@@ -148,7 +163,9 @@ class Findings:
             raise invalid_time_error(text) from None
 
     def hear_last(self, time_s: float) -> None:
-        """Tell of a last time that no trace reaches: mostly it is in a smaller unit."""
+        """Warn if the last timestamp is implausibly large, which usually means that the unit is smaller than a
+        second.
+        """
         if time_s > TIME_S_MAX:
             self.assume(f"times go up to {time_s:.3g} seconds (are they in ms or us?)")
 
@@ -157,7 +174,7 @@ class Findings:
         return [f"{text} (such as {example})" if example else text for text, example in self._assumed.items()]
 
     def refuse(self, why: str, hint: str = "") -> NoReturn:
-        """Raise BadTrace for a file of which nothing is left, with the first reasons."""
+        """Raise BadTrace for an unusable file, quoting the first bad lines."""
         left = "".join(f", {count} left out: {reason}" for reason, count in self.left_out.items())
         if Path(self.path).is_file() and not Path(self.path).stat().st_size:
             hint = "the file is empty"
@@ -168,13 +185,13 @@ class Findings:
 
 
 def open_text(findings: Findings) -> TextIO:
-    """Open a text file of whatever encoding, plain or gzip, told by its bytes and not by its name; raises BadTrace.
+    """Open a plain or gzip-compressed text file, detecting its compression and encoding from its contents.
 
-    So does reading it. Bytes that are not UTF-8 are read as Windows-1252, which `said` then tells. The JSON of programs
-    that are known becomes the table that it stands for.
+    Bytes that are not valid UTF-8 are decoded as Windows-1252, and this is recorded in `findings`. JSON from sacct or
+    kubectl is converted to a CSV table. Both opening and reading the file can raise BadTrace.
     """
     try:
-        file = Path(findings.path).open("rb")  # noqa: SIM115 - closed by whoever reads
+        file = Path(findings.path).open("rb")  # noqa: SIM115 - the caller closes it
     except OSError as error:
         raise BadTrace(findings.path, (error.strerror or str(error)).lower()) from None
     try:
@@ -203,7 +220,10 @@ def _json_as_table(text: TextIO, findings: Findings) -> TextIO:
 
 
 def read_text(path: str | Path, bytes_max: int = SMALL_BYTES_MAX) -> str:
-    """Return the whole text of a small file; raises BadTrace."""
+    """Return the whole text of a small file.
+
+    Raises BadTrace if the file is unreadable, too large or not text.
+    """
     try:
         with Path(path).open("rb") as file:
             content = file.read(min(bytes_max, max(SMALL_BYTES_MAX, os.fstat(file.fileno()).st_size)) + 1)
@@ -231,7 +251,7 @@ codecs.register_error(WINDOWS_1252, _as_windows_1252)
 
 
 class _Utf8Stream(io.BufferedIOBase):
-    """A file's bytes, unpacked, and as UTF-8 without a mark whatever they were."""
+    """A binary stream that decompresses a file and transcodes it to UTF-8 without a byte order mark."""
 
     def __init__(self, file: io.BufferedReader, findings: Findings) -> None:
         self._findings = findings
@@ -247,7 +267,7 @@ class _Utf8Stream(io.BufferedIOBase):
         encoding = detect_encoding(head)
         self.is_json = _JSON.match(head.decode(encoding, "ignore")) is not None
         self._decoder = codecs.getincrementaldecoder(encoding)("strict" if "8" in encoding else "replace")
-        # As long as all is ASCII, there is nothing to decode.
+        # ASCII data needs no decoding.
         self._plain = encoding == "utf-8"
         self._line_bytes = 0
 
@@ -267,7 +287,7 @@ class _Utf8Stream(io.BufferedIOBase):
         return True
 
     def read1(self, size: int = -1) -> bytes:
-        """Return some more of it, nothing at its end; raises BadTrace."""
+        """Return the next chunk, or empty bytes at the end of the file. Raises BadTrace if the file cannot be read."""
         while True:
             try:
                 data = self._source.read1(size)
@@ -291,7 +311,7 @@ class _Utf8Stream(io.BufferedIOBase):
             return self._decoder.decode(data, not data)
 
     def _check_line_length(self, data: bytes) -> None:
-        """A file without line ends must not fill the memory."""
+        """Raise BadTrace if a line is too long, so that a file without line breaks cannot exhaust memory."""
         if self.is_json:
             return
         last = data.rfind(b"\n")

@@ -1,7 +1,8 @@
-"""Values as people and programs spell them: numbers, spans of time, moments.
+"""Parse numbers, durations and timestamps in the notations that people and programs commonly use.
 
-What can be read in one way only is read; what can be read in two is refused, with both. A decimal comma says how all
-numbers of its file are written, so whoever reads the file begins again with it (`DecimalComma`).
+A value with only one possible interpretation is accepted. A value with two is rejected with an error that shows both. A
+decimal comma determines the notation of all numbers in a file, so the parser raises `DecimalComma` and the caller reads
+the file again.
 """
 
 from __future__ import annotations
@@ -15,24 +16,24 @@ from math import nan
 QUOTED_CHARS_MAX = 30
 DIGITS_MAX = 15
 MISSING_TIMES = frozenset(("", "unlimited", "partition_limit", "unknown", "none", "invalid"))
-"""What Slurm prints, in small letters, for a time that there is not."""
+"""The values, in lowercase, that Slurm prints for a missing time."""
 NO_ZONE = "times have no time zone and are read as UTC, so they are off by an hour across daylight saving changes"
 GROUPED = re.compile(r"[1-9]\d{0,2}\.\d{3}", re.ASCII)
-"""What may be a number of thousands, or one with three decimals."""
+"""Matches a number whose period can be either a thousands separator or a decimal point."""
 
 DOTTED_DATE = re.compile(r"\d\d?\.\d\d?\.\d", re.ASCII)
-"""How a date begins where mostly a comma stands before fractions, and a point between thousands."""
+"""Matches the start of a date such as 31.1.2026. Locales that write such dates usually use a decimal comma."""
 
 PLAUSIBLE = {"node": (1000, 128), "task": (100, 16)}
-"""As many thousandths of a core and MiB the largest of them has at least."""
+"""The smallest plausible millicores and MiB for the largest node or task in a file."""
 MEMORY_MIB_MAX = 1 << 27
 
 MONTHS = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"]
 
 _FULL_WIDTH = {0xFEE0 + code: code for code in range(0x21, 0x7F)}
-"""As Chinese and Japanese keyboards write digits and signs."""
+"""Maps the full-width digits and punctuation of Chinese and Japanese keyboards to ASCII."""
 _GROUP = re.compile(r"(?<=\d)[ '\u2019\u00a0\u202f](?=\d{3}(?!\d))", re.ASCII)
-# By the sign before a fraction; the other one may stand between thousands.
+# Number patterns by decimal separator. The other character may be the thousands separator.
 _NUMBER_PATTERNS = {
     sign: re.compile(rf"([+-]?(?:\d{{1,3}}(?:[{other}]\d{{3}})+|\d+))(?:[{sign}](\d*))?((?:[eE][+-]?\d+)?)", re.ASCII)
     for sign, other in ((".", ","), (",", "."))
@@ -43,11 +44,11 @@ _NUMERIC_DATE = re.compile(
     r"(\d\d?)([-/.])(\d\d?)\2(\d{4}|\d\d)(?:,? +(\d\d?)(:\d\d(?::\d\d(?:\.\d+)?)?)? ?(?:([AaPp])\.?[Mm]\.?)?)?",
     re.ASCII,
 )
-"""Day and month, in either order, then the year; maybe with a time."""
+"""Matches a day and month in either order, followed by the year and an optional time."""
 _MONTH_NAME_DATE = re.compile(
     r"(?:(\d\d?)[- .]+)?([A-Za-z]{3})[a-z]*[- .]+(?:(\d\d?),? +)?(\d{4})([ T]\d.*)?", re.ASCII
 )
-"""31-Jan-2026, 31 January 2026 or January 31, 2026, maybe with a time."""
+"""Matches 31-Jan-2026, 31 January 2026 or January 31, 2026, with an optional time."""
 _TIMESTAMP = re.compile(
     r"(\d{4})([-/.])(\d\d?)\2(\d\d?)"
     r"(?:(?:[T ]|-(?=\d\d:))(\d\d?)(:\d\d(?::\d\d(?:[.,]\d+)?)?))? ?(Z|UTC|GMT|[+-]\d\d(?::?\d\d)?)?",
@@ -56,14 +57,17 @@ _TIMESTAMP = re.compile(
 
 
 class NotANumber(ValueError):
-    """A text that is no number in any spelling."""
+    """The text is not a number in any supported notation."""
 
     def __init__(self, text: str, kind: str = "number") -> None:
         super().__init__(f"{text[:QUOTED_CHARS_MAX]!r} is not a {kind}")
 
 
 class Ambiguous(ValueError):
-    """A text that may mean two things, until the rest of its file shows which. `point`: with a decimal point."""
+    """The text has two interpretations, and the rest of the file may determine which is correct.
+
+    `point` is the value if a period is the decimal separator.
+    """
 
     def __init__(self, reason: str, point: float = nan) -> None:
         super().__init__(reason)
@@ -71,7 +75,7 @@ class Ambiguous(ValueError):
 
 
 class DayOrder(Exception):
-    """A date that shows in which order its file has day and month."""
+    """Signals that a date reveals the order of day and month in its file."""
 
     def __init__(self, text: str, day_first: bool) -> None:
         super().__init__(text)
@@ -79,13 +83,16 @@ class DayOrder(Exception):
 
 
 class DecimalComma(Exception):
-    """A number that can only have a decimal comma, in a file of which nobody said so."""
+    """Signals that a number has a decimal comma, in a file whose decimal separator was unknown."""
 
 
 def parse_number(text: str, decimal: str = "") -> float:
-    """Return a number, which may have separators between thousands; ValueError, DecimalComma.
+    """Parse a number, which may contain thousands separators.
 
-    `decimal` is the sign before fractions. Where it isn't known ("") a point is one, and `1,200` is refused.
+    `decimal` is the decimal separator. If it is unknown (""), a period is read as a decimal point and `1,200` is
+    rejected as ambiguous.
+
+    Raises ValueError for invalid text, and DecimalComma if the text reveals a decimal comma.
     """
     if decimal != ",":
         try:
@@ -98,7 +105,10 @@ def parse_number(text: str, decimal: str = "") -> float:
 
 
 def parse_integer(text: str, decimal: str = "") -> int:
-    """Return a whole number, also one written as `8.0`, `1,024` or `8e3`; ValueError, DecimalComma."""
+    """Parse an integer, which may be written as `8.0`, `1,024` or `8e3`.
+
+    Raises the same exceptions as `parse_number`.
+    """
     try:
         return int(text)
     except ValueError:
@@ -107,12 +117,12 @@ def parse_integer(text: str, decimal: str = "") -> int:
 
 
 def _readings(text: str, decimal: str) -> dict[str, float]:
-    """Return what a text may mean, by the sign before its fraction."""
+    """Return the possible values of `text`, keyed by decimal separator."""
     plain, numbers = _GROUP.sub("", text.translate(_FULL_WIDTH).strip()), {}
     for sign in decimal or ".,":
         match = _NUMBER_PATTERNS[sign].fullmatch(plain)
         digits = re.sub("[.,]", "", match[1]) if match else ""
-        if match and (digits == match[1] or not match[3]):  # nobody groups the digits before an exponent
+        if match and (digits == match[1] or not match[3]):  # A mantissa has no thousands separators.
             numbers[sign] = float(f"{digits}.{match[2] or 0}{match[3]}")
     return numbers
 
@@ -132,19 +142,22 @@ def _unique_reading(text: str, readings: dict[str, float], decimal: str, kind: s
 
 
 def normalize_category(text: str) -> str:
-    """Return a text that stands for a kind of thing: what was 1 in a table is 1.0 after pandas wrote it again."""
+    """Normalize a categorical value. pandas rewrites 1 as 1.0, so a trailing ".0" is removed."""
     text = text.strip()
     return text.removesuffix(".0") if text[:-2].isdigit() else text
 
 
 def is_duration(text: str) -> bool:
-    """Whether a text is a span of time that can be read in one way: `02:45` can not."""
+    """Return whether `text` is an unambiguous duration. For example, `02:45` is ambiguous."""
     match = _SPAN.fullmatch(text)
     return match is not None and bool(match[1] or match[2])
 
 
 def parse_duration_s(text: str) -> int:
-    """Return the seconds of `[[days-]hours:]minutes:seconds`, as Slurm and spreadsheets write them; ValueError."""
+    """Parse `[[days-]hours:]minutes:seconds`, as written by Slurm and spreadsheets, into seconds.
+
+    Raises ValueError if the text has another format.
+    """
     match = _SPAN.fullmatch(text)
     if match is None:
         raise ValueError(f"{text[:QUOTED_CHARS_MAX]!r} is not a duration such as 1-02:03:04")
@@ -157,10 +170,12 @@ def is_timestamp(text: str) -> bool:
 
 
 def parse_timestamp_s(text: str, assume: Callable[[str], None], day_first: bool | None = None, form: str = "") -> float:
-    """Return a date, which may have time and time zone, in seconds; ValueError, DayOrder.
+    """Parse a date, with an optional time and time zone, into Unix seconds.
 
-    One without a time zone is taken as UTC, which `assume` hears. `day_first` is for dates such as 1/2/2026, where it
-    is known; `form` is how the date is written, as strptime has it.
+    A date without a time zone is read as UTC, and this is reported through `assume`. `day_first` is the order of dates
+    such as 1/2/2026, if it is known. `form` is an explicit `strptime` format.
+
+    Raises ValueError for invalid text, and DayOrder if the text reveals a previously unknown date order.
     """
     if form:
         try:
@@ -177,7 +192,7 @@ def parse_timestamp_s(text: str, assume: Callable[[str], None], day_first: bool 
 
 
 def _parse_numeric_date(text: str, match: re.Match[str], day_first: bool | None) -> datetime:
-    """Return a date such as 31.1.2026 or 1/31/2026 8:00 PM; points stand in dates that have the day first."""
+    """Parse a date such as 31.1.2026 or 1/31/2026 8:00 PM. In dates with periods, the day always comes first."""
     one, sign, other, year, hour, rest, am_pm = match.groups("")
     first, second = int(one), int(other)
     if sign == ".":
@@ -202,12 +217,14 @@ def _parse_numeric_date(text: str, match: re.Match[str], day_first: bool | None)
 
 
 def invalid_time_error(text: str) -> ValueError:
-    """Return the error for a text that is a time in no spelling."""
+    """Return the error for text that is not a time in any supported notation."""
     return ValueError(f"{text[:QUOTED_CHARS_MAX]!r} is not a time; use seconds, 1-02:03:04 or 2026-01-31T12:00:00")
 
 
 def warn_about_units(kind: str, cpu_milli: int, memory_mib: int, assume: Callable[[str], None]) -> None:
-    """Tell of the largest amounts of a list of nodes or tasks that none has: mostly they are in another unit."""
+    """Warn if the largest CPU or memory amount among nodes or tasks is implausible, which usually means a wrong
+    unit.
+    """
     cpu_min, memory_min = PLAUSIBLE[kind]
     if 0 < cpu_milli < cpu_min:
         assume(f"no {kind} has more than {cpu_milli} millicores (are the values in cores?)")

@@ -1,4 +1,4 @@
-"""What tests of several folders share: how Hypothesis draws, an image, and the supervisor."""
+"""Shared test setup: Hypothesis profiles, a BusyBox image, the supervisor and an LXC runtime."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ from node.containers.runtime.factory import lxc_problems
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from tests.flaky import FLAKY
 
-# "same" draws the same examples on every machine, so that a run fails for what changed, not by chance; "search" draws
-# others each time (`--hypothesis-profile=search`, with `--hypothesis-seed=N` the same ones again). Neither looks at a
-# clock, which on a shared machine measures the neighbours; a failure prints what reproduces it.
+# The "same" profile generates the same examples on every machine, so that a run fails only because of a change. The
+# "search" profile generates new examples each time. Select it with `--hypothesis-profile=search`, and repeat a run with
+# `--hypothesis-seed=N`. Neither profile has a deadline, because timing on a shared machine depends on other workloads.
+# A failure prints how to reproduce it.
 settings.register_profile(
     "same",
     derandomize=True,
@@ -34,7 +35,7 @@ settings.load_profile("same")
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """Return two for each core: tests on real parts mostly wait."""
+    """Use two workers per core, because end-to-end tests spend most of their time waiting."""
     return 2 * (os.cpu_count() or 1)
 
 
@@ -48,7 +49,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Show why a test was run once more, too: what passes the second time is still a fault somewhere."""
+    """Print the first failure of each rerun test, because a test that passes on the second try still indicates a
+    fault.
+    """
     for report in terminalreporter.stats.get("rerun", []):
         terminalreporter.section(f"run once more: {report.nodeid}")
         terminalreporter.write_line(report.longreprtext)
@@ -66,8 +69,11 @@ APPLETS = (
 
 @contextmanager
 def shared_directory(kind: str) -> Iterator[Path]:
-    """A directory that the mapped users of a container may pass. It names its process: a killed run removes nothing, so
-    the next one does. Nothing may be mounted in it."""
+    """Yield a temporary directory that a container's mapped users can traverse.
+
+    The name contains the PID, so that the next run can remove the directories of a run that was killed. Do not mount
+    anything inside it.
+    """
     for stale in Path(tempfile.gettempdir()).glob(f"fofoca-{kind}.*.*"):
         if not Path("/proc", stale.name.split(".")[1]).exists():
             shutil.rmtree(stale, ignore_errors=True)
@@ -81,7 +87,7 @@ def shared_directory(kind: str) -> Iterator[Path]:
 
 @pytest.fixture(scope="session")
 def busybox_image() -> Iterator[Path]:
-    """A root file system of busybox alone."""
+    """Yield a root file system that contains only BusyBox."""
     with shared_directory("image") as top:
         _make_busybox(top)
         yield top
@@ -100,14 +106,14 @@ def _make_busybox(top: Path) -> None:
 
 @pytest.fixture(scope="session")
 def program() -> Iterator[tuple[str, ...]]:
-    """The supervisor's command."""
+    """Build the supervisor and yield its command."""
     with shared_directory("bin") as cache:
         yield supervisor.build(cache)
 
 
 @pytest.fixture
 async def lxc_runtime(program: tuple[str, ...]) -> AsyncIterator[LxcRuntime]:
-    """LXC with a directory and a control group of its own. Skips where LXC cannot run."""
+    """Yield an LXC runtime with a private directory and control group. Skip the test if LXC cannot run."""
     reasons = lxc_problems()
     if reasons or shutil.which("busybox") is None:
         pytest.skip("; ".join(reasons) or "no busybox")

@@ -1,4 +1,4 @@
-"""What tests share that compare this project's answers with a real program's, which are kept in files."""
+"""Helpers for tests that compare Fofoca's output with the recorded output of a real program."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Answers = dict[str, Any]
 
 
 def read_parts(file: Path) -> dict[str, tuple[str, str]]:
-    """Return each part of a file of questions by its title: what stands behind the bar, and the lines below."""
+    """Return each section of a case file by title, as the text after the bar in its heading and the lines below."""
     parts = {}
     for part in re.split(r"(?m)^=== ", file.read_text())[1:]:
         head, _, text = part.partition("\n")
@@ -22,14 +22,14 @@ def read_parts(file: Path) -> dict[str, tuple[str, str]]:
 
 
 def normalize(text: str, replacements: Iterable[tuple[str, str]]) -> str:
-    """Return a text without what is another one each time."""
+    """Apply (pattern, replacement) pairs to remove the parts of a text that differ between runs."""
     for pattern, new in replacements:
         text = re.sub(pattern, new, text)
     return text.strip()
 
 
 def write_reference(file: Path, version: str, answers: Answers) -> None:
-    """Write the answers down, each in a line of its own."""
+    """Write the reference results as JSON, one per line."""
     head, *lines = (f"{json.dumps(key)}: {json.dumps(each, ensure_ascii=False)}" for key, each in answers.items())
     listed = "".join(f",\n  {line}" for line in lines)
     file.write_text(f'{{\n "version": {json.dumps(version)},\n "answers": {{\n  {head}{listed}\n }}\n}}\n')
@@ -41,5 +41,5 @@ def read_reference(file: Path) -> Answers:
 
 
 def rows_of(page: Path) -> set[str]:
-    """Return the first cells of a page's tables."""
+    """Return the first cell of each table row in a page."""
     return {line.split("|")[1].strip() for line in page.read_text().splitlines() if line.startswith("| ")}

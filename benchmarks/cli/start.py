@@ -1,9 +1,9 @@
-"""What one call of a command costs, beside Python's own start: those that are called most, and Slurm's `squeue`.
+"""Measure the start-up time of common commands and Slurm's `squeue`, compared with Python's own start-up.
 
     python benchmarks/cli/start.py [--runs 20] [--json]
 
-All take turns; the wall clock's time is that of a quiet moment (the shortest), processor time is the median. A lab that
-runs is asked; without one, all but `version` and `--help` end where they would connect.
+The commands run in rotation. The report shows the minimum wall-clock time and the median CPU time. If a lab is running,
+the commands query it. Otherwise, all commands except `version` and `--help` exit when they fail to connect.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ TARGET_S = 0.08
 
 
 def run(command: list[str]) -> tuple[float, float]:
-    """Return wall clock and processor time of one call, in milliseconds."""
+    """Run a command once, and return its wall-clock and CPU time in milliseconds."""
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
     before, began_s = resource.getrusage(resource.RUSAGE_CHILDREN), time.perf_counter()
     subprocess.run(command, env=environment, capture_output=True, check=False)
@@ -49,7 +49,7 @@ def main() -> None:
     parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     options = parser.parse_args()
     for command in COMMANDS.values():
-        run(command)  # compiles what is new
+        run(command)  # Warm the bytecode cache.
     samples: dict[str, list[tuple[float, float]]] = {name: [] for name in COMMANDS}
     for _ in range(options.runs):
         for name, command in COMMANDS.items():

@@ -1,16 +1,19 @@
-"""The request door beside a bare reverse proxy and raw lxc-execute, in one run of about four minutes, and its targets.
+"""Compare the gateway with plain reverse proxies and raw lxc-execute, and check its performance targets.
 
     python benchmarks/gateway/compare.py [--rounds 1500] [--starts 20] [--at-once 100] [--sites 2000]
                                       [--only warm,cold,asleep] [--json]
 
-warm: one request at a time to a backend that answers at once: directly, through the door, through nginx and through
-HAProxy as bare reverse proxies, over kept connections and over new ones, in turns.
-cold: in a lab of three nodes, from the request for a site nobody knows to its whole first answer; beside raw
-`lxc-execute` of the same command on a bridge, from its spawn to the first answer of the application; in turns, each
-after a rest, since a container that follows another at once starts 10 ms sooner. Then the same for a frozen site, and
-for many cold sites at the same moment over all doors.
-asleep: memory and CPU of an agent at rest, without sites and with many that sleep (sleeping.py).
-cold needs root and LXC. Leaves nothing behind. Ends with 1 where a target is missed.
+A full run takes about four minutes and has three parts:
+
+- warm: Send one request at a time to a fast backend, alternating between a direct connection, the gateway, nginx and
+  HAProxy. Both keep-alive and new connections are measured.
+- cold: In a three-node lab, measure the time from the request for a new site to its complete response. The baseline is
+  raw `lxc-execute` of the same command on a bridge, from spawn to first response. The two alternate, with a pause
+  before each start, because back-to-back containers start 10 ms faster. This part also measures a frozen site and many
+  concurrent cold starts across all gateways. It requires root and LXC.
+- asleep: Measure an idle agent's memory and CPU, with no sites and with many sleeping sites (`sleeping.py`).
+
+The benchmark cleans up after itself. It exits with status 1 if a target is missed.
 """
 
 from __future__ import annotations
@@ -50,10 +53,10 @@ from node.lab import state
 Times = dict[str, list[float]]
 BRIDGE, GATEWAY, PORT = "ffdoor0", "10.213.9.1/24", 8080
 ADDRESSES = [f"10.213.9.{last}" for last in range(2, 255)]
-"""Each start has the next: the host remembers for a while which hardware address the former holder had."""
+"""Each start uses a new address, because the host caches the MAC address of an address's previous user."""
 COMMAND = tuple(word.replace("{port}", str(PORT)) for word in DEMO.command)
 WARM_UP = 50
-PAUSE_S = 0.6  # as inside.py waits before each of ours
+PAUSE_S = 0.6  # The same pause as in `inside.py`.
 POLL_S = 0.001
 RAW_TIMEOUT_S = 20.0
 REST_S = 10.0
@@ -108,14 +111,14 @@ def cold(starts: int, count: int) -> tuple[Times, dict[str, Any]]:
         for applet in ("sh", "mkdir", "cat", "hostname", "httpd"):
             (image / "bin" / applet).symlink_to("busybox")
         ensure_bridge(BRIDGE, GATEWAY)
-        # Who asks for the container's hardware address before its link is up is answered at the next question: by
-        # default a second later, which would be the host's time and not the start's.
+        # An ARP request that is sent before the container's link is up is retried after one second by default. That
+        # delay would dominate the measured start time.
         Path(f"/proc/sys/net/ipv4/neigh/{BRIDGE}/retrans_time_ms").write_text("5")
         stack.callback(remove_interface, BRIDGE)
         runtime = for_lxc_alone(top / "run", build(top / "bin"), f"fofoca-bench-{os.getpid()}")
         stack.callback(lambda: trio.run(runtime.purge))
         stack.enter_context(lab(3, 4, "lxc"))
-        run_client("cold", 2)  # the image gets to the nodes
+        run_client("cold", 2)  # Distribute the image to the nodes.
         times: Times = {"cold, raw lxc-execute": [], "cold, fofoca": []}
         for number in range(0, starts, 5):
             times["cold, fofoca"] += run_client("cold", min(5, starts - number))
@@ -128,7 +131,7 @@ def cold(starts: int, count: int) -> tuple[Times, dict[str, Any]]:
 
 
 def run_client(verb: str, number: int) -> Any:
-    """Have inside.py ask from a node of the lab."""
+    """Run `inside.py` on a lab node and return its results."""
     running = state.load()
     assert running is not None
     gateways = ",".join(node.gateway_url.removeprefix("http://") for node in running.nodes)
@@ -144,7 +147,7 @@ def run_client(verb: str, number: int) -> Any:
 
 
 def demo(name: str, image: Path, address: str) -> ContainerSpec:
-    """Return what the door's demo application is as a container."""
+    """Return the container spec of the gateway's demo application."""
     return ContainerSpec(
         name=name,
         argv=COMMAND,
@@ -159,14 +162,17 @@ def demo(name: str, image: Path, address: str) -> ContainerSpec:
 
 
 async def raw(runtime: LxcRuntime, image: Path, number: int) -> float:
-    """Time `lxc-execute` alone, and its application: control groups, layer and bridge are there before the clock."""
+    """Time `lxc-execute` and the application's start.
+
+    Control groups, the layer and the bridge are prepared beforehand.
+    """
     address = ADDRESSES[number % len(ADDRESSES)]
     container = demo(f"r.{number}", image, address)
     await trio.sleep(PAUSE_S)
     await runtime.prepare(container)
     directory = runtime._directory(container.name)
     command, env = runtime._command(container, directory)
-    with (directory.path / "ready").open("rb+", buffering=0):  # the hook tells somebody that it is set up
+    with (directory.path / "ready").open("rb+", buffering=0):  # The start hook signals readiness here.
         began = time.perf_counter()
         process = subprocess.Popen(command, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
         while not is_responding(address):
@@ -185,7 +191,7 @@ async def raw(runtime: LxcRuntime, image: Path, number: int) -> float:
 
 
 def is_responding(address: str) -> bool:
-    """Whether the application answers by now."""
+    """Return whether the application responds with status 200."""
     try:
         with socket.create_connection((address, PORT), timeout=0.02) as connection:
             connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
@@ -195,7 +201,7 @@ def is_responding(address: str) -> bool:
 
 
 class Target(NamedTuple):
-    """What is promised, what was measured, and whether that is as good."""
+    """A performance target, the measured value, and whether the target was met."""
 
     what: str
     measured: str
@@ -206,7 +212,7 @@ class Target(NamedTuple):
 def evaluate_targets(
     times: Times, statuses: dict[str, Any], rest: tuple[Rest, Rest] | None, sites: int
 ) -> Iterator[Target]:
-    """Compare what was measured with the targets."""
+    """Compare the measurements with the targets."""
     p50 = {name: percentile(values, 0.5) for name, values in times.items()}
     for way in ("kept", "new"):
         if f"fofoca, {way} connection" in p50:

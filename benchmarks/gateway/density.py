@@ -1,17 +1,17 @@
-"""How many customers' websites one host serves: sites behind the door beside PHP-FPM's pools, in one run.
+"""Compare how many customer websites one host can serve with Fofoca sites and with PHP-FPM pools.
 
     python benchmarks/gateway/density.py [--trace FILE] [--sites 1000] [--memory 4G] [--awake 50] [--for 60] [--json]
 
-Each customer has a PHP site with a limit of 256 MiB. First each is visited once, which fills the node. Then visitors
-come as FILE has it: a table with a row for each customer and, after three columns of names, its calls in each minute,
-as in Azure Functions Trace 2019. Its whole time passes in `--for` seconds, and so many of the minutes with a call
-become visits as keep about `--awake` sites awake. Without a file some sites are far more popular than others (Zipf).
+Each customer has a PHP site with a 256 MiB limit. Every site is first visited once, which fills the node. Visits then
+follow FILE, a table in the format of the Azure Functions Trace 2019: one row per customer, with three name columns
+followed by the calls in each minute. The trace is compressed into `--for` seconds and sampled so that about `--awake`
+sites are awake. Without a file, popularity follows a Zipf distribution.
 
-The same visits go to a lab of one node, and to a PHP-FPM with a pool for each customer (`ondemand`) behind nginx. Tells
-how long first bytes take from a site that was awake, frozen, stopped, or never asked for; who was refused; and what all
-of it takes of memory at the end: the processes' own, and the kernel's with what lies in zram.
+The same visits are sent to a one-node lab, and to nginx with one `ondemand` PHP-FPM pool per customer. The report shows
+the time to first byte for awake, frozen, stopped and new sites, and the number of rejected requests. It also shows the
+final memory usage of the processes and of the kernel, including zram.
 
-Needs root, LXC, and php-fpm, nginx-light and mmdebstrap from Debian. Leaves nothing behind.
+Requires root, LXC, and Debian's php-fpm, nginx-light and mmdebstrap. The benchmark cleans up after itself.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ idle = "{IDLE_S:g}s"
 frozen = "1h"
 """
 NETWORK = "10.64.0.0/21"
-"""A lab's own has 253 addresses."""
+"""A larger container network, because a lab's default network has only 253 addresses."""
 FIRST_AT_ONCE, VISITORS_MAX = 3, 500
 PERCENTILES = (50, 95, 99, 100)
 KERNEL_MEMORY_FIELDS = ("Slab", "KernelStack", "PageTables", "Percpu")
@@ -65,7 +65,10 @@ Visits = list[tuple[float, int]]
 
 
 class Response(NamedTuple):
-    """`life` tells one process from the next; `cold`: the door says that it woke the site."""
+    """The result of a request.
+
+    `instance` identifies the serving process. `cold` is true if the gateway woke the site.
+    """
 
     status: int
     instance: str
@@ -74,8 +77,9 @@ class Response(NamedTuple):
 
 
 class Measurement(NamedTuple):
-    """What visitors met, with the milliseconds to the first byte of each; and memory at the end. `up`: sites that have
-    a process then."""
+    """Times to first byte by site state, the final memory usage, and the number of sites that still have a process
+    (`up`).
+    """
 
     times_ms: dict[str, list[float]]
     processes_mib: int
@@ -84,7 +88,7 @@ class Measurement(NamedTuple):
 
 
 def read_visits(path: Path, sites: int, rng: random.Random) -> Visits:
-    """Return a visit for each minute in which a customer was called, at its share of the whole time."""
+    """Return one visit for each minute in which a customer had calls. Times are fractions of the trace's duration."""
     with path.open(newline="") as file:
         rows = [row[3:] for row in csv.reader(file)][1 : sites + 1]
     if len(rows) < sites:
@@ -99,7 +103,7 @@ def zipf(sites: int, rng: random.Random) -> Visits:
 
 
 def sample_visits(offered: Visits, awake: int, for_s: float, rng: random.Random) -> Visits:
-    """Return when which site is visited: so often that on the mean as many distinct ones are asked for in IDLE_S."""
+    """Sample (time, site) visits so that on average `awake` distinct sites are visited in each idle period."""
     windows: set[tuple[int, int]] = set()
     plan: Visits = []
     for share, site in rng.sample(offered, len(offered)):
@@ -111,7 +115,7 @@ def sample_visits(offered: Visits, awake: int, for_s: float, rng: random.Random)
 
 
 def visit(sites: int, plan: Visits, send_request: Callable[[int], Response]) -> dict[str, list[float]]:
-    """Visit each site once; then, when these sleep, at the given moments, whatever earlier visits take."""
+    """Visit each site once, wait until the sites sleep, and then run the plan without waiting for earlier responses."""
     seen: dict[str, list[float]] = defaultdict(list)
     instances: dict[int, str] = {}
 
@@ -152,14 +156,14 @@ def get(where: str, path: str, headers: dict[str, str]) -> Response:
 
 
 def request_via_gateway(site: int) -> Response:
-    """Ask as a front end."""
+    """Request a site through the gateway, with the headers that a reverse proxy would add."""
     user, gateway = f"u{site}", os.environ["FOFOCA_DOOR"].split("//")[1]
     named = {"Host": f"{user}.example", "X-User": user, "X-Backend": f"b:u:{user}:1", "X-Application": "php"}
     return get(gateway, "/", named)
 
 
 def memory_mib(roots: list[int]) -> int:
-    """Return what these processes and all that they started hold, shared parts in shares."""
+    """Return the proportional set size (PSS), in MiB, of the given processes and their descendants."""
     size = 0
     for pid in cleanup.descendants_of(set(roots)):
         with suppress(psutil.Error):
@@ -176,7 +180,7 @@ def kernel_mib() -> int:
 
 
 def settled_kernel_mib() -> int:
-    """Return it once it has stopped falling: the kernel takes containers apart in its own time."""
+    """Return the kernel's memory usage once it has stopped falling. The kernel frees containers asynchronously."""
     before = kernel_mib()
     while True:
         time.sleep(2)
@@ -191,13 +195,13 @@ def fofoca(*words: str, stdin: str = "") -> str:
 
 @contextmanager
 def php_lab(memory: str) -> Iterator[None]:
-    """A node of one's own, with addresses for all that it can hold, and PHP as an image."""
+    """Run a one-node lab with a large container network and a PHP image."""
     with tempfile.TemporaryDirectory() as directory:
         catalogue, root = (
             Path(directory) / "applications.toml",
             Path(os.environ.get("DENSITY_ROOTFS", f"{directory}/php.tar")),
         )
-        if not root.exists():  # the file that DENSITY_ROOTFS names is made once, and kept
+        if not root.exists():  # A file at DENSITY_ROOTFS is built once and reused.
             subprocess.run(
                 ["mmdebstrap", "--quiet", "--variant=minbase", "--include=php-cli", "bookworm", root], check=True
             )
@@ -228,7 +232,7 @@ def measure_fofoca(sites: int, plan: Visits, memory: str) -> Measurement:
 
 
 def measure_php_fpm(sites: int, plan: Visits) -> Measurement:
-    """The same visits to PHP-FPM behind nginx."""
+    """Run the same visits against PHP-FPM behind nginx."""
     kernel, directory = settled_kernel_mib(), Path(tempfile.mkdtemp(prefix="density."))
     directory.chmod(0o755)
     (directory / "index.php").write_text(PAGE)
@@ -239,7 +243,7 @@ def measure_php_fpm(sites: int, plan: Visits) -> Measurement:
     text = "".join(pool.format(site, directory, IDLE_S) for site in range(sites))
     (directory / "fpm.conf").write_text(f"[global]\nerror_log = {directory}/log\ndaemonize = no\n{text}")
     php = f"fastcgi_pass unix:{directory}/$arg_s.sock; fastcgi_param SCRIPT_FILENAME {directory}/index.php;"
-    php += " fastcgi_read_timeout 4s;"  # now and then a pool misses a request; memory is taken before workers end
+    php += " fastcgi_read_timeout 4s;"  # Pools can miss requests. Finish before workers exit.
     server = f"listen 127.0.0.1:8099; location / {{ {php} fastcgi_param REQUEST_METHOD GET; }}"
     (directory / "nginx.conf").write_text(
         f"daemon off; pid {directory}/pid; error_log {directory}/errors; events {{}}\n"

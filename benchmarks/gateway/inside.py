@@ -1,8 +1,12 @@
-"""A front end inside a lab's node: python inside.py cold|cold-spans|thaw ROUNDS, or at-once COUNT; prints JSON.
+"""An HTTP client that runs inside a lab node, acts as a reverse proxy would, and prints its timings as JSON.
 
-`cold`: each round asks for a site that nobody ever asked for, and removes it after. `thaw`: one site, idle until it is
-frozen, is asked for again. `at-once`: so many sites are asked for in the same moment, over all doors (FOFOCA_DOORS).
-`cold-spans`: as `cold`, with the moments of request and answer on the monotonic clock.
+    python inside.py cold|cold-spans|thaw ROUNDS
+    python inside.py at-once COUNT
+
+- `cold` requests a new site in each round and then removes it.
+- `cold-spans` is like `cold`, but prints the monotonic timestamps of each request and response.
+- `thaw` repeatedly waits until one site is frozen and then requests it.
+- `at-once` requests COUNT sites concurrently, across all gateways in FOFOCA_DOORS.
 """
 
 from __future__ import annotations
@@ -25,7 +29,9 @@ IDLE_MINUTES = "0.005"
 
 
 def request_site(key: str, gateway: str = GATEWAY, idle: str = "60") -> tuple[int, float, dict[str, str]]:
-    """Return status, milliseconds from before connecting to the whole answer, and headers."""
+    """Request a site, and return the status, the milliseconds from connecting to the end of the response, and the
+    headers.
+    """
     fields = {"Host": f"site{key.replace(':', '-')}.example", "X-Backend": key, "X-User": key.split(":")[2],
               "X-Application": "demo;port=8080", "X-Idle-Timeout": idle}  # fmt: skip
     began = time.perf_counter()
@@ -68,7 +74,7 @@ def cold_spans(rounds: int) -> list[tuple[float, float]]:
         assert (status, headers.get("x-fofoca-cold-start")) == (200, "1"), (status, headers)
         spans.append((end_s - took_ms / 1000, end_s))
         api("DELETE", f"/v1/sites/{key}")
-        time.sleep(SETTLE_S)  # what the one before leaves is being removed
+        time.sleep(SETTLE_S)  # Wait for the previous site's cleanup.
     return spans
 
 
@@ -77,7 +83,7 @@ def thaw(rounds: int) -> list[float]:
     for number in range(rounds + 1):
         status, took_ms, headers = request_site("b:u:thaw:1", idle=IDLE_MINUTES)
         assert (status, headers.get("x-fofoca-cold-start")) == (200, "1"), (status, headers)
-        if number:  # the first one starts it
+        if number:  # The first request is a cold start.
             times.append(took_ms)
         wait_for_phase("b:u:thaw:1", "frozen")
     api("DELETE", "/v1/sites/b:u:thaw:1")

@@ -1,9 +1,10 @@
-"""What a warm request goes through: nothing, our door, nginx, HAProxy, each in a process of its own, to one backend.
+"""Run a backend and several proxies in front of it for the warm request benchmark: the gateway, nginx and HAProxy.
 
     python proxies.py backend|door PORT BACKEND_PORT
 
-The backend answers each request with a few bytes as fast as Python can. The door has one site, awake at the backend;
-nginx and HAProxy are bare reverse proxies with kept connections to it. The client is a plain socket.
+Each server runs in its own process. The backend returns a few bytes as fast as Python can. The gateway has one site,
+which is always awake. nginx and HAProxy are plain reverse proxies with keep-alive connections to the backend. The
+client is a plain socket.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ backend behind
 
 
 class OneSite:
-    """A site that is awake for good."""
+    """A site registry with a single site that is always awake."""
 
     def __init__(self, port: int) -> None:
         self._view = SiteView("b:u:bench:1", "bench", SitePhase.AWAKE, "n1", (HOST,), port=port, address="127.0.0.1")
@@ -68,10 +69,10 @@ class OneSite:
         return SitePhase.AWAKE
 
     def began(self, view: SiteView) -> None:
-        """Need no count."""
+        """Do nothing. The benchmark does not count requests."""
 
     def ended(self, view: SiteView) -> None:
-        """Need no count."""
+        """Do nothing. The benchmark does not count requests."""
 
     async def report_unready(self, key: str, controller: str, reason: str) -> SiteView:
         return self._view
@@ -79,7 +80,7 @@ class OneSite:
 
 @contextmanager
 def run_proxies() -> Iterator[dict[str, int]]:
-    """Run every way there is here; yield the ports by name."""
+    """Start the backend and every proxy that is installed, and yield their ports by name."""
     backend, gateway, nginx, haproxy = _free_ports(4)
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fofoca-bench.")))
@@ -112,14 +113,14 @@ def run_proxies() -> Iterator[dict[str, int]]:
 
 
 def time_request(connection: socket.socket) -> float:
-    """Send one request over a connection; return the milliseconds until its answer is whole."""
+    """Send one request on an open connection, and return the milliseconds until the response is complete."""
     began = time.perf_counter()
     _exchange(connection)
     return (time.perf_counter() - began) * 1000
 
 
 def time_new_connection(port: int) -> float:
-    """Send one request over a connection of its own; return the milliseconds, connecting included."""
+    """Send one request on a new connection, and return the milliseconds, including the time to connect."""
     began = time.perf_counter()
     with connect(port) as connection:
         _exchange(connection)
@@ -127,7 +128,7 @@ def time_new_connection(port: int) -> float:
 
 
 def connect(port: int) -> socket.socket:
-    """Return a connection."""
+    """Connect to a local port with TCP_NODELAY."""
     connection = socket.create_connection(("127.0.0.1", port))
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return connection

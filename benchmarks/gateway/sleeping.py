@@ -1,10 +1,10 @@
-"""What sleeping sites cost an agent: memory and CPU at rest, with none and with COUNT of them.
+"""Measure the memory and CPU of an idle agent, with no sites and with COUNT sleeping sites.
 
     python -m benchmarks.gateway.sleeping [COUNT]
 
-Starts an agent of plain processes on loopback, with a data directory of its own that is removed afterwards. Sites are
-defined by POST /v1/sites?asleep=1, as a platform does with its customers; then the agent is restarted, which is what
-they cost when it reads them, and left alone while its CPU time is taken.
+The benchmark starts an agent with the process runtime on loopback, in a temporary data directory. It defines the sites
+with `POST /v1/sites?asleep=1`, as a hosting platform would for its customers. It then restarts the agent, so that the
+sites are loaded from disk, and measures the agent while it is idle.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def free_port() -> int:
 
 
 class Agent:
-    """One agent, and what its process costs."""
+    """An agent process with methods to measure its resource usage."""
 
     def __init__(self, directory: Path) -> None:
         self.api, gossip = free_port(), free_port()
@@ -85,7 +85,7 @@ class Agent:
 
 
 class IdleUsage(NamedTuple):
-    """What an agent takes while nobody asks for anything."""
+    """The resource usage of an idle agent."""
 
     memory_mib: float
     cpu_percent: float
@@ -108,7 +108,7 @@ def define_site(agent: Agent, number: int) -> None:
 
 
 def measure(count: int, rest_s: float = REST_S) -> tuple[IdleUsage, IdleUsage]:
-    """Return what an agent takes without sites, and with so many that sleep."""
+    """Return an idle agent's usage with no sites and with `count` sleeping sites."""
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         with Agent(directory) as agent:

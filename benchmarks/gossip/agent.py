@@ -1,7 +1,9 @@
-"""agent.py NAME HOST:PORT SEED KEY: the gossip part alone, for a harness; stdio_agent.py tells what it says and takes.
+"""Run only the gossip component for a benchmark harness. See `stdio_agent.py` for the protocol.
 
-Kept this short because Python compiles a program's main file at every start, and only what it imports comes from its
-cache: that is a megabyte of memory and some milliseconds for each of sixty agents.
+    agent.py NAME HOST:PORT SEED KEY
+
+This file is minimal because Python caches the bytecode of imported modules but recompiles the main file at every start.
+That would cost each of 60 agents a megabyte of memory and several milliseconds.
 """
 
 import sys

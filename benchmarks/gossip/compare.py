@@ -1,9 +1,13 @@
-"""Our gossip beside serf's and kinship's, in one run of one harness: compare.py --harness DIRECTORY [--n 10 30 60]
+"""Compare Fofoca's gossip with serf and kinship, using the same harness.
 
-The harness (agentbench.py and run.sh in DIRECTORY, or in $FOFOCA_BENCH) starts N agents in a network namespace of
-their own and takes all times itself. serf is the Debian package; kinship comes from PyPI into an environment of its
-own: name its Python with --kinship-python (it also runs the harness, which needs msgpack). Needs root. Prints a
-table, and with --json one line of JSON. The systems take turns, so that a noisy machine disturbs all of them.
+    compare.py --harness DIRECTORY [--n 10 30 60]
+
+The harness consists of agentbench.py and run.sh in DIRECTORY or $FOFOCA_BENCH. It starts N agents in a separate network
+namespace and takes all measurements. The systems run in rotation, so that background noise affects them equally.
+
+Install serf from Debian. Install kinship from PyPI into its own environment, and pass that environment's Python as
+--kinship-python. This Python also runs the harness, which needs msgpack. Requires root. Prints a table, or one line of
+JSON with --json.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ from pathlib import Path
 
 AGENT = Path(__file__).resolve().with_name("agent.py")
 OTHER_SYSTEMS = ("kinship", "serf")
-# (label, path into a result, digits)
+# (label, path within a result, decimal places)
 ROWS = (
     ("formation, last start to all, s", ("form", "last_spawn_to_all"), 2),
     ("rest, B/s a node", ("rest", "bytes_s_node"), 0),
@@ -43,7 +47,7 @@ ROWS = (
 
 
 def parse() -> tuple[argparse.Namespace, list[str]]:
-    """Return our arguments, and those passed on to the harness."""
+    """Return the parsed arguments and the remaining arguments for the harness."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--harness", type=Path, default=os.environ.get("FOFOCA_BENCH"))
     parser.add_argument("--kinship-python", default=sys.executable)
@@ -57,7 +61,7 @@ def parse() -> tuple[argparse.Namespace, list[str]]:
 
 
 def command_of(system: str, harness: Path, kinship_python: str) -> str:
-    """Return the harness's name for a system."""
+    """Return the value of the harness's --sut option for a system."""
     fields = "{name} {bind} {seed} {key}"
     if system == "fofoca":
         return f"stdio:{sys.executable} {AGENT} {fields}"
@@ -67,14 +71,14 @@ def command_of(system: str, harness: Path, kinship_python: str) -> str:
 
 
 def compile_sources() -> None:
-    """As an installation does: sixty agents must not compile a checkout sixty times (rivals come compiled)."""
+    """Compile the bytecode in advance, as an installation would. The other systems are already compiled."""
     root = AGENT.parents[2]
     for package in ("cluster", "node", "benchmarks/gossip"):
         compileall.compile_dir(root / package, quiet=1)
 
 
 def measure(system: str, count: int, arguments: argparse.Namespace, harness_arguments: list[str]) -> dict[str, object]:
-    """Run one system once; an empty result when its run failed."""
+    """Run the harness once for a system. Return an empty result if the run fails."""
     harness = Path(arguments.harness).resolve()
     with tempfile.TemporaryDirectory() as directory:
         out = Path(directory) / "result.json"
@@ -90,7 +94,7 @@ def measure(system: str, count: int, arguments: argparse.Namespace, harness_argu
 
 
 def pick(result: dict[str, object], path: tuple[str, ...]) -> float | None:
-    """Return one figure of a result."""
+    """Return the number at `path` in a result, or None if it is missing."""
     value: object = result
     for name in path:
         value = value.get(name) if isinstance(value, dict) else None
@@ -98,7 +102,7 @@ def pick(result: dict[str, object], path: tuple[str, ...]) -> float | None:
 
 
 def table(results: dict[str, dict[str, object]]) -> str:
-    """Return all figures as text, a column a run."""
+    """Format the results as a table with one column per run."""
     columns = list(results)
     lines = [f"{'':32s}" + "".join(f"{column:>12s}" for column in columns)]
     for label, path, digits in ROWS:

@@ -1,4 +1,4 @@
-"""Figures of clusters larger than any that was measured, continued by curves, beside what they have to reach."""
+"""Extrapolate measurements to larger clusters by curve fitting, and compare the results with their targets."""
 
 from __future__ import annotations
 
@@ -14,15 +14,16 @@ from goals import Goal
 
 TARGET_NODES, TYPICAL_NODES = 10_000, 1_000
 FIT_ERROR_MAX = 0.5
-"""A curve that misses a measured figure by more of it foretells nothing."""
+"""The largest relative error at which a fitted curve is still used for extrapolation."""
 CURVES = {"a + b log n": math.log, "a + b n": float}
 
 Row = dict[str, Any]
 
 
 def extrapolate(rows: Sequence[Row], figure: str) -> list[tuple[float, float, str]]:
-    """Return (by how much of a figure it misses the measured ones at most, the figure at 10,000 nodes, its name) of
-    each curve through the measured sizes, fitted by least squares; the closest first.
+    """Fit each curve to a metric by least squares.
+
+    Return (maximum relative error, value at 10,000 nodes, curve name) for each curve, with the best fit first.
     """
     curves = []
     for name, scale in CURVES.items():
@@ -36,9 +37,9 @@ def extrapolate(rows: Sequence[Row], figure: str) -> list[tuple[float, float, st
 
 
 def goals_by_curve(rows: Sequence[Row], bounds: Mapping[str, float]) -> Iterator[Goal]:
-    """Yield what is to be expected of 10,000 nodes, for figures that three sizes or more have.
+    """Yield goals with values extrapolated to 10,000 nodes, for metrics that were measured at three or more sizes.
 
-    Where no curve comes near the measured ones, the worst of those stands for them, and says so.
+    If no curve fits, the goal uses the worst measured value and is labelled accordingly.
     """
     for figure, bound in bounds.items():
         known = [row for row in rows if row.get(figure) is not None]
@@ -57,7 +58,7 @@ def goals_by_curve(rows: Sequence[Row], bounds: Mapping[str, float]) -> Iterator
 
 
 def goals_at(rows: Sequence[Row], bounds: Mapping[str, float]) -> Iterator[Goal]:
-    """Yield what was measured of a node among 1,000, if that is one of the sizes."""
+    """Yield goals for the measurements at 1,000 nodes, if that size was measured."""
     for row in rows:
         if row["nodes"] == TYPICAL_NODES:
             yield from (

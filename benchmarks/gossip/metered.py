@@ -1,4 +1,4 @@
-"""What takes process time in scale.py: gossip machines in virtual time, and datagrams on this host."""
+"""Measure the CPU time of simulated gossip state machines and of real datagrams, for `scale.py`."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from sim.gossip.world import GossipWorld, SimNode
 
 
 class Meter:
-    """Process time spent in what is measured."""
+    """Accumulates the CPU time of measured calls."""
 
     def __init__(self) -> None:
         self.spent_s = 0.0
 
     def run(self, call: Callable[..., Any], *arguments: Any) -> Any:
-        """Call, and take the time."""
+        """Call a function and add its CPU time to `spent_s`."""
         began_s = time.process_time()
         result = call(*arguments)
         self.spent_s += time.process_time() - began_s
@@ -27,12 +27,12 @@ class Meter:
 
 
 class TimedNode(SimNode):
-    """A gossiping node whose machine's time is taken."""
+    """A gossip node that measures the CPU time of its state machine."""
 
     meter: Meter
 
     def call(self, handler: Callable[..., Any], *arguments: Any) -> None:
-        """Take the time of every input."""
+        """Pass an input to the state machine and measure its CPU time."""
         super().call(lambda now, *given: self.meter.run(handler, now, *given), *arguments)
 
     def _run_timer(self) -> None:
@@ -44,12 +44,12 @@ class TimedNode(SimNode):
 
 
 class TimedWorld(GossipWorld):
-    """Of such nodes."""
+    """A gossip cluster of `TimedNode`s."""
 
     meter = Meter()
 
     def add(self, name: str) -> SimNode:
-        """Add a node, not booted yet."""
+        """Add a node without booting it."""
         number = len(self.nodes) + 1
         node = self.nodes[name] = TimedNode(self, name, (f"10.0.{number // 250}.{number % 250 + 1}", 7946))
         node.meter = self.meter
@@ -57,7 +57,7 @@ class TimedWorld(GossipWorld):
 
 
 async def datagram_cost_s(count: int = 10_000) -> float:
-    """Return what one datagram takes here to send, wait for and read as an agent does, through the loopback device."""
+    """Return the CPU time needed to send, await and receive one datagram on loopback, as an agent does."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
         udp.bind(("127.0.0.1", 0))
         udp.setblocking(False)

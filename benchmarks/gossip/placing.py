@@ -1,9 +1,11 @@
-"""How often nodes of a large cluster refuse what they are asked to run, and what leading them costs: for scale.py.
+"""Measure admission rejections and the queue leader's CPU usage in a large cluster, for `scale.py`.
 
-Every node has its whole scheduling machine, and what they say to each other travels a millisecond. Ten homes place by
-what they have heard: as seldom as the nodes of so large a cluster speak, and a second late. Refused, they leave placing
-to the queue's leader for a while, as everywhere. The other nodes meet these eleven alone, so that memory grows with the
-nodes and not with their square; how often they speak follows the whole cluster's size.
+Every node runs a complete scheduler, and messages take a millisecond. Ten homes place tasks using gossiped reports,
+which are one second late and as infrequent as in a cluster of this size. After a rejection, a home defers to the queue
+leader for a while, as in production.
+
+The other nodes see only the homes and the leader, so memory grows linearly instead of quadratically. Their report rate
+is still that of the full cluster.
 """
 
 from __future__ import annotations
@@ -23,12 +25,15 @@ from sim.agents.machines import Host, Links, Machines
 
 HOMES, LOAD, START_S, FILL_S, BATCH = 10, 0.85, 2.0, 10.0, 100
 STALE_S_MAX = 40.0
-"""What is known gets so old at most before anything counts: that is how seldom a busy one of 1,280 nodes speaks."""
+"""The maximum warm-up in which reports become stale. It equals the report interval of a busy node among 1,280."""
 PLACEMENTS = 2_000
 
 
 class Placing(Machines):
-    """So many nodes, of which a share begins or ends a task each second; the first leads the queue and is no home."""
+    """A cluster in which the fraction `busy` of the nodes starts or finishes a task each second.
+
+    The first node is the queue leader and is not a home.
+    """
 
     def __init__(self, nodes: int, busy: float, node: Resources, task: Resources) -> None:
         self.rng = random.Random(f"placing {nodes}")
@@ -48,8 +53,9 @@ class Placing(Machines):
         self.stale_s = min(STALE_S_MAX, busy_interval_s(config, nodes))
 
     def play(self) -> tuple[float, float]:
-        """Fill the nodes, let what is known of them get old, and count: refusals a placement, and the leader's share of
-        a core.
+        """Fill the nodes, let their reports become stale, and then measure.
+
+        Return the rejections per placement and the fraction of a core that the leader uses.
         """
         self.start_all()
         for first in range(0, self.tasks, BATCH):
@@ -71,7 +77,7 @@ class Placing(Machines):
         self.kernel.after(self.rng.expovariate(self.per_second), self._arrive)
 
     def post(self, host: Host, event: Event) -> None:
-        """Take the time of the leader's machine."""
+        """Deliver an event, measuring the CPU time if the host is the leader."""
         if host is not self.leader:
             super().post(host, event)
             return
@@ -80,7 +86,7 @@ class Placing(Machines):
         self.leader_s += time.process_time() - began_s
 
     def on_task_started(self, host: Host, id_: AllocationId, spec: JobSpec) -> float:
-        """Run for an exponential time, so long on average that as many end as begin."""
+        """Draw an exponential run time whose mean keeps the number of running tasks constant."""
         self.begun += 1
         return self.rng.expovariate(self.per_second / self.tasks)
 

@@ -1,22 +1,23 @@
-"""What knowing each other costs every node of a large cluster: measured by size, and continued to 10,000 by a curve.
+"""Measure the per-node cost of gossip at several cluster sizes, and extrapolate it to 10,000 nodes.
 
     python benchmarks/gossip/scale.py [--nodes 250 500 1000 2000 4000] [--busy 0.1] [--json]
 
-Every virtual node has a real gossip machine and the real part that builds and gossips its report; codec, seals and
-timing are the agents' own. Each second a tenth of the nodes begin or end a task that takes an eighth of them; at the
-end ten hosts are lost, up to --lost-up-to nodes. Three nodes have whole scheduling machines, which take in what is
-heard; the first leads the queue. CPU is process time of the machines, per node and virtual second, and what it takes
-here to send, wait for and receive as many datagrams. Not counted: what else an agent does around them.
+Every virtual node runs the real gossip state machine and report builder, with the real codec, encryption and timing.
+Each second, a tenth of the nodes start or finish a task that uses an eighth of a node. In clusters of up to
+--lost-up-to nodes, ten hosts fail at the end. Three nodes run complete schedulers that process the received reports,
+and the first is the queue leader.
 
-In a second run of each size whole machines place tasks by what homes have heard: how often are they refused, and what
-does leading the queue cost then (placing.py)?
+CPU is the state machines' process time per node and virtual second, plus the measured cost of sending and receiving the
+same number of datagrams. An agent's other work is not included.
 
-The more nodes, the fewer seconds are measured: a figure is the mean of some thousand seconds of one node. There are as
-many sizes at a time as there are cores, the largest first; all take some minutes. What all nodes know alike is in
-memory once; 4,000 nodes take some 6 GB.
+A second run for each size measures admission rejections and the queue leader's CPU usage (`placing.py`).
 
-The rival, at the smallest size, is the same without a common pace: every change of some size goes to all at once, as a
-whole report. What that costs grows with the nodes.
+Each result averages several thousand node-seconds, so larger clusters run for less virtual time. Sizes run in parallel,
+largest first, and take a few minutes in total. Identical state is shared between nodes, and 4,000 nodes need about 6
+GB.
+
+The baseline, at the smallest size, has no cluster-wide rate limit and gossips a full report immediately after every
+significant change. Its cost grows with the number of nodes.
 """
 
 from __future__ import annotations
@@ -77,7 +78,7 @@ LABELS = (("arch", "x86_64"), ("kernel", "6.1.0"), ("runtime", "lxc"), ("zone", 
 LISTENERS, LOST, ELECTED_S, WARM_S, CRASH_S, DETECTION_MAX_S = 3, 10, 1.0, 2.0, 0.1, 30.0
 UNIX_S = 1_800_000_000
 MEASURED_GOALS = {"cpu_percent": 1.0, "sent_bytes_s": 10_000, "heard_bytes_s": 10_000}
-"""At 1,000 nodes."""
+"""The targets at 1,000 nodes."""
 GOALS = {
     "cpu_percent": 1.0,
     "sent_bytes_s": 20_000,
@@ -86,15 +87,15 @@ GOALS = {
     "refusals": 0.1,
     "leader_cpu_percent": 1.0,
 }
-"""At 10,000, by a curve."""
+"""The targets at 10,000 nodes, for extrapolated values."""
 NODE_SECONDS, SECONDS_MAX = 5_000, 10.0
-"""So many seconds of one node make a figure."""
+"""The number of node-seconds to average, and the maximum virtual duration of a measurement."""
 
 Row = dict[str, Any]
 
 
 class Reporting:
-    """The part of a node that tells how full it is. All nodes share one view of the cluster."""
+    """The component of a node that reports its load. All nodes share one view of the cluster."""
 
     def __init__(self, cluster: Cluster, node: SimNode, number: int) -> None:
         view = copy.copy(cluster.view)
@@ -108,12 +109,12 @@ class Reporting:
         self.tasks = 0
 
     def measure(self, now: float) -> list[Any]:
-        """Read the host's figures."""
+        """Feed a measurement of the host's resources to the reporter."""
         event = ResourcesMeasured(HOST, HOST, Resources(8000 * self.tasks), LABELS, unix_s=UNIX_S + now)
         return self.step(now, lambda _: self.reporter.measure(now, event))
 
     def change(self, now: float) -> list[Any]:
-        """Begin a task, or end one."""
+        """Start or finish a task."""
         return self.step(now, self._change)
 
     def _change(self, _fx: Effects) -> None:
@@ -126,7 +127,7 @@ class Reporting:
         self.reporter.push()
 
     def run_timers(self, now: float) -> list[Any]:
-        """Do what is due."""
+        """Run the timers that are due."""
         return self.step(now, lambda fx: self._on_timer(fx, self.timers.mark))
 
     def _on_timer(self, fx: Effects, mark: int) -> None:
@@ -135,7 +136,7 @@ class Reporting:
                 self.reporter.on_timer(fx)
 
     def step(self, now: float, handler: Callable[[Effects], None]) -> list[Any]:
-        """Handle one event as the whole machine does."""
+        """Handle one event as the complete scheduler would, and return the actions."""
         fx = Effects(now)
         handler(fx)
         self.reporter.flush(fx)
@@ -143,7 +144,7 @@ class Reporting:
 
 
 class Cluster:
-    """So many nodes that know each other."""
+    """A simulated, converged cluster."""
 
     def __init__(self, nodes: int, busy: float, config: SchedulerConfig, gossip: GossipConfig) -> None:
         self.config, self.busy = config, busy
@@ -178,10 +179,10 @@ class Cluster:
                 machine.handle(0.0, MemberUp(other, number, 1))
         return machine
 
-    # --- what happens
+    # --- Simulation
 
     def start(self) -> None:
-        """Start as if all had run for long: everybody knows everybody's report, and each is at its own point."""
+        """Start in a steady state: every node has every report, and the nodes' report timers are staggered."""
         nodes = list(self.gossip.nodes.values())
         for node in nodes:
             node.boot(())
@@ -203,7 +204,7 @@ class Cluster:
         self.kernel.at(ELECTED_S, self._elect)
 
     def _elect(self) -> None:
-        """The first begins to lead; all homes answer that nothing waits there."""
+        """Make the first node the queue leader, with an empty queue on every home."""
         leader = self.listening[self.names[0]]
         leader.handle(self.kernel.now, Timer())
         done = b"".join(encode([SyncDone(leader.parts.leader.epoch)]))
@@ -211,7 +212,7 @@ class Cluster:
             leader.handle(self.kernel.now, MessagesReceived(name, done))
 
     def _simulate_history(self, each: Reporting, began_s: float) -> None:
-        """Let a node begin some time ago: by now it may have news that its pace keeps it from telling yet."""
+        """Simulate a node's recent past, so that it may have a change that its rate limit has not yet let it report."""
         actions, changes_s = each.measure(began_s), began_s + self.rng.expovariate(self.busy)
         while True:
             for action in actions:
@@ -254,7 +255,7 @@ class Cluster:
         self._arm_timer(each)
 
     def observe(self, node: SimNode, effect: MemberChanged | StateChanged | NameConflict) -> None:
-        """A node learnt something."""
+        """Record a failure detection, or pass a gossiped value to the node's scheduler."""
         now = self.kernel.now
         if isinstance(effect, MemberChanged):
             name = effect.member.name
@@ -266,16 +267,16 @@ class Cluster:
                 self.gossip_meter.run(machine.handle, now, GossipReceived(effect.name, effect.key, effect.value))
 
     def crash(self) -> None:
-        """Lose some hosts at once."""
+        """Crash several hosts simultaneously."""
         for name in self.rng.sample(self.names[LISTENERS:], LOST):
             self.crashed[name] = self.kernel.now
             self.network.set_host(self.gossip.nodes[name].address, up=False)
             self.gossip.nodes[name].kill()
 
-    # --- what it cost
+    # --- Measurement
 
     def counts(self) -> tuple[float, ...]:
-        """Return sums over all nodes so far."""
+        """Return the cumulative counters, summed over all nodes."""
         nodes = list(self.gossip.nodes.values())
         counters = [node.machine.counters for node in nodes]
         packets = sum(each.packets_in for each in counters)
@@ -285,8 +286,8 @@ class Cluster:
 
 
 def measure_gossip(nodes: int, busy: float, datagram_s: float, lose: bool, paced: bool) -> Row:
-    """Run a cluster of that size."""
-    gc.disable()  # nothing here leaves garbage in cycles, and a million rows make every collection a pause
+    """Simulate a cluster of the given size and return its metrics."""
+    gc.disable()  # No cyclic garbage, and collections would be slow.
     seconds = max(1.0, min(SECONDS_MAX, (NODE_SECONDS if paced else NODE_SECONDS / 5) / nodes))
     began_s = time.process_time()
     config = SchedulerConfig() if paced else SchedulerConfig(reports_per_second=100_000)
@@ -321,14 +322,14 @@ def measure_gossip(nodes: int, busy: float, datagram_s: float, lose: bool, paced
 
 
 def measure_placement(nodes: int, busy: float) -> Row:
-    """Have homes place in a cluster of that size."""
+    """Run the placement benchmark for a cluster of the given size."""
     gc.disable()
     refusals, leader_share = Placing(nodes, busy, HOST, TASK.request).play()
     return {"refusals": round(refusals, 4), "placing_leader_cpu_percent": round(100 * leader_share, 2)}
 
 
 def main() -> None:
-    """Print a table and the continued figures, or one line of JSON."""
+    """Print a table with the extrapolated goals, or one line of JSON."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nodes", type=int, nargs="+", default=[250, 500, 1000, 2000, 4000])
     parser.add_argument(

@@ -1,11 +1,20 @@
-"""The gossip part alone as a program, for a harness; agent.py starts it.
+"""Run the gossip component as a program that a benchmark harness controls through stdin and stdout.
 
-stdout, one JSON object a line: {"ev": "ready"}, {"ev": "join"|"suspect"|"recovered"|"dead"|"left", "node": NAME},
-{"ev": "update", "node": NAME, "tags": {...}}, {"ev": "user", "node": NAME, "data": TEXT}
-stdin: {"op": "tag", "k": KEY, "v": VALUE}, {"op": "user", "data": TEXT}, {"op": "stats"}
+`agent.py` is the entry point. Events are written to stdout as one JSON object per line:
 
-KEY is 32 bytes as base64, or `none`. An agent that is down (its host refused three nodes) counts as dead here, and so
-does a failed one; a down one that fails later is not told twice.
+    {"ev": "ready"}
+    {"ev": "join"|"suspect"|"recovered"|"dead"|"left", "node": NAME}
+    {"ev": "update", "node": NAME, "tags": {...}}
+    {"ev": "user", "node": NAME, "data": TEXT}
+
+Commands are read from stdin:
+
+    {"op": "tag", "k": KEY, "v": VALUE}
+    {"op": "user", "data": TEXT}
+    {"op": "stats"}
+
+The KEY argument is 32 base64-encoded bytes, or `none`. Both a down agent (its host refused three nodes) and a failed
+one are reported as dead. A down agent that later fails is reported only once.
 """
 
 from __future__ import annotations
@@ -26,12 +35,12 @@ USER_KEY = "user"
 
 
 def emit(**event: object) -> None:
-    """Print one event."""
+    """Write one event to stdout."""
     os.write(1, msgspec.json.encode(event) + b"\n")
 
 
 def on_member(change: MemberChanged) -> None:
-    """Print a change of membership."""
+    """Emit an event for a membership change."""
     name, old, new = change.member.name, change.old, change.new
     if new == Status.ALIVE:
         emit(ev="recovered" if old == Status.SUSPECT else "join", node=name)
@@ -44,7 +53,7 @@ def on_member(change: MemberChanged) -> None:
 
 
 def on_state(change: StateChanged) -> None:
-    """Print a change of state: the key `user` carries messages, the others are tags."""
+    """Emit an event for a state change. The key `user` carries messages, and all other keys are tags."""
     if change.value is None:
         return
     text = change.value.decode("utf-8", "replace")
@@ -55,7 +64,7 @@ def on_state(change: StateChanged) -> None:
 
 
 def execute(service: GossipService, line: bytes) -> None:
-    """Carry out one command."""
+    """Execute one command from stdin."""
     command = msgspec.json.decode(line)
     if command["op"] == "tag":
         service.set_state(command["k"], command["v"].encode())
@@ -66,7 +75,7 @@ def execute(service: GossipService, line: bytes) -> None:
 
 
 async def run(name: str, bind: str, seed: str, key: str, **overrides: float) -> None:
-    """Gossip until stdin ends."""
+    """Run gossip until stdin is closed."""
     host, port = bind.rsplit(":", 1)
     seed_host, seed_port = seed.rsplit(":", 1)
     settings = GossipSettings(
@@ -96,5 +105,5 @@ async def run(name: str, bind: str, seed: str, key: str, **overrides: float) -> 
 
 
 def main(arguments: Sequence[str]) -> None:
-    """Run with NAME, HOST:PORT, SEED and KEY."""
+    """Run the agent with the arguments NAME, HOST:PORT, SEED and KEY."""
     trio.run(run, *arguments)

@@ -1,11 +1,14 @@
-"""A real node that learns, beside its simulation: many containers with replayed use, hours of a trace in minutes.
+"""Compare a real node that learns its overcommit ratio with its simulation, replaying hours of usage in minutes.
 
-    python benchmarks/overcommit/real_node.py FOLDER [--containers 400] [--minutes 10] [--hours 2] [--cpu-milli 600]
+    python benchmarks/overcommit/real_node.py FOLDER [--containers 400] [--minutes 10] [--hours 2]
+                                              [--cpu-milli 600]
 
-Starts an agent of its own (as root; LXC, busybox-static, gcc) that has seen a day of such machines, and offers it more
-containers than it can take: each asks for 20 thousandths of a core, and uses them as a machine of the folder did
-(PlanetLab's format). The same estimator then takes the same tasks and series without a node. Prints for each step what
-either promised and used, how far they differ, and what learning costs. `--minutes 2 --hours 1` is the short version.
+The benchmark starts an agent with one day of usage history and submits more containers than it can admit. Each
+container requests 20 millicores and replays the usage of one PlanetLab recording in FOLDER. The same estimator then
+processes the same tasks without a node.
+
+The output shows the committed and used CPU of both at each step, their difference, and the cost of learning. Use
+`--minutes 2 --hours 1` for a short run. Requires root, LXC, busybox-static and gcc.
 """
 
 from __future__ import annotations
@@ -44,7 +47,7 @@ from scheduler.overcommit.relatives import PEER_RELATIVES_MAX
 HERE = Path(__file__).parent
 MILLI, PORT, STEP_S = 20, 18650, 300
 START_S = 120.0
-"""By then the agent runs and has the image."""
+"""The time allowed for starting the agent and importing the image."""
 MEMORY_BYTES, TASK_BYTES = 6 << 30, 16 << 20
 NAME, MANY = "replay", 300
 GROUP = "fofoca-replay"
@@ -71,11 +74,11 @@ address_pool = "10.79.98.0/24"
 """
 Series = list[list[float]]
 Cores = list[tuple[float, float]]
-"""For each step, the cores that were promised and that were used."""
+"""The committed and used cores at each step."""
 
 
 def call(path: str, body: Any = None) -> Any:
-    """Ask the agent."""
+    """Call the agent's API and return the decoded response."""
     data = None if body is None else json.dumps(body).encode()
     request = urllib.request.Request(f"http://127.0.0.1:{PORT}{path}", data, {"content-type": "application/json"})
     with urllib.request.urlopen(request, timeout=60) as response:
@@ -83,13 +86,13 @@ def call(path: str, body: Any = None) -> Any:
 
 
 def used_s() -> float:
-    """CPU seconds that the node's containers have used since it began."""
+    """Return the total CPU seconds that the node's containers have used."""
     v1, v2 = Path(f"/sys/fs/cgroup/cpuacct/{GROUP}/cpuacct.usage"), Path(f"/sys/fs/cgroup/{GROUP}/cpu.stat")
     return int(v1.read_text()) / 1e9 if v1.exists() else int(v2.read_text().split()[1]) / 1e6
 
 
 def prioritize_containers() -> None:
-    """Have busy neighbours on this machine take nothing from the containers."""
+    """Give the containers the maximum CPU weight, so that other processes on this host do not distort their usage."""
     for file, weight in ((f"cpu/{GROUP}/cpu.shares", "262144"), (f"{GROUP}/cpu.weight", "10000")):
         if (path := Path("/sys/fs/cgroup") / file).exists():
             path.write_text(weight)
@@ -97,7 +100,7 @@ def prioritize_containers() -> None:
 
 @contextmanager
 def agent(directory: Path, cpu_milli: int, step_s: float, history: bytes) -> Iterator[None]:
-    """Run one that knows that history."""
+    """Run an agent whose ledger is seeded with the given usage history."""
 
     async def seed_ledger() -> None:
         ledger = await SqliteLedger.open(directory / "data/ledger.db")
@@ -128,7 +131,7 @@ def agent(directory: Path, cpu_milli: int, step_s: float, history: bytes) -> Ite
 
 
 def clean_up() -> None:
-    """Remove what agents leave for their successors: bridge, firewall tables, control groups."""
+    """Remove the resources that outlive an agent: its bridge, firewall tables and control groups."""
     subprocess.run(["ip", "link", "delete", "brreplay"], check=False)
     tables = subprocess.run(["nft", "list", "tables"], capture_output=True, text=True, check=False).stdout
     for line in filter(lambda each: "fofoca_" in each, tables.splitlines()):
@@ -141,7 +144,10 @@ def clean_up() -> None:
 
 
 def run(series: Series, cpu_milli: int, step_s: float, first: int, steps: int, history: bytes) -> tuple[Cores, float]:
-    """Return what a real node did from step `first` on, and the seconds that a look at one of its containers takes."""
+    """Run a real node from step `first`.
+
+    Return its cores per step, and the CPU seconds needed to sample one container.
+    """
     cores: Cores = []
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
@@ -173,7 +179,7 @@ def run(series: Series, cpu_milli: int, step_s: float, first: int, steps: int, h
             groups = Cgroups(GROUP)
             names, begun_s = groups.names(), time.process_time()
             for container in names:
-                with suppress(OSError):  # one that ends or begins just now
+                with suppress(OSError):  # The container is starting or exiting.
                     read_demand(groups, container)
             sample_s = (time.process_time() - begun_s) / len(names)
             subprocess.run([*FOFOCA, "cancel", *AT, str(id_)], check=True, stdout=sys.stderr)
@@ -185,7 +191,10 @@ def run(series: Series, cpu_milli: int, step_s: float, first: int, steps: int, h
 def simulate(
     series: Series, cpu_milli: int, first: int, steps: int, history: bytes | None = None
 ) -> tuple[Cores, NodeOvercommit]:
-    """Return the same without a node, and what it has learnt. There, too, tasks come a step before the first."""
+    """Run the estimator without a node, and return its cores per step and its learned state.
+
+    As on the real node, tasks arrive one step before the first measured step.
+    """
     node, capacity, live, cores = (
         NodeOvercommit(OvercommitPolicy(None, None)),
         Resources(cpu_milli, MEMORY_BYTES),
@@ -209,8 +218,10 @@ def simulate(
 
 
 def cost(sample_s: float) -> tuple[float, int]:
-    """Return the share of a core, and the bytes, that learning takes with MANY tasks on a node that remembers as much
-    as it ever may. `look_s`: what one look at one container takes."""
+    """Return the fraction of a core and the bytes that learning needs for `MANY` tasks with a full history.
+
+    `sample_s` is the CPU time needed to sample one container.
+    """
     uses = {task: Use(0.01, 1 << 20) for task in range(MANY)}
     tracemalloc.start()
     node = NodeOvercommit(OvercommitPolicy(None, None))
@@ -230,7 +241,7 @@ def cost(sample_s: float) -> tuple[float, int]:
 
 
 def main() -> None:
-    """Print both, step by step."""
+    """Run the real node and the simulation, and print them side by side."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folder", type=Path)
     parser.add_argument(

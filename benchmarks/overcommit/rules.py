@@ -1,13 +1,16 @@
-"""How much may a node promise? Our estimator beside fixed ratios, N-sigma and percentiles, in one run.
+"""Compare Fofoca's overcommit estimator with fixed ratios, N-sigma rules and percentile rules.
 
     python benchmarks/overcommit/rules.py FOLDER... [--days 30] [--seed 7] [--seeds 1] [--ours] [--json]
 
-Plays real CPU series (PlanetLab: a file a machine, a percentage of one core for every five minutes of a day) on one
-node of 32 cores with endless demand for tasks that ask for one core each and live half a day on the mean. Workloads: as
-recorded; with a common daily swing; bursts of all at once; tasks that grow slowly. What belonged to one slice of
-PlanetLab are relatives, as a job's tasks are to a node. `usable`: mean promised cores by
-cores there are; `over`: the share of time in which more was wanted than there is. Who knows every task's future is the
-bound that no rule passes without risk.
+The benchmark replays PlanetLab CPU recordings (one file per machine, with a percentage of one core for every five
+minutes of a day) on a 32-core node with unlimited demand. Each task requests one core and lives for half a day on
+average. Machines of the same PlanetLab slice are grouped, like the tasks of one job.
+
+There are four workloads: as recorded, with a shared daily cycle, with synchronized bursts, and with slowly growing
+tasks.
+
+`usable` is the mean ratio of committed to physical cores. `over` is the fraction of time in which demand exceeded
+capacity. An oracle that has every task's future usage gives the upper bound for any rule without risk.
 """
 
 from __future__ import annotations
@@ -56,7 +59,7 @@ RULES: dict[str, Amount] = {
 
 
 class Task:
-    """One that lives `life` steps."""
+    """A task that replays a machine's recording for `life` steps."""
 
     __slots__ = ("life", "machine", "number", "offset", "start_step")
 
@@ -71,7 +74,7 @@ class Task:
 
 
 def play(rule: Amount, machines: Sequence[Machine], shape: Shape, steps: int, seed: int) -> tuple[float, float]:
-    """Return what the rule makes usable, and how often that was too much."""
+    """Simulate a rule, and return the mean overcommit ratio and the fraction of overloaded steps."""
     rng, live, number, over, committed = random.Random(seed), list[Task](), 0, 0, 0
     node = NodeLimits(NodeSpec("n1", CORES * 1000, 1 << 20), rule, 1.0)
     for step in range(steps):
@@ -83,7 +86,7 @@ def play(rule: Amount, machines: Sequence[Machine], shape: Shape, steps: int, se
         over += sum(cpu for cpu, _ in used.values()) > CORES * 1000
         committed += len(live)
         node.learn(step, used)
-        while node.free().cpu_milli >= ONE.cpu_milli:  # a new one needs room for all it asks for
+        while node.free().cpu_milli >= ONE.cpu_milli:  # A new task needs its full request.
             live.append(Task(number, step, rng.choice(machines), rng))
             node.reserve(number, ONE, live[-1].machine.relatives)
             number += 1
@@ -91,7 +94,7 @@ def play(rule: Amount, machines: Sequence[Machine], shape: Shape, steps: int, se
 
 
 def oracle_ratio(machines: Sequence[Machine], shape: Shape, steps: int, seed: int) -> float:
-    """Who knows each task's future takes one more only if it fits at every moment of its life."""
+    """Return the mean overcommit ratio of an oracle that admits a task only if it fits at every step of its life."""
     rng, ends, free, committed = random.Random(seed), list[int](), [float(CORES)] * (steps + LIFE_STEPS_MAX + 1), 0
     waiting = Task(0, 0, rng.choice(machines), rng)
     for step in range(steps):
@@ -107,7 +110,7 @@ def oracle_ratio(machines: Sequence[Machine], shape: Shape, steps: int, seed: in
 
 
 def _fitting(task: Task, shape: Shape, free: Sequence[float]) -> list[float] | None:
-    """Return what it wants at each moment of its life, if there is room for it at all of them."""
+    """Return the task's demand at each step of its life, or None if it does not fit at some step."""
     demands = list[float]()
     for step in range(task.start_step, task.start_step + task.life):
         demands.append(task.at(step, shape))
@@ -117,7 +120,7 @@ def _fitting(task: Task, shape: Shape, free: Sequence[float]) -> list[float] | N
 
 
 def _run(work: tuple[Sequence[Path], str, str, int, int]) -> tuple[float, float]:
-    """One rule, or who knows the future, on one workload with one seed."""
+    """Run one rule, or the oracle, on one workload with one seed."""
     directories, workload, title, steps, seed = work
     machines, shape = _machines(tuple(directories)), WORKLOADS[workload]
     if title == ORACLE:
@@ -131,7 +134,7 @@ def _machines(directories: tuple[Path, ...]) -> list[Machine]:
 
 
 def main() -> None:
-    """Print a line a rule for each workload: means over all seeds."""
+    """Print one line per rule and workload, averaged over all seeds."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folders", nargs="+", type=Path)
     parser.add_argument("--days", type=int, default=30)

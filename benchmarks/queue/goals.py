@@ -1,4 +1,4 @@
-"""What a figure has to reach, beside the rival's of the same run: printed below a table, and put into its JSON."""
+"""Performance goals that compare a measurement with a target or with another system's result from the same run."""
 
 from __future__ import annotations
 
@@ -7,7 +7,10 @@ from typing import Any, NamedTuple
 
 
 class Goal(NamedTuple):
-    """`ours` has to be at most, or at least, `bound`; `of` tells what the bound is made of."""
+    """A measured value (`ours`) and the `bound` that it must meet.
+
+    The bound is a maximum unless `at_least` is set. `of` describes where the bound comes from.
+    """
 
     what: str
     ours: float
@@ -17,11 +20,10 @@ class Goal(NamedTuple):
 
     @property
     def met(self) -> bool:
-        """Whether it is reached."""
+        """Whether the measured value meets the bound."""
         return self.ours >= self.bound if self.at_least else self.ours <= self.bound
 
     def __str__(self) -> str:
-        """One line."""
         word, relation = "met" if self.met else "MISSED", "at least" if self.at_least else "at most"
         return f"{word:8}{self.what}: {_text(self.ours)}, should be {relation} {_text(self.bound)} ({self.of})"
 
@@ -31,11 +33,11 @@ def _text(value: float) -> str:
 
 
 def show(goals: Iterable[Goal]) -> None:
-    """Print them."""
+    """Print one line per goal."""
     for goal in goals:
         print(goal)
 
 
 def as_json(goals: Iterable[Goal]) -> list[dict[str, Any]]:
-    """Return them as JSON."""
+    """Convert goals to JSON-compatible dictionaries."""
     return [{**goal._asdict(), "met": goal.met} for goal in goals]

@@ -1,4 +1,4 @@
-"""A lab of Fofoca's own for benchmarks, and a client of its first node that costs as little as one can."""
+"""Start a dedicated lab for benchmarks, and call its API with a low-overhead client."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ FINAL = ("succeeded", "failed", "cancelled", "lost")
 
 
 class Client:
-    """One kept connection to a node's API; sends what was made ready before, reads as little as it must."""
+    """A keep-alive connection to a node's API that sends pre-encoded requests and parses as little as possible."""
 
     def __init__(self, node: int = 0) -> None:
         lab = record.load()
@@ -33,12 +33,12 @@ class Client:
         self._unread = b""
 
     def request(self, method: str, path: str, body: bytes = b"") -> bytes:
-        """Return a request as it goes over the wire."""
+        """Encode an HTTP request."""
         head = f"{method} {path} HTTP/1.1\r\nhost: bench\r\nauthorization: Bearer {self._token}\r\n"
         return f"{head}content-type: application/json\r\ncontent-length: {len(body)}\r\n\r\n".encode() + body
 
     def exchange(self, request: bytes) -> bytes:
-        """Send a request; return its answer's body."""
+        """Send an encoded request and return the response body."""
         self._socket.sendall(request)
         while (end := self._unread.find(b"\r\n\r\n")) < 0:
             self._unread += self._socket.recv(1 << 16)
@@ -51,16 +51,16 @@ class Client:
         return body
 
     def call(self, method: str, path: str, body: Any = None) -> Any:
-        """Exchange JSON."""
+        """Send a JSON request and return the decoded response."""
         raw = json.dumps(body).encode() if body is not None else b""
         return json.loads(self.exchange(self.request(method, path, raw)))
 
     def submit(self, job: dict[str, Any]) -> int:
-        """Return a new job's id."""
+        """Submit a job and return its ID."""
         return int(self.call("POST", "/v1/jobs", job)["id"])
 
     def wait(self, job_id: int) -> str:
-        """Wait for a job's end; return how it ended."""
+        """Wait for a job to finish and return its final state."""
         while True:
             state = self.call("GET", f"/v1/jobs/{job_id}?wait_s=30&count=1")["state"]
             if state in FINAL:
@@ -68,18 +68,18 @@ class Client:
 
 
 def job(argv: list[str], cpu_milli: int = 1000, memory_bytes: int = 8 << 20, **more: Any) -> dict[str, Any]:
-    """Return a job's body."""
+    """Return the request body for a job."""
     return {"name": "bench", "argv": argv, "cpu_milli": cpu_milli, "memory_bytes": memory_bytes, **more}
 
 
 def command() -> str:
-    """Return our command line's path."""
+    """Return the path of the `fofoca` executable."""
     return shutil.which("fofoca") or str(Path(__file__).parents[2] / ".venv/bin/fofoca")
 
 
 @contextmanager
 def lab(nodes: int, cpus: int, runtime: str) -> Iterator[Client]:
-    """Start a lab of its own name; yield a client of its first node; remove everything."""
+    """Start a lab, yield a client for its first node, and remove the lab afterwards."""
     os.environ.setdefault("FOFOCA_LAB", "bench")
     options = ["--nodes", str(nodes), "--cpu", str(cpus), "--memory", "8G", "--runtime", runtime]
     subprocess.run([command(), "lab", "up", *options], check=True, stdout=subprocess.DEVNULL)
@@ -91,20 +91,20 @@ def lab(nodes: int, cpus: int, runtime: str) -> Iterator[Client]:
 
 
 def agents_cpu_s(*, with_children: bool = False) -> float:
-    """Return the processor time that the lab's agents took so far; with that of all they started and that has ended."""
+    """Return the total CPU time of the lab's agents. With `with_children`, include their exited child processes."""
     times = [agent.cpu_times() for agent in agents()]
     of_children = sum(each.children_user + each.children_system for each in times) if with_children else 0
     return float(sum(each.user + each.system for each in times) + of_children)
 
 
 def agents() -> list[psutil.Process]:
-    """Return the lab's, in the order of its nodes."""
+    """Return the lab's agent processes in node order."""
     lab = record.load()
     assert lab is not None
     return [psutil.Process(status.agent_pid(node)) for node in lab.nodes]
 
 
 def percentile(values: list[float], share: float) -> float:
-    """Return the value below which this share of them lies."""
+    """Return the value below which the fraction `share` of the values lies."""
     ordered = sorted(values)
     return ordered[min(len(ordered) - 1, int(len(ordered) * share))]

@@ -1,12 +1,17 @@
-"""What a protected ledger costs: submissions, starts and short tasks with each host's own record, then with etcd's.
+"""Compare submissions, starts and short tasks with local ledgers and with the highly available etcd ledger.
 
     python benchmarks/queue/ledgers.py [--jobs 1000] [--connections 32] [--json]
 
-Three nodes on this machine, each with its own disk's share; the second half is measured after `fofoca cluster protect`
-in the same lab, so neighbours on the machine disturb both alike. "lone" is one client that waits for each answer,
-"several" are many connections with one job under way each; all jobs ask for a label that no node has. An array is
-accepted when its client has its id. "start" is from a submission to the first instruction of its process, "short tasks"
-an array of /bin/true to its last end. The last line is the disk's own sync, of which etcd needs one on two hosts.
+Three nodes share this machine's disk. The etcd measurements are taken in the same lab after `fofoca cluster protect`,
+so background load affects both equally.
+
+- "lone" is one client that waits for each response. "several" is many connections, each with one request in flight.
+  These jobs require a label that no node has.
+- An array is "accepted" when the client has its ID.
+- "start" is the time from submission to the first instruction of the process.
+- "short tasks" is the throughput of an array of /bin/true.
+
+The output also shows the disk's sync latency. An etcd commit needs a sync on two hosts.
 """
 
 from __future__ import annotations
@@ -56,7 +61,7 @@ def _is_protected() -> bool:
 
 
 def measure(client: Client, jobs: int, connections: int) -> Row:
-    """Return all figures, for the ledger that there is now."""
+    """Measure all metrics with the current ledger."""
     body = json.dumps(job(["/bin/true"], **WAITING)).encode()
     request = client.request("POST", "/v1/jobs", body)
     lone = [took_ms(lambda: client.exchange(request)) for _ in range(jobs // 10)]

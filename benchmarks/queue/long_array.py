@@ -1,8 +1,9 @@
-"""What the short tasks of one long array add to the memory of their home's agent, and of another node's.
+"""Measure how much memory a long array of short tasks adds to its home's agent and to another node's agent.
 
     python benchmarks/queue/long_array.py [--tasks 100000]
 
-Two nodes run /bin/true as plain processes. A tenth as many go first, so that what is made once is there. Needs root.
+Two nodes run /bin/true as plain processes. A warm-up array of a tenth of the size excludes one-time allocations.
+Requires root.
 """
 
 from __future__ import annotations

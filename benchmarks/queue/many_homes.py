@@ -1,15 +1,20 @@
-"""One queue over five homes beside one central planner: KTH-SP2 on a hundred one-processor nodes, EASY.
+"""Compare a queue shared by five homes with a central EASY planner, on KTH-SP2 with 100 single-processor nodes.
 
     python benchmarks/queue/many_homes.py [--json] [--rows NAME,...] [--jobs 3000 | --whole] [--at-once 2]
 
-The rival knows everything at once and costs no message: `sim.replay`, which reproduces the published 92.5765. Ours are
-a hundred real scheduling machines, a millisecond apart, that hear gossip a second old. Rows: the trace's times as they
-are, divided by 100 and by 1000 (a second of gossip is then long); 5 % of all messages lost; the leader's agent killed
-every 100 jobs, noticed after a second, started again after six. Times printed are the trace's; a wide job asks for 32
-processors or more: the mean of their waits, and of those whose wait grew by over a tenth (and over ten minutes of the
-trace, for who hardly waits waits twice as long by a second) the number. A row of 3,000 jobs takes about a minute of one
-core, the whole trace ten; `--at-once` rows are played in processes of their own. The trace is found through
-benchmarks/traces.py.
+The baseline is `sim.replay`, which has a perfect view, sends no messages and reproduces the published slowdown of
+92.5765. Fofoca runs 100 real schedulers with 1 ms of latency and a gossip delay of one second.
+
+The rows replay the trace at its original speed and 100 and 1000 times faster, which makes the gossip delay significant.
+Further rows lose 5 % of all messages, or kill the leader's agent every 100 jobs. A killed agent is detected after one
+second and restarts after six.
+
+Times are printed in trace time. A wide job requests at least 32 processors. The output shows the mean wait of wide
+jobs, and how many of them waited more than 10 % and more than ten minutes longer. The absolute threshold excludes jobs
+with very short waits.
+
+A row takes about one CPU minute for 3,000 jobs and ten for the whole trace. `--at-once` rows run in parallel. See
+benchmarks/traces.py for where to put the trace.
 """
 
 from __future__ import annotations
@@ -49,7 +54,7 @@ Row = dict[str, Any]
 
 
 def workload(jobs: int) -> Workload:
-    """The first jobs of the trace, the first of them at time 0."""
+    """Return the first jobs of the trace, shifted to start at time 0."""
     work = read_swf(KTH, processors=100, strong=True).workload
     for column in ("ids", "submit_s", "run_s", "estimate_s", "needs", "users"):
         setattr(work, column, getattr(work, column)[:jobs])
@@ -59,7 +64,7 @@ def workload(jobs: int) -> Workload:
 
 
 def figures(work: Workload, waits_s: Sequence[float]) -> Row:
-    """Mean bounded slowdown (tau 10 s) and waits, in the trace's seconds."""
+    """Return the mean bounded slowdown (with a 10 s bound) and the mean waits, in trace seconds."""
     wide = [wait_s for job, wait_s in enumerate(waits_s) if work.needs[job] >= WIDE]
     return {
         "slowdown": sum(bounded_slowdown(max(0.0, w), work.run_s[j]) for j, w in enumerate(waits_s)) / len(waits_s),
@@ -69,7 +74,7 @@ def figures(work: Workload, waits_s: Sequence[float]) -> Row:
 
 
 def waits(work: Workload, starts_s: Sequence[float | None], faster: float) -> list[float]:
-    """How long each job waited, in the trace's seconds."""
+    """Return each job's wait in trace seconds."""
     missing = [job for job, start_s in enumerate(starts_s) if start_s is None]
     assert not missing, f"{len(missing)} jobs never started, the first is {missing[0]}"
     started = [start_s * faster for start_s in starts_s if start_s is not None]
@@ -77,12 +82,12 @@ def waits(work: Workload, starts_s: Sequence[float | None], faster: float) -> li
 
 
 def central_waits(work: Workload) -> list[float]:
-    """The rival's."""
+    """Return each job's wait under the central planner."""
     return waits(work, replay_jobs(work, 100, "easy").starts_s, 1)
 
 
 def run_row(name: str, jobs: int) -> Row:
-    """Play one row and compare it with the central planner."""
+    """Replay one row and compare it with the central planner."""
     work, setting = workload(jobs), ROWS[name]
     baseline_waits = central_waits(work)
     central, began = figures(work, baseline_waits), time.process_time()
@@ -107,7 +112,9 @@ def run_row(name: str, jobs: int) -> Row:
 
 
 def goals(rows: Sequence[Row]) -> list[Goal]:
-    """Within 1 % of the one who knows everything; within 3 % where messages or leaders are lost."""
+    """Require a slowdown within 1 % of the central planner's, or within 3 % if messages are lost or leaders are
+    killed.
+    """
     goals = []
     for row in rows:
         bound = 3.0 if ROWS[row["name"]].loss or ROWS[row["name"]].kill_every else 1.0
@@ -141,7 +148,6 @@ def main() -> None:
 
 
 def table(jobs: int, rows: Sequence[Row]) -> None:
-    """Print the rows."""
     print(f"{jobs} jobs of {KTH.name}, EASY, Python {platform.python_version()}, {platform.machine()}")
     print(
         f"{'':24}{'slowdown':>10}{'':>9}{'wait s':>9}{'wide wait s':>13}{'':>9}{'longer':>8}{'messages/task':>15}"

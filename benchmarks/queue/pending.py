@@ -1,16 +1,14 @@
-"""How responsive an agent stays while very many jobs wait and room comes free all the time.
+"""Measure an agent's API latency while many jobs are pending and capacity is released continuously.
 
     python benchmarks/queue/pending.py [--jobs 100000] [--seconds 10] [--json]
 
-One node with 16 processors takes so many jobs of one processor each that run for an hour (in lists of 100), so all
-but 16 wait. Then a running one is cancelled ten times a second: each time room comes free, the queue's leader makes a
-pass and the next one starts. Meanwhile another client asks for one job's state, a hundred times a second. An agent
-decides in one thread, so a pass that takes long is an answer that comes late.
+A node with 16 processors receives one-hour, single-processor jobs in batches of 100, so all but 16 are pending. Ten
+running jobs are cancelled per second, and each cancellation triggers a scheduling pass. Meanwhile, another client
+requests a job's state 100 times per second. The scheduler is single-threaded, so a slow pass delays responses.
 
-The passes themselves are timed in this process, without disk and containers: one node's whole scheduling machine has so
-many jobs in line, a running one ends now and then, and every turn of the machine until the next has begun is one pass
-at most (its CPU time). That is done twice, with the search for garbage as Python does it and as agents have it: each
-search is a time in which nobody is answered.
+The passes are also timed in this process, without disk or containers. A complete scheduler holds the same number of
+jobs, and the CPU time of each event, which includes at most one pass, is recorded. This runs twice, with Python's
+default garbage collector settings and with the agents' settings, because a collection blocks all responses.
 """
 
 from __future__ import annotations
@@ -41,7 +39,7 @@ PASSES, BUSY_FROM_S = 100, 1000.0
 
 
 class LongQueue(Machines):
-    """One node with many jobs in line; a running one ends every second."""
+    """A simulated node with a long queue, on which one running job finishes every second."""
 
     def __init__(self, jobs: int) -> None:
         self.begun_count = 0
@@ -61,7 +59,7 @@ class LongQueue(Machines):
         self.kernel.run_until(self.kernel.now + PASSES)
 
     def on_task_started(self, host: Host, id_: AllocationId, spec: JobSpec) -> float:
-        """The first ones end long after everything is in line, one a second, and so do all that follow them."""
+        """Choose run times so that one job finishes per second, starting long after all jobs have been submitted."""
         self.begun_count += 1
         return BUSY_FROM_S + self.begun_count if self.begun_count <= CPUS else float(CPUS)
 
@@ -72,7 +70,7 @@ class LongQueue(Machines):
 
 
 class GcTimer:
-    """How long each search for garbage in this process takes."""
+    """Records the CPU time of each garbage collection in this process."""
 
     def __init__(self) -> None:
         self.times_ms: list[float] = []
@@ -80,7 +78,7 @@ class GcTimer:
         gc.callbacks.append(self._note)
 
     def end(self) -> list[float]:
-        """Return the times so far, and note no more."""
+        """Stop recording and return the recorded times."""
         gc.callbacks.remove(self._note)
         return self.times_ms
 
@@ -92,7 +90,7 @@ class GcTimer:
 
 
 def machine_rows(jobs: int) -> dict[str, list[float]]:
-    """Return the turns of the machine, and the searches for garbage beside it."""
+    """Return the durations of scheduler events and of garbage collections."""
     gc_timer = GcTimer()
     LongQueue(jobs)
     as_python = gc_timer.end()
@@ -133,7 +131,7 @@ def fill(client: Client, count: int) -> list[int]:
 
 
 def poll_latencies_ms(job_id: int, seconds: float) -> list[float]:
-    """Return the milliseconds that each answer took."""
+    """Poll a job for `seconds`, and return the latency of each request in milliseconds."""
     client, times_ms = Client(), []
     request, end = client.request("GET", f"/v1/jobs/{job_id}"), time.monotonic() + seconds
     while (begin := time.monotonic()) < end:
@@ -144,7 +142,7 @@ def poll_latencies_ms(job_id: int, seconds: float) -> list[float]:
 
 
 def cancel(ids: list[int], stop_event: threading.Event) -> None:
-    """End the jobs one by one in the order they were taken, which is the order they run in."""
+    """Cancel the jobs one at a time in submission order, which is also the order in which they run."""
     client = Client()
     for job_id in ids:
         if stop_event.wait(CANCEL_EVERY_S):

@@ -1,21 +1,21 @@
-"""How fast the placement engine decides, and how tightly it packs, beside a vectorised scan of all nodes with NumPy.
+"""Measure the speed and packing quality of the placement engine, compared with a vectorised NumPy scan of all nodes.
 
     python benchmarks/queue/placement.py [--json] [--seeds 3] [--numpy PYTHON]
 
-Nodes and pods of the Alibaba trace openb (benchmarks/traces.py), CPU and memory only. The
-rivals run in a process of their own, with the Python given by --numpy (one that can import numpy; without, this one is
-tried, and they are left out when it can't). All figures are of one core, in one run.
+The input is the CPU and memory of the nodes and pods in Alibaba's openb trace (benchmarks/traces.py). The baselines run
+in a separate process with the Python given by --numpy, which defaults to this one. They are skipped if it cannot import
+numpy. All measurements use one core.
 
-Speed: decisions a second of CPU time, on 1,523 nodes and on 10,000 of the same kinds with a label asked for by a fifth
-of the tasks, up to nine tenths of each node being taken before. A decision is one `place` for one task and one claim.
-`view` is the whole cluster view as agents use it, `engine` the index below it; `array` asks for 20 equal tasks at once,
-as an array's home and the queue's leader do.
-Growth: the cost of one decision and of one end from 1,000 nodes to 50,000, every task leaving after a few hundred
-others came, so that all sizes stay as full as they were.
+Speed is decisions per CPU second, on 1,523 nodes and on 10,000 nodes where a fifth of the tasks require a label. Each
+node starts up to 90 % full. A decision is one `place` call and one claim. `view` is the cluster view that agents use,
+and `engine` is the index beneath it. `array` places 20 identical tasks at once, as homes and the queue leader do.
 
-Packing: nodes needed for the whole trace, over its lower bound of 884 (a node is added when a pod fits nowhere), and
-the CPU allocated at the first reject on the 1,523 nodes. Both sides' decisions a second are over that same sequence:
-from empty nodes to far beyond the first reject, rejects included.
+Growth is the cost of one placement and one release, from 1,000 to 50,000 nodes. Each task is released after a few
+hundred later placements, which keeps the load constant.
+
+Packing is the number of nodes needed for the whole trace, relative to the lower bound of 884, when a node is added
+whenever a pod fits nowhere. It also includes the CPU allocated at the first rejection on 1,523 nodes. The decision
+rates of both sides are measured on the same sequence, from empty nodes to far beyond the first rejection.
 """
 
 from __future__ import annotations
@@ -56,13 +56,13 @@ Row = dict[str, Any]
 
 
 def read(name: str) -> list[Resources]:
-    """Return CPU and memory (MiB) of a list's rows."""
+    """Return the CPU and memory (MiB) of each row of an openb file."""
     with (OPENB / name).open() as file:
         return [Resources(int(row["cpu_milli"]), int(row["memory_mib"])) for row in csv.DictReader(file)]
 
 
 def node_of(number: int, size: Resources) -> Node:
-    """Return an empty node; its zone is one of a few."""
+    """Return an empty node with one of a few zone labels."""
     labels = (("zone", str(number % LABELS)),)
     node = Node(f"n{number}", number, Membership.ALIVE)
     node.set_report(Report(node.name, number, 1, 1, size, size, labels=labels))
@@ -70,7 +70,7 @@ def node_of(number: int, size: Resources) -> Node:
 
 
 class Cluster:
-    """An engine and its nodes, without the view above it."""
+    """A placement engine and its nodes, without a `ClusterView`."""
 
     def __init__(self, policy: str, steps: int, sizes: list[Resources]) -> None:
         self.engine = PlacementEngine(POLICIES[policy], steps, drawn=steps != EXACT)
@@ -84,7 +84,7 @@ class Cluster:
         self.engine.update_node(node)
 
     def place(self, request: Resources, constraints: tuple[Constraint, ...] = (), seed: int = 0) -> bool:
-        """Place one task to stay; return whether there was room."""
+        """Place one task permanently, and return whether it fit."""
         for name in self.engine.place(request, constraints, 1, seed):
             node = self.nodes[name]
             node.free = node.free - request
@@ -93,11 +93,11 @@ class Cluster:
         return False
 
 
-# --- packing
+# --- Packing
 
 
 def over_bound_percent(policy: str, pods: list[Resources]) -> float:
-    """Return by how much more nodes than the lower bound are needed."""
+    """Return the percentage by which the number of nodes needed exceeds the lower bound."""
     cluster = Cluster(policy, EXACT, [])
     for pod in pods:
         if not cluster.place(pod):
@@ -107,7 +107,7 @@ def over_bound_percent(policy: str, pods: list[Resources]) -> float:
 
 
 def first_reject_percent(policy: str, nodes: list[Resources], pods: list[Resources]) -> float:
-    """Return the share of CPU that is allocated when the first pod fits nowhere."""
+    """Return the percentage of CPU that is allocated when the first pod is rejected."""
     cluster = Cluster(policy, EXACT, nodes)
     placed = 0
     for pod in pods:
@@ -118,7 +118,7 @@ def first_reject_percent(policy: str, nodes: list[Resources], pods: list[Resourc
 
 
 def fill_per_s(policy: str, nodes: list[Resources], pods: list[Resources]) -> float:
-    """Return decisions a second while the nodes fill from empty and long after: the rivals' own sequence."""
+    """Return decisions per second while the nodes fill up, on the same sequence as the baselines."""
     cluster = Cluster(policy, EXACT, nodes)
     began = time.process_time()
     for pod in pods:
@@ -127,13 +127,13 @@ def fill_per_s(policy: str, nodes: list[Resources], pods: list[Resources]) -> fl
 
 
 def orders(pods: list[Resources], seed: int) -> list[list[Resources]]:
-    """Return three random orders: one to grow with, two to reject with."""
+    """Return three random orders of the pods: one for growing a cluster and two for overfilling one."""
     rng = random.Random(seed)
     return [rng.sample(pods, len(pods)) for _ in range(3)]
 
 
 def packing(seeds: int) -> Iterator[Row]:
-    """Yield a row for each policy."""
+    """Yield the packing results of each policy."""
     nodes, pods = read("openb_node_list_all_node.csv"), read("openb_pod_list_default.csv")
     for policy in POLICIES:
         grown, rejected, speeds = [], [], []
@@ -155,11 +155,11 @@ def packing_row(policy: str, over_percent: float, reject_percent: float) -> Row:
     }
 
 
-# --- speed
+# --- Speed
 
 
 def workload(count: int, some_constrained: bool, seed: int) -> list[tuple[Resources, tuple[Constraint, ...]]]:
-    """Return requests drawn from the trace; a fifth with a constraint, if so."""
+    """Sample requests from the trace. With `some_constrained`, a fifth of them have a zone constraint."""
     rng, pods = random.Random(seed), read("openb_pod_list_default.csv")
     where = [(Constraint("zone", Operator.IN, (str(zone),)),) for zone in range(LABELS)]
     return [
@@ -168,25 +168,25 @@ def workload(count: int, some_constrained: bool, seed: int) -> list[tuple[Resour
 
 
 def sizes(count: int) -> list[Resources]:
-    """Return so many nodes of the trace's kinds."""
+    """Return the capacities of `count` nodes from the trace."""
     nodes = read("openb_node_list_all_node.csv")
     return random.Random(1).choices(nodes, k=count) if count > len(nodes) else nodes[:count]
 
 
 def taken_shares() -> Iterator[tuple[float, float]]:
-    """Yield how much of a node's CPU and memory is taken before: up to nine tenths, each drawn on its own."""
+    """Yield the initially used fractions of a node's CPU and memory, each drawn independently up to 0.9."""
     rng = random.Random(3)
     while True:
         yield rng.uniform(0.0, 0.9), rng.uniform(0.0, 0.9)
 
 
 def part(size: Resources, share: tuple[float, float]) -> Resources:
-    """Return so much of a node."""
+    """Scale a node's CPU and memory by the given fractions."""
     return Resources(int(size.cpu_milli * share[0]), int(size.memory_bytes * share[1]))
 
 
 def partly_taken(policy: str, nodes: int, steps: int = 200) -> Cluster:
-    """Return a cluster of so many nodes, each with something taken before."""
+    """Return a cluster whose nodes are partially used."""
     cluster = Cluster(policy, steps, sizes(nodes))
     for node, share in zip(cluster.nodes.values(), taken_shares(), strict=False):
         node.free = node.free - part(node.free, share)
@@ -195,7 +195,7 @@ def partly_taken(policy: str, nodes: int, steps: int = 200) -> Cluster:
 
 
 def engine_per_s(policy: str, nodes: int, some_constrained: bool) -> float:
-    """Return decisions a second of the engine."""
+    """Return the engine's decisions per second."""
     cluster, work = partly_taken(policy, nodes), workload(DECISIONS, some_constrained, 2)
     for constraints in dict.fromkeys(constraints for _, constraints in work):
         cluster.engine.place(Resources(1, 1), constraints, 1, 0)
@@ -206,7 +206,7 @@ def engine_per_s(policy: str, nodes: int, some_constrained: bool) -> float:
 
 
 def array_per_s(policy: str, nodes: int, some_constrained: bool, batch: int) -> float:
-    """Return decisions a second of the engine where so many equal tasks are asked for at once, and all are taken."""
+    """Return the engine's decisions per second when `batch` identical tasks are placed at once."""
     cluster, work = partly_taken(policy, nodes), workload(DECISIONS // batch, some_constrained, 2)
     for constraints in dict.fromkeys(constraints for _, constraints in work):
         cluster.engine.place(Resources(1, 1), constraints, 1, 0)
@@ -220,7 +220,7 @@ def array_per_s(policy: str, nodes: int, some_constrained: bool, batch: int) -> 
 
 
 def steady_us(nodes: int) -> float:
-    """Return what one decision and one end cost where all tasks end again."""
+    """Return the microseconds per placement and release in a steady state."""
     cluster, work = partly_taken("best-fit", nodes), workload(DECISIONS, True, 2)
     for constraints in dict.fromkeys(constraints for _, constraints in work):
         cluster.engine.place(Resources(1, 1), constraints, 1, 0)
@@ -240,7 +240,7 @@ def steady_us(nodes: int) -> float:
 
 
 def view_per_s(policy: str, nodes: int, some_constrained: bool, batch: int) -> float:
-    """Return decisions a second of a whole view: place, then claim."""
+    """Return the decisions per second of a `ClusterView`, including claims."""
     view = ClusterView("n1", 1, POLICIES[policy], 5)
     for number, (size, share) in enumerate(zip(sizes(nodes), taken_shares(), strict=False), 1):
         labels = (("zone", str(number % LABELS)),)
@@ -257,7 +257,7 @@ def view_per_s(policy: str, nodes: int, some_constrained: bool, batch: int) -> f
 
 
 def speed() -> Iterator[Row]:
-    """Yield decisions a second."""
+    """Yield the decision rates for each policy and cluster size."""
     for policy in ("best-fit", "spread", "residue"):
         for nodes, constrained in ((1523, False), (10_000, True)):
             row: Row = {"policy": policy, "nodes": nodes, "constraints": "on a fifth" if constrained else "none"}
@@ -269,7 +269,7 @@ def speed() -> Iterator[Row]:
 
 
 def growth() -> Iterator[Row]:
-    """Yield the cost of one decision as nodes grow, beside the growth of their logarithm."""
+    """Yield the cost of a decision by cluster size, compared with logarithmic growth."""
     first: float | None = None
     for nodes in (1000, 10_000, 50_000):
         cost_us = min(steady_us(nodes) for _ in range(3))
@@ -282,7 +282,7 @@ def growth() -> Iterator[Row]:
         }
 
 
-# --- the rivals
+# --- Baselines
 
 BASELINE_SCRIPT = """
 import json, sys, time
@@ -330,7 +330,7 @@ for name, score in scores.items():
 
 
 def baselines(python: str, seeds: int) -> Iterator[Row]:
-    """Yield the rivals' packing on the same orders, and their decisions a second on 1,523 nodes."""
+    """Yield the baselines' packing results for the same orders, and their decisions per second on 1,523 nodes."""
     if subprocess.run([python, "-c", "import numpy"], capture_output=True, check=False).returncode:
         return
     pods = read("openb_pod_list_default.csv")
@@ -354,7 +354,7 @@ def baselines(python: str, seeds: int) -> Iterator[Row]:
 
 
 def goals(parts: dict[str, list[Row]]) -> list[Goal]:
-    """A hundred thousand decisions a second, more than NumPy, growing slower than a logarithm; the tightest packing."""
+    """Require 100,000 decisions per second, more speed than NumPy, sublogarithmic growth and the tightest packing."""
     large = next(row for row in parts["speed"] if row["policy"] == "best-fit" and row["nodes"] == 10_000)
     best, goals = {row["policy"]: row for row in parts["packing"]}, []
     for metric in ("engine_per_s", "engine_array_per_s", "view_per_s", "view_array_per_s"):
@@ -379,7 +379,7 @@ def goals(parts: dict[str, list[Row]]) -> list[Goal]:
 
 
 def table(title: str, rows: list[Row]) -> None:
-    """Print rows in columns."""
+    """Print rows as an aligned table."""
     print(f"\n{title}")
     names = list(rows[0]) if rows else []
     lines = [names, *([str(row.get(name, "")) for name in names] for row in rows)]
@@ -389,7 +389,7 @@ def table(title: str, rows: list[Row]) -> None:
 
 
 def main() -> None:
-    """Measure, and print tables or one line of JSON."""
+    """Run the measurements and print tables or one line of JSON."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     parser.add_argument("--seeds", type=int, default=3, help="Number of random arrival orders to average.")

@@ -1,13 +1,15 @@
-"""Where the time of a short task goes, in milliseconds.
+"""Break down the time of a short task by program, in milliseconds.
 
     python benchmarks/queue/shares.py [--jobs 1000] [--kinds sbatch,lxc,raw,site]
 
-sbatch, lxc, raw: the arrays of throughput.py (`sbatch --array`, each task in a container of its own, raw
-`lxc-execute`), by the processor time of each program. `perf` (linux-perf) looks at every core 2,000 times a second;
-what this script started counts by its program's name, the kernel's own threads as `kernel`.
-site: a site nobody knew, as in gateway/compare.py: the time from its request to the start of each program, and on to
-its
-answer. Needs root.
+The kinds sbatch, lxc and raw profile the arrays of `throughput.py`: `sbatch --array`, one container per task, and raw
+`lxc-execute`. `perf` (from linux-perf) samples every core 2,000 times per second. Processes that this script started
+are grouped by program name, and kernel threads are grouped as `kernel`.
+
+The kind site measures the cold start of a new site, as in gateway/compare.py. It shows the time from the request to the
+start of each program, and then to the response.
+
+Requires root.
 """
 
 from __future__ import annotations
@@ -38,16 +40,19 @@ from compare import front_end
 SAMPLE_MS = 0.5
 SMALL_MS = 0.05
 KERNEL_THREADS = 2
-"""The process whose children they are."""
+"""The PID of the parent of all kernel threads."""
 LINE = re.compile(r"\s*(.+?)\s+(-?\d+)\s+(?!0\.0+:)([\d.]+):\s*(?:PERF_RECORD_(\w+)(?:\((\d+):\d+\):\((\d+):)?)?")
-"""Of `perf script`: program, pid, time, and the event if it is no sample. What was there before has the time 0."""
+"""Matches a line of `perf script`: program, PID, time, and the event unless it is a sample.
+
+Preexisting processes have time 0.
+"""
 SITES = 20
 SITE_PROGRAMS = ("supervise", "lxc-execute", "sh")
-"""In the order in which they start; the last is the application."""
+"""The programs in start order. The last is the application."""
 
 
 class PerfEvent(NamedTuple):
-    """A program at work, or one that `starts`; `at_s` on the monotonic clock."""
+    """A CPU sample of a program or, if `starts` is set, its start. `at_s` is on the monotonic clock."""
 
     program: str
     at_s: float
@@ -56,7 +61,10 @@ class PerfEvent(NamedTuple):
 
 @contextmanager
 def recorded(roots: list[psutil.Process]) -> Iterator[list[PerfEvent]]:
-    """Yield a list that has, after the block, what these processes, their offspring and the kernel did in it."""
+    """Profile the given processes, their descendants and the kernel.
+
+    The yielded list is filled when the block exits.
+    """
     ours = {each.pid for root in roots for each in (root, *root.children(recursive=True))}
     kernel = {KERNEL_THREADS, *(each.pid for each in psutil.Process(KERNEL_THREADS).children())}
     named = {root.pid: "agents" for root in roots if root.pid != os.getpid()}
@@ -83,7 +91,7 @@ def recorded(roots: list[psutil.Process]) -> Iterator[list[PerfEvent]]:
 
 @contextmanager
 def profiled(title: str, tasks: int, roots: list[psutil.Process]) -> Iterator[None]:
-    """Print each program's share of what runs in the block."""
+    """Profile the block and print each program's CPU time per task."""
     with recorded(roots) as events:
         begin_s = time.monotonic()
         yield
@@ -119,7 +127,7 @@ def own_containers(jobs: int) -> None:
 
 def sites() -> None:
     with lab(3, 4, "lxc"):
-        front_end("cold", 2)  # the image gets to the nodes
+        front_end("cold", 2)  # Distribute the image to the nodes.
         with recorded(agents()) as events:
             spans = front_end("cold-spans", SITES)
     rounds = []

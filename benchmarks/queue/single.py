@@ -1,11 +1,13 @@
-"""One job on an idle cluster, from just before its submission to its first instruction, beside srun and LXC.
+"""Measure the time from submission to a job's first instruction on an idle cluster, compared with srun and LXC.
 
     python benchmarks/queue/single.py [--rounds 100] [--runtimes process,lxc] [--json]
 
-Three nodes; the job goes to n1's API over a kept connection and runs where n1 puts it. A process tells the time with
-`date`, in Slurm's case too. In containers a static program prints CLOCK_MONOTONIC: ours with the image and limits of
-benchmarks/runtime/submit_to_running.py, without network, against `lxc-execute` of the same configuration. Rivals take
-turns with us as far as they can, so that neighbours on the machine disturb all alike. Needs root.
+The cluster has three nodes. Jobs are submitted to n1 over a keep-alive connection and run wherever n1 places them. A
+plain process prints its start time with `date`, also under Slurm. In a container, a static program prints
+CLOCK_MONOTONIC. Containers use the image and limits of benchmarks/runtime/submit_to_running.py without a network, and
+are compared with `lxc-execute` of the same configuration.
+
+The systems alternate where possible, so that background load affects them equally. Requires root.
 """
 
 from __future__ import annotations
@@ -54,7 +56,7 @@ def main() -> None:
 
 
 def take_turns(variants: dict[str, Callable[[], float]], rounds: int) -> Times:
-    """Return milliseconds by way."""
+    """Run the variants in rotation, and return the milliseconds of each run by variant."""
     times: Times = {name: [] for name in variants}
     for number in range(rounds + WARM_UP):
         for name, run in variants.items():
@@ -116,12 +118,12 @@ def time_container_start(client: Client) -> float:
 
 
 async def raw(runtime: LxcRuntime, image: Path, number: int) -> float:
-    """Time `lxc-execute` alone: control groups and the container's layer are there before the clock starts."""
+    """Time `lxc-execute` alone. The control groups and the container's layer are prepared beforehand."""
     container = spec(f"r.{number}", image, network=False, argv=("/bin/stamp",))
     await runtime.prepare(container)
     directory = runtime._directory(container.name)
     command, env = runtime._command(container, directory)
-    with (directory.path / "ready").open("rb+", buffering=0):  # the hook tells somebody that it is set up
+    with (directory.path / "ready").open("rb+", buffering=0):  # The start hook signals readiness here.
         took_ms = timed(list(command), env).running_ms
     for path in runtime._cgroups.directories(container.name):
         remove_tree(path)
@@ -130,7 +132,7 @@ async def raw(runtime: LxcRuntime, image: Path, number: int) -> float:
 
 
 def goals(rows: dict[str, dict[str, float]]) -> list[Goal]:
-    """Half as late as srun, little later than LXC with nobody around it, and no long tail."""
+    """Require at most 0.6 times srun's latency, at most 15 ms more than raw LXC, and a short tail."""
     goals = []
     if "fofoca, process" in rows and "srun" in rows:
         bound_ms = 0.6 * rows["srun"]["p50_ms"]

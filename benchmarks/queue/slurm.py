@@ -1,7 +1,8 @@
-"""A small Slurm on the loopback interface, for benchmarks: daemons of its own, tuned for short jobs.
+"""Run a small, private Slurm cluster on loopback for benchmarks, tuned for short jobs.
 
-Needs root and Debian's slurm-wlm, munge and, for its C API, libslurm-dev and gcc. Ends exactly what it started.
-There is no accounting and there are no containers: this is Slurm at its lightest.
+It has no accounting and no containers, which is Slurm's lightest configuration. Only the daemons that this module
+started are stopped. Requires root and Debian's slurm-wlm and munge. The C API benchmark also requires libslurm-dev and
+gcc.
 """
 
 from __future__ import annotations
@@ -102,20 +103,22 @@ int main(int count, char **arguments) {
 
 
 def missing() -> str | None:
-    """Return what this machine lacks for it."""
+    """Return a description of the missing programs, or None if Slurm is installed."""
     lacking = [name for name in ("slurmctld", "slurmd", "munged", "srun") if shutil.which(name) is None]
     return f"{', '.join(lacking)} not installed (slurm-wlm, munge)" if lacking else None
 
 
 class Slurm:
-    """A running one."""
+    """A running Slurm cluster."""
 
     def __init__(self, top: Path, env: Mapping[str, str]) -> None:
         self._top = self.directory = top
         self._env = dict(env)
 
     def array(self, count: int) -> float:
-        """Run an array of `count` jobs that do nothing; return the seconds from before sbatch to the last one's end."""
+        """Run an array of `count` empty jobs, and return the seconds from calling sbatch until the last job
+        finishes.
+        """
         script = self._top / "nothing.sh"
         script.write_text("#!/bin/sh\nexit 0\n")
         log = self._top / "ctld.log"
@@ -132,13 +135,13 @@ class Slurm:
         return time.monotonic() - begin
 
     def srun(self) -> float:
-        """Return the seconds from before srun to its command's first instruction."""
+        """Return the seconds from calling srun to its command's first instruction."""
         begin = time.time()
         done = self._run("srun", "-Q", "-n1", "/bin/sh", "-c", "date +%s.%N")
         return float(done.stdout) - begin
 
     def submit_held(self, count: int) -> float:
-        """Submit jobs one by one over the C API, held; return jobs a second."""
+        """Submit held jobs one at a time through the C API, and return jobs per second."""
         source, program = self._top / "submit.c", self._top / "submit"
         source.write_text(SUBMIT_SOURCE)
         subprocess.run(["gcc", "-O2", source, "-o", program, "-lslurm"], check=True)
@@ -147,7 +150,7 @@ class Slurm:
         return int(taken) / float(took_s)
 
     def run(self, words: Sequence[str]) -> str:
-        """Run a command of its own; return what it wrote."""
+        """Run a Slurm command and return its output."""
         return self._run(*words).stdout
 
     def _run(self, *command: str) -> subprocess.CompletedProcess[str]:
@@ -156,7 +159,7 @@ class Slurm:
 
 @contextmanager
 def slurm(nodes: int, cpus: int) -> Iterator[Slurm]:
-    """Start one of so many nodes with so many processors each; it is idle when this yields."""
+    """Start a cluster of `nodes` nodes with `cpus` processors each, and yield it once it is idle."""
     top = Path(tempfile.mkdtemp(prefix="fofoca-slurm."))
     top.chmod(0o755)
     env = {**os.environ, "SLURM_CONF": str(top / "slurm.conf")}

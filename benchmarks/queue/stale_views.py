@@ -1,14 +1,15 @@
-"""What old views cost: refusals for each placement, with ten homes and with one, at the pace of larger clusters, too.
+"""Measure how many admission rejections stale cluster views cause, with one home and with ten.
 
     python benchmarks/queue/stale_views.py [--json] [--jobs N]
 
-A hundred real scheduling machines of 64 cores and 256 GiB, a millisecond apart; jobs arrive at 200 a second and keep
-85 % of the cores busy; sizes are those of the openb pods up to half a node (benchmarks/traces.py).
-Gossip is heard a second late, and nodes tell their load as often as they would in a cluster of 100, 1,000 or 10,000: a
-busy one every 3, 31 or 312 s. A refusal is a task that a node did not take; late is a job that did not start within
-50 ms. The rivals: the same queue with one home, whose view is never old for lack of others' placements, and ten homes
-that each take the best fit of what they heard last, tell nobody, and try the next one where they are refused, modelled
-without any messages at all.
+The cluster has 100 real schedulers with 64 cores and 256 GiB each, and 1 ms of latency. Jobs arrive at 200 per second
+and keep 85 % of the cores busy. Their sizes are those of the openb pods that fit in half a node (benchmarks/traces.py).
+
+Gossip is delayed by one second. Busy nodes report every 3, 31 or 312 s, as in a cluster of 100, 1,000 or 10,000 nodes.
+A refusal is a task that a node did not admit. A job is late if it did not start within 50 ms.
+
+There are two baselines. The first is a single home, whose view includes all placements. The second, argmax, models ten
+uncoordinated homes without messages. Each picks the best fit in its last view and tries the next node after a refusal.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ Row = dict[str, Any]
 
 
 def sizes() -> list[Resources]:
-    """The requests of all pods that fit into half a node."""
+    """Return the requests of all pods that fit in half a node."""
     with PODS.open() as lines:
         pods = [(int(row["cpu_milli"]), int(row["memory_mib"]) << 20) for row in csv.DictReader(lines)]
     return [
@@ -54,7 +55,7 @@ def sizes() -> list[Resources]:
 
 
 class Arrivals(Machines):
-    """A stream of single jobs, each to a home drawn at random."""
+    """A stream of single-task jobs, each submitted to a random home."""
 
     def __init__(self, homes: int, jobs: int, requests: list[Resources], paced_as: int, seed: int = 1) -> None:
         self.rng = random.Random(f"stale views {seed}")
@@ -72,7 +73,7 @@ class Arrivals(Machines):
         self.homes = [self.hosts[name] for name in names]
 
     def play(self) -> None:
-        """Submit everything, and let it start."""
+        """Submit all jobs and let them start."""
         self.start_all()
         at_s = 5.0
         for job in range(len(self.requests)):
@@ -82,7 +83,7 @@ class Arrivals(Machines):
         self.kernel.run_until(at_s + 10.0)
 
     def introduce_all(self) -> None:
-        """Let every node know how many there are."""
+        """Introduce all nodes to each other, so that each has the correct cluster size."""
         for host in self.hosts.values():
             for other in self.hosts.values():
                 if other is not host:
@@ -93,7 +94,7 @@ class Arrivals(Machines):
         self.post(home, SubmitJob("user", spec, self.kernel.now))
 
     def on_task_started(self, host: Host, id_: AllocationId, spec: JobSpec) -> float:
-        """Note the wait; run for an exponential time."""
+        """Record the job's wait and draw an exponential run time."""
         job = int(spec.name[1:])
         self.waited_s.setdefault(job, self.kernel.now - self.submitted_s[job])
         return self.rng.expovariate(1 / self.run_s)
@@ -106,7 +107,7 @@ class Arrivals(Machines):
 
 
 def simulate(homes: int, jobs: int, requests: list[Resources], paced_as: int = NODES) -> Row:
-    """Play with so many homes, and the reports of so many nodes."""
+    """Simulate `homes` homes, with the report rate of a cluster of `paced_as` nodes."""
     began = time.process_time()
     run = Arrivals(homes, jobs, requests, paced_as)
     run.play()
@@ -126,7 +127,7 @@ def simulate(homes: int, jobs: int, requests: list[Resources], paced_as: int = N
 
 
 def argmax(homes: int, jobs: int, requests: list[Resources], seed: int = 1) -> Row:
-    """Play the rival: each home has a copy of all free amounts, a second old at most, and asks its tightest fit."""
+    """Simulate the baseline in which each home tries the tightest fit in a view that is up to one second old."""
     began, rng = time.process_time(), random.Random(f"stale views {seed}")
     mean_cpu_milli = sum(each.cpu_milli for each in requests) / len(requests)
     run_s = LOAD * NODES * NODE.cpu_milli / (PER_SECOND * mean_cpu_milli)

@@ -1,11 +1,12 @@
-"""Steps a second on one node, and how long squeue and sbatch take, beside Slurm's own.
+"""Measure job steps per second on one node and the latency of squeue and sbatch, compared with Slurm.
 
     python benchmarks/queue/steps.py [--steps 300] [--calls 30] [--json]
 
-Both get the same batch script, whose steps do nothing: one after another, then eight at a time. Then squeue with one
-job in the queue, and sbatch of a held job, from the shell's call to its end; and from the call of sbatch to its
-script's first line. Ours are called by an ordinary account, made for it, on a node with LXC. Each runs alone. Needs
-root.
+Both systems run the same batch script, whose empty steps run first sequentially and then eight at a time. The benchmark
+also times squeue with one queued job, sbatch of a held job, and the delay from sbatch to the script's first line.
+
+Fofoca's commands run under a temporary unprivileged account on a node with LXC. The systems run one after the other.
+Requires root.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ for _ in range(int(sys.argv[1])):
 """
 STARTS = 10
 Run = Callable[[Sequence[str]], str]
-"""Runs a command where jobs are submitted; returns what it wrote."""
+"""Runs a command on the submission host and returns its output."""
 Row = dict[str, float]
 
 
@@ -70,7 +71,9 @@ def main() -> None:
 
 @contextmanager
 def fofoca_lab(nodes: int = 1, cpus: int = CPUS) -> Iterator[tuple[Run, Path]]:
-    """Yield what runs a command as an account of its own on a lab's node, and its home."""
+    """Start a lab, and yield a function that runs commands under a temporary account, and that account's home
+    directory.
+    """
     name, commands = f"bench{os.getpid() % 100_000}", Path(f"/tmp/fofoca-bench-{os.getpid()}")
     fofoca = shutil.which("fofoca") or str(Path(__file__).parents[2] / ".venv/bin/fofoca")
     subprocess.run(["useradd", "--create-home", "--shell", "/bin/sh", name], check=True)
@@ -111,7 +114,7 @@ def measure(run: Run, directory: Path, options: argparse.Namespace) -> Row:
 
 
 def times_ms(run: Run, calls: int, words: Sequence[str], timer: str = TIMER) -> list[float]:
-    """Timed there, so that the way there does not count."""
+    """Time a command on the submission host itself, which excludes the overhead of reaching that host."""
     return [float(line) for line in run(["/usr/bin/python3", "-c", timer, str(calls), *words]).split()]
 
 
@@ -120,7 +123,7 @@ def _median(run: Run, calls: int, words: Sequence[str], timer: str = TIMER) -> f
 
 
 def goals(rows: dict[str, Row]) -> list[Goal]:
-    """A hundred steps a second, and answers before one wonders."""
+    """Require 100 steps per second, a fast squeue, and at most 0.3 times Slurm's start latency."""
     row = rows["fofoca"]
     goals = [
         Goal("steps per second", row["steps_per_s"], 100, "the target", at_least=True),

@@ -1,14 +1,20 @@
-"""How many jobs a second one node takes over its API, each durable before its answer, beside Slurm's C API.
+"""Measure how many durable job submissions per second one node accepts, compared with Slurm's C API.
 
     python benchmarks/queue/submissions.py [--jobs 3000] [--connections 64] [--rounds 3] [--json]
 
-Ours: a node alone with its ledger on disk; jobs sent over kept connections to its local socket by a client that sends
-bytes made before and looks for the answer's length. "one by one" are single jobs, each connection with one under way;
-"one connection" is a lone client, which waits for the disk every time; "batches" are lists of 100 different jobs.
-"held" ones are held, as the rival's are; the others ask for a label that no node has, so each is also told to the
-queue's leader, which looks for a place and sets it aside: what a job costs that has to wait. Slurm: held jobs through
-slurm_submit_batch_job, one after another, state saved to disk now and then, not before the answer. Then an array of
-100,000 tasks and one of a million. Slurm needs slurm-wlm, munge and libslurm-dev.
+Fofoca runs as a single node with its ledger on disk. The client sends pre-encoded requests over keep-alive connections
+to the local socket.
+
+- "one by one" sends single jobs, with one request in flight per connection.
+- "one connection" is a single client, which waits for the disk on every request.
+- "batches" sends lists of 100 different jobs.
+- "held" jobs are held, like Slurm's. The other jobs require a label that no node has, so they also include the cost of
+  the queue leader's attempt to place a pending job.
+
+Arrays of 100,000 and 1,000,000 tasks are submitted last.
+
+Slurm receives held jobs sequentially through slurm_submit_batch_job. It saves its state periodically, not before each
+response. It requires slurm-wlm, munge and libslurm-dev.
 """
 
 from __future__ import annotations
@@ -61,7 +67,7 @@ def main() -> None:
 
 
 def encode_batch(fields: dict[str, Any]) -> bytes:
-    """Return a list of jobs, no two alike."""
+    """Encode a batch of distinct jobs."""
     return json.dumps([job(["/bin/echo", str(number)], **fields) for number in range(BATCH)]).encode()
 
 
@@ -79,7 +85,7 @@ def measure(rounds: int, jobs: int, run: Callable[[], None]) -> Row:
 
 
 def send(body: bytes, count: int, connections: int) -> None:
-    """Send a body so many times over so many connections; each waits for its answer before it sends the next."""
+    """Send `body` `count` times, spread over `connections` connections that each have one request in flight."""
 
     def work(share: int) -> None:
         client = Client()
@@ -96,7 +102,7 @@ def send(body: bytes, count: int, connections: int) -> None:
 
 
 def measure_array(tasks: int, rounds: int) -> Row:
-    """Return how long an array takes until it is durable and has its id."""
+    """Measure the time until an array is durable and its ID is returned."""
     client, times_ms = Client(), []
     for _ in range(rounds):
         body = job(["/bin/true"], array=f"0-{tasks - 1}", **WAITING)
@@ -108,7 +114,7 @@ def measure_array(tasks: int, rounds: int) -> Row:
 
 
 def goals(rows: dict[str, Row]) -> list[Goal]:
-    """As fast as Slurm one by one, ten times as fast in lists, arrays at once."""
+    """Require Slurm's rate for single jobs, ten times that rate for batches, and near-instant acceptance of arrays."""
     goals = []
     for name, times in (("one by one", 1), ("batches", 10)) if "slurm, C API" in rows else ():
         bound = times * rows["slurm, C API"]["jobs_per_s"]

@@ -1,20 +1,23 @@
-"""Short jobs of one array, from submission to the last end, on eight nodes, beside Slurm, HyperQueue and raw LXC.
+"""Measure the throughput of an array of short jobs on eight nodes, compared with Slurm, HyperQueue and raw LXC.
 
     python benchmarks/queue/throughput.py [--jobs 1000] [--rounds 3] [--runtimes process,lxc,sbatch]
                                           [--hyperqueue PYTHON] [--json]
 
-Every job is /bin/true on one of 16 processors that each of eight nodes offers. Ours: one array over the API of the
-first of eight agents, each with a ledger on disk; durable before the answer; in containers also with --reuse.
-Slurm: tuned for short jobs. Beside it `sbatch --array` of a script that does nothing, by an ordinary account, on four
-such nodes with LXC.
-HyperQueue: its server and eight workers in the process of the Python given (one that has its package), without a
-journal, so a crash loses its queue. Raw LXC: `lxc-execute` with the very configuration that our runtime writes
-(overlay, limits, seccomp, no network), everything else made beforehand, eight at a time.
+Every job runs /bin/true on one processor, and each node has 16. The time is measured from submission until the last job
+finishes.
 
-What does not depend on who else uses the machine is told, too: the processor time of a job, of all that took part.
+- Fofoca receives one array through the API of the first of eight agents, each with a ledger on disk. The array is
+  durable before the response. Containers are also measured with --reuse.
+- Slurm is tuned for short jobs. It is compared with Fofoca's `sbatch --array` of an empty script, run by an
+  unprivileged account on four nodes with LXC.
+- HyperQueue runs its server and eight workers in the given Python, which must have its package. It has no journal, so a
+  crash loses its queue.
+- Raw LXC runs `lxc-execute` eight at a time, with the configuration that Fofoca's runtime writes (overlay, limits,
+  seccomp, no network). Everything else is prepared beforehand.
 
-Each rival has the machine to itself for its turns; the median of the rounds is told, and the load of the machine's
-neighbours before. Needs root; Slurm needs slurm-wlm and munge. What is not installed is left out by name.
+The systems run one after the other. The output shows the median rate, the machine's load average, and the total CPU
+time per job, which does not depend on background load. Systems that are not installed are skipped with a message.
+Requires root. Slurm requires slurm-wlm and munge.
 """
 
 from __future__ import annotations
@@ -53,7 +56,7 @@ NODES, SBATCH_NODES, CPUS = 8, 4, 16
 AT_ONCE = 8
 CONTAINER: dict[str, object] = {"image": "busybox", "network": "none"}
 RAW_COUNT = 320
-"""Where each job has a container of its own."""
+"""The number of jobs in runs where each job has its own container."""
 HYPERQUEUE = """
 import os, resource, sys, tempfile, time
 os.environ["TQDM_DISABLE"] = "1"
@@ -117,18 +120,18 @@ def summary(rates: list[float]) -> Row:
 
 
 def ours(runtime: str, jobs: int, rounds: int) -> dict[str, Row]:
-    """By containers once more with the array's tasks following each other in the same ones."""
+    """Measure Fofoca with one runtime. With LXC, also measure container reuse."""
     kinds: dict[str, dict[str, object]] = {f"fofoca, {runtime}": {}}
     if runtime == "lxc":
         kinds = {"fofoca, lxc": CONTAINER, "fofoca, lxc, --reuse": {**CONTAINER, "reuse": True}}
     figures = {}
     with lab(NODES, CPUS, runtime) as client:
         for name, fields in kinds.items():
-            run_array(client, 64, fields)  # images are fetched, connections made
+            run_array(client, 64, fields)  # Warm up images and connections.
             count = min(jobs, RAW_COUNT) if fields == CONTAINER else jobs
             cpu_s, all_s = agents_cpu_s(), agents_cpu_s(with_children=True)
             rates = [run_array(client, count, fields) for _ in range(rounds)]
-            time.sleep(1.0)  # what is removed behind the last ends counts
+            time.sleep(1.0)  # Include the cleanup after the last jobs.
             figures[name] = {
                 **summary(rates),
                 "agents_cpu_ms_per_job": (agents_cpu_s() - cpu_s) * 1000 / (count * rounds),
@@ -144,14 +147,14 @@ def measure_sbatch(jobs: int, rounds: int) -> dict[str, Row]:
 
 
 def empty_array_command(directory: Path, jobs: int) -> list[str]:
-    """Write its script; return the command that submits it and waits."""
-    # Below 30M an element's limit of memory is above its request, and it comes in no range.
+    """Write an empty batch script, and return the command that submits it as an array and waits."""
+    # Below 30M, an element's memory limit exceeds its request, which prevents it from running in a range.
     (directory / "nothing.sh").write_text("#!/bin/sh\nexit 0\n")
     return ["sbatch", "-Q", "--wait", f"--array=1-{jobs}", "-o", "/dev/null", "--mem=64M", "nothing.sh"]
 
 
 def run_array(client: Client, jobs: int, fields: dict[str, object]) -> float:
-    """Return jobs a second."""
+    """Run an array and return jobs per second."""
     body = job(["/bin/true"], array=f"0-{jobs - 1}", **fields)
     begin = time.monotonic()
     state = client.wait(client.submit(body))
@@ -171,7 +174,7 @@ def hyperqueue(python: str, jobs: int, rounds: int) -> Row:
 
 
 def raw_lxc(rounds: int, watched: Watched = nullcontext) -> Row:
-    """`watched`: is entered while the containers run."""
+    """Measure raw `lxc-execute`. The context manager from `watched` is active while the containers run."""
     top = Path(tempfile.mkdtemp(prefix="fofoca-bench."))
     top.chmod(0o711)
     try:
@@ -191,8 +194,7 @@ async def _raw_rounds(top: Path, rounds: int, watched: Watched) -> list[tuple[fl
 
 
 async def _raw_round(runtime: LxcRuntime, image: Path, number: int, watched: Watched) -> tuple[float, float]:
-    """Return containers a second of one round and its processor time; making and removing what they need is not
-    counted."""
+    """Return one round's containers per second and CPU time, excluding preparation and cleanup."""
     containers = [spec(f"r.{number}.{index}", image, network=False) for index in range(RAW_COUNT)]
     for container in containers:
         await runtime.prepare(container)
@@ -211,7 +213,7 @@ async def _raw_round(runtime: LxcRuntime, image: Path, number: int, watched: Wat
 def _execute(runtime: LxcRuntime, container: ContainerSpec) -> int:
     directory = runtime._directory(container.name)
     command, env = runtime._command(container, directory)
-    ready = os.open(directory.path / "ready", os.O_RDONLY | os.O_NONBLOCK)  # the hook tells somebody that it is set up
+    ready = os.open(directory.path / "ready", os.O_RDONLY | os.O_NONBLOCK)  # The hook signals readiness.
     try:
         done = subprocess.run(command, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, check=False)
         return done.returncode
@@ -220,7 +222,7 @@ def _execute(runtime: LxcRuntime, container: ContainerSpec) -> int:
 
 
 def goals(rows: dict[str, Row]) -> list[Goal]:
-    """Beside Slurm, HyperQueue, and LXC with nobody around it: those of them that ran."""
+    """Return the goals relative to Slurm, HyperQueue and raw LXC, for the systems that were measured."""
 
     def compare(ours: str, rival: str, times: float) -> list[Goal]:
         if ours not in rows or rival not in rows:

@@ -1,9 +1,10 @@
-"""What an agent costs until it is ready, and what it has in memory then, beside a trio program that does nothing.
+"""Measure an agent's start-up time and memory, compared with an idle trio program.
 
     python benchmarks/runtime/agent_start.py [--runs 10] [--beside CHECKOUT ...] [--json]
 
-Each is started alone, on loopback and with plain processes, and asked nothing. All take turns; medians. `--beside` has
-the agents of other checkouts take part, with this one's Python and libraries.
+Each agent starts alone on loopback with the process runtime and receives no requests. The programs run in rotation, and
+the output shows medians. `--beside` adds the agents of other checkouts, which run with this checkout's Python and
+libraries.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ MAIN = "from node.cli import main; main()"
 
 
 class Cost(NamedTuple):
-    """Of one start; `private_mb` is what no other process shares."""
+    """The cost of one start. `private_mb` is the memory that is not shared with other processes."""
 
     cpu_ms: float
     ready_ms: float
@@ -39,14 +40,14 @@ class Cost(NamedTuple):
 
 
 def free_port() -> int:
-    """Return a port that nobody listens on."""
+    """Return an unused TCP port."""
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
         return int(held.getsockname()[1])
 
 
 def configuration(directory: Path) -> str:
-    """Write an agent's configuration; return where."""
+    """Write an agent configuration and return its path."""
     path = directory / "agent.toml"
     path.write_text(
         f'[node]\nname = "n1"\ndata_dir = "{directory}/data"\n[gossip]\nport = {free_port()}\n'
@@ -56,7 +57,7 @@ def configuration(directory: Path) -> str:
 
 
 def start(checkout: Path | None) -> Cost:
-    """Start an agent of a checkout (None: the idle program), measure it when it has come to rest, and end it."""
+    """Start a checkout's agent (or the idle program if `checkout` is None), measure it once it is idle, and stop it."""
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
     with tempfile.TemporaryDirectory() as name:
         command = [sys.executable, "-c", IDLE]
@@ -86,20 +87,20 @@ def start(checkout: Path | None) -> Cost:
 
 
 def cpu_ms_of(pid: int) -> float:
-    """Return how long a process has run, all its threads."""
+    """Return the CPU time of all threads of a process, in milliseconds."""
     threads = Path(f"/proc/{pid}/task").glob("*/schedstat")
     return sum(int(each.read_text().split()[0]) for each in threads) / 1e6
 
 
 def memory_mb_of(pid: int) -> tuple[float, float]:
-    """Return what a process has in memory, and what of it is its own."""
+    """Return the resident and the private memory of a process, in MB."""
     lines = [line.split() for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()[1:]]
     sizes = {name: int(size) / 1000 for name, size, *_ in lines}
     return sizes["Rss:"], sizes["Private_Clean:"] + sizes["Private_Dirty:"]
 
 
 def main() -> None:
-    """Measure all in turn."""
+    """Measure all programs in rotation and print the medians."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--runs", type=int, default=10)
     parser.add_argument("--beside", type=Path, nargs="*", default=[], metavar="CHECKOUT")
@@ -111,7 +112,7 @@ def main() -> None:
     for run in range(options.runs + 1):
         for name, checkout in compared.items():
             cost = start(checkout)
-            if run:  # the first one compiles what is new
+            if run:  # The first run warms the bytecode cache.
                 costs[name].append(cost)
     rows = {
         name: {field: median(getattr(cost, field) for cost in each) for field in Cost._fields}

@@ -1,22 +1,26 @@
-"""One short container by Fofoca beside lxc-execute, crun, runc, podman and docker, in the same run.
+"""Compare short containers run by Fofoca, lxc-execute, crun, runc, podman and docker.
 
-    python benchmarks/runtime/compare.py [--rounds 20] [--many 48] [--ways fofoca-agents,fofoca-runtime,...] [--json]
+    python benchmarks/runtime/compare.py [--rounds 20] [--many 48]
+                                         [--ways fofoca-agents,fofoca-runtime,...] [--json]
 
-Each round runs one container in each way, in turns, so that neighbours on the machine disturb all alike; then each way
-runs MANY of them eight at a time. Printed: milliseconds from the request to the command's first instruction and to its
-known end (p50, p95), and containers a second, one after the other and eight at a time. scale.py has 300 containers.
+Each round runs one container with each runtime, so background load affects them equally. Each runtime then runs MANY
+containers, eight at a time. The output shows the milliseconds (p50 and p95) from the request to the first instruction
+and to the observed exit, and containers per second, sequentially and eight at a time. See `scale.py` for 300 concurrent
+containers.
 
-What is compared, honestly:
-- all: no network but loopback, 64 MiB, one core, 64 processes, the same static program;
-- lxc-execute: the very configuration that Fofoca writes (user namespace, idmapped image, overlay, seccomp, limits); its
-  control groups and layer are made before the clock starts and removed after it stops, so this is a lower bound;
-- fofoca-runtime: everything, from an image directory to nothing left, records on disk included;
-- fofoca-agents: an HTTP request to one agent of a lab, placed on another, until the API says that it has ended; both
-  homes' records are synced to disk;
-- crun, runc: no user namespace, no overlay, no seccomp filter: less than the others do;
-- podman, docker: their usual confinement without user namespace.
+All containers run the same static program with only a loopback network, 64 MiB, one core and 64 processes. The runtimes
+differ in what they do:
 
-Needs root, LXC, busybox and a C compiler; ways whose program is missing are left out, and said. Leaves nothing behind.
+- lxc-execute uses the configuration that Fofoca writes (user namespace, idmapped image, overlay, seccomp, limits).
+  Creating and removing its control groups and layer is not timed, so it is a lower bound.
+- fofoca-runtime covers the whole lifecycle of a container, including its records on disk.
+- fofoca-agents is timed from an HTTP request to one agent, through placement on another, until the API reports the
+  exit. Both agents sync their records to disk.
+- crun and runc do less than the others. They use no user namespace, overlay or seccomp filter.
+- podman and docker use their default confinement without a user namespace.
+
+Requires root, LXC, busybox and a C compiler. Runtimes that are not installed are skipped and listed. The benchmark
+cleans up after itself.
 """
 
 from __future__ import annotations
@@ -70,7 +74,7 @@ def main() -> None:
         if {RAW, RUNTIME} & set(wanted):
             ways |= stack.enter_context(ours(top, image))
         if AGENTS in wanted:
-            from submit_to_running import agents  # it starts a lab, and needs what that needs
+            from submit_to_running import agents  # Needs a lab's dependencies.
 
             ways[AGENTS] = stack.enter_context(agents(image))
         for name in RIVALS:
@@ -106,7 +110,7 @@ def one_by_one(took: list[Took]) -> dict[str, float]:
 
 
 def concurrent_per_s(run: Run, many: int) -> float:
-    """How many a second, eight at a time; what a way does outside of its clock is not counted where it says so."""
+    """Return containers per second, eight at a time. A runtime's optional `prepare` step is not timed."""
     prepare = getattr(run, "prepare", None)
     if prepare is not None:
         prepare(range(1000, 1000 + many))
@@ -117,7 +121,7 @@ def concurrent_per_s(run: Run, many: int) -> float:
 
 
 class Loop:
-    """A trio loop in a thread, for a runtime that wants one."""
+    """A trio event loop in a background thread."""
 
     def __init__(self) -> None:
         self._ready = threading.Event()
@@ -152,7 +156,7 @@ def ours(top: Path, image: Path) -> Iterator[dict[str, Run]]:
 
 
 class RuntimeRunner:
-    """Our runtime alone, without an agent: prepare, start, wait, remove."""
+    """Runs a container with Fofoca's runtime and no agent: prepare, start, wait and remove."""
 
     def __init__(self, runtime: LxcRuntime, loop: Loop, image: Path) -> None:
         self._runtime, self._loop, self._image = runtime, loop, image
@@ -174,7 +178,10 @@ class RuntimeRunner:
 
 
 class RawLxcRunner:
-    """`lxc-execute` alone. Many at once are prepared before the clock starts, and removed with the runtime."""
+    """Runs a container with `lxc-execute` alone.
+
+    Containers for the concurrent run are prepared in advance, and removed when the runtime is purged.
+    """
 
     def __init__(self, runtime: LxcRuntime, loop: Loop, image: Path) -> None:
         self._runtime, self._loop, self._image = runtime, loop, image
@@ -195,7 +202,7 @@ class RawLxcRunner:
         name: str = container.name  # type: ignore[attr-defined]
         directory = self._runtime._directory(name)
         command, env = self._runtime._command(container, directory)  # type: ignore[arg-type]
-        ready = os.open(directory.path / "ready", os.O_RDONLY | os.O_NONBLOCK)  # the hook tells somebody it is set up
+        ready = os.open(directory.path / "ready", os.O_RDONLY | os.O_NONBLOCK)  # The hook signals readiness.
         took = timed(command, env)
         os.close(ready)
         if number not in self._prepared:

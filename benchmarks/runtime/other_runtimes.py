@@ -1,9 +1,11 @@
-"""Other ways to run one container, each set up on its own and taken away again: crun, runc, podman, docker.
+"""Run a single container with crun, runc, podman or docker, for comparison with Fofoca.
 
-The job of all is a static program that prints CLOCK_MONOTONIC, which containers share with the machine: "running" is
-that moment. A way is a context manager that yields a function; it takes a number of its own, runs one container, and
-returns the milliseconds from just before the spawn to running, and to the end of the command that was spawned. The
-functions may be called from several threads at once. Nothing is left behind.
+The container runs a static program that prints CLOCK_MONOTONIC, which containers share with the host. That timestamp
+defines "running".
+
+Each runtime is a context manager that sets the runtime up, yields a function, and cleans up afterwards. The function
+takes a unique number, runs one container, and returns the milliseconds from the spawn until the container is running
+and until the spawned command exits. It is thread-safe.
 """
 
 from __future__ import annotations
@@ -34,13 +36,13 @@ int main(void) {
 """
 CGROUPS = Path("/sys/fs/cgroup")
 ULIMITS = ("--ulimit", "nofile=1000:1000", "--ulimit", "nproc=1000:1000")
-"""Podman asks for more than a root without CAP_SYS_RESOURCE may give."""
+"""Podman's default limits exceed what root can set without CAP_SYS_RESOURCE."""
 NAMESPACES = ("pid", "network", "ipc", "uts", "mount")
 CAPABILITIES = ("CAP_KILL", "CAP_NET_BIND_SERVICE", "CAP_SETUID", "CAP_SETGID")
 
 
 class Timing(NamedTuple):
-    """Milliseconds from the request."""
+    """The milliseconds from the request until the container is running and until it has exited."""
 
     running_ms: float
     exit_ms: float
@@ -50,7 +52,7 @@ Run = Callable[[int], Timing]
 
 
 def timed(command: Sequence[object], env: dict[str, str] | None = None) -> Timing:
-    """Run a command that prints the stamp."""
+    """Run and time a command that prints a monotonic timestamp."""
     begin = time.monotonic_ns()
     done = subprocess.run(list(map(str, command)), env=env, stdin=subprocess.DEVNULL, capture_output=True, check=False)
     end = time.monotonic_ns()
@@ -60,7 +62,7 @@ def timed(command: Sequence[object], env: dict[str, str] | None = None) -> Timin
 
 
 def make_stamp_image(path: Path) -> Path:
-    """Make a root file system with the job in /bin/stamp."""
+    """Create a root file system with the timestamp program at /bin/stamp."""
     make_image(path)
     source = path.parent / "stamp.c"
     source.write_text(STAMP_SOURCE)
@@ -73,7 +75,7 @@ def make_stamp_image(path: Path) -> Path:
 
 @contextmanager
 def crun(top: Path, image: Path) -> Iterator[Run]:
-    """Give crun a mount namespace without the v2 tree beside v1's, which it refuses."""
+    """Yield a runner for crun. crun rejects hybrid cgroups, so it runs in a mount namespace without the v2 tree."""
     with _without_unified() as prefix:
         yield _oci([*prefix, "crun", "--root", top / "crun", "--cgroup-manager=cgroupfs"], top / "crun-bundle", image)
     _remove_groups("ffbench-crun-bundle")
@@ -81,7 +83,7 @@ def crun(top: Path, image: Path) -> Iterator[Run]:
 
 @contextmanager
 def runc(top: Path, image: Path) -> Iterator[Run]:
-    """Run one container by runc."""
+    """Yield a runner for runc."""
     yield _oci(["runc", "--root", top / "runc"], top / "runc-bundle", image)
     _remove_groups("ffbench-runc-bundle")
 
@@ -102,7 +104,9 @@ def _oci(command: Sequence[object], bundle: Path, image: Path) -> Run:
 
 
 def oci_config(image: Path, group: str) -> dict[str, object]:
-    """Return what the OCI runtimes get: namespaces but the users', limits, few capabilities, a read-only root."""
+    """Return the OCI configuration: namespaces except the user namespace, limits, few capabilities and a read-only
+    root.
+    """
     capabilities = dict.fromkeys(("bounding", "effective", "permitted"), CAPABILITIES)
     mounts = [("/proc", "proc", []), ("/dev", "tmpfs", ["nosuid", "mode=755"]), ("/tmp", "tmpfs", ["size=16m"])]
     return {
@@ -128,7 +132,7 @@ def oci_config(image: Path, group: str) -> dict[str, object]:
 
 @contextmanager
 def _without_unified() -> Iterator[list[str]]:
-    """Yield what goes before a command so that it sees no v2 tree; nothing where v2 is all there is."""
+    """Yield a command prefix that hides the cgroup v2 tree. The prefix is empty unless the host has hybrid cgroups."""
     if not (CGROUPS / "unified").exists():
         yield []
         return
@@ -144,7 +148,7 @@ def _without_unified() -> Iterator[list[str]]:
 
 @contextmanager
 def docker(top: Path, image: Path) -> Iterator[Run]:
-    """Run one container by a dockerd of our own."""
+    """Yield a runner for docker, using a private dockerd."""
     home = top / "docker"
     home.mkdir()
     address = f"unix://{home}/d.sock"
@@ -169,7 +173,7 @@ def docker(top: Path, image: Path) -> Iterator[Run]:
 
 @contextmanager
 def podman(top: Path, image: Path) -> Iterator[Run]:
-    """Run one container by podman and runc."""
+    """Yield a runner for podman with runc."""
     home = top / "podman"
     path_options = ["--root", home / "root", "--runroot", home / "run"]
     client = [

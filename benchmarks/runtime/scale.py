@@ -1,12 +1,15 @@
-"""Many containers at once on one node: starts beside raw `lxc-execute`, sampling, memory, stopping.
+"""Measure start time, usage sampling, memory and stop time with many containers on one node.
 
     python benchmarks/runtime/scale.py [--containers 300] [--rounds 10] [--network] [--json]
 
-Starts are measured with 1, a third and all of the containers running: one at a time and eight at a time, ours and raw
-in turns (ours, raw, raw, ours, ...), so that neighbours on the machine disturb both alike. Ours is everything from
-`prepare` to `start` returning; raw is `lxc-execute` of the same configuration, whose control groups and delta are
-there already, until its set-up is done. Medians and quartiles of rounds; the ratio is that of each round's two sides,
-its median and quartiles. Needs root, LXC and busybox. Leaves nothing behind.
+Starts are measured with one, a third and all of the containers running, both sequentially and eight at a time. Fofoca
+and raw `lxc-execute` alternate (ours, raw, raw, ours, ...), so background load affects them equally.
+
+Fofoca's time runs from `prepare` until `start` returns. The raw time runs until `lxc-execute` has finished its setup,
+with the same configuration and with the control groups and writable layer prepared beforehand. The output shows medians
+and quartiles over the rounds, and the ratio is computed per round.
+
+Requires root, LXC and busybox. The benchmark cleans up after itself.
 """
 
 from __future__ import annotations
@@ -36,12 +39,14 @@ CONCURRENCY = 8
 SAMPLES = 20
 PAUSE_S = 0.05
 TARGETS = {"ratio": 1.5, "sample of all ms": 30, "memory of a supervisor KiB": 1024, "stop all s": 10}
-"""By the end of a figure's name, for 300 containers: the most that it may be."""
-"""Before each side of a round: the kernel moves processes between control groups faster if it has just done so."""
+"""The upper limits for 300 containers, by the suffix of a metric's name."""
+"""`PAUSE_S` precedes each side of a round, because the kernel moves processes between control groups faster if it has
+just done so.
+"""
 SLEEP = ("/bin/busybox", "sleep", "600")
 Step = Callable[[ContainerSpec], Awaitable[None]]
 Figures = dict[str, Sequence[float]]
-"""By name: the median, and the quartiles where there is more than one measurement."""
+"""The median of each metric, followed by its quartiles if it has more than one sample."""
 
 
 def main() -> None:
@@ -99,7 +104,7 @@ async def measure(top: Path, containers: int, rounds: int, network: bool) -> Fig
 
 
 class Race:
-    """Starts containers in turns: by our runtime, and by bare lxc-execute."""
+    """Starts containers alternately with Fofoca's runtime and with raw lxc-execute."""
 
     def __init__(self, runtime: LxcRuntime, raw_runtime: LxcRuntime, image: Path, network: bool) -> None:
         self.runtime = runtime
@@ -114,7 +119,7 @@ class Race:
         return spec(f"c.{number}", self._image, self._network, SLEEP, f"10.213.{number >> 8}.{number & 255}/16")
 
     async def run(self, label: str, concurrency: int, rounds: int) -> Figures:
-        """Milliseconds for each container, and what ours take of raw ones."""
+        """Return the milliseconds per container for both sides, and their ratio."""
         ours, raw = list[float](), list[float]()
         for number in range(rounds):
             mine, others = ([self.spec() for _ in range(concurrency)] for _ in range(2))
@@ -158,7 +163,7 @@ class Race:
 
 
 async def apply_to_all(containers: Iterable[ContainerSpec], step: Step, concurrency: int) -> float:
-    """Take a step with each, so many at a time; the seconds it took."""
+    """Apply `step` to each container with limited concurrency, and return the elapsed seconds."""
     limit = trio.CapacityLimiter(concurrency)
 
     async def apply(container: ContainerSpec) -> None:
@@ -182,7 +187,7 @@ def sample_ms(runtime: LxcRuntime, containers: int) -> list[float]:
 
 
 def pss_kib(runtime: LxcRuntime, containers: Iterable[ContainerSpec]) -> list[float]:
-    """Proportional set size of each supervisor."""
+    """Return the proportional set size of each container's supervisor, in KiB."""
     sizes_kib = []
     for container in containers:
         pid = runtime._directory(container.name).supervisor_pid()
@@ -192,7 +197,7 @@ def pss_kib(runtime: LxcRuntime, containers: Iterable[ContainerSpec]) -> list[fl
 
 
 def quartiles(values: Sequence[float]) -> Sequence[float]:
-    """The median, the lower and the upper quartile."""
+    """Return the median, the lower quartile and the upper quartile."""
     if len(values) < 2:
         return tuple(values)
     low, middle, high = statistics.quantiles(values, n=4, method="inclusive")

@@ -1,11 +1,15 @@
-"""What our runtime adds to LXC itself: start to running and start to exit, against raw `lxc-execute`.
+"""Measure the overhead of Fofoca's runtime over raw `lxc-execute`, until a container runs and until it exits.
 
     python benchmarks/runtime/start_overhead.py [--rounds 40] [--network] [--json]
 
-Both run the same command in the same image with the same LXC configuration, in turns (ours, raw, ours, raw, ...), so
-that neighbours on the machine disturb both alike. Raw: the control groups and the delta are there already, the time
-is that of `lxc-execute`, from its spawn to the end of its set-up, and to its own end. Ours: from `prepare` to `start`
-returning, and to `wait` returning, everything included. Needs root, LXC and busybox. Leaves nothing behind.
+Both run the same command with the same image and LXC configuration. They alternate, so background load affects them
+equally.
+
+The raw times run from the spawn of `lxc-execute` until its setup is complete and until it exits. Its control groups and
+writable layer are prepared beforehand. Fofoca's times run from `prepare` until `start` returns and until `wait`
+returns.
+
+Requires root, LXC and busybox. The benchmark cleans up after itself.
 """
 
 from __future__ import annotations
@@ -63,7 +67,7 @@ async def measure(top: Path, rounds: int, network: bool) -> Times:
         for number in range(rounds + 1):
             ours = await run_ours(runtime, spec(f"o.{number}", image, network))
             raw = await run_raw(raw_runtime, spec(f"r.{number}", image, network))
-            if number:  # the first round makes the shared mount
+            if number:  # The first round creates the shared mount.
                 for key, value in zip(times, (ours[0], raw[0], ours[1], raw[1]), strict=True):
                     times[key].append(value * 1000)
     finally:
@@ -73,7 +77,7 @@ async def measure(top: Path, rounds: int, network: bool) -> Times:
 
 
 def raw_lxc_runtime(root: Path, program: Sequence[str], cgroup_root: str) -> LxcRuntime:
-    """Return a runtime whose configurations `lxc-execute` can carry out by itself, control groups included."""
+    """Return a runtime whose configurations work with plain `lxc-execute`, including the control groups."""
     runtime = LxcRuntime(root, program, cgroup_root)
     runtime._joiner = CgroupJoiner(None, runtime._cgroups)
     return runtime

@@ -1,12 +1,12 @@
-"""From a client's request at one node to the job's process running on another; jobs a second; the agents at rest.
+"""Measure the latency from submission to a running container on another node, throughput, and idle agent usage.
 
     python benchmarks/runtime/submit_to_running.py [--rounds 30] [--jobs 500] [--network bridge] [--json]
 
-A job prints the monotonic clock (other_runtimes.py): "running" is that moment, counted from just before the HTTP
-request to n1;
-the job is placed on n2 by constraint. Then JOBS short containers as one array on the lab's nodes give jobs/s; and the
-agents are watched at rest. compare.py has the same beside other runtimes, without network. Needs root, LXC, busybox
-and a C compiler; starts and removes a lab. Leaves nothing behind.
+Each job is submitted to n1 and constrained to n2. It prints the monotonic clock (`other_runtimes.py`), and the latency
+is measured from just before the HTTP request. An array of JOBS short containers then measures jobs per second, and
+finally the idle agents are sampled. `compare.py` runs the same test against other runtimes, without a network.
+
+Requires root, LXC, busybox and a C compiler. The benchmark starts a lab and removes it afterwards.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def main() -> None:
 
 @contextmanager
 def agents(image: Path, network: str = "none") -> Iterator[Run]:
-    """Start a lab of three nodes; the way of a job through two of them."""
+    """Start a three-node lab, and yield a function that submits a job to one node and runs it on another."""
     command = Path(shutil.which("fofoca") or ".venv/bin/fofoca")
     subprocess.run([command, "lab", "up", "--nodes", "3", "--cpu", "4"], check=True, stdout=subprocess.DEVNULL)
     try:
@@ -72,7 +72,7 @@ def agents(image: Path, network: str = "none") -> Iterator[Run]:
 
 
 class Agent:
-    """A client of n1's API with one connection, as a program that submits jobs would keep."""
+    """A client for n1's API with one keep-alive connection."""
 
     def __init__(self) -> None:
         lab = state.load()
@@ -111,7 +111,7 @@ def through_agents(agent: Agent, network: str) -> Took:
 
 
 def jobs_per_s(count: int) -> float:
-    """Run one array of short containers over all nodes of the lab."""
+    """Run one array of short containers on all nodes of the lab, and return jobs per second."""
     agent = Agent()
     job = {
         "name": "many",
@@ -130,7 +130,7 @@ def jobs_per_s(count: int) -> float:
 
 
 def measure_idle() -> dict[str, float]:
-    """Return the agents' mean CPU share (percent of one core) and resident memory while nothing happens."""
+    """Return the mean CPU usage (percent of one core) and resident memory of the idle agents."""
     time.sleep(2)
     lab = state.load()
     assert lab is not None
@@ -146,7 +146,7 @@ def measure_idle() -> dict[str, float]:
 
 
 def disk_sync_ms(top: Path) -> float:
-    """Return the median time this disk takes to make a small write durable: a submission pays it twice."""
+    """Return the median latency of a small synced write. Each submission needs two."""
     times = []
     with (top / "sync").open("wb", buffering=0) as file:
         for _ in range(50):

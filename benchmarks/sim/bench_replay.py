@@ -1,12 +1,14 @@
-"""How fast and how lean replays are: whole processes, CPU seconds and peak memory, schedule written.
+"""Measure the CPU time and peak memory of complete replay processes.
 
     python benchmarks/sim/bench_replay.py [--json] [--only NAME,...] [--pyss FOLDER [--pyss-python python2]]
 
-Rows: a published trace (benchmarks/traces.py), two machines of the Lublin-Feitelson model, the agents' own queue,
-pods on nodes with GPUs, a million containers that come and go; then the cost of one event as the number of running
-jobs and of waiting jobs grows, beside the growth of its logarithm. Load by others shows in CPU seconds too: compare
-figures of one run. With `--pyss FOLDER`, a checkout of the Python Scheduler Simulator (pyss, for Python 2), it replays
-the same jobs on the same machines in the same run, and each row of ours says how many times less CPU it took.
+The rows cover a published trace (benchmarks/traces.py), two Lublin-Feitelson workloads, the agents' queue, pods on GPU
+nodes, and a million arriving and departing containers. Further rows show how the cost of one event grows with the
+number of running and waiting jobs, compared with logarithmic growth. Background load also affects CPU time, so compare
+only results from the same run.
+
+`--pyss FOLDER` is a checkout of the Python Scheduler Simulator (pyss, which needs Python 2). pyss then replays the same
+jobs, and Fofoca's rows show the speedup in CPU time.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ Row = dict[str, Any]
 OWN_JOBS = 200_000
 
 
-# Run by a small process of its own: a child's peak memory counts what its parent held when it forked.
+# This script runs in a small helper process, because a child's peak memory includes its parent's memory at the fork.
 MEASURE = """
 import json, os, subprocess, sys
 process = subprocess.Popen(sys.argv[1:], stdout=subprocess.PIPE)
@@ -50,7 +52,7 @@ print(json.dumps([status, usage.ru_utime + usage.ru_stime, usage.ru_maxrss / 102
 
 
 def measure(name: str, count: int, *words: object) -> Row:
-    """Run `fofoca sim run` as a process of its own and return what it took."""
+    """Run `fofoca sim run` in a separate process and return its resource usage."""
     row, result = _process(name, count, [sys.executable, "-m", "node.cli", "sim", "run", *map(str, words), "--json"])
     main = result.get("avg_bounded_slowdown", result.get("allocated_fraction"))
     return {**row, "result": round(main, 4)}
@@ -82,14 +84,14 @@ PYSS = {
 
 
 class Pyss:
-    """pyss, where it is: plays what was filtered for it, and says how much faster we were."""
+    """The location of pyss, and the comparison with it."""
 
     directory: Path | None = None
     python = "python2"
 
     @classmethod
     def compare(cls, ours: Row, work: Workload, processors: int, policy: str, directory: Path) -> Iterator[Row]:
-        """Yield our row, and pyss's of the same jobs."""
+        """Yield Fofoca's row, followed by pyss's row for the same jobs if pyss is available."""
         if cls.directory is None:
             yield ours
             return
@@ -104,7 +106,7 @@ class Pyss:
 
 
 def kth(directory: Path) -> Iterator[Row]:
-    """KTH-SP2 under every policy."""
+    """Replay KTH-SP2 under every policy."""
     for policy in ("fcfs", "easy", "sjbf", "conservative") if KTH.exists() else ():
         options = ("--processors", 100, "--filter", "strong", "--policy", policy, "--schedule", directory / "out.swf")
         ours = measure(f"KTH-SP2 {policy}", 28_481, KTH, *options)
@@ -113,7 +115,7 @@ def kth(directory: Path) -> Iterator[Row]:
 
 
 def model(directory: Path) -> Iterator[Row]:
-    """Two machines of the Lublin-Feitelson model."""
+    """Replay two workloads from the Lublin-Feitelson model."""
     for jobs, processors in ((230_000, 1152), (295_000, 80_640)):
         path = directory / f"lublin-{jobs}.swf"
         work = lublin(jobs, processors, 1, load=0.7)
@@ -122,7 +124,7 @@ def model(directory: Path) -> Iterator[Row]:
         for policy in ("easy", "sjbf"):
             options = ("--policy", policy, "--schedule", directory / "out.swf")
             ours = measure(f"Lublin {jobs} on {processors} {policy}", jobs, path, *options)
-            # On the largest machine pyss takes many minutes; one row of it is enough.
+            # Compare only one row, because pyss takes many minutes on the largest cluster.
             if policy == "easy" and processors < 10_000:
                 yield from Pyss.compare(ours, work, processors, policy, directory)
             else:
@@ -130,21 +132,21 @@ def model(directory: Path) -> Iterator[Row]:
 
 
 def agents_queue(directory: Path) -> Iterator[Row]:
-    """The agents' own queue: on machines of processors, and on nodes whose jobs mostly fit on one."""
+    """Replay with the agents' queue, on processor pools and on nodes where most jobs fit on a single node."""
     if KTH.exists():
         yield measure("KTH-SP2 fofoca", 28_481, KTH, "--processors", 100, "--filter", "strong", "--policy", "fofoca")
     cluster, trace = directory / "cluster.toml", directory / "own.swf"
     cluster.write_text('[[node]]\nname = "n"\ncount = 100\ncpu = 32\nmemory = "128G"\n')
     for name, largest, shape in (("3,200 processors", 3200, ()), ("100 nodes of 32", 128, ("--cluster", cluster))):
         work = lublin(OWN_JOBS, largest, 1, load=0.85)
-        work.submit_s = [submit_s * largest / 3200 for submit_s in work.submit_s]  # as many jobs as keep them busy
+        work.submit_s = [submit_s * largest / 3200 for submit_s in work.submit_s]  # Scale the load to the cluster.
         with trace.open("w") as out:
             write_swf(out, work, 3200, [None] * OWN_JOBS)
         yield measure(f"fofoca on {name}", OWN_JOBS, trace, "--policy", "fofoca", *shape)
 
 
 def openb(directory: Path) -> Iterator[Row]:
-    """Pods on nodes with GPUs, arrivals to 130 %."""
+    """Place pods on GPU nodes until the demand reaches 130 %."""
     if OPENB.exists():
         nodes, pods = OPENB / "openb_node_list_all_node.csv", OPENB / "openb_pod_list_default.csv"
         for policy in ("best-fit", "fragmentation"):
@@ -152,7 +154,7 @@ def openb(directory: Path) -> Iterator[Row]:
 
 
 def containers(directory: Path) -> Iterator[Row]:
-    """A million containers come to ten thousand nodes and go."""
+    """Replay a million arriving and departing containers on 10,000 nodes."""
     nodes, pods, count = directory / "nodes.csv", directory / "pods.csv", 1_000_000
     with nodes.open("w") as out:
         out.write("sn,cpu_milli,memory_mib\n")
@@ -167,7 +169,7 @@ def containers(directory: Path) -> Iterator[Row]:
 
 
 def steady(running: int, load: float, seed: int = 1) -> tuple[Workload, int]:
-    """Small jobs that keep about `running` of them on the machine; the sizes do not grow with it."""
+    """Generate small jobs of which about `running` run at any time. Job sizes are independent of the cluster size."""
     rng = Random(seed)
     processors = int(running * 4.5 / min(load, 1))
     work, now = Workload("steady"), 0.0
@@ -184,7 +186,7 @@ def steady(running: int, load: float, seed: int = 1) -> tuple[Workload, int]:
 
 
 def cost_us(work: Workload, processors: int) -> tuple[float, int]:
-    """Return microseconds an event under EASY, the best of three, and the number of events."""
+    """Return the microseconds per event under EASY (best of three runs) and the number of events."""
     spent_s, events = [], 0
     for _ in range(3):
         began = time.process_time()
@@ -194,7 +196,7 @@ def cost_us(work: Workload, processors: int) -> tuple[float, int]:
 
 
 def curve(directory: Path) -> Iterator[Row]:
-    """The cost of an event by running jobs and by waiting jobs, relative to the smallest, beside log2's growth."""
+    """Yield the cost of an event by the number of running and waiting jobs, compared with logarithmic growth."""
     first = 0.0
     for running in (100, 1000, 10_000, 100_000):
         micros, events = cost_us(*steady(running, 0.98))
@@ -212,7 +214,7 @@ def curve(directory: Path) -> Iterator[Row]:
 
 
 def nodes(directory: Path) -> Iterator[Row]:
-    """The cost of a container's arrival and departure by nodes, at the same load."""
+    """Yield the cost of a container's arrival and departure by the number of nodes, at constant load."""
     first = 0.0
     for count in (100, 1000, 10_000):
         specs = [NodeSpec(f"n{index}", 64_000, 262_144) for index in range(count)]
@@ -245,7 +247,7 @@ PARTS: dict[str, Callable[[Path], Iterator[Row]]] = {
 
 
 def main() -> None:
-    """Run the parts and print a table, or one line of JSON."""
+    """Run the selected parts and print a table or one line of JSON."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     parser.add_argument("--only", default=",".join(PARTS), help=f"Comma-separated parts to run: {', '.join(PARTS)}.")

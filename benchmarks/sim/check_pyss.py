@@ -1,10 +1,10 @@
-"""Do we start every job when pyss does? The same jobs through both, start by start.
+"""Check that Fofoca's planners start every job at the same time as pyss.
 
     python benchmarks/sim/check_pyss.py PYSS_FOLDER [--pyss-python python2] [--models 5]
 
-pyss (the Python Scheduler Simulator) is an independent program for Python 2; its code is not here, only a few lines
-that drive it. Every policy, with the users' estimates and clairvoyant (pyss is given the run times as estimates), on
-the published trace, if there, and on models of several sizes. Exit code 1 if any start differs.
+pyss (the Python Scheduler Simulator) is an independent Python 2 program. Only a short driver for it is included here.
+Every policy is checked with user estimates and with exact run times, on the published trace if it is present and on
+synthetic workloads of several sizes. The exit status is 1 if any start time differs.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ for job in simulator.terminated_jobs:
 
 
 def workloads(models: int) -> Iterator[tuple[Workload, int]]:
-    """Yield workloads and machine sizes."""
+    """Yield (workload, processors) pairs."""
     if KTH.exists():
         yield read_swf(KTH, 100, strong=True).workload, 100
     for seed in range(models):
@@ -54,10 +54,10 @@ def workloads(models: int) -> Iterator[tuple[Workload, int]]:
 def pyss_starts(
     directory: Path, python: str, policy: str, work: Workload, processors: int, clairvoyant: bool
 ) -> list[float]:
-    """Return pyss's starts, in the workload's order."""
+    """Return the start times that pyss computes, in workload order."""
     played = Workload(work.name)
     for number, job in enumerate(work, 1):
-        # pyss's clock is whole seconds, and so are these traces'.
+        # pyss uses whole seconds, as do these traces.
         played.append(job._replace(id=number, estimate_s=job.run_s if clairvoyant else job.estimate_s))
     with tempfile.NamedTemporaryFile("w", suffix=".swf") as trace:
         write_swf(trace, played, processors, [None] * len(work))
@@ -69,7 +69,7 @@ def pyss_starts(
 
 
 def main() -> int:
-    """Compare all, and say for each how many starts differ."""
+    """Compare all combinations, and print the number of differing start times for each."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("pyss", type=Path, help="Checkout of pyss.")
     parser.add_argument("--pyss-python", default="python2", help="Python 2 interpreter for pyss.")

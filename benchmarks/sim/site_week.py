@@ -1,10 +1,12 @@
-"""How long a planner waits for `fofoca sim site`: a busy week of a made-up site, with all its what-ifs.
+"""Measure the run time of `fofoca sim site` for a busy week of a synthetic site, with all scenarios.
 
     python -m benchmarks.sim.site_week [--jobs 25000] [--load 1.0] [--keep FOLDER]
 
-The site has 236 nodes of three kinds in five partitions, 150 users in 12 accounts with limits, and memory and GPUs that
-count. Few users submit most jobs, in arrays and mostly by day. `--load`: what is asked for, by what the nodes have.
-`waits` is a digest of all results: a change that is only to be faster leaves it as it is.
+The site has 236 nodes of three types in five partitions, and 150 users in 12 accounts with limits. Memory and GPUs
+affect placement. A few users submit most jobs, partly in arrays and mostly during the day. `--load` is the ratio of
+demand to capacity.
+
+`waits` in the output is a digest of all results. A pure optimization must not change it.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ USERS, ACCOUNTS = 150, 12
 WEEK_S = 7 * DAY_S
 MONDAY_UNIX_S = 1_793_577_600
 PROCESSORS = {"batch": 8000, "short": 1800, "long": 3000, "bigmem": 1000, "gpu": 900}
-"""How much of the machine the jobs of each partition ask for, at a load of 1."""
+"""The mean number of processors that each partition's jobs demand at a load of 1."""
 JOBS = {"batch": 50, "short": 28, "long": 4, "bigmem": 5, "gpu": 13}
 LONGEST_S = {"batch": 3 * DAY_S, "short": 4 * 3600, "long": 7 * DAY_S, "bigmem": 3 * DAY_S, "gpu": 3 * DAY_S}
 
@@ -63,7 +65,7 @@ class SyntheticJob(NamedTuple):
 
 
 def _size(rng: Random, partition: str) -> tuple[int, int, int, int]:
-    """Return processors, nodes, memory and GPUs."""
+    """Draw a job's processors, nodes, memory and GPUs."""
     if partition == "gpu":
         gpus = rng.choice((1, 1, 1, 2, 4))
         return gpus * rng.choice((4, 8, 12)), 1, gpus * rng.choice((16_000, 32_000, 64_000)), gpus
@@ -90,7 +92,7 @@ def _generate_jobs(rng: Random) -> Iterator[SyntheticJob]:
 
 
 def write_site(directory: Path, count: int, load: float) -> None:
-    """Write slurm.conf, assoc and dump. In the dump every job began at once."""
+    """Write the files slurm.conf, assoc and dump. In the dump, every job starts immediately."""
     rng = Random(1)
     jobs = sorted(job for job, _ in zip(_generate_jobs(rng), range(count), strict=False))
     stretch = {
@@ -114,7 +116,7 @@ def write_site(directory: Path, count: int, load: float) -> None:
 
 
 def measure(directory: Path) -> str:
-    """Run the command as a process of its own, and say what it took."""
+    """Run the command in a separate process, and return a summary of its resource usage."""
     words = ["slurm.conf", "--assoc", "assoc", "--sacct", "dump", "--report", "week.html", "--json"]
     began = time.perf_counter()
     done = subprocess.run(

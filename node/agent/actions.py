@@ -1,4 +1,4 @@
-"""Routes the scheduler's actions to the parts of the node that carry them out."""
+"""Dispatch the scheduler's actions to the components of the node that execute them."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ log = logs.get("allocations")
 
 @dataclass
 class ActionHandlers:
-    """Passes each of the scheduler's actions to the part of the node that carries it out."""
+    """Dispatches each scheduler action to the component that executes it."""
 
     runner: AllocationRunner
     memory: MemoryWatch | None
@@ -62,11 +62,15 @@ class ActionHandlers:
     notifier: Notifier
 
     def publish_events(self, notices: Sequence[Notice]) -> None:
+        """Record the events in the event log, and pass them to the notifier."""
         self.events.emit(notices)
         self.notifier.handle_notices(notices)
 
     def perform(self, action: Action) -> None:
-        """Carry out one action; everything slow goes on in the background. What has no row is about a site."""
+        """Execute one action. Slow work continues in the background.
+
+        Actions without an entry in the dispatch table concern sites.
+        """
         self._handlers_by_type.get(type(action), self.sites.perform)(action)
 
     @cached_property

@@ -1,10 +1,14 @@
-"""The agent of one node: starts its parts in order, runs them in one nursery tree, and stops them.
+"""The agent of one node. It starts its components in order, runs them in one nursery tree, and stops them.
 
-Start: data directory and ledger (which locks out a second agent), runtime, gossip, this node's number, the machine from
-the ledger, containers found running, and only then the API, so that every answer comes from a complete node. Stop
-(SIGTERM, SIGINT): the API first, then a goodbye by gossip, the ledger last. Containers run on. A signal during the
-start, or a second one, ends the agent at once; nothing but the ledger's own order is needed for that to be safe. What
-the parts are made with is in node/agent/assembly.py.
+The start-up order is: data directory, ledger (whose lock excludes a second agent), container runtime, gossip, node
+number, scheduler state from the ledger, running containers, and finally the API. The API starts last so that every
+response comes from a fully initialized node.
+
+On SIGTERM or SIGINT the agent stops the API, announces its departure by gossip, and closes the ledger. Containers keep
+running. A signal during start-up, or a second signal, stops the agent immediately. That is safe because the ledger's
+writes are ordered and atomic.
+
+node/agent/assembly.py constructs the components.
 """
 
 from __future__ import annotations
@@ -64,7 +68,7 @@ from scheduler.placement.image_locality import GOSSIP_KEY as IMAGES
 
 STOP_TIMEOUT_S = 2.0
 FINAL_RESPONSE_GRACE_S = 1.0
-"""For a stand-in to answer the order that ends it."""
+"""Time that a failover agent gets to respond to the request that stops it."""
 REAP_S = 1.0
 HELD_UNTIL_CHECK_S = 0.5
 
@@ -72,13 +76,15 @@ log = logs.get("agent")
 
 
 class AgentFailed(NodeError):
-    """The host's or the operator's fault: what the agent needs is not there (any more)."""
+    """The agent cannot run because the host or its configuration lacks something that it needs."""
 
 
 def run(config: AgentConfig, first_start: Path | None = None) -> None:
-    """Run an agent until SIGTERM or SIGINT. A NodeError tells why it can't run; anything else is our bug.
+    """Run an agent until it receives SIGTERM or SIGINT.
 
-    `first_start`: a file that is there while this node has never started; it is removed.
+    `first_start` is a marker file that exists only while this node has never been started. The agent removes it.
+
+    Raises NodeError if the agent cannot run. Any other exception is a bug.
     """
     os.umask(0o077)
     use_single_malloc_arena()
@@ -114,13 +120,17 @@ async def _run_agent(agent: Agent) -> None:
 
 
 async def _reap_children(children: set[int]) -> None:
-    """An agent that starts anew in the same process finds its supervisors as strangers, and is their parent still."""
+    """Reap inherited child processes when they exit.
+
+    An agent that restarts within the same process is still the parent of the supervisors that it started before, but it
+    no longer tracks them as its children.
+    """
     while children := {pid for pid in children if not reap(pid)}:  # noqa: ASYNC110
         await trio.sleep(REAP_S)
 
 
 def _to_operator_error(error: BaseException) -> BaseException:
-    """Return the agent's failure in words for its operator. Bugs of ours go to the log with their traceback."""
+    """Convert an agent failure into an error for the operator. Unexpected exceptions are logged with a traceback."""
     if isinstance(error, OSError):
         where = f"{error.filename}: " if error.filename else ""
         return AgentFailed(f"{where}{error.strerror or error}")
@@ -132,7 +142,7 @@ def _to_operator_error(error: BaseException) -> BaseException:
 
 
 def _first_leaf(error: BaseException) -> BaseException:
-    """Return the cause of a nursery tree's failure: its first exception that is no group."""
+    """Return the first exception in a nested exception group."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error
@@ -141,10 +151,12 @@ def _first_leaf(error: BaseException) -> BaseException:
 async def reconcile_allocations(
     rows: Content, containers: Iterable[Allocation], ledger: Ledger, *, replaced: bool
 ) -> Content:
-    """Return the ledger with the containers that it has lost: their homes, on other nodes too, count on them.
+    """Reconcile the ledger's allocations with the containers on this host, and return the updated rows.
 
-    `replaced`: it is a copy. Then it lists containers that ran at another time, or run on another host. Those that are
-    not here are dropped: they are neither reported as ended nor started.
+    Containers that are missing from the ledger are added, because their home nodes expect them to be running.
+
+    `replaced` means that the ledger is a copy. A copy can list containers that ran at another time or run on another
+    host. Those allocations are dropped, and are neither started nor reported as finished.
     """
     known = read_table(rows, ALLOCATIONS, AllocationRecord)
     on_host = {str(each.id): encode_allocation(AllocationRecord(each)) for each in containers}
@@ -163,7 +175,7 @@ async def reconcile_allocations(
 
 
 async def _record_boot(boot: BootRecord, driver: SchedulerDriver) -> None:
-    """The ends caused by the host's restart are in the ledger now, so it belongs to this boot."""
+    """Record the current boot id once the task failures caused by a reboot are durable in the ledger."""
     await driver.flush()
     try:
         await trio.to_thread.run_sync(boot.save)
@@ -172,7 +184,10 @@ async def _record_boot(boot: BootRecord, driver: SchedulerDriver) -> None:
 
 
 async def _post_held_until(record: HomeRecord, driver: SchedulerDriver) -> None:
-    """Tell the machine for how long this is surely the home, which can end where the record is in etcd."""
+    """Keep the scheduler informed of the time until which this node is guaranteed to own its ledger.
+
+    Ownership can expire only when the ledger is in etcd.
+    """
     posted_s = inf
     while True:
         if (until_s := record.held_until_s) != posted_s:
@@ -192,9 +207,15 @@ class Agent:
         excluded_number: int = 0,
         location: RecordLocator | None = None,
     ) -> None:
-        """`stands_at`: the node that this agent carries on a lost home on, empty on the home's own; that node keeps its
-        events, for the home won't find them when it is back. `but`: a number that it has to give up, as `number_lost`
-        of the agent before it says."""
+        """Create an agent.
+
+        `failover_host` is the name of the node on which this agent runs in place of a failed home node. It is empty for
+        a normal agent.
+        `event_sink` stores a failover agent's events on the hosting node, because the home node would not find them
+        after it returns.
+        `excluded_number` is a node number that this agent must not use: the `number_lost` of the previous agent in this
+        process.
+        """
         self._config = config
         self._failover_host = failover_host
         self._name = config.node_name
@@ -217,7 +238,7 @@ class Agent:
         self._stop = trio.Event()
 
     async def run(self) -> None:
-        """Start, serve until a signal, stop in order."""
+        """Start the agent, serve until a signal arrives, and shut down in order."""
         self._directory.prepare()
         if self._managed_etcd is not None:
             await trio.to_thread.run_sync(self._managed_etcd.start)
@@ -239,7 +260,10 @@ class Agent:
             log.info("agent stopped; containers keep running")
 
     async def run_failover(self) -> None:
-        """Carry on a lost home's jobs on another node until the home is back; LedgerLocked if another agent does."""
+        """Manage a failed home node's jobs on another node until the home node returns.
+
+        Raises LedgerLocked if another agent has already taken over.
+        """
         self._directory.prepare()
         reserve = SpaceReserve(self._directory.ledger_spare)
         owner = RecordOwner(cluster=self._config.cluster.name, home=self._name, node=self._failover_host)
@@ -271,7 +295,7 @@ class Agent:
                 root_scope.cancel()
 
     async def _run(self, record: HomeRecord, reserve: SpaceReserve) -> None:
-        """Start in three steps, each of which uses the one before, then serve, then say goodbye."""
+        """Start the components in three dependent stages, serve requests, and then leave the cluster."""
         rows = await record.load()
         check_rows(rows, f"this node's ledger in {record.location_text}")
         other_name = "" if self._failover_host else previous_name_in_use(self._config, rows)
@@ -313,7 +337,10 @@ class Agent:
             nursery.cancel_scope.cancel()
 
     async def _discover_moved_ledger(self, gossip: GossipService) -> bool:
-        """Whether others know where this home's record is, and this node did not: it was away, or has lost its disk."""
+        """Return whether peers report that this node's ledger has moved to etcd without its knowledge.
+
+        This happens when the node was unreachable during the move, or has lost its disk.
+        """
         if self._managed_etcd is None or self._managed_etcd.has_external_etcd:
             return False
         location = self._managed_etcd.place
@@ -329,7 +356,7 @@ class Agent:
         number: NodeNumber,
         nursery: trio.Nursery,
     ) -> SchedulerParts:
-        """Restore the machine from the ledger, find the containers that run, and let the machine go on."""
+        """Restore the scheduler from the ledger, recover the running containers, and start the driver."""
         timeline = identity.next_timeline(number, base.members)
         ledger = WitnessedLedger(record, identity.witness)
         parts = await self._assembly.build_scheduler(number.now, ledger, record.write_error, base, nursery)
@@ -339,7 +366,8 @@ class Agent:
             rows, await runner.find_allocations(), ledger, replaced=identity.directory_replaced
         )
         driver.enqueue(scheduler.restore(trio.current_time(), time.time(), rows))
-        for event in ranges:  # before their homes can ask, and hear that this node knows nothing of them
+        # Post these first, or a home node could query the ranges and get the response that they are unknown.
+        for event in ranges:
             driver.post(event)
         base.suspensions.follow(driver.post)
         base.volumes.follow(scheduler, driver.post)
@@ -369,7 +397,7 @@ class Agent:
         return parts
 
     def _connect(self, base: BaseParts, parts: SchedulerParts, identity: HomeIdentity, nursery: trio.Nursery) -> None:
-        """Follow the other nodes, and start the tasks that run beside the scheduler."""
+        """Subscribe to membership changes, and start the background tasks that run alongside the scheduler."""
 
         async def on_peer_up(name: str) -> None:
             if (timeline := await identity.compare_with_peer(name, base.members)) is not None:
@@ -404,7 +432,7 @@ class Agent:
 
     @staticmethod
     def _apply_new_keys(base: BaseParts, nursery: trio.Nursery) -> None:
-        """The cluster's keys have changed."""
+        """Re-encrypt stored secrets and renew the etcd certificates after the cluster's keys have changed."""
         nursery.start_soon(base.registries.reencrypt)
         if base.protection is not None:
             nursery.start_soon(base.protection.rotate_certificates)
@@ -432,7 +460,7 @@ class Agent:
             serving.cancel_scope.cancel()
 
     async def _stop_on_number_conflict(self, members: Members) -> None:
-        """Start anew with another number, when an older node has this one's."""
+        """Restart with a new node number if an older node turns out to have the same number."""
         await members.number_conflict.wait()
         number = members.number
         if self._config.node.number:
@@ -443,9 +471,9 @@ class Agent:
         self._stop.set()
 
     async def _stop_on_name_conflict(self, gossip: GossipService, record: HomeRecord) -> None:
-        """End when another node has this one's name, which could not be asked when this one or the other started."""
+        """Stop the agent if gossip finds another node with the same name that was unreachable at start-up."""
         await gossip.name_taken.wait()
-        if record.in_etcd:  # There the record's lock tells which agent has the name.
+        if record.in_etcd:  # With etcd, the ledger's lock decides which agent owns the name.
             return
         assert gossip.taken_at is not None
         where = join_address(*gossip.taken_at)
@@ -457,7 +485,8 @@ class Agent:
     async def _leave_cluster(self, driver: SchedulerDriver, gossip: GossipService) -> None:
         with trio.move_on_after(STOP_TIMEOUT_S):
             await driver.flush()
-            # A stand-in's home stays lost until it is back or removed. A node that only takes another number stays.
+            # A failover agent does not leave: its home node stays failed until it returns or is removed. A node that
+            # only changes its number does not leave either.
             if self._removed.is_set() or not (self._failover_host or self.number_lost):
                 await gossip.leave()
 
@@ -473,7 +502,7 @@ class Agent:
         )
 
     def _announce_images(self, base: BaseParts, driver: SchedulerDriver) -> None:
-        """Start to publish which images are here, also to this node's own scheduler."""
+        """Start publishing this node's image list to its peers and to its own scheduler."""
 
         def publish(held: bytes) -> None:
             base.gossip.set_state(IMAGES, held)
@@ -484,7 +513,10 @@ class Agent:
 
     @staticmethod
     async def _sync_with_peer(name: str, base: BaseParts, parts: SchedulerParts) -> None:
-        """Send a node that appeared what it may have missed, keys first, because it can read nothing without them."""
+        """Send replicated state to a node that has just appeared.
+
+        The keys are sent first, because the node cannot decrypt anything else without them.
+        """
         if base.key_rotation is not None:
             await base.key_rotation.sync_with(name)
         await base.suspensions.sync(name)

@@ -1,4 +1,4 @@
-"""What the agent serves by its API: its parts under the names that routes know, and where it listens."""
+"""Connect the agent's components to the HTTP API, and define where the API listens."""
 
 from __future__ import annotations
 
@@ -41,7 +41,10 @@ if TYPE_CHECKING:
 def services(
     config: AgentConfig, base: BaseParts, parts: SchedulerParts, address: str, location: RecordLocator
 ) -> Services:
-    """Return what the API answers with; `address`: its own; `place`: where homes' records belong."""
+    """Return the components that route handlers use.
+
+    `address` is the API's own address. `location` determines where the ledgers of home nodes are stored.
+    """
     api = config.api
     return Services(
         node=config.node_name,
@@ -102,10 +105,10 @@ def services(
 
 
 def application(services: Services) -> Load:
-    """Return what loads the API's application, for the first request or another node's first call to the API.
+    """Return a function that loads the API application on first use.
 
-    Importing it takes more than a tenth of all an agent's imports. At the start, nodes would see each other that much
-    later.
+    Importing the application takes more than a tenth of the agent's import time. Deferring it lets nodes find each
+    other sooner after a start.
     """
     built: ASGIApp | None = None
     building = trio.Lock()
@@ -114,7 +117,8 @@ def application(services: Services) -> Load:
         nonlocal built
         if built is None:
             async with building:
-                module = await trio.to_thread.run_sync(import_module, "node.api.app")  # meanwhile the agent goes on
+                # The agent keeps running during the import.
+                module = await trio.to_thread.run_sync(import_module, "node.api.app")
                 built = built or module.build(services)
         return built
 

@@ -1,8 +1,11 @@
-"""Makes the agent's parts from its configuration, and gives each what it needs. node/agent/agent.py starts them.
+"""Construct the agent's components from its configuration, and pass each one its dependencies.
 
-First what needs no scheduler, then the scheduler with all that carries out its actions. A part goes into the first of
-the two that has what it needs. What containers are run with is made in containers.py, what the API serves in
-api_setup.py.
+There are two stages. `BaseParts` holds the components that do not need the scheduler. `SchedulerParts` holds the
+scheduler and the components that execute its actions. A component belongs to the earliest stage that provides its
+dependencies.
+
+containers.py constructs the container-related components, api_setup.py wires up the API, and node/agent/agent.py starts
+everything.
 """
 
 from __future__ import annotations
@@ -81,7 +84,7 @@ LEFT_GRACE_S = 600.0
 
 @dataclass(frozen=True, slots=True)
 class BaseParts:
-    """The parts that need no scheduler: containers, images, and connections to other nodes."""
+    """The components that do not need the scheduler: containers, images and connections to other nodes."""
 
     limit_policy: LimitPolicy
     devices: DeviceWatch
@@ -106,7 +109,7 @@ class BaseParts:
 
 @dataclass(frozen=True, slots=True)
 class SchedulerParts:
-    """The scheduler's driver, the parts that carry out its actions, and those that query it."""
+    """The scheduler's driver, the components that execute its actions, and the components that query it."""
 
     number: int
     driver: SchedulerDriver
@@ -131,7 +134,10 @@ class Assembly:
         failover_host: str = "",
         event_sink: EventSink | None = None,
     ) -> None:
-        """`stands_at`, `events_kept_by`: see Agent. InvalidConfig for keys and certificates that can't be read."""
+        """See `Agent` for `failover_host` and `event_sink`.
+
+        Raises InvalidConfig if a key or certificate cannot be read.
+        """
         self._config = config
         self._directory = directory
         self._failover_host = failover_host
@@ -147,15 +153,18 @@ class Assembly:
 
     @property
     def has_seeds(self) -> bool:
-        """Whether there is another node to join by: a list of seeds that is the same everywhere names this one too."""
+        """Whether the seed list names another node. A list that is shared by all nodes also names this node."""
         settings = self._config.gossip
         local_addresses = {(host, settings.port) for host in (settings.host, self._config.node.address)}
         return any(split_address("cluster.seeds", seed) not in local_addresses for seed in self._config.cluster.seeds)
 
-    # --- what needs no scheduler
+    # --- Components that do not need the scheduler
 
     async def build_base(self, record: HomeRecord, reserve: SpaceReserve, local_etcd: LocalMember | None) -> BaseParts:
-        """Open runtime, network and images; nothing is sent to other nodes yet. `own`: None for a stand-in."""
+        """Open the runtime, the network and the image store, without sending anything to other nodes.
+
+        `local_etcd` is None for a failover agent.
+        """
         policy = read_policy(self._config.limits, self._directory.root)
         resources = self._config.resources
         devices = DeviceWatch(resources.extra, find=resources.cpu_milli is None)
@@ -265,7 +274,7 @@ class Assembly:
             "its name. Send the request to another node."
         )
 
-    # --- the scheduler and its driver
+    # --- The scheduler and its driver
 
     async def build_scheduler(
         self,
@@ -275,8 +284,9 @@ class Assembly:
         build_base: BaseParts,
         nursery: trio.Nursery,
     ) -> SchedulerParts:
-        """Make the scheduler, still empty, and connect it with the parts that carry out its actions. Gossip runs
-        already.
+        """Create an empty scheduler, and connect it to the components that execute its actions.
+
+        Gossip must already be running.
         """
         machine = Scheduler(
             self._scheduler_config(), self._name, number, build_base.gossip.boot_epoch, random.getrandbits(64)

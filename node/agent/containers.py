@@ -1,4 +1,4 @@
-"""Makes what this node's containers are run with from its configuration: runtime, limits, users, measuring."""
+"""Construct the components that run this node's containers: runtime, limits, user id ranges and usage metering."""
 
 from __future__ import annotations
 
@@ -67,14 +67,18 @@ OUTPUT_BYTES_MAX = 4 << 30
 SCRIPT_TIMEOUT_S = 10.0
 OWNERS_MAX = 4_000
 SAMPLES_PER_STEP_MIN = 5
-"""So often at least tasks' use is sampled in one step of learning."""
+"""The minimum number of usage samples per task in one step of overcommit learning."""
 
 
 log = logs.get("agent")
 
 
 class NodeContainers:
-    """`stands_at`: see Agent; `has_keys`: whether the cluster has keys, without which users of the host are nobody."""
+    """Builds the container-related components from the agent's configuration.
+
+    See `Agent` for `failover_host`. `has_keys` is whether the cluster has keys. Without keys, the host's users cannot
+    be authenticated.
+    """
 
     def __init__(self, config: AgentConfig, directory: DataDirectory, failover_host: str, *, has_keys: bool) -> None:
         self._config = config
@@ -139,7 +143,7 @@ class NodeContainers:
 
     @property
     def _uses_part_of_host(self) -> bool:
-        """Whether this node has a part of its host only."""
+        """Whether this node is configured to use only a part of its host."""
         return self._config.resources.memory_bytes is not None
 
     def runner_services(self, base: BaseParts) -> RunnerServices:
@@ -172,20 +176,21 @@ class NodeContainers:
 
     @cached_property
     def ranges(self) -> UserRanges:
-        """The ids that owners' containers run under; HostError for a damaged record."""
+        """The host user id ranges of each owner's containers. Raises HostError if their file is damaged."""
         first = self._config.runtime.first_user_id
         return UserRanges(self._directory.root / "user_ranges.json", first, OWNERS_MAX)
 
     @property
     def users_socket(self) -> Path | None:
-        """The socket for this host's own users. Only an agent that runs as root, and is no stand-in, can run jobs as
-        them.
+        """The path of the API socket for the host's users, or None if this agent cannot run jobs as those users.
+
+        That requires cluster keys and root, and a failover agent never does it.
         """
         supported = os.geteuid() == 0 and self._has_keys and not self._failover_host
         return self._config.users_socket if supported else None
 
     async def install_user_programs(self) -> None:
-        """Have the programs that this host's users call the agent with, wherever Fofoca itself is installed."""
+        """Install the client commands for the host's users, regardless of where Fofoca itself is installed."""
         if self.users_socket is None:
             return
         directory, library = self.users_socket.parent / PROGRAMS_DIRECTORY, self._directory.root / "programs"
@@ -198,13 +203,16 @@ class NodeContainers:
         runtime, pool = base.runtime, None
         if "cpuset" in runtime.abilities:
             pool = CorePool(self._directory.root / "cores.json", cores_by_memory_node(), self._exclusive_cores(runtime))
-        # v1 bounds memory and swap together, so that the host may swap out whatever there is of it.
+        # cgroup v1 limits memory and swap together, so the host could swap out a container's whole allowance.
         can_swap = dict(base.inventory.labels)["cgroup"] == "v2" and not self._uses_part_of_host and swap_bytes() > 0
         swaps = can_swap and bool(self._config.resources.overcommit_settings()["learn_memory"])
         return Limiter(base.limit_policy, pool, runtime.features, runtime.update, swaps=swaps)
 
     def published_host(self, base: BaseParts) -> str:
-        """Return where other nodes reach this one's containers, empty where these have addresses for that."""
+        """Return the address at which other nodes reach this node's containers.
+
+        The result is empty on a routed network, where containers have their own reachable addresses.
+        """
         routed = base.network is not None and self._config.network.mode == "routed"
         return "" if routed else base.gossip.address[0]
 

@@ -1,6 +1,7 @@
-"""The paths of the data directory, which holds everything that must outlive an agent.
+"""The layout of the data directory, which holds all state that must survive an agent restart.
 
-Owns names and permissions of the top level only; what lies in a folder belongs to the module that is named there.
+This module defines only the names and permissions of the top level. The module named with each path manages its
+contents.
 """
 
 from __future__ import annotations
@@ -11,61 +12,61 @@ from pathlib import Path
 
 from node.base.host.errors import HostError
 
-# Searchable, not listable: a container's mapped root must reach its own overlay below. What is secret lies in
-# folders and files that are closed themselves.
+# The directory can be traversed but not listed, because a container's mapped root user must reach its overlay below it.
+# Files and directories with secrets have restrictive modes of their own.
 _TRAVERSABLE_MODE = 0o711
 _PRIVATE_MODE = 0o700
 
 
 class DataDirectory:
-    """One agent's data directory; two agents never share one (the ledger's lock sees to it)."""
+    """One agent's data directory. The ledger's lock prevents two agents from sharing it."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
         self.ledger = root / "ledger.db"
-        """The ledger's file (node.ledger.sqlite.ledger); its lock and log lie beside it."""
+        """The ledger's database (node.ledger.sqlite.ledger). Its lock file and write-ahead log are next to it."""
         self.ledger_spare = root / "ledger.spare"
-        """Room set aside for the ledger (node.ledger.sqlite.space_reserve)."""
+        """Disk space reserved for the ledger (node.ledger.sqlite.space_reserve)."""
         self.ledger_witness = root / "ledger.witness"
-        """The file that shows whether the ledger is the one last written here (node.ledger.witness)."""
+        """Evidence that the ledger is the one that was last written here (node.ledger.witness)."""
         self.ledger_copy = root / "ledger.copy"
-        """A backup that is being made (node.ledger.backups)."""
+        """A backup in progress (node.ledger.backups)."""
         self.homes = root / "homes"
-        """All homes ever heard of (node.driver.home_registry)."""
+        """Every home node that this node has ever seen (node.driver.home_registry)."""
         self.events = root / "events.db"
         """This node's events (node.peers.events.log)."""
         self.load = root / "load"
-        """How full this node and its cluster were (node.driver.load_history)."""
+        """The load history of this node and the cluster (node.driver.load_history)."""
         self.notices = root / "notices"
-        """Notifications not sent yet (node.agent.notify.notifier)."""
+        """Notifications that have not been sent yet (node.agent.notify.notifier)."""
         self.user_volumes = root / "volumes"
-        """Users' own volumes (node.containers.volumes.user_volumes)."""
+        """Volumes created by users (node.containers.volumes.user_volumes)."""
         self.volume_registry = root / "volume-nodes"
-        """On which node each own volume of the cluster lies (node.containers.volumes.registry)."""
+        """The node of each user volume in the cluster (node.containers.volumes.registry)."""
         self.volume_quotas = root / "volume-rooms"
-        """How much room operators give them (node.containers.volumes.quotas)."""
+        """The disk quotas for user volumes (node.containers.volumes.quotas)."""
         self.tokens = root / "tokens"
-        """Tokens that were shown or revoked (node.peers.token_registry)."""
+        """Tokens that were used or revoked (node.peers.token_registry)."""
         self.suspensions = root / "suspensions"
         """The list of suspended users (node.peers.suspensions)."""
         self.images = root / "images"
         """The image store (node.images)."""
         self.containers = root / "containers"
-        """One folder a container (node.runtime)."""
+        """One directory per container (node.runtime)."""
         self.boot = root / "boot"
-        """The boot of the host that the other files belong to (node.base.host.boot)."""
+        """The id of the host boot in which the other files were last written (node.base.host.boot)."""
         self.run = root / "run"
-        """Sockets and other things that a reboot may clear."""
+        """Sockets and other files that need not survive a reboot."""
 
     @property
     def was_used(self) -> bool:
-        """Whether an agent has worked here: then there is a ledger, or it is lost."""
+        """Whether an agent has run in this directory. If so, a missing ledger means that the ledger was lost."""
         return self.boot.exists()
 
     def prepare(self) -> None:
-        """Create what is missing and close what is private.
+        """Create missing directories, and restrict the permissions of the private ones.
 
-        Raises HostError if the directory is a link, belongs to another user, or cannot be written.
+        Raises HostError if a directory is a symbolic link, belongs to another user, or is not writable.
         """
         for path, mode in (
             (self.root, _TRAVERSABLE_MODE),

@@ -1,12 +1,18 @@
-"""Carries on homes whose hosts are lost: a home is a name, a number and a record, and any host can run it.
+"""Take over the jobs of home nodes whose hosts have failed.
 
-When a member has failed for long enough, and the lease on its record in etcd has run out, one of the others takes the
-record and runs a second agent, which has the lost one's name and number, nothing to offer to tasks, and ports of its
-own. To all other nodes the home has restarted at another address, so attempts, ends and places in the queue are handled
-as after any restart. etcd decides which node gets the record. Nodes try one after the other only to save futile
-attempts. A home that comes back asks for its record, and the stand-in ends.
+A home node consists of a name, a number and a ledger, so any host can run it if the ledger is in etcd. When a member
+has been failed for long enough and the lease on its ledger has expired, another node acquires the ledger and runs a
+second agent, the failover agent. That agent has the failed node's name and number, its own ports, and no resources for
+tasks.
 
-Decides when a stand-in runs, and with which configuration. Does not know how an agent works.
+To the rest of the cluster, the home node has simply restarted at another address. Attempts, results and queue positions
+are therefore handled as after any restart.
+
+etcd's lock decides which node gets the ledger. Nodes try one after another only to avoid useless attempts. When the
+home node returns, it requests its ledger, and the failover agent stops.
+
+This module decides when a failover agent runs, and with which configuration. The caller supplies the function that runs
+it.
 """
 
 from __future__ import annotations
@@ -38,7 +44,7 @@ log = logs.get("stand-ins")
 
 
 class FailoverManager:
-    """The homes that this node stands in for; `carry_on` runs an agent until its home is back."""
+    """Starts failover agents on this node. `run_agent` runs one agent until its home node returns."""
 
     def __init__(
         self,
@@ -57,10 +63,10 @@ class FailoverManager:
         self._failed_since_s: dict[str, float] = {}
         self._taken_over: set[str] = set()
         self._not_replicated: set[str] = set()
-        """Failed homes whose record only their own host has."""
+        """Failed home nodes whose ledger exists only on their own host."""
 
     async def run(self) -> None:
-        """Stand in for lost homes while records belong in etcd, until cancelled."""
+        """Take over failed home nodes whenever ledgers are stored in etcd, until cancelled."""
         if not self._config.ledger.stand_in:
             return
         async with trio.open_nursery() as nursery:
@@ -72,7 +78,7 @@ class FailoverManager:
                 await trio.sleep(POLL_INTERVAL_S)
 
     def due_homes(self, now_s: float) -> list[str]:
-        """Return the homes that failed long enough ago for this node to try."""
+        """Return the home nodes that have been failed for long enough that this node should try to take over."""
         states = {str(member["name"]): member["state"] for member in self._members()}
         failed = {name for name, state in states.items() if state == FAILED and name != self._node_name}
         self._not_replicated &= failed
@@ -97,7 +103,7 @@ class FailoverManager:
             log.info("taking over for a failed home node", home=home)
             await self._run_agent(config)
             log.info("failover finished: the home node has returned or was removed", home=home)
-        except Exception as error:  # noqa: BLE001 (whatever ends a stand-in must not end the node)
+        except Exception as error:  # noqa: BLE001 (a failed failover agent must not stop this node)
             leaf = _first_leaf(error)
             if isinstance(leaf, LedgerElsewhere):
                 self._not_replicated.add(home)
@@ -108,12 +114,12 @@ class FailoverManager:
 
 
 def _takeover_position(home: str, node_name: str, alive: Sequence[str]) -> int:
-    """Return how many live nodes come before this one to stand in for a home. The order differs for each home."""
+    """Return how many live nodes try to take over `home` before this node. The order differs for each home node."""
     return sorted(alive, key=lambda name: hashlib.blake2b(f"{home} {name}".encode()).digest()).index(node_name)
 
 
 def failover_config(config: AgentConfig, home: str, gossip_address: tuple[str, int]) -> AgentConfig:
-    """Return the configuration of an agent that carries on a home here, and does nothing else. InvalidConfig."""
+    """Return the configuration of an agent that only manages the jobs of `home`. Raises InvalidConfig."""
     seed = join_address(*gossip_address)
     api_port, gossip_port = _free_ports(config.api.host, 2)
     return replace(
@@ -128,7 +134,7 @@ def failover_config(config: AgentConfig, home: str, gossip_address: tuple[str, i
         cluster=replace(config.cluster, seeds=(seed, *config.cluster.seeds)),
         gossip=replace(config.gossip, port=gossip_port),
         api=replace(config.api, port=api_port, unix_socket=str(config.data_dir / "run" / f"{home}.sock")),
-        # The least there can be; what there is is never offered (Agent.stand_in).
+        # These are the smallest valid amounts. A failover agent never offers them to tasks.
         resources=ResourcesSection(cpu_milli=1, memory_bytes=1 << 20, reserve_memory_bytes=0),
         runtime=replace(config.runtime, kind="process"),
         network=NetworkSection(),
@@ -139,7 +145,7 @@ def failover_config(config: AgentConfig, home: str, gossip_address: tuple[str, i
 
 
 def _free_ports(host: str, count: int) -> list[int]:
-    """Return ports that are free at the moment, for both TCP and UDP."""
+    """Return `count` ports that are currently free for both TCP and UDP."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     ports: list[int] = []
     held: list[socket.socket] = []

@@ -1,9 +1,11 @@
-"""Keeps Python's garbage collection short: while it runs, an agent answers nobody.
+"""Keep Python's garbage collection pauses short, because the agent serves no requests during a pause.
 
-By default Python searches every object in memory each time their number has grown by a quarter, which takes most of a
-second with a hundred thousand jobs. But hardly any object here is ever in a cycle, and all others are freed without a
-search. So an agent searches new objects in small portions, and what remains counts as settled (`gc.freeze`). A full
-search is rare enough to cost next to no time, and frees the cycles that connections and errors may have left.
+By default, Python scans every object whenever the number of objects has grown by a quarter. With 100,000 jobs that
+takes most of a second. Very few of the agent's objects are in reference cycles, and reference counting frees all
+others.
+
+The agent therefore collects new objects in small batches and freezes the survivors (`gc.freeze`). A rare full
+collection frees the cycles that connections and exceptions may have left.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ GC_THRESHOLDS = (5_000, 1, 1)
 """The thresholds of the garbage collector's three generations."""
 FULL_COLLECTION_INTERVAL_S = 3600.0
 FULL_COLLECTION_TIME_SHARE = 1e-5
-"""The share of an agent's time that full searches may take: after one of 0.1 s the next is in three hours."""
+"""The fraction of time spent on full collections. After a collection of 0.1 s, the next one is three hours later."""
 
 
 M_ARENA_MAX = -8
@@ -27,19 +29,25 @@ M_ARENA_MAX = -8
 
 
 def use_single_malloc_arena() -> None:
-    """Call before there are threads: glibc gives each a heap of its own, and an agent's use little of theirs."""
+    """Make all threads share one malloc arena. Call this before any thread starts.
+
+    By default glibc gives each thread its own arena, which the agent's threads barely use.
+    """
     set_option = getattr(ctypes.CDLL(None), "mallopt", None)
     if set_option is not None:
         set_option(M_ARENA_MAX, 1)
 
 
 def tune_garbage_collector() -> None:
-    """Call once, when everything is imported and set up: gives back what that needed; takes a few milliseconds."""
+    """Release start-up garbage and enable batched collection.
+
+    Call this once, after start-up. It takes a few milliseconds.
+    """
     run_full_collection()
     gc.set_threshold(*GC_THRESHOLDS)
     if _freeze_survivors not in gc.callbacks:
         gc.callbacks.append(_freeze_survivors)
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it
+    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # Only glibc has this function.
     if trim is not None:
         trim(0)
 
@@ -52,16 +60,17 @@ async def collect_garbage_periodically() -> None:
 
 
 def run_full_collection() -> float:
-    """Return how many seconds it took."""
+    """Run a full collection, including frozen objects, and return its duration in seconds."""
     started_s = time.perf_counter()
     gc.unfreeze()
     gc.collect()
     gc.freeze()
-    gc.collect()  # of nothing: Python waits until what is new is a quarter of what it looked through last
+    # Collect the now empty heap, because Python delays the next collection in proportion to the size of the last one.
+    gc.collect()
     return time.perf_counter() - started_s
 
 
 def _freeze_survivors(phase: str, info: dict[str, Any]) -> None:
-    """Python has looked through all that was not settled yet."""
+    """Freeze the objects that survived a collection of the oldest generation."""
     if phase == "stop" and info["generation"] == 2:
         gc.freeze()

@@ -1,8 +1,11 @@
-"""Checks at every start which home this is: its name, its number, and whether its ledger knows all job ids it gave out.
+"""Establish the node's identity at every start: its name, its number, and whether its ledger is complete.
 
-Gathers what the host, the files beside the ledger and other nodes tell; what follows from it is decided in
-`scheduler/model/timeline.py` and `node_numbers.py`. In doubt ids go on at a number made of the time: that costs digits,
-and nothing else. A node whose name is alive elsewhere does not start at all.
+A job id must never be issued twice, even if the ledger was lost, restored or copied. This module collects evidence from
+the host, from the files next to the ledger, and from other nodes. `scheduler/model/timeline.py` and `node_numbers.py`
+make the decisions.
+
+When in doubt, the node continues its job ids from a number derived from the current time. The only cost is longer ids.
+A node whose name is in use by a running node refuses to start.
 """
 
 from __future__ import annotations
@@ -46,19 +49,20 @@ from scheduler.model.events import BeginTimeline
 from scheduler.model.timeline import StartEvidence, first_sequence
 
 NEWEST = "newest"
-"""What a node publishes of its ledger: the newest job's sequence, so that others know when its disk was set back."""
+"""The gossip key of the newest job's sequence number. It lets peers detect that this node's disk was rolled back."""
 NEWEST_INTERVAL_S = 2.0
 NEWEST_RATE_MAX = 5
-"""How many times a second all nodes together publish it at most."""
+"""The maximum number of times per second that all nodes together publish their newest sequence number."""
 FETCH_HOMES_TIMEOUT_S = 10.0
-"""How long a node without a record waits for others that know its former homes."""
+"""How long a node with an empty ledger waits for peers to send the list of previous home nodes."""
 
 log = logs.get("agent")
 
 
 def previous_name_in_use(config: AgentConfig, rows: Content) -> str:
-    """Return the name under which others know what goes on here, empty if that is this node's. They ask for its jobs
-    and tasks by it: under another name these would start a second time.
+    """Return this node's previous name if unfinished work is recorded under it, otherwise an empty string.
+
+    Other nodes query jobs and tasks by node name. Under a new name, that work would be started a second time.
     """
     former = GossipIdentity(config.node_name, config.data_dir).last()[0]
     if former in ("", config.node_name):
@@ -68,11 +72,14 @@ def previous_name_in_use(config: AgentConfig, rows: Content) -> str:
 
 
 async def check_name(config: AgentConfig, gossip: GossipService, other_name: str, newest: int, in_etcd: bool) -> str:
-    """Ask others about this node's name, before it says anything: IdentityTaken if another living node has it, or is
-    the one whose directory this is a copy of, or if there is an `other_name` that others know what goes on here by.
-    Return what they know that its directory doesn't, if anything: a start, or a job after its `newest`.
+    """Check this node's name with its peers before it publishes anything.
 
-    Where the record is `in_etcd`, its lock says who the home is, and a stand-in may still be saying goodbye.
+    Returns a description of any evidence that the data directory is out of date: the peers have seen a later start, or
+    a job newer than the sequence number `newest`. Returns an empty string if there is none.
+
+    Raises IdentityTaken if a running node has the same name, if the data directory is a copy of a running node's
+    directory, or if unfinished work is recorded under `other_name`. If the ledger is `in_etcd`, the first two checks
+    are skipped: its lock decides ownership, and a failover agent may still be shutting down.
     """
     former, last_boot = gossip.last_start()
     known = await gossip.query_name(config.node_name)
@@ -110,13 +117,16 @@ async def check_name(config: AgentConfig, gossip: GossipService, other_name: str
 
 
 class NodeNumber(msgspec.Struct, frozen=True):
-    """This node's number, and the one it had before; 0: it never had any, for its ledger is empty."""
+    """This node's current number and its previous number. `before` is 0 if the ledger is empty."""
 
     now: int
     before: int
 
     def outcome(self) -> Outcome:
-        """Return what to write, after everything else of a start: until then the ledger is looked into anew."""
+        """Return the ledger changes that store the number.
+
+        They are committed last during start-up, so that an interrupted start examines the ledger again.
+        """
         if self.now == self.before:
             return Outcome()
         key = number_key(self.now)
@@ -125,7 +135,7 @@ class NodeNumber(msgspec.Struct, frozen=True):
 
 
 class HomeIdentity:
-    """The identity of a home, determined once for each start of its agent."""
+    """The identity of a home node, determined once at each start of its agent."""
 
     def __init__(
         self,
@@ -138,7 +148,10 @@ class HomeIdentity:
         has_seeds: bool,
         in_etcd: bool,
     ) -> None:
-        """`earlier`: what check_name said; `first_start`: a file that is there if this node never started before."""
+        """`peer_evidence` is the result of `check_name`.
+
+        `first_start` is a file that exists only before the first start.
+        """
         self._config = config
         self._rows = rows
         self._peer_evidence = peer_evidence
@@ -151,7 +164,10 @@ class HomeIdentity:
         self.witness = LedgerWitness(directory.ledger_witness, directory.ledger)
 
     async def number(self, members: Members, boot_epoch: int, excluded: int = 0) -> NodeNumber:
-        """Return this node's number: configured, remembered, or claimed now. `but`: one that it has to give up."""
+        """Return this node's number: the configured one, the stored one, or a newly claimed one.
+
+        `excluded` is a number that the node must give up.
+        """
         before = node_number(self._rows)
         self._never_started = self._take_first_start() and not before
         configured = self._config.node.number
@@ -174,15 +190,21 @@ class HomeIdentity:
         return NodeNumber(number, before)
 
     async def _fetch_previous_homes(self, members: Members, boot_epoch: int, *, wait: bool) -> None:
-        """Learn which homes there were. `wait`: for as long as there is nobody to ask, for a number has to be free."""
+        """Fetch the list of previous home nodes from the peers.
+
+        With `wait`, block until a peer is reachable, because the node must find an unused number.
+        """
         if self._never_started or not (self._has_seeds or self._describe_leftovers()):
-            members.homes.complete = True  # it is the first node, or one of the first
+            members.homes.complete = True  # This is one of the cluster's first nodes.
         elif self._has_seeds:
             await members.wait_for_peer(wait)
             await members.learn_homes(boot_epoch, FETCH_HOMES_TIMEOUT_S)
 
     def next_timeline(self, number: NodeNumber, members: Members) -> BeginTimeline | None:
-        """Return the timeline to begin, if there is reason to. Raises ClockUnset."""
+        """Return the event that starts a new timeline, or None if the current timeline continues.
+
+        Raises ClockUnset if a new timeline is needed and the host's clock is not set.
+        """
         if reason := self._evidence(number, members).new_timeline_reason():
             log.warning("new job ids will skip ahead of all ids that may have been issued before", why=reason)
             sequence = first_sequence(time.time(), number.now, last_sequence(self._rows, number.now), random.random())
@@ -204,7 +226,7 @@ class HomeIdentity:
             renumbered=not empty and {number.before, last_number(self._rows) or number.before} != {number.now},
             lacks_commits="the ledger was restored or repaired" if MAY_LACK_COMMITS in meta else "",
             behind=self._is_behind(),
-            # A record in etcd has one writer at a time, wherever that is: what lies on this host tells nothing of it.
+            # A ledger in etcd has a single writer, which can be on any host, so local files are no evidence about it.
             copied="" if self._in_etcd or empty or TIMELINES not in meta else self._describe_copy_evidence(),
             left_behind=self._describe_leftovers() if needs_peers else "",
             seen_by_peers=self._describe_peer_evidence(number.now, members)
@@ -222,12 +244,15 @@ class HomeIdentity:
 
     @property
     def may_be_a_copy(self) -> bool:
-        """Whether nothing shows that the directory was last used here."""
+        """Whether there is no proof that the data directory was last used on this host."""
         return self.witness.missing or bool(self.witness.copy_evidence())
 
     @property
     def directory_replaced(self) -> bool:
-        """Whether what lies here is not what the last agent left. Directories of the first release don't tell."""
+        """Whether the data directory differs from the one that the last agent left.
+
+        This cannot be detected for directories written by the first release.
+        """
         has_timelines = TIMELINES in self._rows.get(META, {})
         return self._is_behind() or (has_timelines and bool(self._describe_copy_evidence()))
 
@@ -240,7 +265,11 @@ class HomeIdentity:
         return self.witness.copy_evidence()
 
     def _take_first_start(self) -> bool:
-        """Removed before anything is written: a start that fails in between is no first one, which does no harm."""
+        """Remove the first-start marker, and return whether it existed.
+
+        The marker is removed before anything is written. If this start fails, the next one is treated as a restart,
+        which is harmless.
+        """
         if self._first_start is None:
             return False
         try:
@@ -250,7 +279,7 @@ class HomeIdentity:
         return True
 
     def _describe_leftovers(self) -> str:
-        """What an earlier ledger's agent and its containers have left on this host."""
+        """Describe the traces of a previous agent or its containers on this host, or return an empty string."""
         if self._used_before:
             return "its data directory was used before"
         if any(True for _ in find_by_path_argument(self._config.data_dir / "containers")):
@@ -261,7 +290,7 @@ class HomeIdentity:
         return ""
 
     async def mark_trusted(self, number: NodeNumber) -> None:
-        """Once number and timeline are durable: the ledger is trusted from now on."""
+        """Mark the ledger as trusted. Call this once the node number and the timeline are durable."""
         try:
             newest = last_sequence(self._rows, number.now)
             await trio.to_thread.run_sync(self.witness.renew, newest, number.now)
@@ -272,7 +301,7 @@ class HomeIdentity:
             )
 
     async def publish_newest_sequence(self, gossip: GossipService) -> None:
-        """Let others know how far the ledger has come."""
+        """Gossip the newest job sequence number periodically, until cancelled."""
         published = 0
         while True:
             if (newest := self.witness.newest) > published:
@@ -281,8 +310,11 @@ class HomeIdentity:
             await aligned_sleep(max(NEWEST_INTERVAL_S, len(gossip.members()) / NEWEST_RATE_MAX))
 
     async def compare_with_peer(self, name: str, members: Members) -> BeginTimeline | None:
-        """A node was met. If this one began with small ids because there was nobody to ask, and the other knows of such
-        ids, return the timeline that goes on above them."""
+        """Compare id histories with the peer `name`, and return a new timeline if they overlap.
+
+        A node that starts without peers issues small ids. If a peer has seen such ids before, the returned timeline
+        continues above them.
+        """
         if not self._first_timeline_id or self._has_seeds:
             return None
         await members.fetch_homes(name)

@@ -1,4 +1,4 @@
-"""Sets up the containers' network from the agent's configuration, and publishes it in the cluster."""
+"""Set up the container network from the agent's configuration, and publish it to the cluster."""
 
 from __future__ import annotations
 
@@ -32,15 +32,20 @@ log = logs.get("network")
 
 
 async def open_configured(config: AgentConfig, runtime: Runtime, root: Path) -> ContainerNetwork | None:
-    """Make bridges and rules; None for a runtime without networks. Raises NetworkError."""
+    """Create the bridges and firewall rules, or return None if the runtime has no network support.
+
+    Raises NetworkError on failure.
+    """
     if "network" not in runtime.features:
         return None
     return await trio.to_thread.run_sync(open_network, settings_of(config), root / "network")
 
 
 def remove(config: AgentConfig, root: Path) -> None:
-    """For a node that is taken down for good: remove its rules, its routes to others, and the bridges that it made and
-    nothing is attached to. Blocks."""
+    """Remove the node's firewall rules, its routes to other nodes, and the unused bridges that it created.
+
+    This is for a node that is shut down permanently. The call blocks.
+    """
     settings = settings_of(config)
     routes.sync_routes({})
     ContainerNetwork(settings, root / "network", Nftables()).remove()
@@ -52,7 +57,7 @@ def remove(config: AgentConfig, root: Path) -> None:
 
 
 def settings_of(config: AgentConfig) -> NetworkSettings:
-    """Return the operator's settings; NetworkError for invalid address pools."""
+    """Return the network settings from the configuration. Raises NetworkError if an address pool is invalid."""
     runtime, network = config.runtime, config.network
     default_range = AddressRange.parse(runtime.address_pool, network.address_pool6)
     networks = {DEFAULT_NETWORK: (bridge_in_use(runtime.bridge, BRIDGE, default_range.gateways), default_range)}
@@ -98,7 +103,10 @@ def _member_ports(config: AgentConfig) -> tuple[int, int]:
 
 
 def _gateway_port(config: AgentConfig) -> tuple[int, ...]:
-    """Behind a node's address a container could pass for one of the door's front ends."""
+    """Return the gateway's port, if there is one, so that it can be closed to containers.
+
+    A container's connection would come from the node's address, so it could pose as a trusted reverse proxy.
+    """
     return (split_address("door.listen", config.door.listen)[1],) if config.door.listen is not None else ()
 
 
@@ -111,7 +119,7 @@ async def join_cluster(
     service_for_requester: ExpandName,
     nursery: trio.Nursery,
 ) -> None:
-    """Answer DNS queries, publish this network to the other nodes, and follow theirs."""
+    """Start the DNS server, publish this node's network to its peers, and track their networks."""
     peer_networks = PeerNetworks(
         network,
         peers,

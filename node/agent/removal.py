@@ -1,7 +1,9 @@
-"""Removes a node's state from a host while its agent is stopped: for good, or to join another cluster.
+"""Remove a node's state from its host, either permanently or before it joins another cluster.
 
-Jobs, images and keys stay. Two nodes that were each a cluster of their own have the same number. So a node that never
-took a job joins as a new one. A node with jobs keeps its ledger, and takes another number.
+The agent must be stopped. Jobs, images and keys are not removed.
+
+Two nodes that each formed their own cluster have the same node number. A node that never accepted a job therefore joins
+as a new node. A node with jobs keeps its ledger and takes a different number.
 """
 
 from __future__ import annotations
@@ -25,11 +27,14 @@ from node.ledger.replacement import read_backup
 from scheduler.core.records import JOBS
 
 IDENTITY_FILES = ("ledger.*", "homes", "gossip.json", "boot")
-"""The files from which a node knows its identity."""
+"""The files that store a node's identity."""
 
 
 def remove_from_host(config: AgentConfig) -> None:
-    """Remove what a node has on its host outside of its data directory, once its containers have ended. Blocks."""
+    """Remove everything that the node created outside its data directory.
+
+    Call this after its containers have stopped. The call blocks.
+    """
     root = Path(config.data_dir).resolve()
     LocalMember(config, config.data_dir).process.stop()
     network.remove(config, config.data_dir)
@@ -43,8 +48,10 @@ def remove_from_host(config: AgentConfig) -> None:
 
 
 def leave(config: AgentConfig, *, forget: bool) -> None:
-    """Remove rules and bridges of a former configuration, and what it knows of records that its former cluster keeps;
-    with `forget` also a record without jobs. Blocks."""
+    """Remove the firewall rules, the bridges and the ledger location of the node's previous cluster.
+
+    With `forget`, also delete the node's identity if its ledger has no jobs. The call blocks.
+    """
     directory = DataDirectory(Path(config.data_dir))
     if not directory.was_used:
         return
@@ -57,7 +64,7 @@ def leave(config: AgentConfig, *, forget: bool) -> None:
 
 
 def _is_without_jobs(ledger: Path) -> bool:
-    with suppress(InvalidValue, LedgerError):  # the agent will say what is wrong with it
+    with suppress(InvalidValue, LedgerError):  # The agent reports a damaged ledger when it starts.
         return not read_backup(ledger).rows.get(JOBS)
     return False
 

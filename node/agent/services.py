@@ -1,4 +1,4 @@
-"""Gives the network what the scheduler knows of services: their names, ports and addresses."""
+"""Apply the scheduler's view of services (names, ports and addresses) to the node's network."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class NodeServices:
         self._wake.set()
 
     async def run(self, network: ContainerNetwork | None) -> None:
-        """Have ports and addresses of services lead to the instances that are ready, until cancelled."""
+        """Route the ports and addresses of services to their ready instances, until cancelled."""
         if network is not None:
             async with trio.open_nursery() as nursery:
                 await self._update_routes(network, LoopbackPorts(nursery))
@@ -72,7 +72,10 @@ class NodeServices:
             await trio.sleep(DEBOUNCE_S)
 
     def _without_busy_ports(self, routes: Routes, gateways: Iterable[str] = ()) -> Routes:
-        """Leave out ports that programs of this host listen on: theirs are never taken away."""
+        """Return `routes` without the ports that a program on this host listens on.
+
+        Fofoca never takes over such a port.
+        """
         unchecked = routes.keys() - self._published
         taken = unchecked & listening_ports(gateways) if unchecked else set[PortKey]()
         for protocol, port in taken - self._taken:

@@ -1,4 +1,4 @@
-"""Sets up sites in the agent: the controller, what the door needs of it, and the door if one is configured."""
+"""Set up the agent's site components: the controller, the site directory, and the gateway if one is configured."""
 
 from __future__ import annotations
 
@@ -43,10 +43,11 @@ class NodeSites:
         demand: Callable[[str], Demand | None],
         published: bool,
     ) -> None:
-        """`fetch` gets an image by its digest, `demand` what a container has.
-        `published`: containers' own addresses mean nothing to other nodes.
+        """Create the site components. Raises InvalidConfig if the application catalogue is invalid.
 
-        InvalidConfig for a bad catalogue.
+        `fetch` downloads an image by digest.
+        `demand` returns a container's current resource demand.
+        `published` means that other nodes reach containers only through published ports, not by their addresses.
         """
         self.config = config.door
         self.metrics = GatewayMetrics()
@@ -62,7 +63,10 @@ class NodeSites:
         nursery.start_soon(reload_on_change, self.catalogue, config.door.catalogue)
 
     def on_member_event(self, event: Event) -> None:
-        """Tell the machine, and the door what it means for it: an agent that stopped leaves its containers running."""
+        """Pass a membership event to the scheduler and to the site directory.
+
+        The directory distinguishes stopped agents from failed nodes, because a stopped agent's containers keep running.
+        """
         self._post(event)
         match event:
             case MemberFailed() | MemberForgotten():
@@ -73,7 +77,10 @@ class NodeSites:
             self.directory.on_node_returned(event.node)
 
     async def listen_for_containers(self, network: ContainerNetwork | None, nursery: trio.Nursery) -> None:
-        """Listen for containers that say they are busy, on nodes whose containers have a network."""
+        """Open the endpoint at which containers report that their site is busy.
+
+        Does nothing without a container network.
+        """
         if network is None:
             return
 
@@ -85,12 +92,15 @@ class NodeSites:
         await open_busy_endpoint(BusyEndpoint(self.directory, owner_of), hosts, self.config.inside_port, nursery)
 
     async def serve(self, verify: Callable[[str], Principal] | None, *, task_status: trio.TaskStatus[None]) -> None:
-        """Serve this node's door, if it has one, until cancelled; OSError if its address can't be had."""
+        """Run this node's gateway, if one is configured, until cancelled.
+
+        Raises OSError if its address cannot be bound.
+        """
         if self.config.listen is None:
             task_status.started()
             return
         listen = split_address("door.listen", self.config.listen)
-        from node.gateway.proxy.server import serve  # few nodes have a door
+        from node.gateway.proxy.server import serve  # Few nodes run a gateway.
 
         async with trio.open_nursery() as nursery:
             await nursery.start(serve, listen, self.config, self.directory, self.catalogue, verify, self.metrics)

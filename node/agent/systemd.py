@@ -1,4 +1,4 @@
-"""Tells systemd by sd_notify(3) that the agent is ready, alive or stopping. Without NOTIFY_SOCKET it does nothing."""
+"""Report the agent's state to systemd with the sd_notify(3) protocol. Does nothing unless NOTIFY_SOCKET is set."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import trio
 
 
 class ServiceManager:
-    """`environment`: the agent's own."""
+    """The connection to systemd. `environment` is the agent's process environment."""
 
     def __init__(self, environment: Mapping[str, str]) -> None:
         address = environment.get("NOTIFY_SOCKET", "")
@@ -21,13 +21,13 @@ class ServiceManager:
         self._watchdog_s = int(usec) / 1e6 if watched and usec.isdigit() else 0.0
 
     def notify(self, state: str) -> None:
-        """Send a line such as READY=1. A manager that is gone or busy misses it; the next one tells again."""
+        """Send a state line such as `READY=1`. Errors are ignored, because notifications are best effort."""
         if self._address:
             with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sender:
                 sender.sendto(state.encode(), self._address)
 
     async def keep_alive(self) -> None:
-        """Send the watchdog's signal, three times in each of its intervals; return if the manager wants none."""
+        """Ping the watchdog three times per watchdog interval. Returns immediately if the watchdog is disabled."""
         while self._address and self._watchdog_s:
             self.notify("WATCHDOG=1")
             await trio.sleep(self._watchdog_s / 3)

@@ -1,4 +1,4 @@
-"""Installs the programs that this host's users and their jobs find beside the agent's socket."""
+"""Install the client commands for the host's users and their jobs next to the agent's socket."""
 
 from __future__ import annotations
 
@@ -10,10 +10,12 @@ from node.containers.runtime import steps
 
 
 def install(directory: Path, library: Path) -> None:
-    """Write them; `library`: for what they need. NoPublicPython, OSError.
+    """Write the commands to `directory`, and the modules that they need to `library`.
 
-    `srun` is a small compiled program, because jobs may call it a hundred times a second. The programs it needs are
-    beside it.
+    `srun` is a small compiled program, because a job may call it a hundred times per second. Its helper programs are
+    installed next to it.
+
+    Raises PublicProgramsError if no interpreter is accessible to all users, and OSError if writing fails.
     """
     program = steps.build(library.parent / "bin")
     programs = {**public_programs.PROGRAMS, steps.FALLBACK_PROGRAM: public_programs.SLURM}

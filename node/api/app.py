@@ -1,4 +1,4 @@
-"""The API of a node as one ASGI application, and the calls it answers for other nodes."""
+"""Assemble a node's API into one ASGI application, and register the calls that it serves for other nodes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ __all__ = ["ROUTES", "RPC_PATH", "build"]
 
 
 def build(services: Services) -> ASGIApp:
-    """Return the application, and register its calls with the peers."""
+    """Build the ASGI application and register its RPC handlers with `services.peers`."""
     routes = [Route(RPC_PATH, RpcEndpoint(services))]
     routes += [Route(path, Resource(services, methods)) for path, methods in ROUTES.items()]
     routes += console.routes()
@@ -54,7 +54,7 @@ async def _receive(services: Services, receiver: Receiver, _sender: str, payload
 
 
 async def _not_found(scope: Scope, receive: Receive, send: Send) -> None:
-    """Answer for an unknown path. One with a slash too many at its end is redirected to the path without it."""
+    """Respond to an unknown path with 404, or with a redirect if an API path has a trailing slash."""
     path, query = str(scope.get("path", "")), scope.get("query_string", b"").decode("latin-1")
     response: ASGIApp = problems.not_found(path)
     if path.startswith(forwarded_requests.PREFIX) and path.endswith("/") and path.strip("/") != "v1":
@@ -63,7 +63,7 @@ async def _not_found(scope: Scope, receive: Receive, send: Send) -> None:
 
 
 class RpcEndpoint(EncryptedEndpoint):
-    """The ASGI application of POST /internal/v1/rpc."""
+    """The ASGI application for POST /internal/v1/rpc."""
 
     async def _handle(self, request: Request) -> Response:
         if FORWARDED in request.scope:

@@ -1,8 +1,10 @@
-"""The reference in docs/http-api.md, what each request takes, from the tables it is checked by, with a real answer; and
-the tables of a job's fields there and in docs/job.md, from scheduler/model/options.py.
+"""Generate the reference sections of docs/http-api.md and docs/job.md.
 
-`python -m node.api.manual` writes these parts of the pages anew and leaves what people wrote; a test keeps them true.
-The answers are kept in examples.json (tools/http-examples makes them).
+Parameter tables come from the route declarations, and job field tables come from scheduler/model/options.py. The
+example responses are real ones, which tools/http-examples records in examples.json.
+
+`python -m node.api.manual` regenerates these sections and preserves the handwritten text. A test checks that they are
+current.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ BEGIN, END = "<!-- from the code -->", "<!-- end -->"
 _FIELDS = re.compile(r"<!-- fields of (\w+(?:\.\w+)*) -->.*?<!-- end -->", re.DOTALL)
 TABLE_PARAMETERS_MIN = 4
 COUNT_MAX = 10**9
-"""Higher bounds are those of ids and offsets, and not worth showing."""
+"""Bounds above this value belong to IDs and offsets, and are not shown."""
 WIDTH = 140
 _SECTION = re.compile(r"^(### (?:GET|POST|PUT|PATCH|DELETE) \S+\n)(.*?)(?=^#{2,4} |\Z)", re.MULTILINE | re.DOTALL)
 _OLD = re.compile(rf"{BEGIN}.*?{END}\n*", re.DOTALL)
@@ -41,13 +43,13 @@ _SPACE = "\x00"
 
 
 def heading(request: str) -> str:
-    """Return a request as the page names it: `GET /v1/jobs/ID`."""
+    """Format a route as a heading, such as `GET /v1/jobs/ID`."""
     request = request.replace(":path}", "}").replace("{reference}", "NAME[:TAG]").replace("{host}", "HOST[:PORT]")
     return re.sub(r"{(\w+)}", lambda name: name[1].upper(), request)
 
 
 def rewritten(page: str) -> str:
-    """Return the page with the parts that are written from the code."""
+    """Return the page with the generated section of each route updated."""
     examples = msgspec.json.decode(EXAMPLES.read_bytes())
     parts = {}
     for path, methods in ROUTES.items():
@@ -69,7 +71,7 @@ def with_fields(page: str) -> str:
 
 
 def _fields(section: str) -> Iterator[str]:
-    """Write the fields of a part, or of the `job` itself."""
+    """Yield the Markdown table for the fields of a job section, or for the top-level fields if `section` is `job`."""
     prefix = "" if section == "job" else f"{section}."
     sample_job = JobBody(gang=Gang(), script=Script(), life=Life(health=Health(http=HttpCheck(80))))
     rows = [
@@ -86,7 +88,7 @@ def _fields(section: str) -> Iterator[str]:
 
 
 def _default(option: Option, job: JobBody) -> str:
-    """Return what holds where a field is left out: what the row says instead of nothing, else the struct's own."""
+    """Format a field's default. The option's description of the default is used if the struct's default is empty."""
     value: Any = reduce(getattr, option.field.split("."), cast("Any", job))
     if isinstance(value, msgspec.Struct) or value in (None, ""):
         return option.default or "none"
@@ -96,7 +98,7 @@ def _default(option: Option, job: JobBody) -> str:
 
 
 def _parameters(parameters: tuple[Parameter, ...]) -> Iterator[str]:
-    """Write a table if there are many parameters; a few are described in the text."""
+    """Yield a parameter table if there are many parameters. The handwritten text describes shorter lists."""
     if len(parameters) >= TABLE_PARAMETERS_MIN:
         yield from ("| parameter | values | meaning |", "|---|---|---|")
         yield from (f"| `{each.name}` | {_values(each)} | {each.meaning} |" for each in parameters)
@@ -124,7 +126,7 @@ def _example(example: dict[str, Any] | None) -> Iterator[str]:
 
 
 def _wrapped(value: object) -> list[str]:
-    """Return JSON in lines that are broken between values only."""
+    """Format JSON as wrapped lines, without breaking inside a string."""
     text = re.sub(
         r'"(?:[^"\\]|\\.)*"', lambda word: word[0].replace(" ", _SPACE), json.dumps(value, ensure_ascii=False)
     )

@@ -1,7 +1,7 @@
-"""Generates the OpenAPI 3.1 description of the API from the tables that the API itself works by.
+"""Generate the OpenAPI 3.1 description from the route declarations.
 
-Owns no facts: parameters and bounds are those that requests are checked by, schemas come from the signatures of what
-answers them, texts from docstrings. It can be read without a token.
+Parameters and bounds are the ones that validate requests. Schemas come from handler signatures, and descriptions come
+from docstrings. The description is served without a token.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from node.api.schema.documents import ProblemDocument
 
 PATH = "/v1/openapi.json"
 EXAMPLES = Path(__file__).with_name("examples.json")
-"""Real answers, by request (tools/http-examples)."""
+"""Real example responses by route, recorded by tools/http-examples."""
 JSON = "application/json"
 REFERENCE = "#/components/schemas/{name}"
 PATH_PARAMETERS = {
@@ -49,7 +49,7 @@ HEADERS = {
 
 
 def endpoint(version: str) -> Callable[[Request], Awaitable[Response]]:
-    """Return the handler of the description, which is generated at the first request."""
+    """Return the handler that serves the description, which is generated on the first request."""
 
     @cache
     def body() -> bytes:
@@ -93,14 +93,17 @@ def describe(version: str) -> dict[str, Any]:
 
 
 class _SchemaCollector:
-    """The types met so far: each is only a reference in the description until all are known."""
+    """Collects types and returns placeholder schemas, which `components` fills in once all types are known."""
 
     def __init__(self) -> None:
         self._kinds: list[Any] = []
         self._placeholders: list[dict[str, Any]] = []
 
     def schema(self, kind: Any) -> dict[str, Any]:
-        """Return the schema of a type; for a tuple, of one of its types; for a list, of an array."""
+        """Return the schema for a type.
+
+        A tuple means any of its types, and a list means an array of its element type.
+        """
         if isinstance(kind, tuple):
             return {"anyOf": [self.schema(each) for each in kind]}
         if isinstance(kind, list):
@@ -110,7 +113,7 @@ class _SchemaCollector:
         return self._placeholders[-1]
 
     def components(self) -> dict[str, Any]:
-        """Fill in all schemas; return what they refer to."""
+        """Fill in all placeholder schemas and return the components that they refer to."""
         schemas, components = msgspec.json.schema_components(self._kinds, ref_template=REFERENCE)
         for placeholder, schema in zip(self._placeholders, schemas, strict=True):
             placeholder.update(schema)

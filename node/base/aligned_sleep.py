@@ -1,7 +1,7 @@
-"""Aligns an agent's periodic tasks, so that an idle agent wakes up less often.
+"""Align the wakeups of an agent's periodic tasks, so that an idle agent wakes up less often.
 
-Each time a process wakes costs more than the little that it does then. So tasks that need no exact time sleep here, and
-wake together.
+Waking a process costs more than the little work that these tasks do. Tasks that need no exact timing therefore use
+`aligned_sleep` and wake up together.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import trio
 
 
 async def aligned_sleep(seconds: float) -> None:
-    """Sleep for this time or up to a second less, until a whole second on trio's clock."""
+    """Sleep for `seconds`, or up to one second less, so as to wake up on a whole second of trio's clock."""
     now_s = trio.current_time()
     until_s = math.floor(now_s + seconds)
     await trio.sleep_until(until_s if until_s > now_s else now_s + seconds)

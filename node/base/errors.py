@@ -1,26 +1,29 @@
-"""The node's errors, drawn in one place. Every text is one line fit for a user's eyes: what, why, what to do next.
+"""The exception hierarchy of the `node` package.
+
+Each message is a single line that can be shown to a user. It states what failed, why, and what to do next.
 
     NodeError
-    ├── CallerError              the caller's fault; nothing was changed
-    │   ├── InvalidValue         names the field, the value and what would be right
-    │   │   ├── InvalidConfig    the same, of a configuration file
-    │   │   │   └── IdentityTaken  a living node has this one's name, or its data directory
+    ├── CallerError              the request is wrong; nothing was changed
+    │   ├── InvalidValue         has the field, the value and a description of valid values
+    │   │   ├── InvalidConfig    an invalid value in a configuration file
+    │   │   │   └── IdentityTaken  a live node has this node's name or data directory
     │   │   └── UnknownImage     the field is always `image`
-    │   ├── NotFound             no such thing, or not one this caller may know of
-    │   │   └── UnknownSite      no node keeps a site of this key
-    │   ├── NotNow               can't be done to this thing in its state, or to another's; WouldWait, MissingImage
-    │   ├── NotPermitted         known caller, but not theirs to do
-    │   ├── BadToken             MalformedToken, ForgedToken, ExpiredToken
-    │   └── TooLarge             over a documented bound
-    ├── PeerError                another node's fault, or the network's
-    │   ├── PeerUnreachable      no answer: the call may or may not have been carried out; HomeAway
-    │   └── PeerRefused          answered, and said no
-    ├── Busy                     a bound of this node is reached for now; trying later is right
-    ├── DiskFull                 no room on this node's disk; another node may have some
-    ├── LedgerAway               this node's ledger is out of reach; another node's may not be
-    └── ClientError              seen from a client of a node: AgentUnreachable, ApiProblem
+    │   ├── NotFound             the object does not exist or is not visible to the caller
+    │   │   └── UnknownSite      no node has a site with this key
+    │   ├── Conflict             the object's state or owner prevents it: WouldWait, MissingImage
+    │   ├── NotPermitted         the caller is authenticated but not authorized
+    │   ├── BadToken             MalformedToken, ForgedToken, RevokedToken, ExpiredToken
+    │   └── TooLarge             a documented limit is exceeded
+    ├── PeerError                another node or the network failed
+    │   ├── PeerUnreachable      no response, so the outcome is unknown: HomeUnreachable
+    │   └── PeerRefused          the node rejected the call
+    ├── Busy                     this node is temporarily at a limit; retry later
+    ├── DiskFull                 this node's disk is full; another node may have space
+    ├── LedgerUnreachable        this node cannot reach its ledger; another node may work
+    └── ClientError              raised in an API client: AgentUnreachable, ApiProblem
 
-The scheduler has a tree of its own (`scheduler.model.errors`); node/api/framework/problems.py maps both to HTTP.
+The scheduler has a separate hierarchy in `scheduler.model.errors`. node/api/framework/problems.py maps both to HTTP
+responses.
 """
 
 from __future__ import annotations
@@ -31,19 +34,19 @@ from typing import Any
 from node.base.plain_text import redact_tokens
 
 SHOWN_LENGTH_MAX = 80
-"""Characters of a value."""
+"""The maximum number of characters of a value that an error message shows."""
 
 
 class NodeError(Exception):
-    """The root of the node's errors."""
+    """The base class of the errors in the `node` package."""
 
 
 class CallerError(NodeError):
-    """The caller made a mistake; nothing was changed."""
+    """The caller's request is wrong. Nothing was changed."""
 
 
 class InvalidValue(CallerError):
-    """A value that can't be taken: names the field, the value and what would be right."""
+    """A field has an invalid value. `expected` describes the valid values in one or more complete sentences."""
 
     def __init__(self, field: str, value: object, expected: str) -> None:
         super().__init__(f"{field}: {shorten(value)} is not valid. {expected}")
@@ -53,15 +56,18 @@ class InvalidValue(CallerError):
 
 
 class InvalidConfig(InvalidValue):
-    """A configuration that can't be taken."""
+    """A configuration setting has an invalid value."""
 
 
 class IdentityTaken(InvalidConfig):
-    """Another living node has this one's name, or is the one whose data directory was copied: it must not start."""
+    """Another live node has this node's name, or this node's data directory is a copy of a live node's.
+
+    This node must not start.
+    """
 
 
 class UnknownImage(InvalidValue):
-    """A job or a request names an image that no node of the cluster has."""
+    """A job or request refers to an image that no node in the cluster has."""
 
     def __init__(
         self, image: str, expected: str = "No node has this image. Run `fofoca image ls` to list the images."
@@ -70,19 +76,19 @@ class UnknownImage(InvalidValue):
 
 
 class NotFound(CallerError):
-    """No such thing, or not one this caller may know of."""
+    """The object does not exist, or the caller is not allowed to see it."""
 
 
 class UnknownSite(NotFound):
-    """No node keeps a site of this key."""
+    """No node has a site with this key."""
 
 
 class Conflict(CallerError):
-    """The thing's state does not allow it, or it belongs to somebody else."""
+    """The operation is not possible in the object's current state, or the object belongs to another user."""
 
 
 class WouldWait(Conflict):
-    """A job that could not start now, submitted by an owner who does not want it to wait."""
+    """A job cannot start immediately, and its owner requested that it not be queued."""
 
     def __init__(self, warnings: Sequence[str]) -> None:
         super().__init__("; ".join(warnings))
@@ -94,35 +100,35 @@ class VolumeUnavailable(Conflict):
 
 
 class MissingImage(Conflict):
-    """The cluster lacks the image of what would run; its operators have to add it."""
+    """The cluster does not have a required image. An operator must add it."""
 
 
 class NotPermitted(CallerError):
-    """The caller is known, but may not do this."""
+    """The caller is authenticated but not authorized to perform the operation."""
 
 
 class KeysNotInSync(CallerError):
-    """Nodes don't have the same keys, or can't save them: the order has to wait."""
+    """A key command cannot run yet, because the nodes have different keys or cannot save them."""
 
 
 class DecryptionFailed(Exception):
-    """What came from another node is not of this cluster."""
+    """A message from another node could not be decrypted and authenticated with this cluster's keys."""
 
 
 class BadToken(CallerError):
-    """A token that is not valid."""
+    """A token is not valid."""
 
 
 class MalformedToken(BadToken):
-    """Not a token at all."""
+    """The text does not have the format of a token."""
 
 
 class ForgedToken(BadToken):
-    """Not signed under this cluster's key."""
+    """The token was not signed with this cluster's key."""
 
 
 class RevokedToken(BadToken):
-    """The token was valid, and has been revoked."""
+    """The token has been revoked."""
 
 
 class UserSuspended(BadToken):
@@ -130,15 +136,15 @@ class UserSuspended(BadToken):
 
 
 class ExpiredToken(BadToken):
-    """The token was valid, and has expired."""
+    """The token has expired."""
 
 
 class TooLarge(CallerError):
-    """Over a documented bound."""
+    """A request exceeds a documented limit."""
 
 
 class PeerError(NodeError):
-    """Another node's fault, or the network's."""
+    """A call failed because of another node or the network."""
 
     def __init__(self, node: str, reason: str) -> None:
         super().__init__(f"node {node}: {reason}")
@@ -147,11 +153,14 @@ class PeerError(NodeError):
 
 
 class PeerUnreachable(PeerError):
-    """No answer: the call may or may not have been carried out."""
+    """A node did not respond. The call may or may not have been executed."""
 
 
 class HomeUnreachable(PeerUnreachable):
-    """The only node that knows a job does not answer. `seen`: what other nodes have of the job."""
+    """A job's home node, which holds the only record of the job, did not respond.
+
+    `task_summary` describes the job's tasks as other nodes report them.
+    """
 
     def __init__(self, node: str, job: int, reason: str, task_summary: str = "") -> None:
         text = (
@@ -161,32 +170,32 @@ class HomeUnreachable(PeerUnreachable):
         self._arguments = node, job, reason
 
     def with_task_summary(self, task_summary: str) -> HomeUnreachable:
-        """Return the error, with what other nodes know of the job; "" if they know nothing."""
+        """Return a copy of the error that includes other nodes' reports on the job. Pass "" if there are none."""
         return HomeUnreachable(*self._arguments, task_summary or "none of its tasks is running on another node")
 
 
 class PeerRefused(PeerError):
-    """The node answered, and said no."""
+    """A node responded and rejected the call."""
 
 
 class Busy(NodeError):
-    """A bound of this node is reached for now; trying again later is right."""
+    """This node has temporarily reached a limit. The caller should retry later."""
 
 
 class LedgerUnreachable(NodeError):
-    """This node's ledger is out of reach: nothing was changed, unless the text says otherwise."""
+    """This node cannot reach its ledger. Nothing was changed, unless the message states otherwise."""
 
 
 class DiskFull(NodeError):
-    """No room on this node's disk: nothing was changed, unless the text says otherwise."""
+    """This node's disk is full. Nothing was changed, unless the message states otherwise."""
 
 
 class ClientError(NodeError):
-    """What a client of a node sees."""
+    """The base class of the errors that an API client raises."""
 
 
 class AgentUnreachable(ClientError):
-    """No agent answers at this address."""
+    """No agent responded at an address."""
 
     def __init__(self, url: str, reason: str) -> None:
         super().__init__(f"Cannot reach an agent at {url}: {reason.removesuffix('.')}.")
@@ -194,7 +203,7 @@ class AgentUnreachable(ClientError):
 
     @property
     def is_unresponsive(self) -> bool:
-        """Whether an agent is there: it took the connection, and then gave no answer."""
+        """Whether an agent accepted the connection but then did not respond."""
         return not isinstance(self, NoAgent)
 
 
@@ -203,7 +212,7 @@ class NoAgent(AgentUnreachable):
 
 
 class ApiProblem(ClientError):
-    """A node answered with a problem document (RFC 9457)."""
+    """A node responded with a problem document (RFC 9457)."""
 
     def __init__(self, status: int, document: dict[str, Any]) -> None:
         super().__init__(str(document.get("detail") or document.get("title") or f"HTTP status {status}"))
@@ -217,9 +226,10 @@ class ApiProblem(ClientError):
 
 
 def shorten(value: object, *, quoted: bool = False) -> str:
-    """Return the value as in Python's repr, cut in the middle to fit a line, because the end of a path matters most.
+    """Return a value's `repr` with tokens redacted, shortened to fit on a line.
 
-    `quoted`: the text is already as it should be shown.
+    The middle is removed, because the end of a path matters most. If `quoted` is true, the value is already formatted
+    for display and `str` is used instead of `repr`.
     """
     text = redact_tokens(str(value) if quoted else repr(value))
     if len(text) <= SHOWN_LENGTH_MAX:

@@ -1,6 +1,7 @@
-"""Locks by name: of the tasks that use the same name only one goes on at a time, first come, first served.
+"""Locks that are identified by name.
 
-A name takes memory only while it is locked or waited for.
+Only one task at a time holds the lock for a name, and waiters acquire it in FIFO order. A lock uses memory only while a
+task holds it or waits for it.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ class _Entry(msgspec.Struct):
 
 
 class KeyedLocks:
-    """A lock for each name; `name in locks` while it is held or waited for."""
+    """A collection of named locks. `name in locks` is true while a task holds that lock or waits for it."""
 
     def __init__(self) -> None:
         self._locks: dict[str, _Entry] = {}
@@ -29,7 +30,10 @@ class KeyedLocks:
 
     @asynccontextmanager
     async def acquire(self, name: str, deadline_s: float = math.inf) -> AsyncIterator[None]:
-        """Wait for the lock of a name. After the deadline (on trio's clock), go on without it."""
+        """Hold the lock for `name` during the block.
+
+        If the lock is not acquired by `deadline_s` (on trio's clock), the block runs without the lock.
+        """
         entry = self._locks.setdefault(name, _Entry())
         entry.users += 1
         held = False

@@ -1,4 +1,4 @@
-"""Lazy imports: a module is loaded when something in it is first used."""
+"""Lazy imports, which load a module when one of its attributes is first used."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from types import ModuleType
 
 
 def lazy_module(name: str) -> ModuleType:
-    """Return a module that is loaded at its first use. Raises ModuleNotFoundError."""
+    """Return a module that is loaded on first use. Raises ModuleNotFoundError if it does not exist."""
     if name in sys.modules:
         return sys.modules[name]
     spec = importlib.util.find_spec(name)

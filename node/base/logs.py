@@ -1,9 +1,10 @@
-"""Structured logs on stderr over the standard library's logging: one event a line, as JSON or for people's eyes.
+"""Structured logging to stderr, built on the standard `logging` module. Each event is one line of JSON or text.
 
     log = logs.get("peers")
-    log.warning("refused a body", sender="10.0.0.2", why="replayed")
+    log.warning("rejected a message", sender="10.0.0.2", why="replayed")
 
-A line has a bound, and what came from outside can neither forge a line nor move the terminal's cursor.
+Long values are truncated and control characters are escaped, so untrusted input cannot forge a line or move the
+terminal's cursor.
 """
 
 from __future__ import annotations
@@ -22,29 +23,29 @@ _FIELDS = "fofoca_fields"
 
 
 class Log:
-    """A named source of events; keyword arguments become the event's fields."""
+    """A named logger. Keyword arguments become the fields of the event."""
 
     def __init__(self, name: str) -> None:
         self._logger = logging.getLogger(f"fofoca.{name}")
 
     def debug(self, message: str, **fields: Any) -> None:
-        """For debugging."""
+        """Log a detail that is useful only for debugging."""
         self._write(logging.DEBUG, message, fields)
 
     def info(self, message: str, **fields: Any) -> None:
-        """What an operator may want to know."""
+        """Log an event that may interest an operator."""
         self._write(logging.INFO, message, fields)
 
     def warning(self, message: str, **fields: Any) -> None:
-        """Something went wrong, and the agent could handle it."""
+        """Log a problem that the agent was able to handle."""
         self._write(logging.WARNING, message, fields)
 
     def error(self, message: str, **fields: Any) -> None:
-        """Something that an operator has to fix."""
+        """Log a problem that an operator must fix."""
         self._write(logging.ERROR, message, fields)
 
     def exception(self, message: str, **fields: Any) -> None:
-        """A bug in Fofoca: call it inside an `except`, and the traceback is logged."""
+        """Log a bug in Fofoca with its traceback. Call this method inside an `except` block."""
         self._write(logging.ERROR, message, fields, traceback=True)
 
     def _write(self, level: int, message: str, fields: dict[str, Any], traceback: bool = False) -> None:
@@ -53,12 +54,12 @@ class Log:
 
 
 def get(name: str) -> Log:
-    """Return the log of one part of the node, such as `peers`."""
+    """Return the logger for a component of the node, such as `peers`."""
     return Log(name)
 
 
 def configure(level: str = "info", style: str = "text", node: str = "", stream: TextIO | None = None) -> None:
-    """Send everything of `level` and above to stderr, our own and the libraries' alike (those from warning on)."""
+    """Log Fofoca's events at `level` and above, and libraries' warnings and errors, to `stream` or stderr."""
     handler = logging.StreamHandler(stream or sys.stderr)
     handler.setFormatter(JsonFormatter(node) if style == "json" else TextFormatter())
     root = logging.getLogger()
@@ -68,14 +69,14 @@ def configure(level: str = "info", style: str = "text", node: str = "", stream: 
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object a line: time (UTC), level, log, node, message, then the event's fields."""
+    """Formats each event as one line of JSON: time (UTC), level, log, node, message, and the event's fields."""
 
     def __init__(self, node: str) -> None:
         super().__init__()
         self._node = node
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return the line, without its end."""
+        """Return the line without a trailing newline."""
         event: dict[str, Any] = {"time": _timestamp(record), "level": record.levelname.lower(), "log": _name(record)}
         if self._node:
             event["node"] = self._node
@@ -87,10 +88,10 @@ class JsonFormatter(logging.Formatter):
 
 
 class TextFormatter(logging.Formatter):
-    """Time, level and message, then fields as `key=value`; a traceback follows indented."""
+    """Formats each event as text: time, level, message, and `key=value` fields. A traceback follows, indented."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return the line (more only for tracebacks), without its end."""
+        """Return the text without a trailing newline. It has several lines only if there is a traceback."""
         fields = "".join(f" {key}={_text_value(value)}" for key, value in getattr(record, _FIELDS, {}).items())
         clock = time.strftime("%H:%M:%S", time.localtime(record.created)) + f".{int(record.msecs):03d}"
         line = (

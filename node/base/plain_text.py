@@ -1,10 +1,10 @@
-"""Sanitises text from others for logs and terminals: one line, without control characters and tokens."""
+"""Sanitize untrusted text for logs and terminals by escaping control characters and redacting tokens."""
 
 from __future__ import annotations
 
 import re
 
-TOKEN_PREFIX = "fof1"  # noqa: S105 (what every token begins with, and so no secret)
+TOKEN_PREFIX = "fof1"  # noqa: S105 (the prefix of every token, not a secret)
 _TOKEN = re.compile(rf"{TOKEN_PREFIX}\.[\w.=+/%-]*")
 REDACTED = "(redacted token)"
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
@@ -12,12 +12,12 @@ _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u2
 
 
 def redact_tokens(text: str) -> str:
-    """Return a text with users' tokens removed, so that it may be shown and logged."""
+    """Return the text with all tokens redacted, so that it is safe to show and log."""
     return _TOKEN.sub(REDACTED, text) if TOKEN_PREFIX in text else text
 
 
 def printable(text: str) -> str:
-    """Return a text with what can't be printed spelt out, as `\\n` or `\\x1b`."""
+    """Return the text with unprintable characters escaped, for example as `\\n` or `\\x1b`."""
     if text.isprintable():
         return text
     return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)

@@ -1,7 +1,8 @@
-"""Fofoca's version: the release, the number of commits and the last one's hash, as in "0.1.0+965.g1a2b3c4d".
+"""Determine Fofoca's version, such as "0.1.0+965.g1a2b3c4d": the release, the commit count and the commit hash.
 
-It grows with every commit, for dpkg and pip too. A build writes it into the metadata of the package. A checkout asks
-git, which takes as long as many commands do, so the answer is cached until another commit is checked out.
+The version increases with every commit, also in the ordering of dpkg and pip. A build writes it into the package
+metadata. In a checkout it comes from git. Running git takes as long as many CLI commands do, so the result is cached
+until another commit is checked out.
 """
 
 from __future__ import annotations
@@ -19,14 +20,20 @@ _REFLOG_TAIL_BYTES = 4096
 
 
 def version(root: str = ROOT, search_path: Sequence[str] | None = None) -> str:
-    """Return it. `root`: the folder of the packages that run; `places`: where modules are looked for."""
+    """Return the version of the running code.
+
+    `root` is the directory that contains the packages. `search_path` is the module search path, by default `sys.path`.
+    """
     if os.path.exists(os.path.join(root, ".git")):
         return _cached_version(root) or _version_from_git(root)
     return _installed_version(sys.path if search_path is None else search_path) or RELEASE
 
 
 def build_version(root: str = ROOT) -> str:
-    """Return the version of a build of this folder, with the time of the newest change that is not committed."""
+    """Return the version for a build of `root`.
+
+    If there are uncommitted changes, the newest one's mtime is appended.
+    """
     if os.path.exists(os.path.join(root, ".git")):
         changed = [os.path.join(root, name) for name in _git(root, "diff", "--name-only", "HEAD").splitlines()]
         times = [int(os.path.getmtime(path)) for path in changed if os.path.exists(path)]
@@ -37,9 +44,10 @@ def build_version(root: str = ROOT) -> str:
 
 
 def _installed_version(search_path: Sequence[str]) -> str:
-    """Return the version of the first distribution on the path, "" where there is none.
+    """Return the version of the first Fofoca distribution on the search path, or "" if there is none.
 
-    An installer's folder names it; `importlib.metadata` reads the same, and takes longer to import than most commands.
+    The version is taken from the name of the metadata directory. `importlib.metadata` would give the same result, but
+    importing it takes longer than most commands run.
     """
     for directory in search_path:
         try:
@@ -53,7 +61,10 @@ def _installed_version(search_path: Sequence[str]) -> str:
 
 
 def _version_from_git(root: str) -> str:
-    """Count the commits, and cache the answer. A shallow clone can't count them: its 0 is below all others."""
+    """Compute the version with git and cache it.
+
+    A shallow clone cannot count its commits. It uses the count 0, which sorts below all other versions.
+    """
     commits = _git(root, "rev-list", "HEAD").split()
     if not commits:
         return RELEASE
@@ -67,7 +78,7 @@ def _version_from_git(root: str) -> str:
 
 
 def _cached_version(root: str) -> str:
-    """Return the cached answer for the commit that is checked out, "" if there is none."""
+    """Return the cached version for the checked-out commit, or "" if there is none."""
     try:
         with open(os.path.join(root, _CACHE_FILE), encoding="ascii") as file:
             result = file.read()
@@ -81,9 +92,12 @@ def _cached_version(root: str) -> str:
 
 
 def _head_commit(root: str) -> str:
-    """Return the commit's hash by the newest line of HEAD's log, "" where git keeps none. OSError."""
+    """Return the commit hash from the last line of HEAD's reflog, or "" if the reflog has no entry.
+
+    Raises OSError if the reflog cannot be read.
+    """
     git_directory = os.path.join(root, ".git")
-    if os.path.isfile(git_directory):  # a further worktree
+    if os.path.isfile(git_directory):  # a linked worktree
         with open(git_directory, encoding="utf-8") as file:
             git_directory = os.path.join(root, file.read().removeprefix("gitdir: ").rstrip("\n"))
     with open(os.path.join(git_directory, "logs", "HEAD"), "rb") as log:
@@ -93,7 +107,7 @@ def _head_commit(root: str) -> str:
 
 
 def _git(root: str, *arguments: str) -> str:
-    """Return the output of a git command; "" if it fails. The checkout may belong to another user."""
+    """Return the output of a git command, or "" if it fails. The checkout may belong to another user."""
     import subprocess
 
     try:

@@ -1,4 +1,4 @@
-"""`python -m node.cli` is `fofoca`."""
+"""Make `python -m node.cli` equivalent to `fofoca`."""
 
 from node.cli import main
 

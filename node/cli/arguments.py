@@ -1,4 +1,4 @@
-"""Parses arguments of commands: ids of jobs and tasks. Also turns names of the API's fields back into options."""
+"""Parse job and task IDs on the command line, and map API field names back to option names."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ JOB_ID_MAX = 2**63 - 1
 
 
 class JobId(click.ParamType[int]):
-    """A whole number, such as 12001."""
+    """A click parameter type for a job ID, such as 12001."""
 
     name = "id"
 
@@ -41,18 +41,19 @@ JOB_ID = JobId()
 
 
 class JobTasks(NamedTuple):
-    """A job, or some of its tasks; `path` names them in the API."""
+    """A job, or a subset of its tasks."""
 
     id: int
     tasks: Ranges = ()
 
     @property
     def path(self) -> str:
+        """The API path of the selected job or tasks."""
         return f"/v1/jobs/{self.id}" + (f".{format_ranges(self.tasks)}" if self.tasks else "")
 
 
 class JobTasksType(click.ParamType[JobTasks]):
-    """`12001`, `12001.3`, `12001.0-24,30`, and Slurm's `12001_[0-24,30]`."""
+    """A click parameter type that accepts `12001`, `12001.3`, `12001.0-24,30` and Slurm's `12001_[0-24,30]`."""
 
     name = "tasks"
 
@@ -74,7 +75,10 @@ JOB_TASKS = JobTasksType()
 
 
 def find_task(agents: Agents, text: str) -> tuple[int, int]:
-    """Return (job, index) of `12001`, of `12001.3`, or of one of a service's instances, preferably a ready one."""
+    """Resolve `12001`, `12001.3` or a service name to (job ID, task index).
+
+    A service name resolves to one of its running instances, preferably a ready one.
+    """
     if not text[:1].isalpha():
         return parse_task(text)
     instances = agents.get(f"/v1/services/{quote(text, safe='')}").json()["instances"]
@@ -86,7 +90,7 @@ def find_task(agents: Agents, text: str) -> tuple[int, int]:
 
 
 def parse_task(text: str) -> tuple[int, int]:
-    """Return (job, index) of `12001` or `12001.3`."""
+    """Parse `12001` or `12001.3` into (job ID, task index)."""
     match = re.fullmatch(r"([1-9][0-9]{0,18})(?:\.([0-9]{1,10}))?", text, re.ASCII)
     if match is None:
         raise CommandError(f"{text!r} is not a valid task. Use a job ID, or ID.INDEX for one task of a job.")
@@ -94,10 +98,13 @@ def parse_task(text: str) -> tuple[int, int]:
 
 
 def with_option_names(problem: ApiProblem, known_options: set[str]) -> str:
-    """Return a problem's text with the name of the option in place of the field, if it is among `known`."""
+    """Return the problem's message with the API field name replaced by its option name.
+
+    The message is unchanged if the option is not in `known_options`.
+    """
     text, field = str(problem), problem.document.get("field")
     if not isinstance(field, str):
         return text
-    field = field.partition(" ")[0]  # which of several it is stands behind, such as a file's name
+    field = field.partition(" ")[0]  # a qualifier such as a file name may follow
     option = option_for_field(field) or field.rpartition(".")[2].replace("_", "-")
     return f"--{option}" + text.removeprefix(field) if option in known_options and text.startswith(field) else text

@@ -1,4 +1,4 @@
-"""Runs a command on several things: an error with one of them is reported, and the others are still done."""
+"""Apply a command to several targets, and continue with the rest when one fails."""
 
 from __future__ import annotations
 
@@ -17,9 +17,11 @@ T = TypeVar("T")
 
 
 def for_each(targets: Iterable[T], action: Callable[[T], object]) -> None:
-    """Call `act` on each thing. It may return False if it has reported that there was nothing to do.
+    """Call `action` on each target and report failures. `action` returns False if it has already reported that there
+    was nothing to do.
 
-    The exit code is that of the first problem, or 1 if the only problems were things in the wrong state.
+    An authentication error aborts at once. Otherwise the exit code is that of the first error that is not a conflict,
+    or 1 if targets were only in the wrong state.
     """
     first_problem: ApiProblem | None = None
     failed = False

@@ -1,7 +1,8 @@
-"""Shell completion: bash splits `--image=bu` into three words, zsh and fish leave it whole.
+"""Shell completion for `--option=value` arguments.
 
-click has to see the line as it was typed, and the shell has to get back what it replaces: bash only the part after the
-sign, the others the whole word.
+bash splits `--image=bu` into three words, while zsh and fish pass it as one. click needs the line as it was typed. Each
+shell needs exactly the text that it will replace: the part after the equals sign for bash, and the whole word for zsh
+and fish.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class _Bash(_WholeWords, BashComplete):
         typed = rejoin_words(words[1 : at + 1])
         if at >= len(words):
             return typed, ""
-        self.whole = typed[-1] == words[at]  # where COMP_WORDBREAKS lacks the sign
+        self.whole = typed[-1] == words[at]  # true if COMP_WORDBREAKS has no "="
         return typed[:-1], typed[-1]
 
 
@@ -51,7 +52,7 @@ class _Fish(_WholeWords, FishComplete):
 
 
 def rejoin_words(words: Iterable[str]) -> list[str]:
-    """Join the words that bash has split at "=". What looks like an option begins a new word."""
+    """Rejoin words that bash split at "=". A word that starts with `--` always starts a new word."""
     whole: list[str] = []
     for word in words:
         if whole and (word == "=" or (whole[-1].endswith("=") and not word.startswith("--"))):
@@ -62,6 +63,6 @@ def rejoin_words(words: Iterable[str]) -> list[str]:
 
 
 def register() -> None:
-    """Have click return completions as each shell needs them."""
+    """Register the completion classes for bash, zsh and fish with click."""
     for kind in (_Bash, _Zsh, _Fish):
         add_completion_class(kind)

@@ -1,10 +1,13 @@
-"""
-Which cluster is meant, and how to reach it.
+"""Select the cluster and the agents to connect to.
 
-In this order: --node-api URL, FOFOCA_API, the lab of this user, `api` in ~/.config/fofoca/config.toml, an agent of this
-machine at its usual places. The token is FOFOCA_TOKEN's, else the lab's where the address is one of the lab's, else
-`token` of the configuration file. The authorities for https:// come from --ca-file, FOFOCA_CA_FILE or `ca_file` of the
-configuration file, else from this host. By a socket of this machine an agent knows its users without a token.
+The agent's address is the first of these that is available: --node-api URL, FOFOCA_API, the current user's lab, `api`
+in ~/.config/fofoca/config.toml, and the default addresses of an agent on this host.
+
+The token is the first of these that is available: FOFOCA_TOKEN, the lab's token (only for an address of the lab), and
+`token` in the configuration file. Local users need no token when they connect through the agent's Unix socket.
+
+CA certificates for HTTPS come from --ca-file, FOFOCA_CA_FILE or `ca_file` in the configuration file. The default is the
+host's trust store.
 """
 
 from __future__ import annotations
@@ -27,13 +30,13 @@ USERS_SOCKET = "unix:///run/fofoca/api.sock"
 LOCAL_URL = "http://127.0.0.1:8642"
 NO_CLUSTER_HINT = "Set FOFOCA_API to the address of a node, or start a local test cluster with `fofoca lab up`."
 IN_LAB = "FOFOCA_LAB_NODE"  # set by `lab exec`: the caller is inside the lab's network
-LAB_USERS = "FOFOCA_LAB_USERS"  # likewise: whose lab it is, and the node's socket for everybody else
+LAB_USERS = "FOFOCA_LAB_USERS"  # set by `lab exec`: the lab owner's UID and the socket for other users
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 class Preferences(NamedTuple):
-    """What ~/.config/fofoca/config.toml may hold."""
+    """The contents of ~/.config/fofoca/config.toml."""
 
     api: str = ""
     token: str = ""
@@ -41,7 +44,10 @@ class Preferences(NamedTuple):
 
 
 def connection_options(function: Function) -> Function:
-    """The options of every command that talks to an agent. Their values are for `agents` alone."""
+    """Add --node-api and --ca-file to a command that connects to an agent.
+
+    The values are not passed to the command. `agents` reads them from the click context.
+    """
     import click
 
     options = (
@@ -60,19 +66,22 @@ def _store_option(context: click.Context, option: click.Parameter, value: str | 
 
 
 def _option_value(option: str) -> str:
-    """Return what the command line says. The few commands that run without click have no options."""
+    """Return the value of a connection option, or "" if it is not set.
+
+    Commands that run without click have no options.
+    """
     click = sys.modules.get("click")
     context = click.get_current_context(silent=True) if click is not None else None
     return str(context.meta.get(option, "")) if context is not None else ""
 
 
 def ca_file() -> str | None:
-    """Return the file of the trusted authorities; None: those that this host trusts."""
+    """Return the path of the CA certificate file, or None to use the host's trust store."""
     return _option_value("--ca-file") or os.environ.get("FOFOCA_CA_FILE") or preferences().ca_file or None
 
 
 def agents() -> Agents:
-    """The agents to ask, best first."""
+    """Return a client for the selected cluster, with its agent addresses in order of preference."""
     node_api = _option_value("--node-api")
     explicit = node_api or os.environ.get("FOFOCA_API") or ""
     token = os.environ.get("FOFOCA_TOKEN") or ""
@@ -104,7 +113,10 @@ def agents() -> Agents:
 
 
 def lab_image() -> str:
-    """Return what jobs run in that name no image, "" outside of a lab of containers: that has one image of its own."""
+    """Return the default image for jobs in a container lab, which comes with one image.
+
+    Return "" for any other cluster.
+    """
     explicit_address = _option_value("--node-api") or os.environ.get("FOFOCA_API")
     lab = None if explicit_address else _lab()
     return "busybox" if lab is not None and lab.runtime == "lxc" else ""
@@ -117,7 +129,7 @@ def _lab() -> Lab | None:
 
 
 def preferences() -> Preferences:
-    """The user's configuration file; empty preferences where there is none."""
+    """Read the user's configuration file. Return empty preferences if it does not exist."""
     base = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
     path = os.path.join(base, "fofoca", "config.toml")
     if not os.path.lexists(path):

@@ -1,4 +1,4 @@
-"""Runs a command and turns every error into one clear line on stderr and an exit code."""
+"""Run a command, and convert every error into one line on stderr and an exit code."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from node.cli.exit_codes import CommandError
 Command = Callable[[list[str]], int]
 UNREACHABLE = "urn:fofoca:problem:node-unreachable"
 DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
-"""Errors of writing to a full disk or a file that may not grow."""
+"""Errors raised by a write to a full disk or to a file that has reached its size limit."""
 
 
 def run(args: list[str], command: Command) -> NoReturn:
@@ -31,20 +31,23 @@ def run(args: list[str], command: Command) -> NoReturn:
             code = _run_reporting_errors(args, command)
         sys.stdout.flush()
     except OSError as error:
-        # The interpreter's flush at exit must not fail.
+        # Redirect stdout so that the interpreter's flush at exit cannot fail.
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
-        if isinstance(error, BrokenPipeError):  # the reader has gone
+        if isinstance(error, BrokenPipeError):  # the reader closed the pipe
             sys.exit(exit_codes.PIPE_CLOSED)
         code = report_error(f"Cannot write the output: {error.strerror}.", exit_codes.INCOMPLETE)
     sys.exit(code)
 
 
 def _open_closed_streams() -> None:
-    """Open standard streams that a script has closed (`>&-`). A connection would get their number, and the output."""
+    """Open /dev/null for standard streams that the caller closed (`>&-`).
+
+    Otherwise a socket would reuse the file descriptor and receive the command's output.
+    """
     for number, name in enumerate(("stdin", "stdout", "stderr")):
         if getattr(sys, name) is None:
             os.dup2(os.open(os.devnull, os.O_RDWR), number)
-            setattr(sys, name, open(number, "w" if number else "r", encoding="utf-8"))  # noqa: SIM115  for good
+            setattr(sys, name, open(number, "w" if number else "r", encoding="utf-8"))  # noqa: SIM115  stays open
 
 
 def _run_reporting_errors(args: list[str], command: Command) -> int:
@@ -71,8 +74,8 @@ def _run_reporting_errors(args: list[str], command: Command) -> int:
         if error.filename is None and error.errno in DISK_FULL_ERRNOS:
             raise
         return _report_bug(error)
-    except Exception as error:  # noqa: BLE001 - the last frame: a bug becomes one line too
-        simulation = sys.modules.get("sim.errors")  # few commands load it
+    except Exception as error:  # noqa: BLE001 - top level: report bugs as one line, too
+        simulation = sys.modules.get("sim.errors")  # only a few commands import it
         is_simulation_error = simulation is not None and isinstance(error, simulation.SimulationError)
         return report_error(str(error), exit_codes.BAD_INPUT) if is_simulation_error else _report_bug(error)
 
@@ -83,7 +86,7 @@ def _report_bug(error: Exception) -> int:
 
 
 def report_error(message: str, code: int, details: Sequence[str] = ()) -> int:
-    """Print an error after all other output; return the exit code."""
+    """Flush stdout, print an error on stderr, and return `code`."""
     with contextlib.suppress(OSError):
         sys.stdout.flush()
     lines = [redact_tokens(" ".join(message.split())), *details]

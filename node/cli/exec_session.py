@@ -1,6 +1,7 @@
-"""The client's side of a session inside a task: one thread sends input, another one receives output.
+"""The client side of an exec session in a task. One thread sends input while another receives output.
 
-A session survives restarts of the agents in between: pieces are numbered by offset, so lost ones are requested again.
+A session survives restarts of the agents that relay it. Chunks are addressed by byte offset, so lost chunks can be
+transferred again.
 """
 
 from __future__ import annotations
@@ -19,14 +20,17 @@ WAIT_S = 20.0
 RETRY_S, RETRY_S_MAX = 0.2, 2.0
 RETRY_TIMEOUT_S = 30
 UNREACHABLE_STATUSES = (502, 503)
-"""Statuses that mean that an agent, or the one behind it, does not answer now."""
+"""HTTP statuses that mean that the agent, or the agent it forwards to, is temporarily unreachable."""
 
 
 class ExecSession:
-    """A session, open from the start; `close` it on every way out."""
+    """An exec session, opened by the constructor. The caller must call `close` on every exit path."""
 
     def __init__(self, agents: Agents, job: int, request: dict[str, Any]) -> None:
-        """`order`: the body of POST /v1/jobs/ID/exec; as long as the session waits for us we wait for its agents."""
+        """Open a session. `request` is the body of POST /v1/jobs/ID/exec.
+
+        Unreachable agents are retried for as long as the session's idle timeout keeps it alive.
+        """
         self._agents = agents
         self._retry_timeout_s: float = request.get("idle_s", RETRY_TIMEOUT_S)
         response = agents.post(f"/v1/jobs/{job}/exec", request).json()
@@ -35,7 +39,7 @@ class ExecSession:
         self._closed = False
 
     def feed(self, read: Callable[[int], bytes]) -> threading.Thread:
-        """Send what `read` returns until it returns nothing, in the background."""
+        """Start a background thread that sends the data returned by `read` until end of file."""
         thread = threading.Thread(target=self._feed, args=(read,), daemon=True)
         thread.start()
         return thread
@@ -48,7 +52,7 @@ class ExecSession:
                 offset += len(chunk)
             self.end_input(offset)
         except ApiProblem as error:
-            if error.status != 404:  # the command has ended meanwhile: its exit says enough
+            if error.status != 404:  # 404: the command has exited, and its exit code is reported
                 self._input_error = error
         except (OSError, ClientError) as error:
             self._input_error = error
@@ -60,7 +64,10 @@ class ExecSession:
         self._with_retries(lambda: self._agents.post_bytes(f"{self._path}/input", chunk, **query))
 
     def output(self) -> Iterator[tuple[bytes, bytes, int | None]]:
-        """Yield (stdout, stderr, exit code) piece by piece; only the last one has an exit code."""
+        """Yield (stdout, stderr, exit code) for each chunk of output.
+
+        The exit code is None except in the last chunk.
+        """
         stdout = stderr = 0
         while True:
             response = self._fetch_output(stdout, stderr)
@@ -93,7 +100,7 @@ class ExecSession:
             pause_s = min(RETRY_S_MAX, pause_s * 1.5)
 
     def control(self, **changes: Any) -> None:
-        """Resize the terminal or send a signal. It is no error if the command has ended."""
+        """Resize the terminal or send a signal. Does nothing if the command has already exited."""
         with contextlib.suppress(ClientError):
             self._with_retries(lambda: self._agents.post(self._path, changes))
 

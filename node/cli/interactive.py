@@ -1,7 +1,7 @@
-"""Runs `fofoca run -i` and `-it`: a job of one task that has this standard input or this terminal.
+"""Implement `fofoca run -i` and `-it`: a single-task job attached to the local standard input or terminal.
 
-The task's own command only waits for the session in which the wanted command runs, and exits with its code. The session
-ends some time after its client is gone, and the job with it.
+The user's command runs in an exec session. The task's main process is a placeholder script that waits for the session
+and exits with its exit code. If the client disconnects, the session times out and the job finishes with it.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ SESSION_SCRIPT = 'echo $$ >/tmp/.session; "$@"; code=$?; echo $code >/tmp/.sessi
 POLL_INTERVAL_S = 0.1
 END_WAIT_S = 10
 IDLE_TIMEOUT_S = 120
-"""How long the command runs on when its client is silent."""
+"""How long the command continues to run after the last request from its client."""
 
 
 def check(options: dict[str, Any], command: Sequence[str]) -> None:
-    """Refuse jobs that can't have a terminal or standard input. Raises CommandError."""
+    """Raise CommandError if the job cannot be attached to a terminal or standard input."""
     if not command:
         raise CommandError("No command to run. Add the command after --, for example `-- sh`.")
     if options["args"]:
@@ -48,7 +48,10 @@ def check(options: dict[str, Any], command: Sequence[str]) -> None:
 
 
 def run(agents: Agents, job: int, command: Sequence[str], *, interactive: bool, tty: bool) -> int:
-    """Run the command in a job whose own is HOLDER; return its exit code. The job ends on every way out."""
+    """Run `command` in a job whose main process is `PLACEHOLDER_SCRIPT`, and return its exit code.
+
+    The job is cancelled on any exception.
+    """
     try:
         wait_until_running(agents, job)
         size = shutil.get_terminal_size()

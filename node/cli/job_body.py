@@ -1,4 +1,4 @@
-"""Builds the request's body for `fofoca submit`, `run` and `service deploy` from their options."""
+"""Build the request body for `fofoca submit`, `run` and `service deploy` from the command-line options."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ from node.cli.umask import current_umask
 from scheduler.model.options import OPTIONS, SAME_OPTION, Option
 
 ENVIRONMENT = "environment"
-"""The form of environment variables, which several options set together."""
+"""The value form shared by the options that together set the environment variables."""
 MULTI_FIELD_OPTIONS = frozenset(row.name for row in OPTIONS if row.value == SAME_OPTION)
-"""Options that set several fields."""
+"""Options that set more than one field."""
 
 
 def submit_job(command: tuple[str, ...], options: dict[str, Any], **query: int) -> Any:
-    """Submit a job. An error about a field names the option that the user typed."""
+    """Submit a job and return the response. Errors about an API field refer to the corresponding option."""
     body = build_submission(command, options)
     with errors_with_option_names():
         return connect.agents().post("/v1/jobs", body, **query, strict=1 if options["strict"] else None).json()
 
 
 def build_submission(command: tuple[str, ...], options: dict[str, Any]) -> dict[str, Any]:
-    """Return the body of a command, or of a script that it names."""
+    """Return the request body for a command, or for the batch script that the command names."""
     context = click.get_current_context()
     file = None if context.meta.get(DASHES, True) or options["args"] else script.find_script(command)
     if not command and not options["image"]:
@@ -51,7 +51,7 @@ def build_submission(command: tuple[str, ...], options: dict[str, Any]) -> dict[
 
 @contextlib.contextmanager
 def errors_with_option_names() -> Iterator[None]:
-    """Let errors about a field name the option that the user typed."""
+    """Convert API errors into `CommandError`, with field names replaced by option names."""
     try:
         yield
     except ApiProblem as problem:
@@ -61,7 +61,7 @@ def errors_with_option_names() -> Iterator[None]:
 
 
 def _with_script(file: Path, arguments: tuple[str, ...], options: dict[str, Any]) -> dict[str, Any]:
-    """Return the body from the script's own lines, over which the command line's options go."""
+    """Return the request body built from a script's directives. Command-line options override the directives."""
     body = script.script_body(file, arguments, options["export"])
     for name, value in body_of((), options).items():
         body[name] = {**body.get(name, {}), **value} if isinstance(value, dict) else value
@@ -69,7 +69,7 @@ def _with_script(file: Path, arguments: tuple[str, ...], options: dict[str, Any]
 
 
 def body_of(command: tuple[str, ...], options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the request's body. Options that were not given are left out, so that the node's defaults hold."""
+    """Return the request body. Options that are not set are omitted, so that the node's defaults apply."""
     body = fields_of(options, OPTIONS)
     if command:
         body["arguments" if options["args"] else "argv"] = list(command)
@@ -84,17 +84,17 @@ def body_of(command: tuple[str, ...], options: Mapping[str, Any]) -> dict[str, A
 
 
 def _resolve_image_health_check(life: dict[str, Any]) -> None:
-    """Times without a word on what is checked are for the image's own check."""
+    """Apply --no-healthcheck, and apply timing options to the image's health check if no other check is specified."""
     if "image_health" in life:
         if "health" in life:
             raise InvalidValue("no-healthcheck", True, "Do not combine it with other health check options.")
-        life["health"] = None  # also what a service had until now
+        life["health"] = None  # also removes a service's existing check
     elif "health" in life and not life["health"].keys() & {"command", "tcp", "http"}:
         life["image_health"] = life.pop("health")
 
 
 def fields_of(options: Mapping[str, Any], rows: Iterable[Option]) -> dict[str, Any]:
-    """Return the API's fields for the given options."""
+    """Convert option values into API fields."""
     body: dict[str, Any] = {}
     for row in command_line_rows(rows):
         value = options.get(parameter(row.name))
@@ -119,7 +119,7 @@ def _set_fields(body: dict[str, Any], path: str, fields: Mapping[str, Any]) -> N
 
 
 def _adjust_dependent_fields(options: Mapping[str, Any], body: dict[str, Any]) -> None:
-    """Adjust fields that depend on more than one option."""
+    """Validate and adjust the fields that depend on more than one option."""
     http = body.get("life", {}).get("health", {}).get("http")
     if http and "port" not in http:
         name = "health-host" if "host" in http else "health-status"
@@ -136,7 +136,10 @@ def _adjust_dependent_fields(options: Mapping[str, Any], body: dict[str, Any]) -
 
 
 def reject_empty_values(context: click.Context, options: dict[str, Any]) -> None:
-    """Refuse empty values, which mostly come from unset variables and must not mean the default. Names may be empty."""
+    """Raise InvalidValue for an empty option value, except for --name.
+
+    An empty value usually comes from an unset shell variable and must not select the default.
+    """
     for each in context.command.params:
         if options.get(each.name or "") == "" and each.name != "name":
             raise InvalidValue(

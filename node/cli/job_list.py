@@ -1,4 +1,4 @@
-"""Prints the table of `fofoca jobs`."""
+"""Print the table for `fofoca jobs`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ COMMAND_SHOWN_MAX = 50
 
 
 def request_cells(request: dict[str, Any] | None) -> list[str]:
-    """Return what a task of a job asks for and runs, for the columns `ASKS`; nothing if it is not known."""
+    """Return the cells for `REQUEST_COLUMNS`: a task's CPU, memory and command.
+
+    The cells are empty if the request is unknown.
+    """
     if not request:
         return ["", "", ""]
     command = shlex.join(request.get("command", ()))
@@ -30,11 +33,11 @@ def request_cells(request: dict[str, Any] | None) -> list[str]:
 
 
 def print_jobs(agents: Agents, *, as_json: bool = False, **filters: str | int | None) -> None:
-    """Print the jobs of all homes that answer, and name the other homes."""
+    """Print the jobs of all reachable home nodes, and list the unreachable ones on stderr."""
     response = agents.get("/v1/jobs", **filters)  # type: ignore[arg-type]
     missing, note = response.missing, "Jobs submitted there are not listed."
     if missing and not filters.get("limit"):
-        with suppress(ApiProblem):  # of a home that is merely slow nobody else tells
+        with suppress(ApiProblem):  # other nodes do not report for a home that is only slow
             response = agents.get("/v1/jobs", whole=1, **filters)  # type: ignore[arg-type]
             note = "Jobs submitted there are listed only if other nodes have a record of them."
     if as_json:

@@ -1,4 +1,4 @@
-"""Finds the configuration of this host's own agent, for commands that work beside it or in its place."""
+"""Locate the local agent's configuration, for commands that work directly on this host."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ config_option = click.option(
 
 
 def load_local_config(path: Path | None) -> AgentConfig:
-    """Read the given file, or the usual one. Raises CommandError if there is none, InvalidConfig."""
+    """Load the agent configuration from `path` or from the default location.
+
+    Raises CommandError if there is no readable default file, and InvalidConfig if the file is invalid.
+    """
     from node.base.config import agent
 
     path = path or find_local_config()
@@ -36,7 +39,7 @@ def load_local_config(path: Path | None) -> AgentConfig:
 
 
 def find_local_config() -> Path | None:
-    """Return the configuration file of the agent that runs here, if it is known."""
+    """Return the path of the local agent's configuration file, or None if none is found."""
     from node.lab import state
 
     if name := os.environ.get(connect.IN_LAB):

@@ -1,4 +1,7 @@
-"""Generates docs/cli.md from the commands: run `python -m node.cli.manual`. A test checks that it is up to date."""
+"""Generate docs/cli.md from the command definitions.
+
+Run `python -m node.cli.manual` to update the page. A test checks that it is current.
+"""
 
 from __future__ import annotations
 
@@ -31,10 +34,12 @@ INTRODUCTION = (
     "written. The reason is on stderr. |\n| 75 | The agent, or the only node that has the information, did not "
     "respond. Retry later. |\n| 124 | For `wait`, the timeout expired. |\n| 130 | Interrupted. |\n| 141 | The reader "
     "closed the output pipe. |\n\n`run`, `exec` and `lab exec` return the exit code of the command that they ran. "
-    "`run` returns 74 only if that code is 0.\n\n## Options of a job\n\n`submit`, `run` and `service deploy` accept all of these options. `update` accepts the options that can be changed on an\nactive job. See [job.md](job.md) for details.\n"
+    "`run` returns 74 only if that code is 0.\n\n## Options of a job\n\n`submit`, `run` and `service deploy` accept "
+    "all of these options. `update` accepts the options that can be changed on an\nactive job. "
+    "See [job.md](job.md) for details.\n"
 )
 GLOBAL_OPTIONS = ("--node-api", "--ca-file")
-"""Options of all commands, described only once."""
+"""Options shared by all commands, which the page describes only once."""
 
 
 def markdown() -> str:
@@ -50,7 +55,7 @@ def markdown() -> str:
 
 
 def _job_options() -> Iterator[str]:
-    """The options of every command that makes a job, under the headings of their help."""
+    """Yield one Markdown table of job options for each option group in the help."""
     context = click.Context(submit)
     options = {each.name: each for each in submit.params if isinstance(each, click.Option)}
     for title, names in groups().items():
@@ -59,7 +64,7 @@ def _job_options() -> Iterator[str]:
 
 
 def commands() -> Iterator[tuple[str, click.Command]]:
-    """Every command that can be run, with its full path, in the order of the help."""
+    """Yield (full path, command) for every runnable command, in the order of the help."""
     yield from _walk_group(program, ())
 
 
@@ -108,7 +113,7 @@ def _option_row(option: click.Option, context: click.Context) -> str:
 
 
 def _text(docstring: str) -> str:
-    """Format a help text; paragraphs that click must not wrap become code blocks."""
+    """Convert help text to Markdown. Paragraphs that click does not wrap become code blocks."""
     return "\n\n".join(_block(block) for block in inspect.cleandoc(docstring).split("\n\n"))
 
 
@@ -117,7 +122,7 @@ def _block(text: str) -> str:
 
 
 def _paragraphs(docstring: str) -> str:
-    """Return a module's text without its title."""
+    """Return a module docstring without its first paragraph."""
     return inspect.cleandoc(docstring).split("\n\n", 1)[1]
 
 

@@ -1,4 +1,4 @@
-"""Generates the manual page fofoca(1) from the commands: `python -m node.cli.manual_page` prints it."""
+"""Generate the fofoca(1) man page from the command definitions. `python -m node.cli.manual_page` prints it."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Completes names in shells: those of jobs, nodes, images, services, settings.
+"""Shell completion for the names of jobs, nodes, images, services and other cluster objects.
 
-If no agent answers in time there are no completions, and never an error message.
+If no agent responds in time, there are no completions. An error is never printed.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def _fetch(path: str, **query: str | int) -> Any:
 
 
 def jobs() -> Iterable[tuple[str, str]]:
-    """Return the newest jobs' ids, with their names and states."""
+    """Return (ID, name and state) for the newest jobs."""
     newest = _fetch("/v1/jobs", order="newest", limit=SHOWN_MAX)
     return [(str(job["id"]), f"{job['name']}, {job['state']}") for job in newest]
 
@@ -46,7 +46,7 @@ def services() -> Iterable[tuple[str, str]]:
 
 
 def schedules() -> Iterable[tuple[str, str]]:
-    """Return the schedules' names, with their times."""
+    """Return (name, time expression) for each schedule."""
     return [(each["name"], each["every"]) for each in _fetch("/v1/schedules")]
 
 
@@ -69,11 +69,13 @@ def sites() -> Iterable[tuple[str, str]]:
 
 
 def complete(candidates: Callable[[], Iterable[tuple[str, str]]], incomplete: str) -> list[CompletionItem]:
-    """Return the names that begin with what was typed."""
+    """Return the candidates that start with `incomplete`."""
     return [CompletionItem(name, help=text or None) for name, text in candidates() if name.startswith(incomplete)]
 
 
 class Name(click.ParamType[str]):
+    """A string parameter type that completes names from the cluster."""
+
     name = "text"
 
     def __init__(self, candidates: Callable[[], Iterable[tuple[str, str]]]) -> None:
@@ -89,7 +91,7 @@ class Name(click.ParamType[str]):
 TASK = Name(jobs)
 TASK_OR_SERVICE = Name(lambda: [*jobs(), *services()])
 EVENT_SUBJECT = Name(lambda: [*jobs(), *nodes(), *services()])
-"""Everything that events can be about."""
+"""Any subject of an event: a job, a node or a service."""
 NODE = Name(nodes)
 IMAGE = Name(images)
 SERVICE = Name(services)

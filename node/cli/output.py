@@ -1,4 +1,4 @@
-"""Prints tables, amounts and JSON. Imports only the standard library."""
+"""Print tables, amounts and JSON. This module imports only the standard library."""
 
 from __future__ import annotations
 
@@ -35,7 +35,10 @@ def print_json(value: Any) -> None:
 def json_option(
     print_text: Callable[[Any], object], help_text: str = "Print JSON."
 ) -> Callable[[Callable[..., Any]], Any]:
-    """Add --json to a command that returns what it has to tell: without it `print_text` prints that."""
+    """Return a decorator that adds --json to a command and prints the command's return value.
+
+    Without --json, the value is passed to `print_text`.
+    """
 
     def declare(command: Callable[..., Any]) -> Any:
         import click
@@ -50,16 +53,21 @@ def json_option(
 
 
 def table(**columns: str | Callable[[Any], object]) -> Callable[[Iterable[Any]], None]:
-    """Return what prints things as a table: each column has a field of theirs, or what a function makes of them."""
+    """Return a function that prints items as a table.
+
+    Each keyword defines a column. Its value is either a key of the item or a function that computes the cell from the
+    item.
+    """
     cells = [operator.itemgetter(each) if isinstance(each, str) else each for each in columns.values()]
     head = [name.replace("_", " ") for name in columns]
     return lambda items: print_table(head, [[cell(each) for cell in cells] for each in items])
 
 
 def print_table(head: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
-    """Print aligned columns, numbers to the right.
+    """Print aligned columns, with numbers right-aligned.
 
-    A terminal gets colours, and long texts are wrapped if a row does not fit. In a pipe every row is one line.
+    On a terminal, states are coloured and long cells wrap if the row does not fit. In a pipe, each row is exactly one
+    line.
     """
     texts = [["" if cell is None else printable(str(cell)) for cell in row] for row in rows]
     widths = [max(len(row[column]) for row in [list(head), *texts]) for column in range(len(head))]
@@ -76,7 +84,9 @@ def print_table(head: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
 
 
 def terminal_columns(stream: TextIO | None = None) -> int | None:
-    """Return the width of the terminal on standard output; None if it is no terminal or does not say."""
+    """Return the width of the terminal on `stream` (default: stdout), or None if it is not a terminal or has no
+    width.
+    """
     try:
         return os.get_terminal_size((stream or sys.stdout).fileno()).columns or None
     except (OSError, ValueError):
@@ -84,7 +94,7 @@ def terminal_columns(stream: TextIO | None = None) -> int | None:
 
 
 def _fit_widths(widths: list[int], columns: int) -> list[int]:
-    """Narrow the widest columns until a row fits, but keep all readable."""
+    """Shrink the widest columns until a row fits, but not below `MIN_COLUMN_WIDTH`."""
     widths = list(widths)
     while sum(widths) + len(GAP) * (len(widths) - 1) > columns and max(widths) > MIN_COLUMN_WIDTH:
         widths[widths.index(max(widths))] -= 1
@@ -100,7 +110,7 @@ def _wrap(text: str, width: int) -> list[str]:
 
 
 def coloured(cell: str) -> str:
-    """Return a state in its colour, if the terminal supports that."""
+    """Colour a state name if stdout is a terminal and NO_COLOR is not set."""
     colour = _COLOURS.get(cell.strip())
     if colour is None or not sys.stdout.isatty() or os.environ.get("NO_COLOR"):
         return cell
@@ -108,12 +118,12 @@ def coloured(cell: str) -> str:
 
 
 def cores(milli: int) -> str:
-    """`250m`, `1.5`, `16`."""
+    """Format millicores as `250m`, `1.5` or `16`."""
     return f"{milli}m" if 0 < milli < 1000 else f"{milli / 1000:.12g}"
 
 
 def size(count: int) -> str:
-    """`64M`, `1.5G`; powers of 1024."""
+    """Format a number of bytes as `64M` or `1.5G`, in powers of 1024."""
     for unit, factor in (("T", 1 << 40), ("G", 1 << 30), ("M", 1 << 20), ("K", 1 << 10)):
         if count >= factor:
             return f"{count / factor:.4g}{unit}"
@@ -121,12 +131,12 @@ def size(count: int) -> str:
 
 
 def age(since_unix_s: float) -> str:
-    """How long ago: `12s`, `3m`, `5h`, `2d`."""
+    """Format the time since `since_unix_s` as `12s`, `3m`, `5h` or `2d`."""
     return duration(time.time() - since_unix_s)
 
 
 def duration(seconds: float) -> str:
-    """`12s`, `3m`, `5h`, `2d`."""
+    """Format a duration as `12s`, `3m`, `5h` or `2d`."""
     whole = max(0, int(seconds))
     for unit, factor in (("d", 86_400), ("h", 3600), ("m", 60)):
         if whole >= 2 * factor:
@@ -135,14 +145,14 @@ def duration(seconds: float) -> str:
 
 
 def bar(fraction: float, width: int = 10) -> str:
-    """A filled bar; more than full is full."""
+    """Render a fraction as a bar. The fraction is clamped to the range 0 to 1."""
     eighths = round(max(0.0, min(1.0, fraction)) * width * 8)
     full, rest = divmod(eighths, 8)
     return ("█" * full + (_BAR[rest - 1] if rest else "")).ljust(width, "·")
 
 
 def fraction(part: Mapping[str, int], whole: Mapping[str, int], name: str) -> float:
-    """Return part/whole of one resource; 0 if the whole is nothing."""
+    """Return `part[name] / whole[name]`, or 0 if the denominator is zero or missing."""
     return part.get(name, 0) / whole[name] if whole.get(name) else 0.0
 
 
@@ -151,7 +161,7 @@ def _is_number(text: str) -> bool:
 
 
 def write_atomically(path: Path, chunks: Iterable[bytes], mode: int = 0o666) -> None:
-    """Write a file so that it appears as a whole or not at all. `mode`: its permissions, less the umask."""
+    """Write a file atomically, with the permissions `mode` minus the umask. Raises CommandError on failure."""
     part = path.with_name(f".{path.name}.part")
     try:
         part.unlink(missing_ok=True)
@@ -166,7 +176,7 @@ def write_atomically(path: Path, chunks: Iterable[bytes], mode: int = 0o666) -> 
 
 
 def print_warnings(response: dict[str, Any]) -> None:
-    """Print a node's warnings about a job or a service on stderr, after all that was printed before."""
+    """Flush stdout, then print the warnings in a job or service response on stderr."""
     for text in response.get("warnings", ()):
         sys.stdout.flush()
         print(f"fofoca: warning: {printable(text)}", file=sys.stderr)

@@ -1,6 +1,6 @@
-"""The table of all commands, and how a command line is run.
+"""The command table and the root command of `fofoca`.
 
-What `fofoca --help` says of each is here and not in the commands' modules, so that it imports none of them.
+The one-line summaries are defined here, so that `fofoca --help` does not import any command module.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ import click
 
 from node.cli import error_handling, exit_codes, suggestions
 
-# name: (module below node.cli.commands, section of the help, short help); the module's function has the same name
+# Maps a command name to (module in node.cli.commands, help section, summary). The function in the module has the same
+# name as the command.
 COMMANDS: dict[str, tuple[str, str, str]] = {
     "submit": ("submit", "Jobs", "Submit a job and print its ID."),
     "run": ("run", "Jobs", "Run a job and stream its output."),
@@ -68,7 +69,7 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
 
 
 class LazyGroup(click.Group):
-    """Finds commands in COMMANDS and imports a command's module when it is used."""
+    """A click group that looks up commands in `COMMANDS` and imports their modules on first use."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
@@ -109,10 +110,11 @@ def _print_version(context: click.Context, _option: click.Parameter, requested: 
     "--version", is_flag=True, expose_value=False, is_eager=True, callback=_print_version, help="Print the version."
 )
 def program() -> None:
-    """A cluster scheduler without a master: submit to any node, run in LXC containers on the node that fits best.
+    """A masterless cluster scheduler. Submit a job to any node, and it runs in an LXC container on the node that fits
+    best.
 
-    The cluster is found by --node-api URL, FOFOCA_API (and FOFOCA_TOKEN), a running lab, or
-    ~/.config/fofoca/config.toml, in this order; FOFOCA_CA_FILE names whom to trust by https://.
+    To select the cluster, fofoca tries --node-api URL, FOFOCA_API (with FOFOCA_TOKEN), a running lab and
+    ~/.config/fofoca/config.toml, in this order. Set FOFOCA_CA_FILE to the CA certificate for HTTPS.
     """
 
 
@@ -126,7 +128,7 @@ def run(arguments: Sequence[str] | None = None) -> NoReturn:
 
 
 def _run_reporting_click_errors(args: list[str]) -> int:
-    """Run a command, and report the errors that click raises."""
+    """Run a command, report click's exceptions, and return the exit code."""
     if os.environ.get("FOFOCA_DEBUG"):
         return _invoke(args)
     try:

@@ -1,4 +1,4 @@
-"""Shows progress on one line of a terminal; elsewhere only what takes long is told, if that is wanted."""
+"""Show progress on a single terminal line. Without a terminal, optionally print only the slow steps."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ ELLIPSIS = " ..."
 
 @contextmanager
 def progress_line(slow_s: float = 0.0) -> Iterator[Callable[[str], None]]:
-    """Show progress on one line, which is removed at the end.
+    """Yield a function that displays progress on one line of stderr. The line is erased on exit.
 
-    `slow_s`: where standard error is no terminal, say so often what is waited for, if that is something new.
+    If stderr is not a terminal and `slow_s` is set, the current step is printed every `slow_s` seconds, provided that
+    it has changed.
     """
     if not sys.stderr.isatty():
         with _slow_steps(slow_s) if slow_s else nullcontext(lambda text: None) as report:
@@ -57,7 +58,7 @@ def _slow_steps(every_s: float) -> Iterator[Callable[[str], None]]:
 
 
 def with_progress(chunks: Iterable[bytes], label: str = "") -> Iterator[bytes]:
-    """Yield the chunks, and show after the label how many bytes have passed."""
+    """Yield the chunks while displaying `label` and the number of bytes transferred."""
     count = last_reported = 0
     with progress_line() as report:
         for chunk in chunks:
@@ -69,6 +70,6 @@ def with_progress(chunks: Iterable[bytes], label: str = "") -> Iterator[bytes]:
 
 
 def _truncate(text: str) -> str:
-    """Cut the line to the terminal's width, because a wrapped line could not be removed."""
+    """Truncate `text` to the terminal width, because a wrapped line cannot be erased."""
     columns = output.terminal_columns(sys.stderr)
     return text if columns is None else text[: max(0, columns - len(ELLIPSIS) - 1)]

@@ -1,8 +1,8 @@
-"""Runs the most frequent commands without click, because importing it takes longer than they do.
+"""Run the most frequent commands without click, which takes longer to import than they take to run.
 
-An agent is started this way, too, so that click does not stay in its memory.
+The agent also starts this way, so that click does not stay in its memory.
 
-Only the simplest forms are handled here. All others, `--help` and every mistake go to the whole program (program.py).
+Only the simplest forms are handled here. All other forms, including `--help` and invalid arguments, go to `program.py`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def find_quick_command(args: Sequence[str]) -> Command | None:
-    """Return a function that runs these words, None if the whole program is needed."""
+    """Return a function that runs `args` without click, or None if the full parser is needed."""
     match args:
         case ["version"] | ["--version"]:
             return _version

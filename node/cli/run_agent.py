@@ -1,4 +1,4 @@
-"""Runs this host's agent in the present process."""
+"""Run this host's agent in the current process."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from node.cli.exit_codes import CommandError
 
 
 def run_agent(path: Path, first_start: Path | None) -> None:
-    """Run the agent until SIGTERM. `first_start`: a file that exists until the node has started once."""
-    gc.disable()  # nothing of what is imported is garbage, and to look for some takes a tenth of the time
+    """Run the agent until SIGTERM. `first_start` is a marker file that exists until the node has started once."""
+    gc.disable()  # imports create no garbage, and collection would add 10% to their time
     from node.agent import agent
     from node.base.config import agent as config
     from node.ledger.protocol import LedgerCorrupt

@@ -1,4 +1,4 @@
-"""Suggests Fofoca's name for commands and options of other tools."""
+"""Suggest the Fofoca equivalent when a user types a command or option of another tool."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ COMMANDS = {
     "node ls": "fofoca nodes", "node list": "fofoca nodes", "node status": "fofoca nodes", "node drain": "fofoca drain",
     "image load": "fofoca image import", "image pull": "fofoca registry allow",
 }  # fmt: skip
-"""Commands of docker, kubectl and nomad."""
+"""Fofoca equivalents of docker, kubectl and nomad commands."""
 OPTIONS = {
     "-v": "--volume", "--mount": "--volume", "-m": "--memory", "-w": "--chdir", "--workdir": "--chdir",
     "--gpus": "--extra gpu:1", "--ulimit": "--rlimit", "-l": "--job-label", "--label": "--job-label",
@@ -35,11 +35,14 @@ OPTIONS = {
     "--concurrency-policy": "--overlap skip, queue or replace",
     "--rm": "the command without it: a task's files are always removed with the task",
 }  # fmt: skip
-"""Options of docker run, and of kubectl for a CronJob."""
+"""Fofoca equivalents of options of `docker run` and of kubectl's CronJob.
+
+Each value completes the sentence "Use ...".
+"""
 
 
 def find_equivalent(path: str, word: str) -> str:
-    """Return Fofoca's name for a command or option that was typed at `path`, "" for an unknown word."""
+    """Return the Fofoca equivalent of a command or option typed after the command `path`, or "" if there is none."""
     if word.startswith("-"):
         return OPTIONS.get(word, "")
     command = COMMANDS.get(" ".join([*path.split()[1:], word]))

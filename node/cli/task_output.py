@@ -1,7 +1,8 @@
-"""Prints what tasks write, complete and in order; what is missing is reported.
+"""Print task output completely and in order, and report any gaps.
 
-If the reader of a stream is slow, the nodes are told, so that the tasks' commands wait. With `held` (this command made
-the job) they wait for as long as it takes, else only while anything is read at all.
+A slow reader applies backpressure: the client keeps notifying the nodes, which make the tasks' commands wait. If this
+command submitted the job (`Stream.held`), the commands wait indefinitely. Otherwise they wait only while the reader
+makes progress.
 """
 
 from __future__ import annotations
@@ -24,18 +25,18 @@ FOLLOW_WAIT_S = 10.0
 POLL_INTERVAL_S = 0.2
 PREFIX_LINE_BYTES_MAX = 64 * 1024
 KEEPALIVE_INTERVAL_S = 4.0
-"""How often nodes are told of a slow reader: well within the time for which a command waits."""
+"""The interval between notifications about a slow reader. It is well below the time for which a command waits."""
 RESUME_TIMEOUT_S = 20.0
-"""How long to ask for the rest of the output when an agent ends midway: others, and the same one again."""
+"""How long to retry, on the same agent or another, when an agent stops in the middle of the output."""
 
 
 def follow_all(streams: Sequence[Stream]) -> None:
-    """Print what tasks write until they have ended. After an error it can be called again, and continues."""
+    """Print the streams until all have ended. After an error, call it again to resume."""
     active = [stream for stream in streams if not stream.ended]
     while active:
         for stream in active:
             stream.together = active
-        # A single stream is a long poll; several are polled in turn.
+        # Long-poll a single stream. Poll multiple streams in turn.
         wait_s = FOLLOW_WAIT_S if len(active) == 1 else None
         progressed = [stream.copy(wait_s) for stream in active]
         for stream in active:
@@ -47,7 +48,7 @@ def follow_all(streams: Sequence[Stream]) -> None:
 
 
 def follow_with_retries(streams: Sequence[Stream]) -> None:
-    """Like `follow_all`, but continue across restarts of agents. Output that stays unavailable is reported."""
+    """Like `follow_all`, but retry across agent restarts. Output that remains unavailable is reported on stderr."""
     while any(not stream.ended for stream in streams):
         try:
             follow_all(streams)
@@ -61,17 +62,13 @@ def follow_with_retries(streams: Sequence[Stream]) -> None:
 
 
 def last_response_time(streams: Iterable[Stream]) -> float | None:
-    """Return the time of a node's last answer; None if there was none."""
+    """Return the monotonic time of the latest response for any of the streams, or None if there was none."""
     return max((each.last_response_at for each in streams if each.last_response_at is not None), default=None)
 
 
 @dataclass
 class Stream:
-    """One output of one task, and how much of it has been printed.
-
-    `attempt`: 0 is the newest that wrote anything. `alone`: print no later attempts. `incomplete`: something is
-    missing. `others`: the other streams of the same command.
-    """
+    """One output stream of a task, and the position up to which it has been printed."""
 
     agents: Agents
     job_id: int
@@ -80,21 +77,26 @@ class Stream:
     prefixed: bool
     descriptor: int = 1
     attempt: int | str = 0
+    """The attempt to read. 0 selects the newest attempt that wrote any output."""
     alone: bool = False
+    """If true, later attempts are not printed."""
     held: bool = False
+    """If true, the task's command waits for the reader even while the reader makes no progress."""
     offset: int = 0
     size: int | None = None
     newest: int = 0
     ended: bool = False
     incomplete: bool = False
+    """True if some output is missing."""
     last_response_at: float | None = None
     together: Sequence[Stream] = ()
     others: Sequence[Stream] = field(default=(), repr=False, compare=False)
+    """The other streams printed by the same command."""
     given_up: bool = False
     _partial_line: bytes = field(default=b"", repr=False)
 
     def copy(self, wait_s: float | None) -> bool:
-        """Print the next piece; False if there is nothing more for now."""
+        """Print the next chunk. Return False if no more output is available yet."""
         before = self.attempt, self.offset
         response = self._request(CHUNK_BYTES, wait_s)
         self.last_response_at = time.monotonic()
@@ -110,7 +112,7 @@ class Stream:
         return bool(response.body)
 
     def copy_existing(self) -> None:
-        """Print what there is now, and stop there even if more is written."""
+        """Print the output that exists now, and ignore output that is written meanwhile."""
         more = self.copy_next()
         size = self.size
         while more and not self.ended and (size is None or self.offset < size):
@@ -118,7 +120,7 @@ class Stream:
         self.finish()
 
     def copy_next(self) -> bool:
-        """Print the next piece of what there is, even if the agent that was asked has ended."""
+        """Print the next chunk of existing output, retrying if the agent has stopped."""
         while True:
             try:
                 return self.copy(None)
@@ -129,7 +131,10 @@ class Stream:
             time.sleep(RETRY_S)
 
     def _should_retry(self, error: AgentUnreachable | ApiProblem) -> bool:
-        """Whether a node that answered a moment ago may answer again. After one wait in vain no other is tried."""
+        """Return whether to retry because the node responded recently.
+
+        Once any stream has given up, no other stream is retried.
+        """
         agent_unreachable = isinstance(error, AgentUnreachable)
         last_response_at = last_response_time(
             each for each in (self, *self.others) if agent_unreachable or each.job_id == self.job_id
@@ -139,7 +144,10 @@ class Stream:
         return is_retryable(error, last_response_at) and time.monotonic() - last_response_at < RESUME_TIMEOUT_S
 
     def give_up(self, error: AgentUnreachable | ApiProblem) -> None:
-        """Report that the rest is not available. Raises the error if nothing was printed."""
+        """Report that the remaining output is unavailable.
+
+        Raises `error` if the request was rejected or if no stream has received a response.
+        """
         refused = isinstance(error, ApiProblem) and error.status != UNAVAILABLE
         if refused or last_response_time((self, *self.others)) is None:
             raise error
@@ -148,17 +156,17 @@ class Stream:
         self.incomplete = self.ended = self.given_up = True
 
     def finish(self) -> None:
-        """Print an unfinished last line."""
+        """Print the last line if it has no terminating newline."""
         if self._partial_line:
             self.write(self._label() + self._partial_line + b"\n")
             self._partial_line = b""
 
     def hold(self) -> None:
-        """Have the task's command wait for this reader."""
+        """Notify the node that this reader is still active, so that the task's command keeps waiting."""
         try:
             self._request(1, None)
         except (AgentUnreachable, ApiProblem):
-            return  # the next piece will tell
+            return  # the next read reports the error
 
     def _request(self, limit: int, wait_s: float | None) -> ApiResponse:
         return self.agents.get(
@@ -175,7 +183,7 @@ class Stream:
         )
 
     def _extra_query(self) -> dict[str, float]:
-        """What else is asked for."""
+        """Return additional query parameters for the log request."""
         return {}
 
     def _gaps(self, response: ApiResponse, attempt: int | str, offset: int) -> list[dict[str, Any]]:
@@ -188,7 +196,11 @@ class Stream:
         return [{"stream": self.name, "start": offset, "end": start, "why": reason, "attempt": self.attempt}]
 
     def _report_gap(self, gap: dict[str, Any]) -> None:
-        """Say that the last output on a lost node may be missing. That is no failure if another attempt followed."""
+        """Report a gap in the output on stderr.
+
+        The last output on a failed node may be missing. That does not mark the stream as incomplete if a later attempt
+        followed.
+        """
         output = gap["stream"] + (f" of task {self.task}" if self.prefixed else "")
         output += f" of attempt {gap['attempt']}" if self.newest > 1 else ""
         if gap["end"] is None:
@@ -226,10 +238,10 @@ class Stream:
 
 
 def write_with_keepalive(descriptor: int, data: bytes, keepalive: Callable[[], None], *, always: bool) -> None:
-    """Write all data, however slowly it is read, and call `meanwhile` every few seconds.
+    """Write all of `data`, however slow the reader is, and call `keepalive` every few seconds.
 
-    `always`: call it even while nothing is read. Never blocks in a write: a pipe that is ready takes PIPE_BUF bytes at
-    once.
+    If `always` is true, `keepalive` is called even while the reader makes no progress. A write never blocks, because a
+    writable pipe accepts PIPE_BUF bytes at once.
     """
     remaining, ready, done_at = memoryview(data), select.poll(), time.monotonic()
     ready.register(descriptor, select.POLLOUT)

@@ -1,4 +1,4 @@
-"""Fetches all tasks of a job, because a node returns at most 10,000 at a time."""
+"""Fetch all tasks of a job page by page. A node returns at most 10,000 tasks per request."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ Job = dict[str, Any]
 
 
 def fetch_full_job(agents: Agents, path: str) -> Job:
-    """Return a job, or the chosen part of it, with all of its tasks."""
+    """Return the job at `path` with all of its selected tasks."""
     job: Job = agents.get(path).json()
     return with_all_tasks(job, lambda first: agents.get(path, first=first).json())
 
 
 def with_all_tasks(job: Job, fetch_page: Callable[[int], Job]) -> Job:
-    """Add the remaining tasks to a job; `ask_from` returns the job from its N-th task on."""
+    """Return `job` with its remaining tasks added. `fetch_page(n)` returns the job with its tasks from position `n`."""
     tasks = list(job["tasks"])
     if len(tasks) >= TASKS_PER_PAGE:
         tasks += tasks_from(len(tasks), fetch_page)
@@ -28,7 +28,7 @@ def with_all_tasks(job: Job, fetch_page: Callable[[int], Job]) -> Job:
 
 
 def tasks_from(first: int, fetch_page: Callable[[int], Job]) -> Iterator[dict[str, Any]]:
-    """Yield a job's tasks from the N-th on."""
+    """Yield a job's tasks, starting at position `first`."""
     while page := fetch_page(first)["tasks"]:
         yield from page
         first += len(page)

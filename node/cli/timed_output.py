@@ -1,6 +1,6 @@
-"""Merges the output of several tasks line by line in order of time, and follows it.
+"""Merge the output of several tasks line by line in timestamp order, and follow it.
 
-Nodes put a time stamp before each line; their clocks may differ a little.
+Each node adds timestamps to its own lines, so the order is subject to clock skew.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from node.cli.task_output import Stream, last_response_time
 TIME = re.compile(rb"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z) ")
 POLL_INTERVAL_S = 0.2
 DISCOVERY_INTERVAL_S = 1.0
-"""How often to ask for new tasks."""
+"""The interval between checks for new tasks."""
 UNREACHABLE_RETRY_S = 5.0
 
 
 class Line(NamedTuple):
-    """A line of output; `time` is empty if the node is of an earlier release."""
+    """A line of output. `time` is empty if the node runs an older release."""
 
     time: bytes
     stream: TimedStream
@@ -36,16 +36,21 @@ class Line(NamedTuple):
 
 @dataclass
 class TimedStream(Stream):
-    """One output of one task. `label`: the prefix of its lines; `lines_max`: start with this many last lines."""
+    """One output stream of a task, read as timestamped lines."""
 
     label: str = ""
+    """The prefix for each line."""
     since_unix_s: float | None = None
     lines_max: int | None = None
+    """If set, start with this many lines from the end."""
     _read: list[Line] = field(default_factory=list, repr=False)
     _retry_at_s: float = 0.0
 
     def read_if_reachable(self) -> list[Line]:
-        """Return the next lines. While a task's node or home is away there are none, and other tasks go on."""
+        """Return the next lines.
+
+        Return none while the task's node or home node is unreachable, so that other tasks can continue.
+        """
         if time.monotonic() < self._retry_at_s:
             return []
         try:
@@ -58,7 +63,7 @@ class TimedStream(Stream):
             return []
 
     def give_up(self, error: AgentUnreachable | ApiProblem) -> None:
-        """Report that the output is not available; that of other tasks may be."""
+        """Report that this task's output is unavailable. The output of other tasks may still be available."""
         unreachable = (
             error.status >= 500
             if isinstance(error, ApiProblem)
@@ -71,7 +76,7 @@ class TimedStream(Stream):
         self.incomplete = self.ended = self.given_up = True
 
     def read(self) -> list[Line]:
-        """Return the next lines; none if there are no more for now."""
+        """Return the next lines, or an empty list if none are available yet."""
         self.copy(None)
         return self._take_lines()
 
@@ -80,7 +85,7 @@ class TimedStream(Stream):
         return sorted(lines, key=lambda each: each.time) if self.name == "both" else lines
 
     def existing_lines(self) -> Iterator[Line]:
-        """Yield the lines there are now, and stop there even if more are written."""
+        """Yield the lines that exist now, and ignore lines that are written meanwhile."""
         attempt, end = self.attempt, 0
         while True:
             self.copy_next()
@@ -106,12 +111,12 @@ class TimedStream(Stream):
 
 @dataclass
 class Printer:
-    """Prints lines. `timestamps`: with their times."""
+    """Prints lines with their labels, and with their timestamps if `timestamps` is true."""
 
     timestamps: bool
 
     def print(self, lines: Iterable[Line]) -> None:
-        """Print lines, consecutive ones of the same task at once."""
+        """Print the lines, with one write for consecutive lines of the same stream."""
         for stream, group in groupby(lines, key=lambda each: each.stream):
             stream.write(b"".join(map(self._text, group)))
 
@@ -121,7 +126,7 @@ class Printer:
 
 
 def print_existing(streams: Sequence[TimedStream], printer: Printer) -> None:
-    """Print the present output in order of time, of each task only the last lines if that is wanted."""
+    """Print the existing output in timestamp order, limited to the last `lines_max` lines per task if that is set."""
     by_task = [list(group) for _, group in groupby(streams, key=lambda each: (each.job_id, each.task))]
     printer.print(heapq.merge(*map(_task_lines, by_task), key=lambda each: each.time))
 
@@ -135,9 +140,9 @@ def _task_lines(streams: Sequence[TimedStream]) -> Iterable[Line]:
 def follow(
     streams: Sequence[TimedStream], printer: Printer, poll_new_streams: Callable[[], Iterable[TimedStream] | None]
 ) -> list[TimedStream]:
-    """Print what tasks write until they have ended and no new ones come; return all.
+    """Print the streams until all have ended and no more are expected. Return all streams that were followed.
 
-    `coming` returns new ones, None once there will be no more.
+    `poll_new_streams` returns newly started streams, or None when there will be no more.
     """
     all_streams, active, last_poll_s = list(streams), list(streams), 0.0
     expect_more = True

@@ -1,4 +1,4 @@
-"""Returns this process's umask, for programs that are started elsewhere on its behalf."""
+"""Read this process's umask, so that programs started remotely on its behalf can inherit it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 
 
 def current_umask() -> int:
-    """Return the umask, which can only be read by setting it."""
+    """Return the umask. Reading it requires setting it temporarily."""
     mask = os.umask(0o077)
     os.umask(mask)
     return mask

@@ -1,7 +1,7 @@
-"""Samples how much CPU and memory each of this node's containers wants, for the scheduler to learn from.
+"""Sample the CPU and memory demand of this node's containers, for the scheduler's usage model.
 
-Samples are rare, because with hundreds of containers each takes some hundredths of a second of CPU. Nothing is missed
-in between, as the kernel's counters add up.
+Samples are infrequent, because with hundreds of containers each costs tens of milliseconds of CPU. Nothing is missed in
+between, because the kernel's counters are cumulative.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ INTERVAL_S = 30.0
 
 
 class DemandSampler:
-    """Samples one node. `containers`: what each running one has wanted since its start."""
+    """Samples the containers of one node. `containers` returns each running container's cumulative demand."""
 
     def __init__(self, containers: Callable[[], Mapping[str, Demand]], interval_s: float = INTERVAL_S) -> None:
         self._containers = containers
@@ -27,7 +27,7 @@ class DemandSampler:
         self._sampled_s = trio.current_time()
 
     def sample(self) -> tuple[TaskUse, ...] | None:
-        """Return what those wanted that have run since the sample before; None if that was just now."""
+        """Return the demand of the containers that ran throughout the last interval, or None if no sample is due."""
         elapsed_s = trio.current_time() - self._sampled_s
         if elapsed_s < self._interval_s:
             return None

@@ -1,7 +1,8 @@
-"""Decides whether this node's disk has room for new work: not below a reserve, nor while it refuses writes.
+"""Decide whether this node's disk can take new work, and describe the reason if it cannot.
 
-Owns the words for it. May not know: what fills the disk. The reserve is for what cannot be refused: output, ends,
-what the agent records; the ledger has some room of its own beyond it (node/ledger/sqlite/space_reserve.py).
+New work is rejected while free space is below a reserve or the disk refuses writes. The reserve is for writes that
+cannot be refused: task output, results and the agent's records. The ledger has an additional reserve of its own (see
+node/ledger/sqlite/space_reserve.py).
 """
 
 from __future__ import annotations
@@ -16,13 +17,13 @@ from node.base.errors import DiskFull, LedgerUnreachable, NodeError
 from node.ledger.sqlite.space_reserve import SpaceReserve
 
 INODES_MIN = 4096
-"""So many more files must be possible: millions of empty ones fill a disk as well, with room left in bytes."""
+"""Minimum number of free inodes. Millions of empty files can fill a disk that still has free bytes."""
 
 log = logs.get("disk")
 
 
 class DiskSpace:
-    """Checks the file system of one folder."""
+    """Checks the file system that contains one directory."""
 
     def __init__(
         self,
@@ -36,10 +37,10 @@ class DiskSpace:
         self._reserve_bytes = reserve_bytes
         self._reserve = reserve
         self.fault = ""
-        """Why it could take nothing when it was looked at last, in words that go with the node's name."""
+        """The fault found by the last check, as a phrase to follow the node's name, or ""."""
 
     def check(self) -> bool:
-        """Whether it can take new work now; a change is logged."""
+        """Return whether the disk can take new work now. A change is logged."""
         fault, detail = self._probe()
         if bool(fault) != bool(self.fault):
             if fault:
@@ -61,7 +62,7 @@ class DiskSpace:
         return "its disk is full" if shortage else "", shortage
 
     def require(self) -> None:
-        """Raises DiskFull."""
+        """Raise DiskFull if the disk cannot take new work."""
         if self.fault and not self.fault.endswith("full"):
             raise DiskFull(f"This node is not accepting new work: {self.fault}. Use another node.")
         shortage = self._shortage() or (
@@ -76,21 +77,21 @@ class DiskSpace:
         if free < self._reserve_bytes:
             reserve_text = f"resources.reserve_disk_bytes reserves {self._reserve_bytes}"
             return f"{free} bytes free in {self._directory}, {reserve_text}"
-        if space.f_files and space.f_favail < INODES_MIN:  # some file systems don't count them
+        if space.f_files and space.f_favail < INODES_MIN:  # some file systems do not count inodes
             return f"{space.f_favail} inodes free in {self._directory}, {INODES_MIN} required"
         return ""
 
 
 class NewWorkCheck:
-    """Whether this node can take new work. Running tasks go on in any case."""
+    """Checks whether this node can take new work. Running tasks continue regardless."""
 
     def __init__(self, disk: DiskSpace, ledger_error: Callable[[], NodeError | None]) -> None:
-        """`trouble`: why the ledger takes nothing just now."""
+        """Create the check. `ledger_error` returns the error that currently blocks ledger writes, or None."""
         self._disk = disk
         self._ledger_error = ledger_error
 
     def check(self) -> str:
-        """Return why it can't now, in words that go with the node's name; "" if it can."""
+        """Return the reason why the node cannot take new work, as a phrase to follow its name, or ""."""
         if not self._disk.check():
             return self._disk.fault
         ledger_error = self._ledger_error()
@@ -101,7 +102,7 @@ class NewWorkCheck:
         return str(ledger_error or "")
 
     def require(self) -> None:
-        """Raises DiskFull or LedgerAway."""
+        """Raise an error if the disk is full or the ledger is unreachable."""
         if (ledger_error := self._ledger_error()) is not None:
             raise ledger_error
         self._disk.require()

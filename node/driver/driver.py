@@ -1,11 +1,12 @@
-"""Drives the node's scheduler: commits its decisions to the ledger, then carries them out.
+"""Drive the node's scheduler: commit its decisions to the ledger, then carry them out.
 
-Outcomes are queued as the scheduler returns them, and committed to the ledger in batches (group commit). Only then are
-their actions carried out, in order, and the callers answered. The runner hears of containers to start before the
-commit, to prepare them meanwhile. Events may be posted at any time, also by actions.
+Outcomes are queued as the scheduler returns them and are committed in batches (group commit). Only then are their
+actions performed, in order, and their callers released. Container starts are announced before the commit, so that they
+can be prepared meanwhile. Events can be posted at any time, including from actions.
 
-A ledger that can't be written ends the agent, and so does a machine that fails in the middle of an event: either would
-run ahead of what a restart remembers. Containers run on, and the restarted agent takes them over.
+A failed ledger write stops the agent, and so does a scheduler bug in the middle of an event. In both cases the
+in-memory state would be ahead of the state that a restart recovers. Containers continue to run, and the restarted agent
+takes them over.
 """
 
 from __future__ import annotations
@@ -42,48 +43,50 @@ from scheduler.model.task import Allocation
 
 OUTCOMES_PER_COMMIT_MAX = 256
 CHANGES_PER_COMMIT_MAX = 10_000
-"""No outcome joins a batch that has more; a single larger outcome is a batch of its own."""
+"""Maximum number of changes per batch. A single larger outcome forms its own batch."""
 BYTES_PER_COMMIT_MAX = 16 << 20
 BACKLOG_MAX = 10_000
-"""When more outcomes wait for the disk, answers to other nodes' messages are delayed until there are fewer."""
+"""When more outcomes than this wait for the disk, responses to other nodes are delayed as backpressure."""
 
 YIELD_AFTER_S = 0.005
-"""How long a batch's actions are carried out before other tasks of the agent get a turn."""
+"""Maximum time spent performing a batch's actions before yielding to the agent's other tasks."""
 WRITE_ERROR_POLL_S = 2.0
 EXPECTED_MAX = 4
-"""How many containers of a batch are announced before it is written. More would only wait for their turn."""
+"""Maximum number of container starts announced before a batch is committed. Any more would only queue."""
 GATHER_S = 0.02
-"""The interval at which events of containers are gathered when there are many. A single one is passed on at once."""
+"""The interval over which container events are batched when there are many. An isolated event is passed on at once."""
 
 log = logs.get("effects")
 
 
 @dataclass(slots=True)
 class _PendingOutcome:
-    """An outcome on its way through the ledger; `done` is set once it is durable."""
+    """An outcome that is waiting to be committed. `done` is set once it is durable."""
 
     outcome: Outcome
     done: trio.Event | None = field(default=None)
     withdrawn: frozenset[int] = frozenset()
-    """Jobs that are ended by it: from here on nobody speaks of starting them."""
+    """The jobs that this outcome withdraws. Until it is applied, messages that would start them are suppressed."""
     refusal: NodeError | None = None
-    """Why a submission is not taken after all, though it will be written."""
+    """The error with which a submission is rejected, even though its outcome will still be written."""
 
     @property
     def job_ids(self) -> set[object]:
-        """The ids that a submission's client would be told."""
+        """The job IDs that the submitting client would receive."""
         result = self.outcome.answer
         return set(result) if isinstance(result, list) else {result}
 
 
 class SchedulerDriver:
-    """Connects one node's scheduler with its ledger and with the parts that carry out its actions."""
+    """Connects one node's scheduler to its ledger and to the components that perform its actions."""
 
     def __init__(
         self, machine: Scheduler, ledger: Ledger | None, write_error: Callable[[], NodeError | None] = lambda: None
     ) -> None:
-        """`ledger`: None for a machine that is only asked. `stuck`: why the ledger waits, perhaps for long (for room on
-        its disk, for etcd).
+        """Create the driver. `ledger` is None for a scheduler that is only queried.
+
+        `write_error` returns the error that is blocking the ledger, possibly for a long time, such as a full disk or an
+        unreachable etcd.
         """
         self.machine = machine
         self._write_error = write_error
@@ -97,13 +100,13 @@ class SchedulerDriver:
         self._wake = trio.Event()
         self._caught_up = trio.Event()
         self._timer_scope = trio.CancelScope()
-        """The scope of the wait for the scheduler's next timer. Moving its deadline needs no wake-up."""
+        """The cancel scope of the wait for the scheduler's next timer. Moving its deadline does not wake the task."""
         self.timings = Timings()
 
     def post(self, event: Event) -> None:
-        """Tell the machine; what follows is carried out soon. For events that come from no user.
+        """Pass an event that does not come from a user to the scheduler, and queue its outcome.
 
-        What another node got wrong changes nothing here and is logged.
+        An event that the scheduler rejects, such as bad input from another node, is logged and changes nothing.
         """
         self.timings.on_event(trio.current_time(), event)
         try:
@@ -113,20 +116,20 @@ class SchedulerDriver:
         else:
             if outcome.changes or outcome.actions or outcome.notices:
                 self.enqueue(outcome)
-            else:  # as after most of what others gossip: nobody is woken for nothing
+            else:  # usual for gossip: avoid a needless wakeup
                 self._timer_scope.deadline = self._due_s()
 
     def container_changed(self, event: ContainerEvent) -> None:
-        """Tell the machine what a container did, together with what others do at about the same time."""
+        """Queue a container event, to be passed to the scheduler together with others from about the same time."""
         self.timings.on_event(trio.current_time(), event)
         self._containers.append(event)
         self._containers_changed.set()
 
     def received(self, sender: str, *messages: bytes) -> trio.Event | None:
-        """Pass on what another node's machine, or our own, has said at once: as one event, for one answer to all.
+        """Pass a batch of messages from one node, possibly this one, to the scheduler as a single event.
 
-        A message that can't be read keeps none of the others from being heard. Returns what is set once a reply has
-        been carried out; None where the machine has none for the sender.
+        An undecodable message does not block the others. Return an event that is set once the reply to `sender` has
+        been sent, or None if there is no reply.
         """
         try:
             outcome = self._handle(MessagesReceived(sender, messages[0], messages[1:]))
@@ -140,10 +143,11 @@ class SchedulerDriver:
         return self.enqueue(outcome, trio.Event() if replies_here else None).done
 
     async def request(self, event: Event) -> object:
-        """Tell the machine and wait until what it decided is durable; return its answer.
+        """Pass an event to the scheduler, and return its result once the outcome is durable.
 
-        Raises SchedulerError, with nothing changed, when the machine refuses the event; DiskFull or LedgerAway where it
-        can't be written now. Then jobs are not taken, and never run; anything else stays decided, and is carried out.
+        Raises SchedulerError without changing anything if the scheduler rejects the event. Raises the ledger's error if
+        the disk is full or etcd is unreachable. Submitted jobs are then withdrawn and never run, while any other
+        decision stands and is carried out later.
         """
         pending = self.enqueue(self._handle(event), done=trio.Event())
         if not isinstance(event, SubmitJob | SubmitJobs):
@@ -165,7 +169,7 @@ class SchedulerDriver:
         self.enqueue(self._handle(event))
 
     async def _wait_durable(self, pending: _PendingOutcome) -> NodeError | None:
-        """Return None once it is durable; or why it can't be for now."""
+        """Wait for an outcome. Return None once it is durable, or the error that is blocking the ledger."""
         assert pending.done is not None
         while not pending.done.is_set():
             with trio.move_on_after(WRITE_ERROR_POLL_S):
@@ -175,8 +179,9 @@ class SchedulerDriver:
         return None
 
     def _withdraw(self, submission: _PendingOutcome, error: NodeError) -> None:
-        """End the jobs that an event made. A repeated submission with the same key made none, and must not get their
-        ids.
+        """Withdraw the jobs that a submission created.
+
+        A repeated submission with the same key created none, but is rejected too so that it does not get their IDs.
         """
         created = frozenset(
             int(each.key)
@@ -191,7 +196,7 @@ class SchedulerDriver:
             self.enqueue(self._handle(WithdrawJobs(tuple(sorted(created))))).withdrawn = created
 
     def enqueue(self, outcome: Outcome, done: trio.Event | None = None) -> _PendingOutcome:
-        """Queue an outcome of the machine (also that of its restoring) for the ledger and the world."""
+        """Queue an outcome of the scheduler, including that of a restore, to be committed and carried out."""
         pending = _PendingOutcome(outcome, done)
         self._queue.append(pending)
         self._wake.set()
@@ -204,10 +209,11 @@ class SchedulerDriver:
         emit: Callable[[Sequence[Notice]], None] = lambda notices: None,
         expect: Callable[[Allocation], None] = lambda allocation: None,
     ) -> None:
-        """Carry out outcomes and wake the machine at its times, until cancelled; LedgerError ends it.
+        """Commit and carry out outcomes and run the scheduler's timers until cancelled. Raises LedgerError if a commit
+        fails.
 
-        `tell`: what happened, once it is durable. `expect`: a StartContainer follows as soon as the ledger knows it;
-        never, if that fails.
+        `emit` receives notices once they are durable. `expect` announces an allocation whose `StartContainer` follows
+        after the commit, unless the commit fails.
         """
         self._perform, self._emit, self._expect = perform, emit, expect
         async with trio.open_nursery() as nursery:
@@ -216,19 +222,19 @@ class SchedulerDriver:
             nursery.start_soon(self._batch_container_events)
 
     async def flush(self) -> None:
-        """Wait until everything queued so far is durable and carried out."""
+        """Wait until everything queued so far is durable and has been carried out."""
         self._post_container_events()
         done = trio.Event()
         self.enqueue(Outcome(), done)
         await done.wait()
 
     async def wait_for_backlog(self) -> None:
-        """Wait while too many events are queued. For sources of events that have no bound of their own."""
+        """Wait while too many outcomes are queued. Event sources without a limit of their own must call this."""
         while len(self._queue) > BACKLOG_MAX:
             await self._caught_up.wait()
 
     def _handle(self, event: Event) -> Outcome:
-        """Tell the machine. After a bug in the middle of an event its memory is no longer what the ledger says."""
+        """Pass an event to the scheduler. A bug stops the driver, because memory no longer matches the ledger."""
         try:
             return self.machine.handle(trio.current_time(), event)
         except SchedulerError:

@@ -1,8 +1,10 @@
-"""Remembers on disk all homes this node ever heard of, so that no job id is used twice.
+"""Persist every home node that this node has ever seen, so that no job ID is issued twice.
 
-Each is a name, the number that its ids end in, and the timeline that it began with them. A node that joins copies the
-list from the others, so it is only lost with all nodes at once. `complete`: it has every home since the cluster's first
-node; one that was begun in the middle may lack some. Does not choose numbers.
+Each entry has a name, the number that the node's job IDs end in, and the timeline that it used with that number. A
+joining node copies the registry from the others, so it is lost only if all nodes are lost at once.
+
+`complete` means that the registry covers every home node since the cluster's first. One that was started later may have
+gaps. This module does not choose numbers.
 """
 
 from __future__ import annotations
@@ -20,13 +22,13 @@ from node.base.host.set_aside import set_aside_if_damaged
 HOMES_MAX = 30_000
 RETRY_S = 10.0
 WRITE_PAUSE_S_PER_HOME = 0.0002
-"""Where thousands join at once, the list is not written for each of them."""
+"""Pause after a write, per entry, so that thousands of simultaneous joins do not cause one write each."""
 
 log = logs.get("members")
 
 
 class RegisteredHome(msgspec.Struct, frozen=True, array_like=True):
-    """A home, and when it was last heard of. `timeline` is empty for one of the first release."""
+    """A home node and the time it was last seen. `timeline` is empty for a node on the first release."""
 
     name: str
     number: int
@@ -43,7 +45,7 @@ decode = msgspec.msgpack.Decoder(HomeList).decode
 
 
 class HomeRegistry:
-    """In a file that is replaced as a whole; a broken one counts as none."""
+    """The registry of home nodes, stored in a file that is replaced atomically. A damaged file is ignored."""
 
     def __init__(self, path: Path | None) -> None:
         self._path = path
@@ -68,7 +70,7 @@ class HomeRegistry:
         self._note(RegisteredHome(name, number, timeline, int(unix_s)))
 
     def _note(self, home: RegisteredHome) -> None:
-        """The longest silent ones go first."""
+        """Add or refresh an entry. If the registry is full, the least recently seen entry is evicted."""
         key = (home.name, home.number, home.timeline)
         old = self._homes.get(key)
         if old is None:
@@ -80,11 +82,11 @@ class HomeRegistry:
             self.complete = False
 
     def numbers(self, me: str) -> list[int]:
-        """Return the numbers that others have or had, the longest silent one first."""
+        """Return the numbers that other nodes have or had, the least recently seen first."""
         return [each.number for each in sorted(self._homes.values(), key=lambda each: each.unix_s) if each.name != me]
 
     def holder(self, number: int, except_timeline: str = "-") -> str:
-        """Return the home that gave out job ids under this number in another timeline than `but`, "" for none."""
+        """Return the home node that issued job IDs under `number` in a timeline other than `except_timeline`, or ""."""
         names = (
             each.name for each in self._homes.values() if each.number == number and each.timeline != except_timeline
         )
@@ -97,7 +99,7 @@ class HomeRegistry:
         return msgspec.msgpack.encode(HomeList(self.complete, tuple(self._homes.values())))
 
     async def persist_forever(self) -> None:
-        """Write the list whenever a home is new, until cancelled. Failed writes are repeated."""
+        """Write the registry whenever an entry is added, until cancelled. Failed writes are retried."""
         while self._path is not None:
             await self._changed.wait()
             self._changed = trio.Event()

@@ -1,6 +1,6 @@
-"""The API's access to the scheduler: jobs of this home, and the state of the cluster.
+"""The API's interface to the scheduler, for this home node's jobs and the cluster's state.
 
-Adds what the scheduler can't know: the image that a name means today, sealed secrets, and waiting clients.
+It adds the steps that need I/O: resolving image names, encrypting secrets and waking waiting clients.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from scheduler.settings.job_policy import NODE
 
 
 class HomeService:
-    """Jobs of this home, and nodes as this one sees them."""
+    """Submits, queries and updates the jobs of this home node."""
 
     def __init__(
         self,
@@ -51,10 +51,10 @@ class HomeService:
         volumes: UserVolumes | None = None,
         require_space: Callable[[], None] = lambda: None,
     ) -> None:
-        """`require_space` raises DiskFull where nothing new can be kept."""
+        """Create the service. `require_space` must raise DiskFull if no new work can be stored."""
         self.machine = driver.machine
         self.request: Callable[[Event], Awaitable[Any]] = driver.request
-        """Gives the machine an order that needs nothing added, and returns its answer once that is durable."""
+        """Passes an event to the scheduler unchanged, and returns its result once that is durable."""
         self._dry_run = driver.dry_run
         self._images = images
         self._secrets = secrets
@@ -64,10 +64,10 @@ class HomeService:
         self._waiting: dict[int, ParkingLot] = defaultdict(ParkingLot)
 
     async def submit(self, owner: str, spec: JobSpec, key: str = "") -> int:
-        """Take a job; once this returns its id, the job survives this node's crash.
+        """Submit a job and return its ID. From then on the job survives a crash of this node.
 
-        A second submission of the same owner and `key` gets the first one's id. Raises InvalidSpec, UnknownImage,
-        InvalidValue or DiskFull with nothing changed.
+        A repeated submission with the same owner and `key` returns the first ID. Raises InvalidSpec, UnknownImage,
+        InvalidValue or DiskFull without changing anything.
         """
         self._require_space_for(owner, key)
         event = SubmitJob(owner, await self.resolve_spec(owner, spec), time.time(), key)
@@ -79,16 +79,19 @@ class HomeService:
         return job_id
 
     def _require_space_for(self, owner: str, key: str) -> None:
-        """A repeated submission is answered even when space is short. Otherwise the client would ask another node,
-        which would run the job too.
+        """Require disk space unless the submission is a repeat.
+
+        If a repeat were rejected, the client would try another node, which would run the job a second time.
         """
         if not self.machine.has_submission(owner, key):
             self._require_space()
 
     async def resolve_spec(self, owner: str, spec: JobSpec, existing: JobSpec | None = None) -> JobSpec:
-        """Return the spec as this node's machine takes it: the image resolved, secrets sealed. UnknownImage.
+        """Return `spec` with its image resolved, its secrets encrypted and its volumes assigned. May raise
+        UnknownImage.
 
-        Secrets that are those of the `known` spec are sealed as they are there, and an image that was found stays.
+        If `existing` is given, unchanged secrets retain their ciphertext, and an already resolved image is left as it
+        is.
         """
         if existing is None or not spec.image_digest:
             spec = await self._resolve_image(spec)
@@ -114,10 +117,10 @@ class HomeService:
         return planned
 
     async def submit_all(self, owner: str, specs: Sequence[JobSpec], key: str = "") -> list[int]:
-        """Take a list of jobs, all or none; once this returns their ids they all survive this node's crash.
+        """Submit a list of jobs atomically and return their IDs. From then on they survive a crash of this node.
 
-        Each job's own key is `key` with its place in the list. Raises what `submit` does, the field's name beginning
-        with the place, as in `[3].cpu`.
+        Each job's idempotency key is `key` plus its index. Raises the same errors as `submit`, with the index before
+        the field name, as in `[3].cpu`.
         """
         self._require_space_for(owner, _key_of(key, 0))
         unix_s = time.time()
@@ -138,8 +141,10 @@ class HomeService:
         return ids
 
     async def set_schedule(self, schedule: Schedule, *, new: bool, test: bool, by: str) -> ScheduleView:
-        """Have a job run at the schedule's times from now on; raises what `submit` does, and NotPossible if it should
-        be `new` and is not. `test`: change nothing."""
+        """Create or update a schedule. If `test` is true, only validate it.
+
+        Raises the same errors as `submit`, and OperationNotAllowed if `new` is true and the schedule exists.
+        """
         spec = await self.resolve_spec(schedule.owner, schedule.spec)
         event = SetSchedule(msgspec.structs.replace(schedule, spec=spec), time.time(), new, test, by)
         if spec.files.personal_volumes:
@@ -155,7 +160,7 @@ class HomeService:
         return cast("ServiceView", await self.request(event))
 
     async def forecast(self, owner: str, spec: JobSpec) -> Forecast:
-        """Return what would become of a job; raises what a submission would."""
+        """Predict how a job would be scheduled. Raises the same errors as a submission."""
         self._require_space()
         spec = await self.resolve_spec(owner, spec)
         self.machine.parts.home.intake.check(SubmitJob(owner, spec, time.time()))
@@ -165,7 +170,7 @@ class HomeService:
         return self.machine.forecast(owner, spec, trio.current_time())
 
     def warnings(self, owner: str, spec: JobSpec) -> Sequence[str]:
-        """Return why a job would wait however little else ran."""
+        """Return the reasons why a job would stay pending even on an idle cluster."""
         return self.machine.warnings(owner, self._with_user_volumes(spec), trio.current_time())
 
     def _with_user_volumes(self, spec: JobSpec) -> JobSpec:
@@ -173,7 +178,7 @@ class HomeService:
         return spec if volumes is None else volumes.resolve_names(self.machine, spec)
 
     def explain(self, job_id: int) -> Explanation:
-        """Return why the job waits, or where it runs and why there."""
+        """Explain why a job is pending, or why it was placed where it runs."""
         explanation = self.machine.explain(job_id, trio.current_time())
         user_volumes = self.machine.spec(job_id).files.personal_volumes
         if not user_volumes or self._volumes is None or explanation.state is not State.PENDING:
@@ -188,9 +193,9 @@ class HomeService:
         )
 
     async def update_job(self, change: UpdateJob) -> UpdateStatus:
-        """Give a live job, or tasks of it that run, other limits; return how it went, once that is known.
+        """Change the limits of a job or some of its running tasks, and return the outcome once it is known.
 
-        Raises InvalidSpec, UnknownJob, NotPossible or ForOperators with nothing changed.
+        Raises InvalidSpec, UnknownJob, OperationNotAllowed or OperatorRequired without changing anything.
         """
         job_id, revision = change.job_id, await self.request(change)
         while not (view := self.machine.update_status(job_id)).done and view.revision == revision:
@@ -198,7 +203,7 @@ class HomeService:
         return view
 
     async def wait(self, job_id: int, wait_s: float) -> None:
-        """Return when the job is final, or after `wait_s`; UnknownJob."""
+        """Wait until a job has finished, for at most `wait_s`. Raises UnknownJob if it does not exist."""
         with trio.move_on_after(wait_s):
             while not self.machine.job_state(job_id).final:
                 await self._wait_for_change(job_id)

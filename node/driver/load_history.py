@@ -1,7 +1,8 @@
-"""Records the load of this node and of the whole cluster, also across restarts.
+"""Record the load history of this node and of the whole cluster, and persist it across restarts.
 
-Nobody is asked for it: gossip brings every node's report anyway, and in a few bytes besides how tasks ended there and
-how long the queue is. So every node knows the last week of all, also of those that are lost by now.
+No queries are needed. Gossip already carries every node's report, and a few more bytes carry its count of finished
+tasks and the queue length. Every node therefore has the cluster's history for the last week, including nodes that have
+since failed.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from scheduler.views import NodeStatus
 
 GOSSIP_KEY = "past"
 SETTLE_S = 5.0
-"""After its start an agent has not heard of all others yet, and would remember a small cluster."""
+"""Delay before the first sample. An agent that has not discovered all nodes yet would record too small a cluster."""
 SAMPLE_S = 15.0
 SAMPLES_PER_PUBLISH = 4
 SAMPLES_PER_SAVE = 20
@@ -36,7 +37,9 @@ log = logs.get("measuring")
 
 
 class LoadCounters(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """What a node says by gossip: attempts ended and failed since its agent's start, and the queue where it leads."""
+    """A node's gossiped counters: attempts finished and failed since its agent started, and the queue if it is the
+    leader.
+    """
 
     ended: int = 0
     failed: int = 0
@@ -55,7 +58,7 @@ _decode_saved = msgspec.msgpack.Decoder(_SavedHistory).decode
 
 
 class LoadHistory:
-    """The record of one node. `path`: the file that outlives the agent."""
+    """The load history recorded by one node. `path` is the file that it is saved in."""
 
     def __init__(
         self, path: Path, machine: Scheduler, gossip: GossipService, clock: Callable[[], float] = time.time
@@ -95,7 +98,7 @@ class LoadHistory:
     def _load(self, node: NodeStatus, counters: LoadCounters, before: LoadCounters) -> Load:
         report, leads = node.report, node.name == self._machine.leader
         assert report is not None
-        if counters.ended < before.ended:  # its agent was started anew
+        if counters.ended < before.ended:  # its agent has restarted
             before = LoadCounters()
         return Load(
             nodes=1,
@@ -119,7 +122,7 @@ class LoadHistory:
         )
 
     def _counters_of(self, node: str) -> LoadCounters:
-        """Return another node's last figures; nodes of older releases publish none."""
+        """Return another node's latest counters. Nodes on older releases publish none."""
         try:
             return _decode_counters(self._gossip.state_of(node).get(GOSSIP_KEY, _encode(LoadCounters())))
         except msgspec.MsgspecError:

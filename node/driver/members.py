@@ -1,7 +1,7 @@
-"""Passes gossip's news about members to the scheduler: who is there, under which number, and what they publish.
+"""Translate gossip's membership and state changes into scheduler events, and claim this node's number.
 
-Translates and decides nothing, except this node's own number, which `scheduler.model.node_numbers` chooses. A member
-counts as up for the machine once gossip says that it is alive and its card (number, API address) is known.
+The number is chosen by `scheduler.model.node_numbers`. A member counts as up for the scheduler once gossip reports it
+alive and its announcement, with its number and API address, has arrived.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ log = logs.get("members")
 
 
 class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
-    """What a node says of itself in one life: its number (a claim until settled), which life, where its API is.
+    """The identity that a node gossips during one boot.
 
-    `timelines`: those that it answers for as a home.
+    `number` is only a claim until `settled` is true. `timelines` are those that the node serves as a home node.
     """
 
     number: int
@@ -51,7 +51,7 @@ _decode_announcement = msgspec.msgpack.Decoder(NodeAnnouncement).decode
 
 
 class Members:
-    """The other nodes, kept in step in the address book (Peers) and in the machine (by `post`)."""
+    """Keeps the address book (`Peers`) and the scheduler in sync with the cluster's membership."""
 
     def __init__(
         self, me: str, gossip: GossipService, peers: Peers, api_address: str, homes: HomeRegistry | None = None
@@ -70,21 +70,23 @@ class Members:
         self._discovered = trio.Event()
         self._changed = trio.Event()
         self.number_conflict = trio.Event()
-        """Set when this node has to take another number, since an older node has the same."""
+        """Set when this node must take a new number, because an older node has the same one."""
         self._post: Callable[[Event], None] | None = None
         peers.register(HOMES_METHOD, self._on_homes)
         self._on_up: Callable[[str], None] = lambda name: None
 
     def alive(self) -> Sequence[str]:
-        """Return the names of the other nodes whose agents can be asked."""
+        """Return the names of the other nodes whose agents are reachable."""
         return list(self._up)
 
     def names(self) -> Sequence[str]:
         return [each.name for each in self._gossip.members() if each.name != self._me]
 
     def current_name(self, name: str) -> str:
-        """Return what a node that is gone is called now, if its host has another name: a timeline stays with its
-        directory."""
+        """Return the current name of a node that may have been renamed.
+
+        Its timelines identify it, as they stay with its data.
+        """
         timelines_by_node = {
             self._me: self._timelines,
             **{other: announcement.timelines for other, announcement in self._up.items()},
@@ -94,17 +96,18 @@ class Members:
             (now for now, known in timelines_by_node.items() if any(each.id in timeline_ids for each in known)), name
         )
 
-    # --- this node's number
+    # --- This node's number
 
     @property
     def number(self) -> int:
-        """This node's, once it is settled; 0 before."""
+        """This node's number, or 0 until it is settled."""
         return self._number or 0
 
     async def learn_homes(self, boot_epoch: int, timeout_s: float) -> bool:
-        """Learn from the others all homes that ever were; return whether that is all of them.
+        """Fetch the registry of home nodes from the peers, and return whether it is complete.
 
-        For a node that remembers nothing. It says so: if all nodes remember nothing, the cluster is new.
+        This is for a node without stored state, which announces that fact. If no node has stored state, the cluster is
+        new.
         """
         self.publish(0, boot_epoch, settled=False)
         with trio.move_on_after(timeout_s):
@@ -120,7 +123,7 @@ class Members:
         return self.homes.complete
 
     async def fetch_homes(self, name: str) -> None:
-        """Learn which homes a node knows; one of the first release knows none."""
+        """Merge a node's registry of home nodes into the local one. Nodes on the first release have none."""
         with suppress(PeerError, Busy, msgspec.MsgspecError):
             self.homes.merge(decode(await self._peers.call(name, HOMES_METHOD, b"", HOMES_TIMEOUT_S)))
 
@@ -128,9 +131,9 @@ class Members:
         return self.homes.encoded()
 
     async def claim_number(self, *, boot_epoch: int, seeds: bool, probe_interval_s: float, excluded: int = 0) -> int:
-        """Return the number this node takes for good; with seeds, waits until it has met another member.
+        """Claim a permanent node number other than `excluded`, and return it.
 
-        `but`: not this one.
+        With `seeds`, this first waits until another member has been discovered.
         """
         await self.wait_for_peer(seeds)
         claim = NumberClaim(unsettled=True, boot_epoch=boot_epoch, node=self._me, number=0)
@@ -144,21 +147,25 @@ class Members:
             await trio.sleep(self._settle_s(probe_interval_s))
 
     def _highest_number(self) -> int:
-        """Nodes of the first release, which say nothing of timelines, would not find the homes of higher ones."""
+        """Return the highest usable node number.
+
+        Nodes on the first release, which announce no timelines, cannot locate home nodes with long numbers.
+        """
         old = any(announcement.settled and not announcement.timelines for announcement in self._announcements.values())
         return SHORT_NUMBER_MAX if old else NODE_NUMBER_MAX
 
     async def wait_for_peer(self, seeds: bool) -> None:
-        """With seeds, wait until another member was met, however long that takes."""
+        """If `seeds` is true, wait without a timeout until another member has been discovered."""
         while seeds and not self._discovered.is_set():
             log.info("waiting for a seed to respond before choosing a node number")
             with trio.move_on_after(JOIN_LOG_S):
                 await self._discovered.wait()
 
     def _settle_s(self, probe_interval_s: float) -> float:
-        """Return how long a claim must stand: until each claim made in ignorance of it has been heard here.
+        """Return how long a claim must stand for every concurrent claim to arrive here.
 
-        That is twice the time a rumour needs to reach all, which is about a probe interval for each doubling.
+        That is twice the time that a rumour needs to reach all nodes, which is about one probe interval per doubling of
+        the cluster.
         """
         others = sum(member.name != self._me for member in self._gossip.members())
         return 2 * probe_interval_s * (1 + others.bit_length()) if others else 0.0
@@ -192,10 +199,13 @@ class Members:
             for name, announcement in self._announcements.items()
         }
 
-    # --- the others
+    # --- Other nodes
 
     def connect(self, post: Callable[[Event], None], on_up: Callable[[str], None]) -> None:
-        """From now on tell the machine, beginning with all that is known already; `appeared`: a node came up."""
+        """Start posting events to the scheduler, beginning with the current state.
+
+        `on_up` is called when a node comes up.
+        """
         self._post, self._on_up = post, on_up
         for member in self._gossip.members():
             self._sync_member(member)
@@ -247,10 +257,10 @@ class Members:
         self._wake_waiters()
 
     def _compare_number(self, other: str) -> None:
-        """Two living nodes may have the same number, if each thought that the other was gone for good. The one that
-        started last gives way.
+        """Resolve a conflict if another live node has this node's number.
 
-        A node of the first release never does.
+        This can happen if each considered the other permanently gone. The node that started last takes a new number,
+        except that a node on the first release never does.
         """
         announcement = self._announcements.get(other)
         if announcement is None or not announcement.settled or announcement.number != self._number:

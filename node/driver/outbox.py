@@ -1,14 +1,14 @@
-"""Sends the scheduler's messages to other nodes.
+"""Deliver the scheduler's messages to other nodes, and receive theirs.
 
-Each node is sent one batch at a time. Messages that come meanwhile wait and are sent together, bounded by count and
-bytes. A message that can't be delivered is dropped, because the scheduler repeats what still matters. A batch is only
-answered when this node keeps up with its messages, so that a slow disk slows down the senders.
+Each node has at most one batch in flight. Messages that arrive meanwhile form the next batch, up to a limit in count
+and bytes. Undeliverable messages are dropped, because the scheduler retransmits the ones that still matter. A batch is
+acknowledged only when this node's backlog is small, so a slow disk applies backpressure to the senders.
 
-Messages to this node itself (most of them in a small cluster) are delivered together, once the scheduler has sent all
-it has to send now, because each event makes it look at everything that may follow.
+Messages to this node itself, which are the majority in a small cluster, are delivered together after the scheduler's
+current output. Each event has a fixed cost, because the scheduler checks all possible consequences.
 
-Replies to the sender of a batch travel back with the answer, once they are durable. Otherwise half of all calls would
-only carry replies.
+Replies to a batch's sender are piggybacked on the response once they are durable. Otherwise half of all calls would
+carry only replies.
 """
 
 from __future__ import annotations
@@ -32,16 +32,17 @@ WAITING_BYTES_MAX = 32 << 20
 BATCH_BYTES_MAX = 4 << 20
 LOCAL_BATCH_MAX = 32
 REPLY_WAIT_S = 0.1
-"""How long an answer waits for replies that are not durable yet. Later ones are sent by themselves."""
+"""How long a response waits for replies to become durable. Later replies are sent separately."""
 
 log = logs.get("outbox")
 _decode = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
 class _Queue(msgspec.Struct):
-    """The messages that wait for one node. When there are too many, the oldest are dropped.
+    """The pending messages for one node. The oldest are dropped if there are too many.
 
-    `draining`: it is being sent; `answering`: how many calls of that node are being answered, and can take it along.
+    `draining` is true while a task is sending them. `responding` counts that node's open calls, whose responses can
+    carry them.
     """
 
     messages: deque[bytes] = msgspec.field(default_factory=deque)
@@ -70,15 +71,18 @@ class _Queue(msgspec.Struct):
 
 
 class MessageHandler(Protocol):
-    """Takes what a node said at once, in order; returns what is set once there is its reply, None where none comes."""
+    """Handles a batch of messages from one node, in order.
+
+    It returns an event that is set when the reply is ready, or None if there is no reply.
+    """
 
     def __call__(self, sender: str, *messages: bytes) -> trio.Event | None: ...
 
 
 class Outbox:
-    """What this node's machine says to others, and the entrance for what others' machines say to it.
+    """The message transport between this node's scheduler and those of other nodes.
 
-    `received` passes messages on to this node's machine; `wait_for_backlog` returns when more of them may come.
+    `received` passes messages to the local scheduler. `wait_for_backlog` returns when it can take more.
     """
 
     def __init__(
@@ -97,7 +101,7 @@ class Outbox:
         peers.register(METHOD, self._deliver)
 
     def send(self, to: str, message: bytes) -> None:
-        """Send soon; of what is too much for one node the oldest is dropped."""
+        """Queue a message. If too many are pending for one node, the oldest is dropped."""
         if to == self._peers.name:
             if not self._local:
                 self._nursery.start_soon(self._deliver_local)
@@ -115,7 +119,7 @@ class Outbox:
                 await trio.lowlevel.checkpoint()
 
     def _start_sending(self, to: str, queue: _Queue) -> None:
-        """Send what no answer takes along; forget a bag that is of no use any more."""
+        """Start sending a queue unless a response will carry its messages. An empty queue is deleted."""
         if queue.draining or queue.responding:
             return
         if queue.messages:
@@ -149,7 +153,7 @@ class Outbox:
             if replied is not None:
                 with trio.move_on_after(REPLY_WAIT_S):
                     await replied.wait()
-            # While others are on their way to that node, in a call of ours, these wait for them: order is kept.
+            # To preserve the order, do not piggyback messages while an outgoing call to that node is in flight.
             return msgspec.msgpack.encode([] if queue.draining else queue.next_batch())
 
     @contextmanager

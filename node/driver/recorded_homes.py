@@ -1,6 +1,6 @@
-"""Homes that are away, as their records in etcd show them, until other nodes stand in for them.
+"""Serve read-only views of unreachable home nodes from their ledgers in etcd, until another node takes over.
 
-A record goes into a machine as at its home's own start. That machine is asked, and never acts.
+A ledger is loaded into a scheduler as if its home node were starting. That scheduler is only queried and never acts.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ from scheduler.model.messages import Item, Started
 from scheduler.model.task import AllocationId, TaskRecord
 
 CACHE_S = 3.0
-"""How old an answer may be: a large record takes a second to read."""
+"""How long a loaded ledger is cached. Reading a large one takes a second."""
 READ_TIMEOUT_S = 8.0
 
 log = logs.get("records")
 
 
 class RecordedHomes:
-    """Reads the records of homes. `read` returns one, None where it is not in etcd."""
+    """Loads the ledgers of other home nodes. `read` returns a node's ledger, or None if it is not in etcd."""
 
     def __init__(
         self, read: Callable[[str], Awaitable[Content | None]], config: SchedulerConfig, images: ImageExchange
@@ -47,7 +47,7 @@ class RecordedHomes:
         self._lock = trio.Lock()
 
     async def jobs_of(self, home: str) -> HomeService | None:
-        """Return a home's jobs as they were moments ago; None where nobody but the home can tell."""
+        """Return a recent view of a home node's jobs, or None if its ledger cannot be read from etcd."""
         async with self._lock:
             if home not in self._cache:
                 self._cache[home] = await self._load(home)
@@ -74,7 +74,10 @@ class RecordedHomes:
 
 
 def _restore(machine: Scheduler, rows: Content, now: float) -> None:
-    """Take over what a record has of jobs. It does not say whether an attempt runs; on other hosts it does by now."""
+    """Load a ledger's jobs into `machine`.
+
+    The ledger does not record whether an attempt has started, so attempts on other hosts are assumed to be running.
+    """
     machine.restore(now, time.time(), {table: rows[table] for table in (JOBS, META, TASKS) if table in rows})
     started: defaultdict[str, list[Item]] = defaultdict(list)
     for key, task in read_table(rows, TASKS, TaskRecord).items():

@@ -1,6 +1,6 @@
-"""The API's access to services: those that this node keeps, and what it knows of all others.
+"""The API's interface to services, both those that this node controls and its view of the others.
 
-Adds what the scheduler can't know: the image that a name means today, ports that this host uses, and waiting clients.
+It adds the steps that need I/O: resolving image names, checking the host's ports and waking waiting clients.
 """
 
 from __future__ import annotations
@@ -24,8 +24,12 @@ from scheduler.model.spec.networking import Publish
 
 
 class ServiceControl:
-    """`ports`: what users may publish at every node, None where containers have no network; `closed`: nobody may.
-    `address_of`: the address that a service has for its life, by its key. `gateways`: where this node answers names."""
+    """Deploys and queries services.
+
+    `ports` are the ports that users may publish on every node, or None if containers have no network. `closed` are
+    ports that nobody may publish. `address_of` returns a service's stable address by its key. `gateways` are the
+    addresses at which this node serves DNS.
+    """
 
     def __init__(
         self,
@@ -55,11 +59,11 @@ class ServiceControl:
         operator: bool = False,
         by: str = "",
     ) -> ServiceView:
-        """Have a service run this from now on; durable when it returns. With `plan`, say what would happen.
+        """Deploy a service, and return once that is durable. With `plan`, only report what would happen.
 
-        `by`: the user, for events.
-
-        Raises InvalidSpec, InvalidValue, UnknownImage, NotPossible, NotPermitted with nothing changed.
+        `by` is the user named in events. Raises InvalidSpec, InvalidValue, UnknownImage, OperationNotAllowed or
+        NotPermitted
+        without changing anything.
         """
         publish = tuple(replace(each, host_port=each.host_port or each.port) for each in spec.networking.publish)
         self._check_ports(publish, operator=operator)
@@ -69,7 +73,10 @@ class ServiceControl:
         return await self._home.deploy(event)
 
     def restart_event(self, key: str, by: str) -> DeployService:
-        """Return the order to have new instances of what a service runs; UnknownService."""
+        """Return the event that replaces all instances of a service with the same specification.
+
+        May raise UnknownService.
+        """
         service, spec = self.show(key).service, self.spec_of(key)
         assert spec is not None
         return DeployService(service.owner, service.name, spec, None, None, time.time(), by=by, force_restart=True)
@@ -78,7 +85,7 @@ class ServiceControl:
         return self.machine.service(key, trio.current_time())
 
     def spec_of(self, key: str) -> JobSpec | None:
-        """Return what a service runs, or was to run last; None if there is none."""
+        """Return a service's current or most recent specification, or None if the service does not exist."""
         try:
             service = self.show(key).service
         except UnknownService:
@@ -86,11 +93,11 @@ class ServiceControl:
         return service.spec_of(service.version) or service.versions[-1].spec
 
     def all_of(self, owner: str) -> Sequence[ServiceView]:
-        """Return a user's services ("": everybody's) as this node knows them."""
+        """Return this node's view of `owner`'s services, or of all services if `owner` is empty."""
         return self.machine.services(owner, trio.current_time())
 
     async def wait(self, key: str, revision: int, wait_s: float) -> ServiceView:
-        """Return a service once there is something newer to tell than that revision, or after `wait_s`."""
+        """Return a service's status once its revision differs from `revision`, or after `wait_s`."""
         with trio.move_on_after(wait_s):
             while self.show(key).revision == revision:
                 await self._waiting[key].park()
@@ -99,17 +106,17 @@ class ServiceControl:
     def changed(self, key: str) -> None:
         self._waiting.pop(key, ParkingLot()).unpark_all()
 
-    # --- inside
+    # --- Internals
 
     def _check_ports(self, publish: Sequence[Publish], *, operator: bool) -> None:
-        """A published port is taken at every node of the cluster, also from other programs that would listen there."""
+        """Check that the ports may be published. A published port is taken on every node, even from other programs."""
         if publish and self._ports is None:
             expected = (
                 "Publishing ports requires container networking, which this node does not have. "
                 "Run `fofoca node check` on the host to find out why."
             )
             raise InvalidValue("networking.publish", publish[0].port, expected)
-        # Those of services are the agent's own, on loopback; whose they are is the machine's to judge.
+        # The agent itself listens on the services' ports on loopback. The scheduler checks which service owns those.
         busy = listening_ports(self._gateways) - self.machine.published_ports() if publish else frozenset()
         for each in publish:
             port, protocol = each.host_port, each.protocol.value

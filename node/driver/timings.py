@@ -1,6 +1,6 @@
-"""Histograms of how long things take on this node, such as starting containers and writing commits.
+"""Histograms of durations on this node, such as container starts and ledger commits.
 
-Kept here in a few numbers each, so that an agent that nobody scrapes pays for no library.
+Each is a few plain numbers, so an agent that is never scraped does not pay for a metrics library.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ STARTING_MAX = 10_000
 
 
 class Histogram:
-    """How many values were at most each bound, and their sum."""
+    """The number of values in each bucket, and their sum."""
 
     def __init__(self, bounds: Sequence[float]) -> None:
         self.bounds = bounds
@@ -34,7 +34,7 @@ class Histogram:
         self.sum += value
 
     def buckets(self) -> list[tuple[str, float]]:
-        """Return (bound, how many up to it), as Prometheus has them."""
+        """Return (upper bound, cumulative count) pairs in Prometheus format."""
         buckets, total = [], 0
         for bound, count in zip([*map(str, self.bounds), "+Inf"], self.counts, strict=True):
             total += count
@@ -55,7 +55,7 @@ class Timings:
                 self._starting.popitem(last=False)
 
     def on_event(self, now_s: float, event: Event) -> None:
-        """Take the times of events, to measure how long containers take to start."""
+        """Record the duration of a container's start when its `ContainerStarted` event arrives."""
         if isinstance(event, ContainerStarted | ContainerEnded):
             since_s = self._starting.pop(event.id, None)
             if since_s is not None and isinstance(event, ContainerStarted):
@@ -63,11 +63,11 @@ class Timings:
 
 
 class Measures(msgspec.Struct, frozen=True, kw_only=True):
-    """All that an agent counts and times, for monitoring: counters by name, and histograms."""
+    """All counters and histograms of an agent, for monitoring."""
 
     counts: Mapping[str, int] = msgspec.field(default_factory=dict)
     gossip: Mapping[str, float] = msgspec.field(default_factory=dict)
     door: Mapping[str, int] = msgspec.field(default_factory=dict)
     timings: Timings = msgspec.field(default_factory=Timings)
     pressure: Pressure | None = None
-    """In the containers, all together."""
+    """The resource pressure of all containers together."""

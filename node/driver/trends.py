@@ -1,7 +1,7 @@
-"""Trends of load and of ended tasks, over the last hours, the last day and the last week.
+"""Time series of load and finished tasks over the last hours, day and week.
 
-Each span has even steps, a bounded number of them, and each step sums up the samples that fell into it. Has no clock:
-samples come with their times.
+Each span has a fixed number of equal steps, and each step sums the samples that fall into it. This module reads no
+clock, because samples carry their own times.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import msgspec
 
 
 class Span(NamedTuple):
-    """A number of steps, each of a number of seconds."""
+    """The step length and the number of steps of a time series."""
 
     step_s: int
     steps: int
@@ -25,11 +25,7 @@ SPANS = {"hours": Span(60, 180), "day": Span(900, 96), "week": Span(3600, 168)}
 
 
 class Load(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The load at one moment, or the sum of several samples.
-
-    `waiting`: jobs in the queue, `oldest_wait_s`: for how long the oldest of them has waited; both are the leader's to
-    tell. `ended`: attempts of tasks since the sample before, `failed`: those of them that went wrong by themselves.
-    """
+    """The load at one point in time, or the sum of several samples."""
 
     nodes: int = 0
     containers: int = 0
@@ -40,16 +36,20 @@ class Load(msgspec.Struct, frozen=True, gc=False, array_like=True):
     committed_memory_bytes: int = 0
     used_memory_bytes: int = 0
     waiting: int = 0
+    """The number of queued jobs, as reported by the queue leader."""
     oldest_wait_s: int = 0
+    """How long the oldest queued job has waited, as reported by the queue leader."""
     ended: int = 0
+    """The number of attempts that finished since the previous sample."""
     failed: int = 0
+    """The number of those attempts that failed on their own."""
 
     def __add__(self, other: Load) -> Load:
         return Load(*map(add, msgspec.structs.astuple(self), msgspec.structs.astuple(other)))
 
 
 class Step(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The `number`-th step since 1970, with the sum of its samples."""
+    """The sum of the samples in step `number`, counted from the Unix epoch."""
 
     number: int
     samples: int = 0
@@ -61,10 +61,10 @@ _decode = msgspec.msgpack.Decoder(Step).decode
 
 
 class Trend:
-    """The trend of one node, or of a cluster. Steps are kept packed: a few dozen bytes each."""
+    """The time series of one node or of the cluster. Steps are stored encoded, at a few dozen bytes each."""
 
     def __init__(self, saved: Mapping[str, Sequence[bytes]] | None = None) -> None:
-        """`kept`: what `dump` returned; MsgspecError where it is damaged."""
+        """Restore a trend from `saved`, the output of `dump`. Raises MsgspecError if that is damaged."""
         self._steps = {name: deque((saved or {}).get(name, ()), span.steps) for name, span in SPANS.items()}
         for steps in self._steps.values():
             for step in steps:
@@ -74,7 +74,7 @@ class Trend:
         return {name: list(steps) for name, steps in self._steps.items()}
 
     def add(self, unix_s: float, load: Load) -> None:
-        """Take a sample. Steps of a later time go: the clock was ahead, and was set back."""
+        """Add a sample. Later steps are discarded, because they mean that the clock was set back."""
         for name, span in SPANS.items():
             steps, now = self._steps[name], Step(int(unix_s // span.step_s))
             while steps and (last := _decode(steps[-1])).number >= now.number:
@@ -83,7 +83,7 @@ class Trend:
             steps.append(_encode(Step(now.number, now.samples + 1, now.sum + load)))
 
     def steps(self, span: str, unix_s: float) -> list[Step]:
-        """Return the steps of a span that ends now; there is none for a time in which nobody took samples."""
+        """Return the steps of a span that ends at `unix_s`. Steps without samples are omitted."""
         step_s, count = SPANS[span]
         first = int(unix_s // step_s) - count + 1
         return [step for step in map(_decode, self._steps[span]) if step.number >= first]

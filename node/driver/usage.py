@@ -1,7 +1,7 @@
-"""Measures this node's capacity and use now and then, and tells the scheduler.
+"""Measure this node's capacity and usage periodically, and post them to the scheduler.
 
-`used` is what the node's own containers use where the capacity is configured (several nodes may share one machine),
-and the whole host's use where the node is the host.
+If the capacity is configured, several nodes may share a machine, so `used` covers only this node's containers.
+Otherwise it covers the whole host.
 """
 
 from __future__ import annotations
@@ -21,14 +21,18 @@ from scheduler.model.resources import Resources
 
 INTERVAL_S = 2.0
 DISK_TIMEOUT_S = 10.0
-"""How long a disk may hang before the node takes no new work."""
+"""How long the disk check may hang before the node stops accepting new work."""
 
 log = logs.get("measuring")
 
 
 class UsageMeter:
-    """Samples this node; `containers`: what each running one uses; `trouble`: why nothing new can be taken;
-    `demand`: what each container wanted, now and then; `changing`: labels that may change while the agent runs."""
+    """Measures the resources of this node.
+
+    `containers` returns the usage of each running container. `check_fault` returns the reason why the node cannot take
+    new work. `demand` returns a demand sample when one is due. `dynamic_labels` returns the labels that can change
+    while the agent runs.
+    """
 
     def __init__(
         self,
@@ -57,7 +61,7 @@ class UsageMeter:
         self._inventory = inventory
 
     async def run(self, post: Callable[[Event], None]) -> None:
-        """Post a Measured at once and then every INTERVAL_S, until cancelled; what can't be measured is left out."""
+        """Post a `ResourcesMeasured` now and every `INTERVAL_S` until cancelled. A failed measurement is skipped."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_faults)
             while True:
@@ -68,7 +72,7 @@ class UsageMeter:
                 await aligned_sleep(INTERVAL_S)
 
     async def _watch_faults(self) -> None:
-        """In a thread: a disk may hang, and the agent has to go on."""
+        """Check for faults periodically. The check runs in a thread, because a hung disk must not block the agent."""
         while True:
             self._check_started_s = trio.current_time()
             self._fault = await trio.to_thread.run_sync(self._check_fault, abandon_on_cancel=True)
@@ -76,7 +80,7 @@ class UsageMeter:
             await aligned_sleep(INTERVAL_S)
 
     def sample(self) -> ResourcesMeasured:
-        """Measure once; CPU is the mean since the sample before."""
+        """Take one measurement. CPU usage is the mean since the previous one."""
         return ResourcesMeasured(
             capacity=self._inventory.capacity,
             allocatable=self._inventory.allocatable,

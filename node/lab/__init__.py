@@ -1,19 +1,22 @@
-"""The lab: a cluster of many nodes on one machine, for trying things out, the demo and the end-to-end tests.
+"""The lab: a multi-node cluster on one machine, for experiments, the demo and the end-to-end tests.
 
-As root every node is a small host of its own: a network namespace with a bridge, joined to the others through a
-fabric namespace, and a process namespace whose first process (the keeper) starts the agent; taking the keeper away
-takes the whole host away at once, as pulling a plug would. Without root the nodes are plain processes on loopback
-ports and containers are plain processes.
+When root starts a lab, each node is a small isolated host. It has a network namespace with a bridge, connected to the
+other nodes through a fabric namespace. It also has a PID namespace whose first process, the host process, starts the
+agent. Killing the host process stops the whole node at once, like a power failure. Without root, nodes are plain
+processes on loopback ports, and tasks are plain processes too.
 
-    layout.py    names, addresses and folders: everything a lab may leave behind has a name that is known beforehand
-    state.py     lab.json: what is up, for later commands
-    network.py   namespaces, links, cuts
-    relay.py     lets this machine's shell and browser reach the nodes
-    host_process.py  the first process of a node; blackhole.py: what is left of one that is switched off
-    configuration.py  agents' configuration files, the cluster's key and the tokens
-    hosts.py     making and switching on the nodes
-    status.py    what can be seen of a lab
-    control.py   up, down, kill, start, cut, heal
-    cleanup.py   removing all traces, also of a lab that crashed
-    demo.py      the guided tour
+Start reading at `control.py`.
+
+- `control.py`: the operations up, down, kill, start, cut and heal.
+- `layout.py`: names, addresses and directories. Everything that a lab creates has a predictable name.
+- `state.py`: lab.json, the record of a running lab.
+- `network.py`: namespaces, links and partitions.
+- `relay.py`: access to the nodes from this machine's shell and browser.
+- `host_process.py`: the first process of a node.
+- `blackhole.py`: the silent replacement for a node that is powered off.
+- `configuration.py`: the agents' configuration files and the cluster key.
+- `hosts.py`: creating and starting nodes.
+- `status.py`: inspecting a running lab.
+- `cleanup.py`: removing a lab completely, even after a crash.
+- `demo.py`: the guided tour.
 """

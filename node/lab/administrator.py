@@ -1,4 +1,4 @@
-"""Makes tokens for a lab's administrator, with the lab's own key."""
+"""Create administrator tokens for a lab, signed with the lab's key."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Keeps the ports of a node silent that was switched off, in a lab without network namespaces.
+"""Hold the ports of a powered-off node without responding, in a lab that has no network namespaces.
 
-On a loopback address a missing process is *refused*, which tells the others that the host lives. A missing host is
-silent: this process takes the node's ports, and answers nothing.
+On loopback, a connection to a missing process is refused, which shows other nodes that the host is up. A failed host
+sends nothing. This process simulates that by binding the node's ports and never responding.
 
     python -m node.lab.blackhole HOST PORT...
 """
@@ -34,7 +34,7 @@ def bind_when_free(kind: socket.SocketKind, host: str, port: int) -> socket.sock
 
 
 def main(host: str, ports: list[int]) -> None:
-    """Hold the ports until killed. Connections are taken by the kernel, and never answered."""
+    """Hold the ports until killed. The kernel accepts connections, but they never receive a response."""
     held = []
     for port in ports:
         held.append(bind_when_free(socket.SOCK_DGRAM, host, port))

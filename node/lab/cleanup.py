@@ -1,8 +1,8 @@
-"""Removes all traces of a lab, also of one that crashed, was half made, or whose record is lost.
+"""Remove a lab completely, even if it crashed, was only partly created or lost its record.
 
-It works without lab.json, too: keepers are found by their command line, namespaces by their names, containers by the
-lab's cgroups. All steps may be repeated. Processes of other people's labs are never touched: root's lab has fixed
-names, and a user sees only their own processes.
+Cleanup does not need lab.json. Host processes are found by their command line, namespaces by their names, and
+containers by the lab's cgroups. Every step is idempotent. Other users' labs are never affected, because root's lab has
+fixed names and only the current user's processes are considered.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ POLL_S = 0.02
 
 
 def remove_all() -> list[str]:
-    """Remove everything; returns what could not be removed, a line each (empty: all gone)."""
+    """Remove the lab. Return one line for each item that could not be removed."""
     stop_processes([*host_process_pids(), *etcd_pids()])
     kill_containers(layout.cgroup_root())
     names = network.namespaces() if layout.is_root() else []
@@ -47,12 +47,12 @@ def _directories() -> tuple[Path, ...]:
 
 
 def _lxc_locks() -> Path:
-    """LXC keeps a lock for each container, below the name of the folder that the container is in."""
+    """Return the directory of LXC's locks for the lab's containers. Its path mirrors the containers' directory."""
     return LXC_LOCKS / str(layout.data_directory()).lstrip("/")
 
 
 def leftovers() -> Iterator[str]:
-    """What a lab has left on this machine, a line each."""
+    """Yield one line for each of the lab's processes, namespaces, cgroups and directories that still exists."""
     yield from (f"process {pid}" for pid in (*host_process_pids(), *etcd_pids()))
     if layout.is_root():
         yield from (f"network namespace {name}" for name in network.namespaces())
@@ -60,13 +60,13 @@ def leftovers() -> Iterator[str]:
     yield from (f"directory {path}" for path in _directories() if path.exists())
 
 
-# The last is what the released version called hosts' first processes: its labs may still be up.
+# The last name is the host process's module in the released version, whose labs may still be running.
 HOST_PROCESSES = {b"node.lab.host_process", b"node.lab.relay", b"node.lab.keeper"}
 
 
 def host_process_pids(directory: str = "") -> list[int]:
-    """The keepers of this lab and its relay, or the keeper of the node with this folder."""
-    # The slash keeps `fofoca-lab` from meaning `fofoca-lab-tests`.
+    """Return the PIDs of the lab's host processes and relay, or only the host process of the node in `directory`."""
+    # The slash prevents `fofoca-lab` from matching `fofoca-lab-tests`.
     prefix = os.fsencode(f"{layout.data_directory()}/")
     pids = []
     for pid in _own_pids():
@@ -79,17 +79,17 @@ def host_process_pids(directory: str = "") -> list[int]:
 
 
 def etcd_pids() -> list[int]:
-    """The members of this lab's etcd. Without namespaces they outlive their hosts' first processes."""
+    """Return the PIDs of the lab's etcd members. Without namespaces they outlive their host processes."""
     start = os.fsencode(f"--data-dir={layout.data_directory()}/")
     return [pid for pid in _own_pids() if any(word.startswith(start) for word in command_line(pid))]
 
 
 def stop_processes(roots: Iterable[int]) -> None:
+    """Kill processes and all their descendants, as in a power failure.
+
+    All of them are stopped first, so that none can react to another's death.
     """
-    Kill processes and all their descendants, as if the plug were pulled: all are stopped first, so that nobody sees
-    another one die and acts on it.
-    """
-    thaw(layout.cgroup_root())  # a frozen process dies only when it is thawed
+    thaw(layout.cgroup_root())  # a frozen process cannot die until it is thawed
     roots = set(roots)
     stopped: set[int] = set()
     while running := descendants_of(roots) - stopped:
@@ -99,7 +99,7 @@ def stop_processes(roots: Iterable[int]) -> None:
 
 
 def kill_containers(root: str) -> None:
-    """Kill whatever runs in the cgroups below `root`."""
+    """Kill all processes in the cgroups under `root`."""
     thaw(root)
     _kill_until_gone(lambda: set(_members(root)), KILL_TIMEOUT_S)
 
@@ -112,7 +112,7 @@ def thaw(root: str) -> None:
 
 
 def remove_cgroups(root: str) -> None:
-    """Remove the cgroups below `root`, deepest first; a cgroup whose last process is just going is asked again."""
+    """Remove the cgroups under `root`, deepest first. Retry while their last processes are exiting."""
     deadline = time.monotonic() + KILL_TIMEOUT_S
     while directories := _cgroup_directories(root):
         for directory in directories:
@@ -124,7 +124,7 @@ def remove_cgroups(root: str) -> None:
 
 
 def _kill_until_gone(find: Callable[[], set[int]], timeout_s: float) -> None:
-    """Kill what `find` returns until it returns nothing; new children of the killed may appear meanwhile."""
+    """Kill the processes that `find` returns until it returns none, since new children may appear in the meantime."""
     deadline = time.monotonic() + timeout_s
     while pids := find():
         _signal_all(pids, signal.SIGKILL)
@@ -173,7 +173,7 @@ def _members(root: str) -> Iterator[int]:
 
 
 def _cgroup_directories(root: str) -> list[Path]:
-    """The folders of a cgroup and all below it, deepest first, in every hierarchy of this machine; a user has none."""
+    """Return the directories of a cgroup and its descendants in all hierarchies, deepest first. Empty without root."""
     directories: list[Path] = []
     for hierarchy in cgroups.detect().hierarchies if layout.is_root() else ():
         for directory, _, _ in os.walk(hierarchy.mount / root, topdown=False):

@@ -1,6 +1,6 @@
-"""Writes the configuration files of a lab's agents, and the cluster's key.
+"""Write the configuration files of a lab's agents, and the cluster key.
 
-The timings are shorter than a real cluster's, so that a visitor sees a lost node's tasks move within seconds.
+Timeouts are shorter than in a real cluster, so that a failed node's tasks visibly move within seconds.
 """
 
 from __future__ import annotations
@@ -29,7 +29,11 @@ OWN_VOLUMES_BYTES = 4 << 30
 
 @dataclass(frozen=True)
 class NodeShape:
-    """What every node of a lab offers; ratios of None are learnt. `catalogue`: the applications that its doors know."""
+    """The resources of each lab node.
+
+    An overcommit ratio of None is learned automatically. `catalogue` lists the applications available to the node's
+    gateway.
+    """
 
     cpu_milli: int = 2000
     memory_bytes: int = 2 << 30
@@ -56,8 +60,9 @@ def endpoints(count: int, isolated: bool) -> list[NodeEndpoint]:
 
 
 def _free_ports(count: int) -> list[tuple[int, int, int, int]]:
-    """Ports for each node that nobody listens on at the moment: the second is free for UDP too, the last has one behind
-    it that is free as well.
+    """Find unused API, gossip, gateway and etcd ports for each node.
+
+    The gossip port is also free for UDP, and the port after the etcd port is free too.
     """
     ports: list[tuple[int, int, int, int]] = []
     with contextlib.ExitStack() as held:
@@ -79,7 +84,7 @@ def _free_ports(count: int) -> list[tuple[int, int, int, int]]:
 
 
 def write_hosts(nodes: Iterable[LabNode]) -> None:
-    """Write the /etc/hosts of all nodes: the machine's own, and theirs."""
+    """Write the /etc/hosts for all nodes: this machine's entries plus one for each node."""
     path = layout.data_directory() / HOSTS
     path.parent.mkdir(parents=True, exist_ok=True)
     machine_hosts = (
@@ -158,7 +163,7 @@ def _overcommit(shape: NodeShape) -> dict[str, Any]:
 
 
 def _table(name: str, values: dict[str, Any]) -> str:
-    # JSON's texts, numbers and lists of texts are TOML's too.
+    # JSON strings, numbers and lists of strings are also valid TOML.
     return "\n".join([f"[{name}]", *(f"{key} = {json.dumps(value)}" for key, value in values.items())]) + "\n"
 
 
@@ -167,5 +172,8 @@ def agent_command(node: LabNode) -> list[str]:
 
 
 def first_start(node: LabNode) -> Path:
-    """Return the file that is there while a node has never started: not on its disk, which may be emptied."""
+    """Return the marker file that exists until a node first starts.
+
+    It is outside the node's disk, which may be wiped.
+    """
     return Path(node.config).with_suffix(".new")

@@ -1,7 +1,7 @@
-"""The operations on a lab: up, down, switch a node off and on, cut and heal links.
+"""Operations on a lab: start and remove it, power nodes off and on, and cut and heal links.
 
-One operation at a time: each takes the lab's lock. Progress is reported to a callback. Errors are LabFailure with one
-line fit for people.
+Each operation takes the lab's lock, so only one runs at a time. Progress is reported to a callback. Failures raise
+LabFailure with a one-line message for the user.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ IMAGE = "busybox"
 
 
 def up(plan: LabPlan, progress: Progress) -> Lab:
-    """Start a lab and return when all nodes see each other. On failure nothing is left behind."""
+    """Start a lab and wait until all nodes see each other. On failure, everything is removed again."""
     with locked():
         _refuse_second_lab()
         if list(cleanup.leftovers()):
@@ -59,7 +59,7 @@ def up(plan: LabPlan, progress: Progress) -> Lab:
 
 
 def down(progress: Progress) -> bool:
-    """Remove the lab and all its traces; False if there was none."""
+    """Remove the lab completely. Return False if there was none."""
     with locked():
         if not list(cleanup.leftovers()):
             return False
@@ -73,24 +73,24 @@ def down(progress: Progress) -> bool:
 
 
 def kill_agent(name: str) -> None:
-    """SIGKILL the agent of a node; its containers run on."""
+    """Kill a node's agent with SIGKILL. Its containers keep running."""
     with locked():
         node = node_of(running(), name)
         require_on(node)
         os.kill(node.keeper_pid, signal.SIGUSR2)
         deadline_s = time.monotonic() + KILL_TIMEOUT_S
-        while agent_pid(node) and time.monotonic() < deadline_s:  # one that is not gone yet can't be started again
+        while agent_pid(node) and time.monotonic() < deadline_s:  # it cannot be restarted until it has exited
             time.sleep(POLL_S)
 
 
 def kill_host(name: str) -> None:
-    """Take a node away: its link, its agent and its containers, all at once. Its disk stays."""
+    """Power off a node by removing its link, agent and containers at once. Its disk is preserved."""
     with locked():
         lab = running()
         node = node_of(lab, name)
         require_on(node)
         if lab.isolated:
-            # The link goes first: nobody may hear a dying host's last words, or be refused by its empty ports.
+            # Remove the link first, so that peers receive no final packets or connection refusals from the node.
             network.unplug(node.number)
         cleanup.stop_processes([node.keeper_pid])
         cleanup.kill_containers(f"{layout.cgroup_root()}/{name}")
@@ -104,7 +104,7 @@ def kill_host(name: str) -> None:
 
 
 def start(name: str) -> bool:
-    """Bring a node back: its agent where the host still runs, else the host and its agent; whether it answers."""
+    """Restart a node's agent, and its host if that is powered off. Return whether the agent responds."""
     with locked():
         lab = running()
         node = node_of(lab, name)
@@ -115,14 +115,14 @@ def start(name: str) -> bool:
             if lab.isolated:
                 network.remove_node(node.number)
                 network.make_node(node.number)
-            Path(node.data).mkdir(mode=0o711, exist_ok=True)  # its disk may have been taken away
+            Path(node.data).mkdir(mode=0o711, exist_ok=True)  # its disk may have been deleted
             node = hosts.switch_on(node)
             state.store(lab.with_node(node))
     return wait_until_responsive(lab, node, START_TIMEOUT_S)
 
 
 def cut(name: str, others: Sequence[str]) -> list[str]:
-    """Cut the links between a node and others (all others where none is named); returns the others' names."""
+    """Cut the links between a node and `others`, by default all other nodes. Return the names of those nodes."""
     with locked():
         lab = _isolated_lab()
         node = node_of(lab, name)
@@ -140,7 +140,7 @@ def heal() -> None:
 
 
 def import_busybox(lab: Lab) -> dict[str, Any] | None:
-    """Build the image `busybox` of the machine's own static busybox and store it; None where the machine has none."""
+    """Build and import the `busybox` image from this machine's static busybox. Return None if there is none."""
     from node.base.host.errors import HostError
     from node.containers.images.busybox import build_busybox_rootfs
 
@@ -186,7 +186,7 @@ def _build(plan: LabPlan, progress: Progress) -> Lab:
     configuration.create_key()
     lab = lab._replace(token=administrator.new_token())
     for node, endpoint in zip(lab.nodes, endpoints, strict=True):
-        Path(node.data).mkdir(mode=0o711, parents=True)  # containers, being nobody here, pass through
+        Path(node.data).mkdir(mode=0o711, parents=True)  # unprivileged containers must traverse it
         configuration.write(node, endpoint, endpoints, plan.shape, lab.runtime, layout.key_path())
         lab = lab.with_node(hosts.switch_on(node))
         state.store(lab)
@@ -210,7 +210,7 @@ def _protect(lab: Lab) -> None:
 
 def _stop_agents(lab: Lab) -> None:
     on = [node for node in lab.nodes if state.is_on(node)]
-    cleanup.thaw(layout.cgroup_root())  # a namespace ends only when all in it have, and the frozen don't
+    cleanup.thaw(layout.cgroup_root())  # frozen processes would keep their namespace alive
     for node in on:
         with contextlib.suppress(ProcessLookupError):
             os.kill(node.keeper_pid, signal.SIGTERM)

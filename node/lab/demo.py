@@ -1,9 +1,7 @@
-"""
-The guided tour: three nodes on this machine share work, lose an agent, lose a host, and leave no trace.
+"""The guided tour: three nodes on this machine share work, lose an agent, lose a host, and are removed.
 
-Whatever it claims it has looked at: a claim that does not hold ends it with an error, after the lab is removed all
-the same. On a terminal the tables move; in a pipe they are printed now and then. FOFOCA_DEMO_SVG=FILE keeps what was
-shown as a picture.
+The tour verifies each claim that it prints. If a check fails, it removes the lab and exits with an error. Tables update
+live on a terminal and are printed periodically in a pipe. Set FOFOCA_DEMO_SVG=FILE to save the output as an SVG image.
 """
 
 from __future__ import annotations
@@ -42,7 +40,7 @@ COUNT = "i=0; while :; do i=$((i+1)); echo $i; sleep 0.2; done"
 
 @dataclass(frozen=True)
 class DemoJob:
-    """A job of the tour: what it asks for, and how it is meant to end."""
+    """A job in the tour, with its resource requests and expected exit code."""
 
     name: str
     cpu_milli: int
@@ -78,13 +76,13 @@ STEADY_JOBS = tuple(DemoJob(f"steady-{number}", 800, 400, COUNT) for number in (
 
 
 def run(runtime: str) -> None:
-    """Run the tour. Raises LabFailure where something it claims did not happen."""
+    """Run the tour. Raises LabFailure if a check fails."""
     picture = os.environ.get("FOFOCA_DEMO_SVG")
     console = Console(record=bool(picture), force_terminal=True if picture else None, width=92 if picture else None)
     live = console.is_terminal and not picture
     Tour(console, live, NEVER_S if picture else PRINT_INTERVAL_S).run(runtime)
     if picture:
-        # The usual template loads a font from elsewhere; a picture should need nobody.
+        # The default template loads an external font, but the image should be self-contained.
         template = re.sub(r"@font-face \{\{.*?\}\}", "", CONSOLE_SVG_FORMAT, flags=re.DOTALL)
         console.save_svg(picture, title="make demo", code_format=template)
 
@@ -99,7 +97,7 @@ class Tour:
         self._image = ""
 
     def run(self, runtime: str) -> None:
-        """All steps in order; the lab is removed whatever happens."""
+        """Run all steps in order. The lab is always removed afterwards."""
         lab = self._start_lab(runtime)
         try:
             self._import_image(lab)
@@ -157,7 +155,7 @@ class Tour:
         self._print_step(f"Start {len(STEADY_JOBS)} jobs that count indefinitely")
         board = Board(status.agents(lab))
         for job in STEADY_JOBS:
-            # All have n1 as their home, which stays: the home of a job watches over it.
+            # Submit all through n1, which stays up, because a job's home node restarts its lost tasks.
             board.watch(job.name, "n1", submit(lab, 0, job.name, job.body(self._image)))
         self._show(board, lambda: board.all_in({"running"}), MOVE_TIMEOUT_S, "the jobs to run")
         return board
@@ -210,7 +208,7 @@ class Tour:
         self._console.print(f"   {text}", highlight=False)
 
     def _show(self, board: Board, done: Callable[[], bool], timeout_s: float, awaited: str) -> None:
-        """Show the board until it is done."""
+        """Display the board until `done` returns true."""
         deadline = time.monotonic() + timeout_s
         with self._screen(board) as refresh:
             while True:
@@ -230,7 +228,7 @@ class Tour:
             with Live(console=self._console, auto_refresh=False) as live:
                 yield lambda: live.update(board.render(), refresh=True)
             return
-        # The first picture is worth a look when things have begun to move.
+        # Delay the first table until there is some activity to show.
         next_at = time.monotonic() + FIRST_PRINT_S
 
         def print_periodically() -> None:
@@ -242,7 +240,7 @@ class Tour:
         yield print_periodically
 
     def _wait_for_count(self, board: Board, name: str, more_than: int) -> int:
-        """What a counting job counts now; it must be past `more_than`."""
+        """Wait until a counting job has passed `more_than`, and return its count."""
         deadline = time.monotonic() + MOVE_TIMEOUT_S
         while True:
             count = board.last_number(name)
@@ -256,7 +254,7 @@ class Tour:
 
 
 def submit(lab: Lab, turn: int, name: str, body: dict[str, Any]) -> int:
-    """Submit a job through the turn's node; its id."""
+    """Submit a job through the nodes in rotation, and return its ID."""
     agents: Agents = status.agent_of(lab, lab.nodes[turn % len(lab.nodes)])
     try:
         return int(agents.post("/v1/jobs", body).json()["id"])
@@ -265,14 +263,14 @@ def submit(lab: Lab, turn: int, name: str, body: dict[str, Any]) -> int:
 
 
 def counting_processes(lab: Lab, name: str) -> list[int]:
-    """The shells that count on a node, as this machine numbers them."""
+    """Return the PIDs, in this machine's namespace, of the counting shells on a node."""
     node = status.node_of(lab, name)
     script = COUNT.encode()
     return sorted(pid for pid in cleanup.descendants(node.keeper_pid) if script in cleanup.command_line(pid)[2:3])
 
 
 def _find_remote_job(board: Board) -> tuple[str, str]:
-    """A job that runs on another node than its home, and that node."""
+    """Return the name and node of a job that is not running on its home node."""
     for name in board.names():
         node = board.task(name)["node"]
         if node and node != "n1":

@@ -1,7 +1,7 @@
-"""The tables of the guided tour: how full the nodes are, where the jobs run, and their results.
+"""The tables of the guided tour: node utilization, job placement and job results.
 
-A board asks the cluster when told to `look`; rendering uses what it saw last. A node that does not answer for a
-moment, as in the tour they do, leaves the last picture standing.
+`Board.refresh` queries the cluster, and rendering uses the last result. If a node is briefly unreachable, which is
+expected during the tour, the previous data is shown.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class _WatchedJob:
 
     @property
     def display_state(self) -> str:
-        """The task's state; one that has a node and does not run yet is starting there."""
+        """The task's state for display. A pending task that has a node is shown as "starting"."""
         task = self.task
         return "starting" if task["state"] == "pending" and task["node"] else str(task["state"])
 
@@ -56,7 +56,7 @@ class _WatchedJob:
 
 
 class Board:
-    """Some jobs and all nodes of a cluster, as last seen."""
+    """The last known state of all nodes and of the watched jobs."""
 
     def __init__(self, agents: Agents) -> None:
         self._agents = agents
@@ -84,7 +84,7 @@ class Board:
         return all(watched.job.get("state") in states for watched in self._jobs.values())
 
     def has_changed(self) -> bool:
-        """Whether there is news since the last call."""
+        """Return whether the displayed state has changed since the last call."""
         snapshot = [(watched.display_state, watched.task["node"]) for watched in self._jobs.values()]
         snapshot += [(node["state"], str(node["committed"])) for node in self._nodes]
         changed = snapshot != self._shown
@@ -96,16 +96,16 @@ class Board:
             watched.output = self._output(watched)
 
     def last_number(self, name: str) -> int:
-        """The last line of a counting job's output, as a number; 0 where there is none."""
+        """Return the last line of a counting job's output as a number, or 0 if there is none."""
         watched = self._jobs[name]
         with contextlib.suppress(AgentUnreachable, ApiProblem):
             watched.job = self._agents.get(f"/v1/jobs/{watched.id}").json()
-        # The last line may be half written: the one before is whole.
+        # Skip the last line, which may be incomplete.
         lines = self._output(watched).split("\n")[:-1]
         return int(lines[-1]) if lines and lines[-1].isdigit() else 0
 
     def problems(self) -> list[str]:
-        """A line for each job that is not as it should be, with the cluster's own reason."""
+        """Return one line, with the cluster's reason, for each job that is neither running nor successful."""
         lines = []
         for name, watched in self._jobs.items():
             task = watched.task
@@ -114,11 +114,11 @@ class Board:
         return lines
 
     def render(self) -> RenderableType:
-        """Nodes above, jobs below."""
+        """Render the node table above the job table."""
         return Padding(Group(self._node_table(), Text(), self._job_table()), (0, 0, 0, 3))
 
     def results(self) -> RenderableType:
-        """What the jobs wrote, and their exit codes."""
+        """Render the jobs' output and exit codes."""
         table = _table(["job", "ran on", "exit", "output"])
         for name, watched in self._jobs.items():
             code = watched.task["exit_code"]

@@ -1,4 +1,4 @@
-"""Errors of labs, in lines fit for people."""
+"""Errors of lab operations, with messages for users."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from node.base.errors import NodeError
 
 
 class LabFailure(NodeError):
-    """The lab could not do it; the message says what and why, `details` are further lines such as the end of a log."""
+    """A lab operation failed. `details` holds additional lines, such as the end of a log."""
 
     exit_code = 1
 
@@ -18,6 +18,6 @@ class LabFailure(NodeError):
 
 
 class LabMisuse(LabFailure):
-    """The caller asked for what can't be: no lab, no such node."""
+    """The request is invalid, for example because no lab is running or the node does not exist."""
 
     exit_code = 2

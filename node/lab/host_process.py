@@ -1,16 +1,20 @@
-"""The first process of a lab's node: starts the agent and bounds its log. Killing it switches the whole node off.
+"""The first process of a lab node. It starts the agent and rotates its log. Killing it powers off the whole node.
 
-As root it runs as process 1 of a process namespace of its own, in the node's network namespace and a private mount
-namespace, whose /sys shows that network (LXC looks for bridges there) and the machine's cgroups: when it is killed,
-the kernel kills everything on the node at once. There it has the node's name, and knows the others by theirs. Without
-root it is a sub-reaper: whatever the agent leaves behind stays below it in the process tree, where `lab down` finds
-it.
+With root, it runs as PID 1 of a new PID namespace, so the kernel kills every process on the node when it dies. It also
+runs in the node's network namespace and in a private mount namespace. There, /sys shows the node's network, where LXC
+looks for bridges, and the machine's cgroups. The node has its own host name and can resolve the other nodes' names.
 
-Signals: USR1 starts the agent if it is not running, USR2 kills it with SIGKILL, TERM asks it to stop and then ends
-the keeper and so the node. Only the standard library is imported: there is one keeper a node, and it should weigh
-nothing.
+Without root, it is a subreaper. Processes that the agent leaves behind remain its descendants, where `lab down` finds
+them.
 
-    python -m node.lab.host_process NETNS|- FOLDER LOG COMMAND...      prints the keeper's process id and returns
+- SIGUSR1 starts the agent if it is not running.
+- SIGUSR2 kills the agent with SIGKILL.
+- SIGTERM stops the agent gracefully and then exits, which stops the node.
+
+This module imports only the standard library, because one instance runs per node and must stay small. The command
+prints the PID of the host process and returns:
+
+    python -m node.lab.host_process NETNS|- DIRECTORY LOG COMMAND...
 """
 
 from __future__ import annotations
@@ -30,8 +34,8 @@ MNT_DETACH = 2
 PR_SET_CHILD_SUBREAPER = 36
 
 HOSTS = "hosts"
-"""The nodes' /etc/hosts, beside their folders."""
-LOG_BYTES_MAX = 4 * 1024 * 1024  # of each of two files
+"""The name of the nodes' shared /etc/hosts, which is stored next to their directories."""
+LOG_BYTES_MAX = 4 * 1024 * 1024  # for each of the two log files
 STOP_GRACE_S = 10.0
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -53,7 +57,7 @@ def enter_network(name: str) -> None:
 
 
 def set_network(descriptor: int) -> None:
-    """Move this thread into the network namespace of an open file."""
+    """Move this thread into the network namespace of an open file descriptor."""
     _check(_libc.setns(descriptor, CLONE_NEWNET), "setns")
 
 
@@ -65,7 +69,7 @@ def _mount(source: str, target: str, kind: str | None, flags: int) -> None:
 
 
 def set_node_identity(directory: Path, propagation: int = MS_SLAVE) -> None:
-    """Give this process a node's name, and the names of all nodes. `folder`: the node's; `hosts` beside it has them."""
+    """Give this process the host name of the node in `directory`, and mount the lab's hosts file on /etc/hosts."""
     _check(_libc.unshare(CLONE_NEWNS | CLONE_NEWUTS), "unshare")
     _mount("none", "/", None, MS_REC | propagation)
     name = directory.name.encode()
@@ -76,7 +80,7 @@ def set_node_identity(directory: Path, propagation: int = MS_SLAVE) -> None:
 
 
 def _private_mounts(directory: Path) -> None:
-    """A /proc of this process namespace, and a /sys of this network namespace with the machine's cgroups in it."""
+    """Mount /proc for this PID namespace, and /sys for this network namespace with the machine's cgroups in it."""
     set_node_identity(directory, MS_PRIVATE)
     aside = directory / "cgroup"
     aside.mkdir(exist_ok=True)
@@ -89,7 +93,7 @@ def _private_mounts(directory: Path) -> None:
 
 
 class BoundedLog:
-    """An append-only file with one predecessor; together never more than twice LOG_BYTES_MAX."""
+    """An append-only log with one rotated file. Together they never exceed twice `LOG_BYTES_MAX`."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -167,9 +171,7 @@ def _describe_exit(status: int) -> str:
 
 
 def _exec_agent(command: list[str], output: int) -> None:
-    """In the child: a session of its own, output to the keeper's pipe, default signals, then the agent. Does not
-    return.
-    """
+    """In the child, start a new session, redirect output, reset signals and execute the agent. Never returns."""
     try:
         os.setsid()
         signal.set_wakeup_fd(-1)
@@ -185,7 +187,7 @@ def _exec_agent(command: list[str], output: int) -> None:
 
 
 def detach() -> None:
-    """Leave nothing of the starter's behind: its terminal, its folder, its standard files."""
+    """Detach from the caller's terminal, working directory and standard streams."""
     os.setsid()
     os.chdir("/")
     null_fd = os.open("/dev/null", os.O_RDWR)
@@ -200,7 +202,7 @@ def main(arguments: list[str]) -> int:
     if isolated:
         enter_network(netns)
         _check(_libc.unshare(CLONE_NEWPID), "unshare")
-    # The pipe tells the starter whether the namespaces could be made.
+    # The child reports through this pipe if it cannot set up the namespaces.
     ready, report = os.pipe()
     pid = os.fork()
     if pid:

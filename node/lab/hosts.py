@@ -1,7 +1,7 @@
-"""Makes the hosts of a lab, and switches them on.
+"""Create the hosts of a lab and power them on.
 
-A host's keeper (host_process.py) starts its agent. Where hosts have no network of their own, one that is switched off
-leaves a silent process on its ports (blackhole.py).
+Each host's first process (`host_process.py`) starts its agent. Without network namespaces, a powered-off host leaves an
+unresponsive process on its ports (`blackhole.py`).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from node.lab.errors import LabFailure
 from node.lab.state import Lab, LabNode
 
 DETACH_TIMEOUT_S = 90.0
-"""A second, but on a very busy machine."""
+"""The timeout for starting a detached process. This takes about a second unless the machine is very busy."""
 
 
 @dataclass(frozen=True)
@@ -66,7 +66,7 @@ def _runtime(plan: LabPlan, isolated: bool) -> str:
 
 
 def can_isolate() -> bool:
-    """Whether this process may make namespaces (in an unprivileged container even root may not)."""
+    """Return whether this process may create namespaces. In an unprivileged container even root may not."""
     probe = ["unshare", "--net", "--pid", "--mount", "--fork", "mount", "-t", "sysfs", "sysfs", "/sys"]
     try:
         return subprocess.run(probe, capture_output=True, timeout=10, check=False).returncode == 0
@@ -75,8 +75,11 @@ def can_isolate() -> bool:
 
 
 def start_relay(lab: Lab) -> Lab:
-    """Let this machine's shell reach the nodes at loopback addresses; where their ports are taken it does not."""
-    # The slash is what `cleanup.keepers` looks for.
+    """Start the relay that exposes the nodes on loopback addresses.
+
+    If its ports are in use, the lab runs without it.
+    """
+    # `host_process_pids` matches the trailing slash.
     command = [sys.executable, "-m", "node.lab.relay", f"{layout.data_directory()}/", str(len(lab.nodes))]
     done = _run_detached(command, cgroups.detect().hierarchies)
     prefix = done.stdout.strip()
@@ -86,13 +89,13 @@ def start_relay(lab: Lab) -> Lab:
 
 
 def switch_on(node: LabNode) -> LabNode:
-    """Start a node's keeper, which starts its agent."""
+    """Start a node's host process, which starts the agent."""
     pid = _start_host_process(node, configuration.agent_command(node))
     return node._replace(keeper_pid=pid, keeper_start_ticks=state.start_ticks(pid))
 
 
 def start_blackhole(node: LabNode) -> None:
-    """Let the ports of a node without a network of its own behave as a missing host's."""
+    """Make the ports of a node without a network namespace behave like those of a failed host."""
     ports = [str(node.api_port), str(node.gossip_port), str(node.door_port)]
     _start_host_process(node, [sys.executable, "-m", "node.lab.blackhole", node.host, *ports])
 
@@ -106,7 +109,7 @@ def _start_host_process(node: LabNode, command: list[str]) -> int:
 
 
 def _run_detached(command: list[str], groups: Iterable[cgroups.Hierarchy]) -> subprocess.CompletedProcess[str]:
-    """Run what leaves a process behind, outside the caller's control groups."""
+    """Run a command that leaves a daemon behind, outside the caller's cgroups."""
     try:
         return subprocess.run(
             command,
@@ -124,10 +127,11 @@ def _run_detached(command: list[str], groups: Iterable[cgroups.Hierarchy]) -> su
 
 
 def _join_root_cgroups(groups: Iterable[cgroups.Hierarchy]) -> None:
-    """
-    Leave the caller's control groups, say a login session's. A keeper is process 1 of its node, and agent and LXC make
-    their groups below that one's: on v2 a session's, which holds processes, could not be divided.
+    """Leave the caller's cgroups, such as those of a login session, by joining the root cgroups.
+
+    The host process is PID 1 of its node, and the agent and LXC create their cgroups below its cgroup. With cgroup v2,
+    a session's cgroup cannot be subdivided because it contains processes.
     """
     for hierarchy in groups:
-        with contextlib.suppress(OSError):  # where it stays, the agent says what it can't do
+        with contextlib.suppress(OSError):  # on failure, the agent reports any resulting limitation
             (hierarchy.mount / "cgroup.procs").write_text("0")

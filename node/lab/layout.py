@@ -1,6 +1,6 @@
-"""Names, addresses and folders of a lab. Pure, except that it asks which user runs it.
+"""The names, addresses and directories of a lab.
 
-Every name is derived from the node's number, so that a lab can be removed without any record of it.
+Every name is derived from the node's number, so a lab can be removed without any record of it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ FABRIC_BRIDGE = "fab0"
 CONTAINERS_BRIDGE = "br0"
 NETNS_DIRECTORY = Path("/run/netns")
 LAB_NAME = re.compile(r"[a-z][a-z0-9]{0,11}", re.ASCII)
-SOCKET_PATH_BYTES_MAX = 107  # sun_path less its closing zero
+SOCKET_PATH_BYTES_MAX = 107  # sun_path without its terminating NUL
 
 
 def is_root() -> bool:
@@ -28,7 +28,7 @@ def is_root() -> bool:
 
 
 def lab_name() -> str:
-    """A user has one lab, unless FOFOCA_LAB names another: tests have their own, so that they leave a user's alone."""
+    """Return the lab's name from FOFOCA_LAB, or "" for the user's default lab. Tests set it to leave that lab alone."""
     name = os.environ.get("FOFOCA_LAB", "")
     if name and LAB_NAME.fullmatch(name) is None:
         raise InvalidValue("FOFOCA_LAB", name, "Use up to 12 lowercase letters and digits, starting with a letter.")
@@ -36,32 +36,32 @@ def lab_name() -> str:
 
 
 def resource_name() -> str:
-    """`fofoca-lab`, or `fofoca-lab-NAME`: folders and cgroups are called so."""
+    """Return the name of the lab's directories and cgroups: `fofoca-lab` or `fofoca-lab-NAME`."""
     return f"fofoca-lab-{lab_name()}" if lab_name() else "fofoca-lab"
 
 
 def state_directory() -> Path:
-    """Holds lab.json. For root it is gone after a reboot, as the namespaces are."""
+    """Return the directory that contains lab.json. For root it disappears on reboot, as the namespaces do."""
     return Path("/run") / resource_name() if is_root() else _user_directory()
 
 
 def key_path() -> Path:
-    """The cluster's keys, one file for all nodes."""
+    """Return the path of the cluster's key file, which all nodes share."""
     return state_directory() / "cluster.key"
 
 
 def data_directory() -> Path:
-    """Holds one folder a node: its disk."""
+    """Return the directory that contains each node's data directory."""
     return Path("/var/lib") / resource_name() if is_root() else _user_directory() / "nodes"
 
 
 def homes_directory() -> Path:
-    """Holds users' homes, the same ones on all nodes, as shared storage would."""
+    """Return the directory of the users' home directories. All nodes share it, to simulate shared storage."""
     return data_directory() / "homes"
 
 
 def public_sockets_directory() -> Path:
-    """Holds one folder a node, with its socket for all users of this machine: what else a lab has is closed to them."""
+    """Return the directory of the nodes' public sockets. Other users cannot access any other part of the lab."""
     return Path("/run") / f"{resource_name()}.users"
 
 
@@ -70,7 +70,7 @@ def users_socket(name: str) -> Path:
 
 
 def cgroup_root() -> str:
-    """Below it, in every hierarchy, each node has a cgroup of its name."""
+    """Return the cgroup under which each node has its own cgroup, in every hierarchy."""
     return resource_name()
 
 
@@ -84,8 +84,8 @@ def _user_directory() -> Path:
     directory = base / resource_name()
     longest = directory / "nodes" / f"n{NODES_MAX}" / "run" / "api.sock"
     if len(os.fsencode(longest)) > SOCKET_PATH_BYTES_MAX:
-        # A unix socket's path is short; a home directory's need not be.
-        import tempfile  # not at the top: it weighs more than all of this module, and every command loads it
+        # The path of a Unix socket is limited in length, and a home directory's path may be too long.
+        import tempfile  # imported lazily, because every command loads this module
 
         return Path(tempfile.gettempdir()) / f"{resource_name()}-{os.geteuid()}"
     return directory
@@ -100,12 +100,12 @@ def namespace(name: str) -> str:
 
 
 def fabric() -> str:
-    """The network namespace that joins the nodes."""
+    """Return the name of the network namespace that connects the nodes."""
     return namespace("fab")
 
 
 def is_namespace(name: str) -> bool:
-    """Whether a network namespace is one of this lab's."""
+    """Return whether a network namespace belongs to this lab."""
     return name == fabric() or re.fullmatch(re.escape(namespace("n")) + r"\d+", name) is not None
 
 
@@ -114,7 +114,7 @@ def fabric_port(number: int) -> str:
 
 
 LOOPBACKS = "127.78"
-"""Below it every lab takes a network of its own, for this machine's shell."""
+"""The loopback prefix under which each lab takes a subnet, for access from this machine's shell."""
 
 
 def underlay_address(number: int) -> str:
@@ -122,7 +122,7 @@ def underlay_address(number: int) -> str:
 
 
 def reverse_proxies(isolated: bool) -> list[str]:
-    """The networks whose requests at the lab's doors count as a front end's: the nodes' own."""
+    """Return the networks that the lab's gateways trust as reverse proxies, which are the nodes' own networks."""
     return ["10.78.0.0/24"] if isolated else ["127.0.0.0/8"]
 
 

@@ -14,7 +14,7 @@ from node.lab.errors import LabFailure
 
 @contextlib.contextmanager
 def locked() -> Iterator[None]:
-    """Hold the lab's lock: one operation at a time. The lock's file goes with the lab."""
+    """Hold the lab's lock. If the lab no longer exists afterwards, the lock file is removed."""
     path = layout.lock_path()
     path.parent.mkdir(parents=True, exist_ok=True)
     descriptor = _take_lock(path)
@@ -31,7 +31,7 @@ def _take_lock(path: Path) -> int:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            # The last holder may have removed the file: then this lock keeps nobody out.
+            # The previous holder may have unlinked the file, in which case this lock excludes no other process.
             if path.stat().st_ino == os.fstat(descriptor).st_ino:
                 return descriptor
         except BlockingIOError:

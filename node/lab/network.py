@@ -1,13 +1,13 @@
-"""Builds a lab's network as root: a namespace for each node, a bridge that joins them, and cuts between pairs.
+"""Build a lab's network as root: one namespace per node, a bridge that connects them, and partitions between nodes.
 
     fofoca-n1                       fofoca-fab
       up0   10.78.0.1/24  ------ p1 \\
       br0   10.77.1.1/24             fab0
     fofoca-n2             ------ p2 /
 
-Containers hang on br0; agents route to each other's container addresses over up0. Nothing reaches the machine's own
-network. A cut is a pair of rules of the fabric's own nftables table, so that both sides stay up and simply hear
-nothing from each other, as behind a broken switch.
+Containers attach to br0, and agents route to each other's containers over up0. No traffic reaches the machine's own
+network. A cut is a pair of drop rules in the fabric's nftables table. Both sides stay up but receive nothing from each
+other, as with a broken switch.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ COMMAND_TIMEOUT_S = 30
 
 
 class NetworkFailure(LabFailure):
-    """A network tool refused; the message is its own."""
+    """A network tool failed. The message contains its output."""
 
 
 def make_fabric() -> None:
@@ -35,8 +35,10 @@ def make_fabric() -> None:
 
 
 def make_node(number: int) -> None:
-    """The namespace of one node, wired to the fabric. Routes to the containers of others are for its agent to set, when
-    it knows whose they are: before, what they send would seem to come from the node itself, which may reach them all.
+    """Create a node's namespace and connect it to the fabric.
+
+    The agent adds the routes to other nodes' containers once it has their owners. Any earlier, traffic from containers
+    would appear to come from the node itself, which may reach all containers.
     """
     name, port = layout.namespace(layout.node_name(number)), layout.fabric_port(number)
     _ip("netns", "add", name)
@@ -56,13 +58,13 @@ def make_node(number: int) -> None:
 
 
 def unplug(number: int) -> None:
-    """Take a node's link away, if it has one."""
+    """Remove a node's link, if it has one."""
     with contextlib.suppress(NetworkFailure):
         _ip("-n", layout.fabric(), "link", "del", layout.fabric_port(number))
 
 
 def remove_node(number: int) -> None:
-    # The kernel takes a namespace apart in its own time; the link must be gone before a new one takes its name.
+    # The kernel destroys namespaces asynchronously. Remove the link first so that its name can be reused.
     unplug(number)
     remove_namespace(layout.namespace(layout.node_name(number)))
 
@@ -96,7 +98,7 @@ def cut(pairs: Iterable[tuple[int, int]]) -> None:
 
 def heal() -> None:
     if shutil.which("nft") is not None:
-        # Adding first makes the removal succeed on an uncut fabric too.
+        # Add the table first, so that deleting it succeeds even if no link was cut.
         _nft([f"add table {TABLE}", f"delete table {TABLE}"])
 
 

@@ -1,11 +1,14 @@
-"""Makes a lab's nodes reachable from this machine's shell and browser, though their addresses exist only in namespaces.
+"""Make a lab's nodes reachable from this machine's shell and browser, although their addresses exist only in
+namespaces.
 
-Node N answers at 127.78.LAB.N, with the ports that it has inside; LAB is the first number that no other lab holds.
-Loopback addresses are nobody else's, so what is meant for a lab, a token above all, never leaves the machine. A node
-sees such connections come from itself at 127.0.0.1: its request door takes them for the public's. One process for a
-lab: `lab down` finds it as it finds the nodes' first processes (cleanup.py).
+Node N is available at 127.78.LAB.N on its usual ports. LAB is the first number that no other lab uses. Loopback
+addresses ensure that traffic for a lab, and above all its token, never leaves the machine. A node sees these
+connections as coming from its own 127.0.0.1, so its gateway treats them as public requests.
 
-    python -m node.lab.relay DATA_FOLDER NODES      prints the addresses' common part once they are bound, and returns
+One relay process runs per lab, and `lab down` finds it in the same way as the host processes. The command prints the
+addresses' common prefix once they are bound, and returns:
+
+    python -m node.lab.relay DATA_DIRECTORY NODES
 """
 
 from __future__ import annotations
@@ -28,11 +31,11 @@ PORTS = (layout.API_PORT, layout.GATEWAY_PORT)
 CONNECT_TIMEOUT_S = 10.0
 
 Listeners = dict[tuple[int, int], socket.socket]
-"""By a node's number and port."""
+"""Listening sockets by node number and port."""
 
 
 def bind(nodes: int) -> tuple[str, Listeners]:
-    """Take the first free addresses, all or none; OSError if every lab's are taken."""
+    """Bind all addresses under the first free prefix. Raises OSError if no prefix is free."""
     last_error: OSError | None = None
     for lab in range(LABS_MAX):
         prefix = f"{layout.LOOPBACKS}.{lab}"
@@ -57,7 +60,10 @@ def _bind_all(prefix: str, nodes: int) -> Listeners:
 
 
 def socket_inside(number: int, original_netns: int) -> socket.socket:
-    """Make a socket of a node's network; `own`: this process's, to which it returns. OSError if the node is off."""
+    """Create a socket in a node's network namespace, and then return to the namespace `original_netns`.
+
+    Raises OSError if the node is powered off.
+    """
     enter_network(layout.namespace(layout.node_name(number)))
     try:
         inside = socket.socket()
@@ -76,7 +82,7 @@ async def _serve(listeners: Listeners) -> None:
 
 
 async def _relay(number: int, port: int, original_netns: int, outside: trio.SocketStream) -> None:
-    """Carry bytes both ways until both sides have ended, or one has broken off."""
+    """Copy bytes in both directions until both sides have closed or one has failed."""
     with suppress(OSError, trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError):
         inner = trio.socket.from_stdlib_socket(socket_inside(number, original_netns))
         with inner:
@@ -99,7 +105,7 @@ async def _copy(source: trio.SocketStream, target: trio.SocketStream, both: trio
 
 
 def main(_data: Path, nodes: int) -> int:
-    """Bind, then serve in a process of its own until it is killed."""
+    """Bind the addresses, and then serve in a detached process until it is killed."""
     try:
         prefix, listeners = bind(nodes)
     except OSError as error:

@@ -1,7 +1,7 @@
-"""Reads and writes lab.json, the record of a running lab. Nearly every command loads it: only the standard library.
+"""Read and write lab.json, the record of a running lab.
 
-The record is written before anything is made, and removed after everything is gone. Losing it loses no clean-up: see
-cleanup.py.
+Almost every command loads this module, so it uses only the standard library. The record is written before anything is
+created and removed after everything else is gone. Cleanup works even without it (see `cleanup.py`).
 """
 
 from __future__ import annotations
@@ -25,36 +25,36 @@ class LabNode(NamedTuple):
     config: str
     log: str
     netns: str  # "" without network namespaces
-    keeper_pid: int = 0  # 0: switched off
-    keeper_start_ticks: int = 0  # tells the keeper from a later process with the same pid
+    keeper_pid: int = 0  # the host process, or 0 if powered off
+    keeper_start_ticks: int = 0  # guards against PID reuse
     door_port: int = 0
-    loopback: str = ""  # where this machine's shell reaches it; "" where it can't
+    loopback: str = ""  # address for this machine's shell, or ""
 
     @property
     def api_url(self) -> str:
-        """Where its agent's API listens, for the lab's nodes."""
+        """The URL of the node's API inside the lab."""
         return f"http://{self.host}:{self.api_port}"
 
     @property
     def gateway_url(self) -> str:
-        """Where its request door listens, for the lab's nodes."""
+        """The URL of the node's gateway inside the lab."""
         return f"http://{self.host}:{self.door_port}"
 
     @property
     def outer_api_url(self) -> str:
-        """Where this machine's shell reaches its API, "" if it can't."""
+        """The URL of the node's API from this machine's shell, or "" if it is unreachable from there."""
         return f"http://{self.loopback}:{self.api_port}" if self.loopback else ""
 
     @property
     def outer_gateway_url(self) -> str:
-        """Where this machine's shell reaches its request door, "" if it can't."""
+        """The URL of the node's gateway from this machine's shell, or "" if it is unreachable from there."""
         return f"http://{self.loopback}:{self.door_port}" if self.loopback else ""
 
 
 class Lab(NamedTuple):
     runtime: str  # lxc | process
-    isolated: bool  # every node in namespaces of its own
-    token: str  # of an administrator
+    isolated: bool  # whether each node has its own namespaces
+    token: str  # an administrator token
     nodes: tuple[LabNode, ...]
     owner_uid: int
 
@@ -70,7 +70,7 @@ def path() -> Path:
 
 
 def load() -> Lab | None:
-    """The lab of this user, or None where there is none (or where its record is not readable by this user)."""
+    """Return the current user's lab, or None if there is no readable record."""
     try:
         raw: dict[str, Any] = json.loads(path().read_bytes())
         lab = Lab(**{**raw, "nodes": tuple(LabNode(**node) for node in raw["nodes"])})
@@ -80,7 +80,7 @@ def load() -> Lab | None:
 
 
 def _keys_changed() -> bool:
-    """Whether the cluster's keys are newer than the record, whose token may have ended with an old one."""
+    """Return whether the cluster's keys are newer than the record, in which case its token may be invalid."""
     try:
         return layout.key_path().stat().st_mtime_ns > path().stat().st_mtime_ns
     except OSError:
@@ -98,7 +98,7 @@ def store(lab: Lab) -> None:
 
 
 def start_ticks(pid: int) -> int:
-    """When the process started, in clock ticks since boot; 0 when there is no such process (or only its zombie)."""
+    """Return a process's start time in clock ticks since boot, or 0 if it does not exist or is a zombie."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
     except OSError:

@@ -1,4 +1,4 @@
-"""The state of a running lab: which agents run, what they answer, and what they logged."""
+"""Inspect a running lab: its agents, their view of the cluster and their logs."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ POLL_S = 0.1
 REQUEST_TIMEOUT_S = 2.0
 LOG_LINES_SHOWN = 8
 EXITED_AFTER_S = 1.0
-"""How long an agent must be missing to count as ended."""
+"""How long an agent must be missing before it counts as exited."""
 Progress = Callable[[str], None]
 
 
 def running() -> Lab:
-    """The lab that is up. Raises LabMisuse."""
+    """Return the running lab. Raises LabMisuse if there is none."""
     lab = state.load()
     if lab is None:
         raise LabMisuse("No lab is running. Start one with `fofoca lab up`.")
@@ -43,7 +43,7 @@ def require_on(node: LabNode) -> None:
 
 
 def first_on(lab: Lab) -> LabNode:
-    """Return the first node that is switched on. Raises LabMisuse."""
+    """Return the first node that is powered on. Raises LabMisuse if there is none."""
     node = next((node for node in lab.nodes if state.is_on(node)), None)
     if node is None:
         raise LabMisuse("All nodes are powered off. Start one with `fofoca lab start NODE`.")
@@ -51,7 +51,7 @@ def first_on(lab: Lab) -> LabNode:
 
 
 def agents(lab: Lab) -> Agents:
-    """All agents of the lab that are switched on, as the lab's administrator."""
+    """Return a client for all nodes that are powered on, authenticated as the lab's administrator."""
     addresses = [parse_address(f"unix://{node.api_socket}") for node in lab.nodes if state.is_on(node)]
     return Agents(addresses, lab.token)
 
@@ -61,7 +61,7 @@ def agent_of(lab: Lab, node: LabNode) -> Agents:
 
 
 def view_of(lab: Lab, node: LabNode) -> list[dict[str, Any]] | None:
-    """What one node's agent says of all nodes; None where it does not answer."""
+    """Return the node list from one node's agent, or None if the agent does not respond."""
     try:
         response = agent_of(lab, node).get("/v1/nodes", read_timeout_s=REQUEST_TIMEOUT_S).json()
     except (AgentUnreachable, ApiProblem, ValueError):
@@ -70,7 +70,7 @@ def view_of(lab: Lab, node: LabNode) -> list[dict[str, Any]] | None:
 
 
 def agent_pid(node: LabNode) -> int:
-    """The agent's process id as this machine sees it; 0 if it does not run."""
+    """Return the agent's PID in this machine's namespace, or 0 if it is not running."""
     wanted = os.fsencode(node.config)
     return next((pid for pid in cleanup.children(node.keeper_pid) if wanted in cleanup.command_line(pid)), 0)
 
@@ -84,14 +84,17 @@ def last_log_lines(node: LabNode, count: int = LOG_LINES_SHOWN) -> list[str]:
 
 
 def require_agents(nodes: Iterable[LabNode]) -> None:
-    """Raise LabFailure with the end of its log if the agent of one of these has ended."""
+    """Raise LabFailure, with the end of the log, if the agent of any of `nodes` has exited."""
     for node in nodes:
         if _has_exited(node):
             raise LabFailure(f"The agent of {node.name} exited. Its log {node.log} ends with:", last_log_lines(node))
 
 
 def wait_until_joined(lab: Lab, timeout_s: float, progress: Progress) -> None:
-    """Return when every node sees every other alive. Raises LabFailure with the log of a node that does not."""
+    """Wait until every node sees all others as alive.
+
+    On timeout, raise LabFailure with the log of a node that does not.
+    """
     deadline = time.monotonic() + timeout_s
     while True:
         waiting = [node for node in lab.nodes if not _sees_all(lab, node)]
@@ -109,7 +112,7 @@ def wait_until_joined(lab: Lab, timeout_s: float, progress: Progress) -> None:
 
 
 def wait_until_responsive(lab: Lab, node: LabNode, timeout_s: float) -> bool:
-    """Return whether a node that was started answers, as soon as that is known."""
+    """Wait for a started node to respond. Return False if its agent exits or the timeout expires."""
     deadline_s = time.monotonic() + timeout_s
     seen_s = time.monotonic()
     while view_of(lab, node) is None:
@@ -124,7 +127,7 @@ def wait_until_responsive(lab: Lab, node: LabNode, timeout_s: float) -> bool:
 def _has_exited(node: LabNode) -> bool:
     if agent_pid(node):
         return False
-    # A process that is just replacing its program has no command line for a moment.
+    # A process briefly has no command line during exec.
     time.sleep(POLL_S)
     return not agent_pid(node)
 

@@ -1,4 +1,4 @@
-"""Makes backups of this node's ledger while the agent works, as a stream of bytes. One at a time."""
+"""Stream backups of this node's ledger while the agent is running."""
 
 from __future__ import annotations
 
@@ -18,19 +18,22 @@ CopyLedger: TypeAlias = Callable[[Path, LedgerOrigin], Awaitable[None]]
 
 
 class LedgerBackups:
-    """Makes them; a copy lies in the data directory for as long as it is being written, and has no name after."""
+    """Creates ledger backups, one at a time.
+
+    Each copy is written to the data directory and is unlinked before it is streamed.
+    """
 
     def __init__(self, copy: CopyLedger, path: Path, home: str, cluster: str) -> None:
-        """`copy` writes a new file at `path`."""
+        """Set up backups. `copy` must write a copy of the ledger to a new file at `path`."""
         self._copy = copy
         self._path = path
         self._home = home
         self._cluster = cluster
-        self._path.unlink(missing_ok=True)  # an agent was killed while it made one
+        self._path.unlink(missing_ok=True)  # left by an agent killed during a backup
         self._lock = trio.Lock()
 
     async def make(self) -> AsyncGenerator[bytes, None]:
-        """Copy the ledger as it is now, and return its bytes. DiskFull, LedgerError."""
+        """Copy the current ledger and return a stream of its bytes. Raises DiskFull or LedgerError on failure."""
         async with self._lock:
             try:
                 await self._copy(self._path, origin("backup", self._home, self._cluster))

@@ -1,4 +1,4 @@
-"""Opens the ledger that the configuration names, keeps hold of it, and closes it."""
+"""Open, read and repair the ledger that the configuration specifies."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class RecordOwner(msgspec.Struct, frozen=True, kw_only=True):
-    """The home that a record belongs to, and the agent that opens it: the home's own, or a stand-in on another node."""
+    """The home node that a ledger belongs to, and the node that opens it. They differ after a failover."""
 
     cluster: str
     home: str
@@ -39,24 +39,24 @@ class RecordOwner(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ConfiguredLocator:
-    """Where a configuration says that a home's record belongs; it does not change while an agent runs."""
+    """A `RecordLocator` that follows the configuration, which does not change while the agent runs."""
 
     def __init__(self, settings: LedgerSection) -> None:
         self._settings = settings
         self.etcd = configured_etcd(settings) if settings.kind == "etcd" else None
 
     async def wait_for_move(self, current: EtcdAccess | None) -> EtcdAccess | None:
-        """See Place."""
+        """See `RecordLocator.wait_for_move`."""
         if is_same_location(current, self.etcd):
             await trio.sleep_forever()
         return self.etcd
 
     def client(self) -> EtcdClient:
-        """See Place."""
+        """See `RecordLocator.client`."""
         return make_etcd_client(self._settings)
 
     def mark_stored(self, etcd: EtcdAccess | None) -> None:
-        """Nobody else needs to know."""
+        """Do nothing, because no other node needs the location."""
 
 
 @asynccontextmanager
@@ -70,16 +70,17 @@ async def open_ledger(
     used: bool = False,
     accept_loss: bool = False,
 ) -> AsyncIterator[HomeRecord]:
-    """Open a home's record; `path` is that of its file, or of the part that stays on this host. LedgerError.
+    """Open a home node's ledger for the duration of the context. Raises LedgerError on failure.
 
-    `place`: where it belongs, by default where the configuration says. `used`: there was one here for sure.
-    `accept_loss`: begin a new one where etcd has lost it.
+    `path` is the SQLite file, which holds the whole ledger or only its host-local tables. `locator` decides where the
+    ledger belongs, and defaults to the configuration. `used` means that a ledger is known to have existed here.
+    `accept_loss` starts an empty ledger if etcd has lost it.
     """
     locator = locator or ConfiguredLocator(settings)
     file = await SqliteLedger.open(path, HOST_LOCAL_TABLES, reserve, used=used)
 
     async def open_etcd(access: EtcdAccess) -> EtcdLedger:
-        # Most nodes have no etcd.
+        # Imported lazily, because most nodes do not use etcd.
         from node.ledger.etcd.ledger import EtcdLedger, home_prefix
         from node.ledger.etcd.lock import ACQUIRE_TIMEOUT_S
 
@@ -103,7 +104,10 @@ async def open_ledger(
 
 
 async def read_home(settings: LedgerSection, cluster: str, home: str, locator: RecordLocator) -> Content | None:
-    """Return the record of another home, which may be away; None if it is not in etcd. LedgerError."""
+    """Return the ledger of another home node, even an unreachable one, or None if it is not in etcd.
+
+    May raise LedgerError.
+    """
     if locator.etcd is None:
         return None
     from node.ledger.etcd.ledger import home_prefix
@@ -119,7 +123,10 @@ async def read_home(settings: LedgerSection, cluster: str, home: str, locator: R
 async def repair_record(
     settings: LedgerSection, path: Path, owner: RecordOwner, locator: RecordLocator, *, accept_loss: bool
 ) -> Sequence[BadRow]:
-    """Return the rows of a home's record in etcd that can't be read; with `accept_loss` remove them. LedgerError."""
+    """Return the unreadable rows of a ledger in etcd, and delete them if `accept_loss` is true.
+
+    May raise LedgerError.
+    """
     reserve = SpaceReserve(path.with_name("ledger.spare"))
     async with open_ledger(settings, path, owner, reserve, locator=locator, accept_loss=accept_loss) as record:
         bad = list(find_bad_rows(await record.load()))
@@ -129,7 +136,7 @@ async def repair_record(
 
 
 def configured_etcd(settings: LedgerSection) -> EtcdAccess:
-    """Return how the configured etcd is reached, but for the password."""
+    """Return the access details of the configured etcd, without the password."""
     from node.ledger.etcd.client import EtcdAccess
 
     return EtcdAccess(
@@ -142,8 +149,10 @@ def configured_etcd(settings: LedgerSection) -> EtcdAccess:
 
 
 def make_etcd_client(settings: LedgerSection, access: EtcdAccess | None = None) -> EtcdClient:
-    """Return a client of an etcd, the configured one by default. The configuration tells the password in any case.
-    InvalidConfig, LedgerError.
+    """Return a client for `access`, or for the configured etcd by default.
+
+    The password always comes from the configuration. Raises InvalidConfig or LedgerError if the credentials cannot be
+    loaded.
     """
     from node.ledger.etcd.client import EtcdClient
 
@@ -155,7 +164,7 @@ def make_etcd_client(settings: LedgerSection, access: EtcdAccess | None = None) 
 
 
 def in_use(data_directory: Path) -> bool:
-    """Whether an agent uses a data directory just now, whatever its ledger is."""
+    """Return whether an agent is currently using a data directory, with either kind of ledger."""
     for name in ("ledger.db.lock", "etcd.lock"):
         with suppress(FileNotFoundError), (data_directory / name).open("rb") as file:
             try:

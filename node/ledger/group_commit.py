@@ -1,7 +1,8 @@
-"""Group commit: commits that arrive while another is written go to the disk together, with one sync.
+"""Group commit: commits that arrive during a write are written together, with one sync.
 
-Owns the queue, its order and its bounds; may not know what a write is. The idea is as old as DeWitt et al. 1984
-("Implementation techniques for main memory database systems"): a lone caller pays one sync, 32 callers share one.
+A single caller pays for one sync, and 32 concurrent callers share one (DeWitt et al. 1984, "Implementation techniques
+for main memory database systems"). This module manages the queue, its order and its limits. The backend performs the
+writes.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ BATCH_BYTES_MAX = 16 * 2**20
 
 
 class _Commit:
-    """One caller's changes on their way to the disk."""
+    """One caller's changes, waiting to be written."""
 
     __slots__ = ("changes", "error", "settled", "size_bytes")
 
@@ -33,9 +34,10 @@ class _Commit:
 
 
 class GroupCommit:
-    """The queue in front of `write`, which makes a batch durable, all or nothing, or raises LedgerError.
+    """A commit queue in front of `write`, which must make a batch durable atomically or raise LedgerError.
 
-    The first failed write ends it: a later commit on top of a lost one would be a state nobody was ever in.
+    The first failed write closes the queue, because a later commit on top of a lost one would store a state that never
+    existed.
     """
 
     def __init__(self, write: Callable[[Sequence[Change]], Awaitable[None]]) -> None:
@@ -49,25 +51,25 @@ class GroupCommit:
 
     @property
     def idle(self) -> bool:
-        """Whether nothing waits, and nothing is refused."""
+        """Whether the queue is empty and still accepts commits."""
         return not self._writing and self._closed_error is None
 
     async def commit(self, changes: Sequence[Change]) -> None:
-        """Queue the changes at once, so that the order is that of the calls; return when they are durable."""
+        """Queue the changes immediately, to preserve the order of calls, and return when they are durable."""
         commit = self._enqueue(changes)
         self._start_writing()
         await commit.settled.wait()
         if commit.error is not None:
-            # Each caller gets an exception of its own: a shared one would collect everybody's traceback.
+            # Give each caller its own exception. A shared one would accumulate every caller's traceback.
             raise type(commit.error)(*commit.error.args) from commit.error
 
     async def close(self) -> None:
-        """Refuse further commits and wait for those that were taken."""
+        """Reject further commits, and wait for the queued ones."""
         self._closed_error = self._closed_error or LedgerClosed("The ledger is closed.")
         await self._idle.wait()
 
     def fail(self, error: LedgerError) -> None:
-        """Refuse everything from now on, and all that still waits."""
+        """Fail all queued commits, and reject all future ones."""
         self._closed_error = LedgerClosed(f"The ledger accepts no more commits after an earlier error: {error}")
         while self._queue:
             self._complete_first(error)
@@ -93,8 +95,8 @@ class GroupCommit:
         commit.settled.set()
 
     def _start_writing(self) -> None:
-        # A system task, because a writer inside one caller's task would be cancelled with that caller,
-        # and the others' commits with it. It lives as long as the burst.
+        # Use a system task. A writer inside one caller's task would be cancelled with that caller, along with the other
+        # callers' commits. The task exits when the queue is empty.
         if not self._writing:
             self._writing = True
             self._idle = trio.Event()

@@ -1,18 +1,19 @@
-"""A home's record: in the file on its host or in etcd, and its way from one to the other while jobs run.
+"""A home node's ledger, stored in a local file or in etcd, with live migration between the two.
 
-What would be lost with the host anyway (which containers it has) stays in the file. An agent that takes up a home's
-record elsewhere finds none of it, and a crash between the two commits is as if home and node, which agree by messages,
-were on two machines.
+Host-local tables, such as the list of containers, always stay in the file, because they are useless without the host.
+An agent that takes over the ledger elsewhere does not see them. A crash between the two commits is equivalent to the
+home and executor roles running on separate machines, and they reconcile by messages.
 
-etcd alone says whether it has the record, and one transaction changes that (`EtcdLedger.set_record`): so there is
-exactly one at any moment. The file's row `place/etcd` says that etcd has to be asked. A move copies the rows while
-commits go on, and what these changed meanwhile in a short pause at the end:
+Exactly one store is authoritative at any time. etcd alone records whether it is, and a single transaction changes that
+(`EtcdLedger.set_authoritative`). The file's row `place/etcd` means that etcd must be consulted.
 
-    to etcd      copy | pause: the rest; the row `place/etcd`; etcd has the record | rows leave the file
-    to the file  copy | pause: the rest; etcd has it no longer; the row goes       | rows leave etcd
+A migration copies the rows while commits continue, then pauses commits briefly to copy the remaining changes:
 
-Whoever is cut off in between finds the record whole where it counts. What lies elsewhere is a copy, and is removed
-before the next move.
+    to etcd:  copy | pause: copy the rest, add `place/etcd`, make etcd authoritative    | clear the file
+    to file:  copy | pause: copy the rest, make etcd a copy, delete `place/etcd`        | clear etcd
+
+After a crash at any point, the authoritative store is complete. Rows in the other store are a copy, and are deleted
+before the next migration.
 """
 
 from __future__ import annotations
@@ -44,9 +45,9 @@ if TYPE_CHECKING:
 
 LOCATION_TABLE, ETCD = "place", "etcd"
 FILE_ROWS, ETCD_ROWS = 5_000, 100
-"""How many rows are copied at once: what holds up other commits for milliseconds only."""
+"""Number of rows copied per commit. It is small enough to delay other commits by only milliseconds."""
 FINAL_ROWS_MAX = 100
-"""With so few rows left to copy, commits are held up for them."""
+"""Commits are paused once no more than this many changed rows remain to be copied."""
 ROUNDS_MAX = 50
 RETRY_S = 5.0
 
@@ -56,28 +57,31 @@ log = logs.get("ledger")
 
 
 class RecordLocator(Protocol):
-    """Says where the record belongs. Accesses with the same `cluster` lead to one etcd; None is the file."""
+    """Decides where a ledger belongs.
+
+    A location is an `EtcdAccess`, or None for the local file. Accesses with the same `cluster` refer to the same etcd.
+    """
 
     @property
     def etcd(self) -> EtcdAccess | None:
-        """Where it belongs now."""
+        """The location where the ledger belongs now."""
         ...
 
     async def wait_for_move(self, current: EtcdAccess | None) -> EtcdAccess | None:
-        """Return once it belongs elsewhere than there."""
+        """Wait until the ledger belongs somewhere other than `current`, and return the new location."""
         ...
 
     def client(self) -> EtcdClient:
-        """Return a client of the etcd where it belongs. LedgerError."""
+        """Return a client for the etcd where the ledger belongs. May raise LedgerError."""
         ...
 
     def mark_stored(self, etcd: EtcdAccess | None) -> None:
-        """Hear that the whole record is there, and nowhere else."""
+        """Record that the whole ledger is now stored at `etcd` and nowhere else."""
         ...
 
 
 class HomeRecord:
-    """The Ledger of a home; made by `open`. `run` has to run beside it."""
+    """The `Ledger` of a home node. Create it with `open`, and keep `run` running while it is in use."""
 
     def __init__(
         self,
@@ -97,13 +101,13 @@ class HomeRecord:
         self._access: EtcdAccess | None = None
         self._preloaded: Content | None = None
         self._changed: dict[tuple[str, str], Change] | None = None
-        """The last changes of rows since a move began to copy them."""
+        """The latest change of each row since the current migration began."""
         self._write_lock = trio.Lock()
         self._group = GroupCommit(self._write)
         self._interrupted = False
         self._may_move = trio.Event()
         self.moved = trio.Event()
-        """Set with the next move."""
+        """Set when the next migration completes."""
 
     @classmethod
     async def open(
@@ -116,7 +120,10 @@ class HomeRecord:
         failover: bool = False,
         accept_loss: bool = False,
     ) -> HomeRecord:
-        """Find the record. LedgerError, also where it is lost, unless one `accept_loss`."""
+        """Locate and open the ledger.
+
+        Raises LedgerError on failure, or if the ledger is lost and `accept_loss` is false.
+        """
         record = cls(file, reserve, locator, open_etcd, failover=failover)
         try:
             await record._find(accept_loss)
@@ -127,10 +134,10 @@ class HomeRecord:
             locator.mark_stored(record._access)
         return record
 
-    # --- as a ledger
+    # --- Ledger interface
 
     async def load(self) -> Content:
-        """Read everything; see Ledger.load."""
+        """Read all rows. See `Ledger.load`."""
         rows = self._preloaded if self._preloaded is not None else await self._file.load()
         self._preloaded = None
         if self._etcd is not None:
@@ -138,15 +145,15 @@ class HomeRecord:
         return {name: table for name, table in rows.items() if name != LOCATION_TABLE}
 
     async def commit(self, changes: Sequence[Change]) -> None:
-        """Make the changes durable; see Ledger.commit."""
+        """Make the changes durable. See `Ledger.commit`."""
         self._preloaded = None
         if self._etcd is None and self._changed is None and self._group.idle:
-            await self._file.commit(changes)  # as nearly always: no second queue
+            await self._file.commit(changes)  # the usual case: skip the second queue
         else:
             await self._group.commit(changes)
 
     async def close(self) -> None:
-        """Finish what waits, and let go of both places."""
+        """Finish the pending commits, and close both stores."""
         with trio.CancelScope(shield=True):
             await self._group.close()
             try:
@@ -168,31 +175,31 @@ class HomeRecord:
             if self._changed is not None:
                 self._changed |= {(change.table, change.key): change for change in portable}
 
-    # --- where it is
+    # --- Location
 
     @property
     def in_etcd(self) -> bool:
-        """Whether the record is in etcd."""
+        """Whether the ledger is stored in etcd."""
         return self._etcd is not None
 
     @property
     def location_text(self) -> str:
-        """Where the record is, for people."""
+        """A human-readable description of where the ledger is stored."""
         return f"etcd at {', '.join(self._access.urls)}" if self._access is not None else "its data directory"
 
     @property
     def held_until_s(self) -> float:
-        """Before then, on this node's clock, nobody else can hold the record."""
+        """The local time until which no other agent can acquire the ledger."""
         return self._etcd.held_until_s if self._etcd is not None else inf
 
     def write_error(self) -> NodeError | None:
-        """Return why it takes nothing just now."""
+        """Return the error that currently blocks writes, or None."""
         if self._etcd is not None and self._etcd.write_error:
             return LedgerUnreachable(f"This node's ledger is not accepting writes: {self._etcd.write_error}.")
         return DiskFull("The disk of this node is full.") if self._reserve.waiting else None
 
     async def copy(self, path: Path, backup_origin: LedgerOrigin) -> None:
-        """Write a backup of what is in the file. LedgerError."""
+        """Write a backup of the local file to `path`. May raise LedgerError."""
         await self._file.copy(path, backup_origin)
 
     async def _find(self, accept_loss: bool) -> None:
@@ -229,11 +236,13 @@ class HomeRecord:
                 return
             await etcd.close()
 
-    # --- moving
+    # --- Migration
 
     async def run(self) -> None:
-        """Hold the record, and bring it where it belongs, until cancelled; a stand-in's stays where it is, until the
-        home wants it back. LedgerTaken when another agent has it.
+        """Hold the ledger and migrate it to where it belongs, until cancelled.
+
+        After a failover the ledger is not migrated, and this returns when the home node reclaims it. Raises LedgerTaken
+        if another agent acquires it.
         """
         if self._failover and self._etcd is not None:
             return await self._etcd.run()
@@ -255,7 +264,7 @@ class HomeRecord:
                     await trio.sleep(RETRY_S)
 
     def allow_moves(self) -> None:
-        """What a start finds out about the record is known, and written down."""
+        """Allow migrations. Call this once the results of the startup checks have been committed."""
         self._may_move.set()
 
     async def _move_to_etcd(self, access: EtcdAccess, nursery: trio.Nursery) -> None:
@@ -307,9 +316,9 @@ class HomeRecord:
         self.moved = trio.Event()
 
     async def _copy(self, source: Ledger, target: Ledger, batch_rows: int) -> None:
-        """Copy all rows, and then what changed meanwhile, until little is left."""
+        """Copy all rows, then the rows that changed meanwhile, until few changes remain."""
         self._changed = {}
-        await source.commit([])  # What was on its way is in what is read.
+        await source.commit([])  # Wait for in-flight commits, so that the load includes them.
         changes: Sequence[Change] = _rows(await source.load())
         for _ in range(ROUNDS_MAX):
             for first in range(0, len(changes), batch_rows):
@@ -320,8 +329,10 @@ class HomeRecord:
 
     @asynccontextmanager
     async def _pause(self) -> AsyncIterator[Sequence[Change]]:
-        """Hold up commits, and give what is left to copy. After an error in here nobody knows where the record is until
-        an agent starts again, so nothing more is written.
+        """Pause commits, and yield the changes that remain to be copied.
+
+        After an error in this context, the authoritative store is unknown until the agent restarts, so all further
+        writes are rejected.
         """
         async with self._write_lock:
             assert self._changed is not None
@@ -334,14 +345,14 @@ class HomeRecord:
             self._changed = None
 
     async def _clear_file(self) -> None:
-        """Remove what the file has of a record that is elsewhere."""
+        """Delete the file's copy of the ledger's rows, except for the host-local tables."""
         left = [Delete(row.table, row.key) for row in _rows(await self._file.load())]
         for first in range(0, len(left), FILE_ROWS):
             await self._file.commit(left[first : first + FILE_ROWS])
 
 
 def _rows(content: Content) -> list[Put]:
-    """Return the rows of the record itself, without those of the host and of the place."""
+    """Return the ledger's rows, excluding the host-local tables and the location row."""
     local_tables = {*HOST_LOCAL_TABLES, LOCATION_TABLE}
     return [
         Put(name, key, row) for name, table in content.items() if name not in local_tables for key, row in table.items()
@@ -349,20 +360,20 @@ def _rows(content: Content) -> list[Put]:
 
 
 def _location_row(access: EtcdAccess) -> Put:
-    """Where etcd is. The password is asked of the configuration again."""
+    """Return the row that records the etcd location. It omits the password, which comes from the configuration."""
     return Put(LOCATION_TABLE, ETCD, msgspec.json.encode(msgspec.structs.replace(access, password="")))
 
 
 def is_same_location(first: EtcdAccess | None, second: EtcdAccess | None) -> bool:
-    """Whether two accesses lead to one place."""
+    """Return whether two locations refer to the same store."""
     return (first.cluster if first else None) == (second.cluster if second else None)
 
 
 def rows_to_merge(record: Content, since: Content) -> list[Put]:
-    """Return what a record lacks of the jobs taken `since`: those whose ids are above all that it gave out.
+    """Return the rows that `record` lacks for jobs in `since` whose IDs are above all that `record` issued.
 
-    A host that lost its disk, and could ask nobody for its record, has served alone until it found that. Anything else
-    is an older copy of the record itself.
+    Such jobs exist if a host lost its disk and served on its own before it found its ledger in etcd. Any other rows in
+    `since` are an older copy of `record`.
     """
     last = last_sequence(record)
     known = stored_timelines(record)

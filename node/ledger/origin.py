@@ -1,9 +1,11 @@
-"""Marks ledgers that may lack commits: backups, repaired ones, and older files.
+"""Mark ledgers that may lack commits: backups, repaired ledgers and older files.
 
-Such a ledger may lack commits that were acknowledged, and with them ids that were given out. Its row
-`meta/may_lack_commits` says so for as long as it is there: in every backup from the beginning, so also in one that was
-copied into its place by hand. The home reads the row when it restores (scheduler/core/records.py), and deletes it in
-the commit that makes sure that no earlier id is given out again.
+Such a ledger may lack acknowledged commits, and therefore job IDs that were already issued. The row
+`meta/may_lack_commits` marks it. Every backup contains the row from the start, so it also works for one that is copied
+into place by hand.
+
+The home role reads the row at startup (see scheduler/core/records.py). It deletes the row in the same commit that
+prevents earlier IDs from being reused.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from scheduler.model.actions import Put
 
 
 class LedgerOrigin(msgspec.Struct, frozen=True, kw_only=True):
-    """Why it may lack commits, such as `backup`, since when, and whose it was as far as is known."""
+    """The reason why a ledger may lack commits, such as `backup`, with the time and, if known, its node and cluster."""
 
     why: str
     unix_s: float
@@ -30,11 +32,11 @@ class LedgerOrigin(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def origin(why: str, node: str = "", cluster: str = "") -> LedgerOrigin:
-    """Return the origin of a ledger that is made now."""
+    """Return the origin of a ledger that is being created now."""
     return LedgerOrigin(why=why, unix_s=time.time(), node=node, cluster=cluster)
 
 
 def read_origin(rows: Rows) -> LedgerOrigin | None:
-    """Return what a ledger says of itself; None where it lacks nothing, as far as it knows."""
+    """Return a ledger's origin, or None if it is not marked as possibly lacking commits."""
     stored = rows.get(META, {}).get(MAY_LACK_COMMITS)
     return None if stored is None else msgspec.json.decode(stored, type=LedgerOrigin)

@@ -1,11 +1,13 @@
-"""The interface of ledgers: tables of bytes that survive kill -9 and power loss once a commit has returned.
+"""The ledger interface: tables of bytes that survive kill -9 and power loss once a commit has returned.
 
-Tables that are named when it is opened survive kill -9 only: a power loss may take their newest commits.
+Tables that are declared unsynced when the ledger is opened survive only kill -9. A power loss may drop their latest
+commits.
 
-A ledger knows nothing of jobs: the machines own keys and encodings (a change is a Put or a Delete of
-`scheduler.model.actions`), it owns atomicity, order and durability.
-The whole content is read once at start and lives in the machines' memory afterwards, so there is no query:
-the ledger is a write-ahead record of state, not a database to ask.
+A ledger provides atomicity, ordering and durability, and does not interpret its rows. The state machines define keys
+and encodings, and each change is a `Put` or `Delete` from `scheduler.model.actions`.
+
+There are no queries. The whole content is loaded once at startup and then lives in the state machines' memory, so the
+ledger acts as a write-ahead record of their state.
 """
 
 from __future__ import annotations
@@ -25,73 +27,74 @@ CHANGES_PER_COMMIT_MAX = 100_000
 
 
 class LedgerError(NodeError):
-    """The root of the ledger's errors; its text is fit for an operator's eyes.
+    """Base class of ledger errors. The message is suitable for operators.
 
-    When `commit` raises it, that commit is not known to be durable (after a failed sync nobody can know). The machines'
-    memory is then ahead of the disk, so every later commit is refused too: stop the agent, repair what the text says,
+    If `commit` raises it, that commit may or may not be durable, which cannot be determined after a failed sync. The
+    in-memory state is then ahead of the disk, so all later commits are rejected too. Stop the agent, fix the cause and
     start it again.
     """
 
 
 class LedgerLocked(LedgerError):
-    """The operator's fault: another agent uses this ledger."""
+    """Another agent is using this ledger."""
 
 
 class LedgerTaken(LedgerError):
-    """Another agent holds this home's record now: this one may not write any more."""
+    """Another agent has taken over this ledger, so this agent may no longer write it."""
 
 
 class LedgerElsewhere(LedgerError):
-    """A home's record is not where an agent looks that wants to stand in for it."""
+    """A failover agent did not find the home node's ledger in etcd."""
 
 
 class LedgerCorrupt(LedgerError):
-    """What is stored is damaged, or was not written by a ledger of this version."""
+    """The stored data is damaged, or was written by an incompatible version."""
 
 
 class LedgerReplaced(LedgerError):
-    """The operator's fault: what lies in the data directory is not what the running agent wrote."""
+    """The files in the data directory were replaced while the agent was running."""
 
 
 class LedgerFull(LedgerError):
-    """No space left on the ledger's disk."""
+    """The ledger's disk is full."""
 
 
 class LedgerOverloaded(LedgerError):
-    """More commits wait than the queue's bound allows; nothing of this one was taken."""
+    """The commit queue is full. No part of the commit was accepted."""
 
 
 class LedgerClosed(LedgerError):
-    """The ledger was closed, or failed earlier."""
+    """The ledger has been closed or has failed earlier."""
 
 
 class InvalidChange(LedgerError):
-    """Our bug: a change that no backend takes. Nothing was written and the ledger stays usable."""
+    """An internal bug: a change is invalid for all backends. Nothing was written, and the ledger remains usable."""
 
 
 class Ledger(Protocol):
-    """One node's durable record. Used by one agent, from one trio loop."""
+    """The durable store of one node. It is used by one agent from one trio event loop."""
 
     async def load(self) -> Content:
-        """Read everything: table -> key -> value. Tables without keys are left out. Called once, before any commit."""
+        """Return all rows as table -> key -> value, omitting empty tables. Call this once, before any commit."""
         ...
 
     async def commit(self, changes: Sequence[Change]) -> None:
-        """Make the changes durable, all or none; return when they are.
+        """Apply the changes atomically, and return when they are durable.
 
-        Commits take effect in the order of the calls, also when several wait at once, and later changes of one commit
-        win over earlier ones. A cancelled caller only stops waiting: its commit still happens in its turn.
-        Raises LedgerError; see there what that means.
+        Commits take effect in the order of the calls, even if several are waiting. Within a commit, later changes
+        override earlier ones. Cancelling the caller only stops the wait, and the commit still happens in order.
+
+        Raises LedgerError on failure. See that class for the consequences.
         """
         ...
 
     async def close(self) -> None:
-        """Finish the commits that wait, then let go of the store. A second call does nothing."""
+        """Finish the pending commits and release the store. This is idempotent."""
         ...
 
 
 def check_changes(changes: Sequence[Change]) -> int:
-    """Return the size in bytes of what would be written; raise InvalidChange for what no backend takes."""
+    """Validate the changes and return their size in bytes. Raises InvalidChange if any is invalid."""
     if len(changes) > CHANGES_PER_COMMIT_MAX:
         raise InvalidChange(f"The commit has {len(changes)} changes, but the limit is {CHANGES_PER_COMMIT_MAX}.")
     return sum(_check_change(change) for change in changes)

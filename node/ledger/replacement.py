@@ -1,7 +1,7 @@
-"""Replaces a ledger by a backup, or by what can still be read of a damaged one.
+"""Replace a ledger with a backup, or with the readable rows of a damaged ledger.
 
-For when no agent runs here; the ledger is locked meanwhile. All work is done on copies, the former files stay beside
-the new one, and the new one says what it is (origin.py). Blocks.
+The agent must be stopped, and the ledger is locked during the operation. All work is done on copies. The previous files
+remain next to the new one, which is marked with its origin (see `origin.py`). All calls block.
 """
 
 from __future__ import annotations
@@ -30,32 +30,32 @@ from scheduler.model.job_id import home_number
 
 
 class Backup(NamedTuple):
-    """A backup that was read whole."""
+    """The verified contents of a backup."""
 
     rows: Content
     origin: LedgerOrigin | None
 
 
 class Repair(NamedTuple):
-    """What is wrong with a ledger ("": nothing), what can be kept of it, and which rows can't."""
+    """The outcome of a repair: the damage ("" if there is none), the recoverable rows, and the names of lost rows."""
 
     why: str
     rows: Content
     lost: tuple[str, ...] = ()
     former: Path | None = None
-    """Where the damaged file is now; None: nothing was changed."""
+    """The new path of the damaged file, or None if nothing was changed."""
 
 
 def read_backup(path: Path) -> Backup:
-    """Read a backup, or the files of a stopped agent; InvalidValue unless it is whole."""
+    """Read a backup, or the ledger of a stopped agent. Raises InvalidValue unless it is intact."""
     with _temporary_copy(path, None) as copy:
         return _read(path, copy)
 
 
 def restore(path: Path, backup: Path, node: str) -> tuple[Backup, Path | None]:
-    """Put a backup in the place of this node's ledger; return it, and where the former file is now.
+    """Replace this node's ledger with a backup. Return the backup and the new path of the previous file.
 
-    InvalidValue, LedgerError.
+    Raises InvalidValue if the backup is damaged or belongs to another node, and LedgerError on other failures.
     """
     with closing(LedgerLock(path)) as lock, _temporary_copy(backup, path.parent) as copy:
         read = _read(backup, copy)
@@ -70,9 +70,9 @@ def restore(path: Path, backup: Path, node: str) -> tuple[Backup, Path | None]:
 
 
 def repair(path: Path, node: str, *, used: bool, accept_loss: bool) -> Repair:
-    """Find out what can be kept of a damaged ledger; with `accept_loss` go on with that. LedgerError.
+    """Determine what can be recovered from a damaged ledger, and replace it with that if `accept_loss` is true.
 
-    `used`: there was a ledger here for sure.
+    `used` means that a ledger is known to have existed here. May raise LedgerError.
     """
     with closing(LedgerLock(path)) as lock:
         reason = _damage(path, lock.watermark, used)
@@ -104,7 +104,7 @@ def _damage(path: Path, watermark: Watermark | None, used: bool) -> str:
 
 
 def _readable(salvaged: Salvaged) -> Salvaged:
-    """Leave out unreadable rows. The node's number can be taken from the ids of its jobs, too."""
+    """Drop the rows that cannot be decoded. A lost node number is recovered from the job IDs."""
     bad = {(row.table, row.key) for row in find_bad_rows(salvaged.rows)}
     rows = {
         table: {key: value for key, value in rows.items() if (table, key) not in bad}
@@ -118,7 +118,7 @@ def _readable(salvaged: Salvaged) -> Salvaged:
 
 
 def _read(path: Path, copy: Path) -> Backup:
-    """Read a copy of the backup at `path`."""
+    """Read and verify `copy`, a copy of the backup at `path`."""
     if not copy.exists() or not copy.stat().st_size:
         fault = "is empty" if copy.exists() else "does not exist"
         raise InvalidValue("FILE", str(path), f"The file {fault}. Use a ledger backup.")
@@ -141,7 +141,10 @@ def _without_advice(error: Exception) -> str:
 
 @contextmanager
 def _temporary_copy(path: Path, directory: Path | None) -> Iterator[Path]:
-    """Copy a file and its log into a folder below that one (None: where temporary files are). LedgerError."""
+    """Yield a temporary copy of a ledger file and its write-ahead log.
+
+    The copy is created under `directory`, or in the default temporary directory if that is None. May raise LedgerError.
+    """
     with TemporaryDirectory(prefix="ledger-", dir=directory) as temporary:
         copy = Path(temporary) / path.name
         try:
@@ -157,7 +160,7 @@ def _temporary_copy(path: Path, directory: Path | None) -> Iterator[Path]:
 
 
 def _install(path: Path, new: Path, lock: LedgerLock) -> Path | None:
-    """Let a file be the ledger; return where the former one is now, if there was one."""
+    """Install `new` as the ledger. Return the new path of the previous file, or None if there was none."""
     stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     names = (path.with_name(f"{path.name}.{stamp}{more}") for more in chain([""], map("-{}".format, count(2))))
     former = next(name for name in names if not name.exists() and not database_file.log_path(name).exists())

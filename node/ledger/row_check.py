@@ -1,7 +1,7 @@
-"""Checks at the start that this version can read every row of a ledger.
+"""Check at startup that this version can decode every row of a ledger.
 
-SQLite and etcd tell damage in how rows are kept, not in what they say. A row that can't be read must not end the agent
-by an error somewhere in the middle, nor be passed over: its job would be forgotten without a word.
+SQLite and etcd detect damage to the storage, but not invalid contents. An undecodable row must neither crash the agent
+later nor be skipped, which would silently lose its job.
 """
 
 from __future__ import annotations
@@ -40,7 +40,10 @@ from scheduler.model.task import TaskRecord
 
 AGENT_TABLE = "agent"
 NUMBER_KEY, LONG_NUMBER_KEY = "number", "long_number"
-"""Of this node, the part of a job's id that names its home. What the first release would misread has its own key."""
+"""The keys for the node number, which identifies the home node in a job ID.
+
+Numbers that the first release would misread use the second key.
+"""
 
 _KINDS: dict[str, tuple[type, Callable[[str, Any], object]]] = {
     JOBS: (JobRecord, lambda key, record: key == str(record.id)),
@@ -52,25 +55,25 @@ _KINDS: dict[str, tuple[type, Callable[[str, Any], object]]] = {
     SITES: (SiteRecord, lambda key, record: key == record.site.key),
     USAGE: (UsageTotals, lambda key, record: "/" in key),
 }
-"""What the rows of a table are, and whether one of them has its own key."""
+"""For each table, the row type and a check that a row is stored under its own key."""
 _NUMBERS = (
     (META, "sequence"), (META, "epoch"), (META, DRAIN_KEY), (AGENT_TABLE, NUMBER_KEY), (AGENT_TABLE, LONG_NUMBER_KEY),
 )  # fmt: skip
 
 
 def node_number(rows: Content) -> int:
-    """Return the number of the ledger's node; 0 if it has none."""
+    """Return the number of the ledger's node, or 0 if it has none."""
     agent_rows = rows.get(AGENT_TABLE, {})
     return int(agent_rows.get(NUMBER_KEY) or agent_rows.get(LONG_NUMBER_KEY) or 0)
 
 
 def number_key(number: int) -> str:
-    """Return the key of a row that has this number."""
+    """Return the key under which a node number is stored."""
     return NUMBER_KEY if number <= SHORT_NUMBER_MAX else LONG_NUMBER_KEY
 
 
 class BadRow(NamedTuple):
-    """A row that can't be read, and why."""
+    """A row that cannot be decoded, with the reason."""
 
     table: str
     key: str
@@ -78,16 +81,16 @@ class BadRow(NamedTuple):
 
 
 def check_rows(rows: Content, where: str) -> None:
-    """Raise LedgerCorrupt that names the rows which can't be read; `where` they are."""
+    """Raise LedgerCorrupt if any row cannot be decoded. `where` describes the ledger in the message."""
     if bad := list(find_bad_rows(rows)):
         named = abbreviate_list([f"{row.table}/{row.key} ({row.why})" for row in bad], ROWS_NAMED_MAX)
         raise LedgerCorrupt(f"Cannot load {where}: these rows are damaged: {named}. {RECOVERY_ADVICE}")
 
 
 def find_bad_rows(rows: Content) -> Iterator[BadRow]:
-    """Yield the rows that can't be read."""
+    """Yield the rows that cannot be decoded."""
     for table in _KINDS:
-        if _table_error(rows, table):  # which ones is only asked where there are some
+        if _table_error(rows, table):  # check single rows only if the table fails
             reasons = ((key, _table_error({table: {key: value}}, table)) for key, value in rows[table].items())
             yield from (BadRow(table, key, why) for key, why in reasons if why)
     for table, key in _NUMBERS:
@@ -102,7 +105,7 @@ def _table_error(rows: Content, table: str) -> str:
         records: dict[str, Any] = read_table(rows, table, kind)
         if all(has_own_key(key, record) for key, record in records.items()):
             return ""
-    except (msgspec.DecodeError, ValueError) as error:  # ValueError: text that is no UTF-8, keys that are no numbers
+    except (msgspec.DecodeError, ValueError) as error:  # ValueError: invalid UTF-8 or non-numeric keys
         return str(error)
     return "its key does not match its contents"
 

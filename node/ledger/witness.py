@@ -1,10 +1,12 @@
-"""Detects that a ledger was replaced by an older or a copied one, by a small file beside it.
+"""Detect that a ledger was replaced by an older one or a copy, using a small witness file next to it.
 
-Its name ends in the sequence of the newest job. It is renamed after each commit that brings one, but not synced: that
-survives `kill -9`, and after a power loss it is behind the ledger at most. A name, since a backup that is copied over
-the directory as it is replaces what files hold, and takes no name away. And the file has what a copy has not: its own
-inode and the ledger's, and the machine's id. So an older `ledger.db` put back, a restored directory and a cloned
-machine are noticed. A ledger may go on without it. Does not know what anybody makes of it.
+The file's name ends in the sequence number of the newest job. It is renamed after each commit that adds a job, without
+a sync. That survives `kill -9`, and after a power loss the witness can only be behind the ledger. The number is in the
+name because copying a backup over the directory replaces file contents but removes no names.
+
+The file contains values that a copy does not preserve: its own inode, the ledger's inode and the machine ID. Together
+these reveal an older `ledger.db`, a restored directory and a cloned machine. A ledger can be used without a witness,
+and the caller decides how to react to a mismatch.
 """
 
 from __future__ import annotations
@@ -29,19 +31,19 @@ log = logs.get("ledger")
 
 
 class LedgerWitness:
-    """The file, whose name begins with `path`; `ledger` is the path of the ledger's."""
+    """The witness file of the ledger at `ledger`. Its name is `path` followed by a sequence number."""
 
     def __init__(self, path: Path, ledger: Path) -> None:
         self._path = path
         self._ledger = ledger
         self.sequence = max(self._names(), default=0)
-        """The newest job's that it knows of, as found."""
+        """The sequence number of the newest job, according to the witness found at startup."""
         self._stored: dict[str, Any] = self._read()
         self._written: int | None = None
         self._number = self._ledger_inode = 0
 
     def _names(self) -> dict[int, Path]:
-        """Return all witness files by the number in their names. A backup may have brought an older one."""
+        """Return all witness files by their sequence numbers. A backup may have added an older one."""
         files = {each.suffix[1:]: each for each in self._path.parent.glob(f"{self._path.name}.*")}
         return {int(number): each for number, each in files.items() if number.isascii() and number.isdigit()}
 
@@ -56,21 +58,21 @@ class LedgerWitness:
 
     @property
     def missing(self) -> bool:
-        """Whether there was none that can be read."""
+        """Whether no readable witness file was found."""
         return not self._stored
 
     @property
     def newest(self) -> int:
-        """The sequence of the newest job, since the ledger is trusted; 0 before."""
+        """The sequence number of the newest job, or 0 before `renew` is called."""
         return self._written or 0
 
     @property
     def from_other_machine(self) -> bool:
-        """Whether another machine may have written the ledger last."""
+        """Whether the ledger may have been written last by another machine."""
         return self._stored.get("machine") != _machine_id()
 
     def copy_evidence(self) -> str:
-        """Return what shows that the files beside it are copies; empty when nothing does."""
+        """Return the evidence that the ledger or its directory is a copy, or "" if there is none."""
         if self.missing:
             return ""
         if self._stored.get("ledger") != _inode(self._ledger):
@@ -82,9 +84,11 @@ class LedgerWitness:
         return ""
 
     def renew(self, sequence: int, number: int) -> None:
-        """Trust the ledger, whose newest job under its home's number has this sequence, from now on. May block for a
-        sync. Raises OSError."""
-        fresh = self._path.with_name(f"{self._path.name}.new")  # at each start another file: a backup has its number
+        """Trust the ledger from now on. `sequence` is its newest job under the home node's `number`.
+
+        This may block for a sync, and raises OSError on failure.
+        """
+        fresh = self._path.with_name(f"{self._path.name}.new")  # a new inode per start, unlike any backup's
         fresh.unlink(missing_ok=True)
         descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
@@ -101,9 +105,9 @@ class LedgerWitness:
         sync_directory(self._path.parent)
 
     def on_commit(self, changes: Sequence[Change]) -> None:
-        """Jobs were committed: the newest one's sequence is written down.
+        """Record the sequence number of the newest job in a commit.
 
-        LedgerReplaced if the file is gone: then the ledger that was written to may be gone as well.
+        Raises LedgerReplaced if the witness file is gone, because the ledger that was just written may be gone too.
         """
         ids = (split_job_id(int(each.key)) for each in changes if each.table == JOBS and isinstance(each, Put))
         sequence = max((sequence for sequence, number in ids if number == self._number), default=0)
@@ -121,28 +125,28 @@ class LedgerWitness:
                 log.warning("cannot update the ledger's witness file", why=str(error))
 
     def close(self) -> None:
-        """Write nothing more."""
+        """Stop updating the witness file."""
         self._written = None
 
 
 class WitnessedLedger:
-    """A Ledger whose jobs the witness hears of before their clients do."""
+    """A `Ledger` that updates a witness before each commit is acknowledged."""
 
     def __init__(self, ledger: Ledger, witness: LedgerWitness) -> None:
         self._ledger = ledger
         self._witness = witness
 
     async def load(self) -> Content:
-        """Read everything; see Ledger.load."""
+        """Read all rows. See `Ledger.load`."""
         return await self._ledger.load()
 
     async def commit(self, changes: Sequence[Change]) -> None:
-        """Make the changes durable; see Ledger.commit."""
+        """Make the changes durable. See `Ledger.commit`."""
         await self._ledger.commit(changes)
         self._witness.on_commit(changes)
 
     async def close(self) -> None:
-        """Finish what waits; see Ledger.close."""
+        """Finish the pending commits. See `Ledger.close`."""
         await self._ledger.close()
         self._witness.close()
 

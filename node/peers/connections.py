@@ -1,7 +1,7 @@
-"""Connections between nodes: sends sealed bodies to other nodes over connections that are kept open.
+"""Send encrypted RPC bodies to other nodes over pooled keep-alive connections.
 
-Speaks the part of HTTP/1.1 that node/peers/minimal_http.py reads, because a general client would cost more than the
-call itself. The command line has its own client, `node.base.client.api_client`.
+This client implements only the subset of HTTP/1.1 that `minimal_http.py` parses, because a general HTTP client would
+cost more than the call itself. The command line has its own client, `node.base.client.api_client`.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from node.peers.minimal_http import take_body, take_head
 CONNECT_TIMEOUT_S = 5.0
 CONNECTIONS_MAX = 1_000
 KEEP_ALIVE_S = 10.0
-"""Shorter than the time for which the other side keeps an idle connection (node/api/framework/server.py)."""
+"""Maximum idle time of a pooled connection. It must be shorter than the server's (see node/api/framework/server.py)."""
 RPC_PATH = "/internal/v1/rpc"
 TICKET_HEADER = "x-fofoca-ticket"
 
 
 class _Connection(BufferedStream):
-    """A connection to another node, for one call at a time."""
+    """A connection to another node that carries one call at a time."""
 
     async def exchange(self, request: bytes, response_bytes_max: int) -> tuple[int, bytes]:
         await self.stream.send_all(request)
@@ -38,7 +38,7 @@ class _Connection(BufferedStream):
 
 
 class ConnectionPool:
-    """Keeps connections to other nodes open, and sends sealed bodies over them."""
+    """A pool of keep-alive connections to other nodes."""
 
     def __init__(self, connections_max: int = CONNECTIONS_MAX) -> None:
         self._slots = trio.Semaphore(connections_max)
@@ -48,9 +48,10 @@ class ConnectionPool:
     async def post(
         self, address: str, body: bytes, timeout_s: float, response_bytes_max: int, ticket: str | None = None
     ) -> tuple[int, bytes]:
-        """Send a body to the node at `host:port`; return status and answer. AgentUnreachable if there is none.
+        """Send a body to the node at `host:port`, and return the response's status and body.
 
-        `ticket` goes into a header: it opens the other node for a large body (node/peers/rpc.py).
+        `ticket` is sent in a header and permits a large body (see `rpc.py`). Raises AgentUnreachable if there is no
+        valid response.
         """
         fields = f"{TICKET_HEADER}: {ticket}\r\n" if ticket else ""
         head = f"POST {RPC_PATH} HTTP/1.1\r\nhost: {address}\r\n{fields}content-length: {len(body)}\r\n\r\n"
@@ -68,12 +69,12 @@ class ConnectionPool:
         connection = self._idle.take(address) or await _connect(address)
         try:
             status, response = await connection.exchange(request, response_bytes_max)
-        except BaseException:  # Also when cancelled: a late answer must not be taken for that of the next call.
+        except BaseException:  # Also on cancellation, or the next call could get a late response.
             connection.close()
             raise
         if status == 200:
             self._idle.put(address, connection)
-        else:  # The other side ends a connection whose call it refused.
+        else:  # The peer closes the connection after it rejects a call.
             connection.close()
         return status, response
 

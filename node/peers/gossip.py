@@ -1,13 +1,13 @@
-"""Runs gossip: the sockets, timers and file around the pure state machine of cluster.Gossip.
+"""Drive the pure state machine `cluster.Gossip` with real sockets, timers and an identity file.
 
-Owns the sockets, the clock and this node's saved identity. It decides nothing: bytes and times go into the machine, and
-this module carries out the effects that come out. Subscribers are notified in order.
+This module makes no decisions. It feeds packets and the time to the state machine and carries out the resulting
+effects. Subscribers are notified in order.
 
     service = GossipService(GossipSettings(name="n1", host="10.0.0.1", port=7946, cluster_key=key, seeds=(...)))
-    service.subscribe(on_member, on_state)      called with each MemberChanged / StateChanged; must not block or raise
-    await nursery.start(service.run)            the task's value is the bound (host, port)
+    service.subscribe(on_member, on_state)      # the callbacks must not block or raise
+    await nursery.start(service.run)            # returns the bound (host, port)
     service.set_state("report", data); service.members(); service.state_of("n2")
-    await service.leave()                       then cancel
+    await service.leave()                       # then cancel the nursery
 """
 
 from __future__ import annotations
@@ -64,21 +64,21 @@ logger = logging.getLogger("fofoca.gossip")
 
 
 class GossipSettings(msgspec.Struct, frozen=True):
-    """What a node needs to gossip. `cluster_key` None sends readable packets, allowed on loopback addresses only.
-
-    Port 0 lets the system choose. `advertise` is the host others should use if it isn't the one bound to. Without a
-    data directory nothing is remembered; then only the wall clock orders this node's lives.
-    """
+    """The settings of a node's gossip service."""
 
     name: str
     host: str
     port: int
+    """The UDP and TCP port. 0 lets the system choose."""
     cluster_key: bytes | None
+    """The primary key. None sends plaintext, which is allowed only on loopback addresses."""
     seeds: tuple[Address, ...] = ()
     advertise: str = ""
+    """The address that other nodes should use, if it differs from `host`."""
     other_keys: tuple[bytes, ...] = ()
     label: str = "fofoca"
     data_directory: Path | None = None
+    """Where the identity is stored. Without it, only the wall clock orders this node's boots."""
     config: GossipConfig = msgspec.field(default_factory=GossipConfig)
 
     def __post_init__(self) -> None:
@@ -109,25 +109,24 @@ def _parse_ip(name: str, value: str) -> ipaddress.IPv4Address | ipaddress.IPv6Ad
 
 
 class GossipService:
-    """One node's gossip, running. Errors at construction: InvalidConfig; at run: OSError when the port is taken."""
+    """The running gossip of one node. `run` raises OSError if the port is in use."""
 
     def __init__(self, settings: GossipSettings) -> None:
         self.settings = settings
         key = settings.cluster_key
-        # The node has one key ring: a change affects calls and tokens, too.
+        # The node has a single key ring, so a key change also affects RPC and tokens.
         self.key_ring = None if key is None else KeyRing(key, *settings.other_keys, label=settings.label)
         self.send_errors = 0
         self._on_member: list[Callable[[MemberChanged], None]] = []
         self._on_state: list[Callable[[StateChanged], None]] = []
         self._host = settings.advertise or settings.host
-        """The address at which others reach this node."""
+        """The address at which other nodes reach this node."""
         self._identity = GossipIdentity(settings.name, settings.data_directory)
         self._machine: Gossip | None = None
         self._udp: socket.socket | None = None
         self._nursery: trio.Nursery | None = None
         self._timer_scope = trio.CancelScope()
-        """The scope of the wait for the machine's next timer. Its deadline moves with the timer, without waking the
-        task."""
+        """The cancel scope of the wait for the next timer. Moving its deadline does not wake the task."""
         self._streams = 0
         self._save_due = trio.Event()
         self._since: dict[str, float] = {}
@@ -136,26 +135,29 @@ class GossipService:
         self._name_checked = False
         self._check_name_first = False
         self.name_taken = trio.Event()
-        """Set when another living node has the same name, and the cluster listens to that one."""
+        """Set when another live node has the same name and the cluster recognizes that node."""
         self.taken_at: Address | None = None
 
-    # -- for the agent
+    # -- Interface for the agent
 
     def subscribe(self, on_member: Callable[[MemberChanged], None], on_state: Callable[[StateChanged], None]) -> None:
-        """Register functions that are called with every change. They must be quick and must not raise."""
+        """Register callbacks for every member and state change. They must be fast and must not raise."""
         self._on_member.append(on_member)
         self._on_state.append(on_state)
 
     def set_state(self, key: str, value: bytes | None, often: bool = False) -> None:
-        """Publish a value about this node to all nodes; `often`: it will soon change again. Raises InvalidState."""
+        """Publish a value about this node to all nodes.
+
+        Set `often` if the value will change again soon. Raises InvalidState if a size limit is exceeded.
+        """
         self._perform(self.machine.set_state(trio.current_time(), key, value, often))
 
     def remove(self, name: str) -> None:
-        """Have all nodes forget one that failed and won't come back."""
+        """Make all nodes forget a node that has failed permanently."""
         self._perform(self.machine.remove(trio.current_time(), name))
 
     def members(self) -> Sequence[Member]:
-        """Return all members, this node first; `since_s` is trio's time of the last change of state."""
+        """Return all members, with this node first. `since_s` is the trio time of the last state change."""
         return self.machine.members()
 
     def member(self, name: str) -> Member | None:
@@ -173,7 +175,7 @@ class GossipService:
 
     @property
     def boot_epoch(self) -> int:
-        """The number of this start of the node, which is higher than that of every earlier start."""
+        """The number of this agent start, which is higher than that of every earlier start."""
         return self.machine.identity.boot_epoch
 
     def states(self) -> dict[str, str]:
@@ -184,7 +186,7 @@ class GossipService:
         return STATE_NAMES[member.state] if member is not None else ""
 
     def document(self) -> list[dict[str, Any]]:
-        """Return the members as plain values, for an API: name, host, port, state, incarnation, boot_epoch, since_s."""
+        """Return the members as JSON-compatible dictionaries for the API."""
         now_s = time.time()
         return [
             {
@@ -200,29 +202,30 @@ class GossipService:
         ]
 
     async def leave(self) -> None:
-        """Say good-bye, and wait until the word has spread."""
+        """Announce that this node is leaving, and wait briefly for the announcement to spread."""
         self._perform(self.machine.leave(trio.current_time()))
         await trio.sleep(LEAVE_S)
 
     @property
     def machine(self) -> Gossip:
-        """The machine inside; only from the loop's own thread."""
+        """The gossip state machine. Use it only from the event loop's thread."""
         if self._machine is None:
             raise RuntimeError("The gossip service is not running yet.")
         return self._machine
 
     @property
     def address(self) -> Address:
-        """The address of this node that others use."""
+        """The address that other nodes use for this node."""
         return self.machine.identity.address
 
-    # -- before it runs
+    # -- Before startup
 
     async def query_name(self, name: str) -> NameInfo:
-        """Ask seeds and known peers what they know of a name, before this node publishes anything.
+        """Query the seeds and known peers about a node name, before this node publishes anything.
 
-        This start of the node then gets a higher epoch than they know. If the data directory is lost and the clock was
-        ahead at the last start, only they remember that epoch, and they ignore messages with a lower one.
+        This start then gets a higher boot epoch than any they have seen. That matters if the data directory was lost
+        and the clock was ahead at the last start. Only the peers remember that epoch, and they ignore messages with a
+        lower one.
         """
         peers = self._identity.last().peers
         known = await self._name_check().query(name, [*self.settings.seeds, *peers])
@@ -232,9 +235,10 @@ class GossipService:
         return known
 
     def require_name_check(self) -> None:
-        """Don't join before another node has said whether a node of this name is alive: this one may be its copy.
+        """Delay joining until a peer has reported whether a node with this name is alive, because this node may be a
+        clone.
 
-        Changes nothing if another node has said so already.
+        This has no effect if a peer has already responded.
         """
         self._check_name_first = not self._name_checked
 
@@ -242,18 +246,21 @@ class GossipService:
         return NameCheck(self.settings.config, self.key_ring, (self._host, self.settings.port))
 
     def last_start(self) -> tuple[str, int]:
-        """Return the name and the boot epoch with which this directory was last used; ("", 0) if it was not."""
+        """Return the node name and boot epoch of the data directory's last use, or ("", 0) if it is unused."""
         return self._identity.last()[:2]
 
     @property
     def moved(self) -> bool:
-        """Whether this node may have had another address at its last start."""
+        """Whether this node may have had a different address at its last start."""
         return self._identity.last().host != self._host
 
-    # -- running
+    # -- Running
 
     async def run(self, *, task_status: trio.TaskStatus[Address] = trio.TASK_STATUS_IGNORED) -> None:
-        """Bind, join and gossip until cancelled; the start's value is the address. Errors: OSError."""
+        """Bind, join and gossip until cancelled.
+
+        `task_status` receives the address. Raises OSError if binding fails.
+        """
         settings = self.settings
         udp, listener = bind(settings.host, settings.port)
         with udp, listener:
@@ -316,7 +323,8 @@ class GossipService:
                     data, source = udp.recvfrom(PACKET_BYTES_MAX + 1)
                 except BlockingIOError:
                     if turn == 0:
-                        # Woken without a datagram: an error is in the queue, and would wake this task again and again.
+                        # No datagram is waiting, so the error queue caused the wakeup. It would keep waking this task
+                        # until drained.
                         self._perform(self._refusals())
                     break
                 except OSError:
@@ -325,7 +333,7 @@ class GossipService:
                 self._perform(machine.handle_datagram(trio.current_time(), data, source[:2]))
 
     def _refusals(self) -> list[Effect]:
-        """Tell the machine which addresses refused a packet."""
+        """Pass the addresses that refused a packet to the state machine, and return the effects."""
         udp = self._udp
         assert udp is not None
         effects: list[Effect] = []
@@ -333,7 +341,7 @@ class GossipService:
             effects += self.machine.handle_refused(trio.current_time(), address)
         return effects
 
-    # -- effects
+    # -- Effects
 
     def _perform(self, effects: list[Effect]) -> None:
         todo = deque(effects)
@@ -359,7 +367,7 @@ class GossipService:
             except BlockingIOError:
                 self.send_errors += 1
             except OSError:
-                # An error of an earlier packet is reported at this one, which then wasn't sent.
+                # The error belongs to an earlier packet, and this packet was not sent.
                 refusals += self._refusals()
                 self.send_errors += 1
                 continue
@@ -383,7 +391,7 @@ class GossipService:
                 on_state(notification)
 
     async def _resolve_conflict(self, conflict: NameConflict) -> None:
-        """Handle a newer node of the same name: another living one, or traces of an earlier start of this one."""
+        """Resolve a name conflict, which is either another live node or a trace of an earlier start of this node."""
         if await self._name_check().find(self.settings.name, [conflict.address]) is None:
             self._perform(self.machine.reclaim_name(trio.current_time(), conflict))
         else:
@@ -402,7 +410,7 @@ class GossipService:
         level = logging.WARNING if change.new in (Status.DOWN, Status.FAILED) else logging.INFO
         logger.log(level, "%s: %s -> %s, by %s: %s", change.member.name, old, new, change.by, change.why)
 
-    # -- streams
+    # -- Streams
 
     def _open_stream(self, effect: OpenStream, todo: deque[Effect]) -> None:
         if self._nursery is None or self._streams >= STREAMS_MAX:
@@ -448,7 +456,7 @@ class GossipService:
             if isinstance(effect, StreamReply):
                 await send_frame(stream, effect.data)
 
-    # -- memory
+    # -- Persistence
 
     async def _persist_identity(self, peers: tuple[Address, ...]) -> None:
         saved: tuple[Identity, tuple[Address, ...]] | None = None
@@ -463,7 +471,10 @@ class GossipService:
                 saved = current
 
     async def _save(self, identity: Identity, peers: tuple[Address, ...]) -> bool:
-        """Save the identity; return whether it worked. A full disk is not fatal: the clock orders starts, too."""
+        """Save the identity, and return whether that succeeded.
+
+        Failure is not fatal, because the clock also orders boots.
+        """
         try:
             await trio.to_thread.run_sync(self._identity.save, identity, peers)
         except OSError as error:

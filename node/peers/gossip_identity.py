@@ -1,7 +1,7 @@
-"""Saves this node's gossip identity and the last known peers in a small file.
+"""Persist this node's gossip identity and last known peers in a small file.
 
-The boot epoch of a new start is above the last one and above the clock's seconds. So it rises even if either the file
-or the clock is lost. Only if both are lost do other nodes have to help, by telling a node of its earlier start.
+A new boot epoch is higher than the previous one and at least the current Unix time. It therefore increases even if the
+file is lost or the clock is wrong. If both happen, other nodes must supply the previous epoch.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ logger = logging.getLogger("fofoca.gossip")
 
 
 class SavedIdentity(NamedTuple):
-    """What a node knew of itself and others at its last start; nothing where the file is missing or broken."""
+    """The identity and peers saved by the last run. The defaults apply if the file is missing or damaged."""
 
     name: str = ""
     boot_epoch: int = 0
@@ -29,7 +29,7 @@ class SavedIdentity(NamedTuple):
 
 
 class GossipIdentity:
-    """The identity and the last known peers, in one file that is replaced as a whole."""
+    """The file with the identity and the last known peers. It is replaced atomically."""
 
     def __init__(self, name: str, directory: Path | None) -> None:
         self._name = name
@@ -47,7 +47,7 @@ class GossipIdentity:
             return SavedIdentity()
 
     def load(self, wall_s: int) -> tuple[int, tuple[Address, ...]]:
-        """Return (boot epoch of this start, last known peers)."""
+        """Return the boot epoch for this start and the last known peers."""
         last = self.last()
         return max(wall_s, last.boot_epoch + 1) if last.name == self._name else wall_s, last.peers
 

@@ -1,7 +1,6 @@
-"""Gossip's sockets: UDP and TCP on one port, refused packets from the error queue, and frames on streams.
+"""Socket helpers for gossip: UDP and TCP on one port, refused datagrams, and length-prefixed frames.
 
-Knows nothing of the machine. A refused datagram shows up in the socket's error queue (IP_RECVERR, Linux), together
-with the address it was sent to.
+On Linux, a refused datagram appears in the socket's error queue (IP_RECVERR) with its destination address.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ _LENGTH: Final = struct.Struct("!I")
 
 
 def read_refusals(udp: socket.socket) -> list[Address]:
-    """Empty the socket's error queue; return the addresses that refused a datagram."""
+    """Drain the socket's error queue, and return the addresses that refused a datagram."""
     refused: list[Address] = []
     for _ in range(ERRORS_PER_READ):
         try:
@@ -40,7 +39,7 @@ def read_refusals(udp: socket.socket) -> list[Address]:
 
 
 def bind(host: str, port: int) -> tuple[socket.socket, socket.socket]:
-    """Return a UDP socket and a TCP listener on the same port. Errors: OSError."""
+    """Return a UDP socket and a TCP listener on the same port. Raises OSError if binding fails."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     attempts = 20 if port == 0 else 1
     while True:
@@ -68,7 +67,7 @@ def bind(host: str, port: int) -> tuple[socket.socket, socket.socket]:
 
 
 async def connect(address: Address) -> trio.SocketStream:
-    """Connect by TCP; a host that is no IP address is looked up. Errors: OSError."""
+    """Open a TCP connection, resolving the host unless it is an IP address. Raises OSError on failure."""
     host, port = address
     try:
         ipaddress.ip_address(host)
@@ -78,12 +77,12 @@ async def connect(address: Address) -> trio.SocketStream:
 
 
 async def send_frame(stream: trio.SocketStream, frame: bytes) -> None:
-    """Send one frame: four bytes of length, then the bytes."""
+    """Send one frame with a four-byte length prefix."""
     await stream.send_all(_LENGTH.pack(len(frame)) + frame)
 
 
 async def receive_frame(stream: trio.SocketStream) -> bytes:
-    """Return one frame, empty when the stream ended early or the length is out of bounds."""
+    """Return one frame, or empty bytes if the stream closed early or the frame is too long."""
     received = bytearray()
     length = _LENGTH.size
     while len(received) < length:

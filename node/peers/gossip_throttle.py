@@ -1,9 +1,8 @@
-"""Limits how often this node gossips: the first value of a key is sent at once, later ones at intervals, and only the
-newest.
+"""Rate-limit this node's gossip. The first value of a key is sent at once, and then only the latest per interval.
 
-A busy node's report changes with every task, and every change costs every node some packets. Nodes that need it at once
-(a task's home, the queue's leader) are told directly. For all others a view that is a second old is good enough. Rare
-changes that affect what other nodes do are sent sooner.
+A busy node's report changes with every task, and each change costs every node some packets. The nodes that need it
+immediately, a task's home node and the queue leader, get it directly. The others can work with a view that is a second
+old. Rare changes that affect other nodes' behaviour use a shorter interval.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ LOAD_INTERVAL_S = 1.0
 
 
 class _Cooldown(msgspec.Struct):
-    """The interval after a value was sent: the value to send at its end, and whether that may wait longer."""
+    """The interval after a key was sent. `value` is sent when it ends, and `load` selects the longer interval."""
 
     sent_s: float = -inf
     value: bytes | None = None
@@ -31,7 +30,7 @@ class _Cooldown(msgspec.Struct):
 
 
 class GossipThrottle:
-    """Passes published values on to gossip."""
+    """Forwards published values to gossip at a limited rate."""
 
     def __init__(self, send: Callable[[str, bytes, bool], None], nursery: trio.Nursery) -> None:
         self._send = send
@@ -39,8 +38,10 @@ class GossipThrottle:
         self._cooldowns: dict[str, _Cooldown] = {}
 
     def publish(self, key: str, value: bytes, load: bool = False) -> None:
-        """Send a value now or after the key's interval, unless a newer one comes before. `load` has a longer
-        interval."""
+        """Send a value now or after the key's interval, unless a newer one replaces it.
+
+        `load` selects the longer interval.
+        """
         cooldown = self._cooldowns.get(key)
         if cooldown is None:
             cooldown = self._cooldowns[key] = _Cooldown()
@@ -57,7 +58,7 @@ class GossipThrottle:
         del self._cooldowns[key]
 
     def _send_if_due(self, key: str, cooldown: _Cooldown) -> None:
-        """Send the waiting value at the end of the interval; then another interval begins."""
+        """Send the pending value if the interval has ended, and start a new interval."""
         if cooldown.value is not None and trio.current_time() >= cooldown.end_s():
             value, load = cooldown.value, cooldown.load
             cooldown.value, cooldown.load, cooldown.sent_s = None, True, trio.current_time()

@@ -1,9 +1,10 @@
-"""Key rotation: changes the cluster's keys on all running nodes, by an order to any of them.
+"""Key rotation: change the cluster keys on all running nodes through a request to any one of them.
 
-Owns this node's keys: the ring that gossip, calls and tokens share, and its file. A change makes the next version of
-the whole ring, and nodes keep the higher version. It is saved before it takes effect and is sent sealed. Nodes compare
-their versions when one of them appears. An answer is sealed under the key of its call, so a node that missed a rotation
-catches up as long as the others still have its old key.
+This module manages the node's key ring, which gossip, RPC and tokens share, and its file. Each change creates a new
+version of the whole ring, and the higher version wins. A ring is sent encrypted, and is saved before it takes effect.
+
+Nodes compare versions whenever one of them comes up. A response is encrypted with the key of its request, so a node
+that missed a rotation catches up as long as the others still have its old key.
 """
 
 from __future__ import annotations
@@ -35,7 +36,10 @@ _decode = msgspec.msgpack.Decoder(ClusterKeys).decode
 
 
 class NodeKeys(msgspec.Struct, frozen=True):
-    """The ids of the keys that one node holds, the one that seals first; empty if `why` says why they are unknown."""
+    """The IDs of one node's keys, the primary first.
+
+    If they could not be fetched, `ids` is empty and `why` is the reason.
+    """
 
     node: str
     ids: tuple[str, ...]
@@ -43,7 +47,7 @@ class NodeKeys(msgspec.Struct, frozen=True):
 
 
 class KeyTable(msgspec.Struct, frozen=True):
-    """The keys that the live nodes hold; `lacking`: the nodes whose keys differ from this node's."""
+    """The keys of all live nodes. `lacking` lists the nodes whose keys differ from this node's."""
 
     version: int
     nodes: tuple[NodeKeys, ...]
@@ -51,7 +55,7 @@ class KeyTable(msgspec.Struct, frozen=True):
 
 
 class KeyRotation:
-    """This node's keys, kept the same as everybody's. `alive` names the other nodes that can be asked."""
+    """Keeps this node's keys in sync with the cluster. `alive` returns the other reachable nodes."""
 
     def __init__(
         self, current: ClusterKeys, ring: KeyRing, path: Path, peers: Peers, alive: Callable[[], Sequence[str]]
@@ -67,7 +71,7 @@ class KeyRotation:
         """Called after the keys have changed."""
         peers.register(METHOD, self._on_keys)
 
-    # --- orders
+    # --- Operator commands
 
     async def table(self) -> KeyTable:
         responses: dict[str, ClusterKeys | str] = {}
@@ -82,7 +86,10 @@ class KeyRotation:
         return KeyTable(self._keys.version, nodes, differing)
 
     async def add(self, key: bytes | None) -> tuple[str, KeyTable]:
-        """Have every node open what is sealed under one more key (None: a new one); return its id. InvalidValue."""
+        """Add a decryption key on every node, generating one if `key` is None. Return its ID and the key table.
+
+        Raises InvalidValue if the key cannot be added.
+        """
         key = key or secrets.token_bytes(KEY_BYTES)
         async with self._command_lock:
             await self.table()
@@ -94,7 +101,10 @@ class KeyRotation:
             return key_id, await self._distribute(scratch)
 
     async def use(self, key_id: str) -> KeyTable:
-        """Have every node seal with this key. Raises KeysNotSettled unless all live nodes have it, InvalidValue."""
+        """Make a key the primary key on every node.
+
+        Raises InvalidValue if the key is unknown, and KeysNotInSync unless all live nodes have it.
+        """
         async with self._command_lock:
             before = await self.table()
             scratch = self._copy_ring()
@@ -111,7 +121,7 @@ class KeyRotation:
             return await self._distribute(scratch)
 
     async def remove(self, key_id: str) -> KeyTable:
-        """Have every node forget a key. It may be gone already, so that the order can be repeated."""
+        """Remove a key from every node. This is idempotent, so the command can be repeated."""
         async with self._command_lock:
             await self.table()
             scratch = self._copy_ring()
@@ -133,10 +143,10 @@ class KeyRotation:
             raise KeysNotInSync("A concurrent key change took precedence. Run `fofoca keys list`, then try again.")
         return table
 
-    # --- between nodes
+    # --- Synchronization between nodes
 
     async def run(self) -> None:
-        """Ask the others for their keys when one uses a key that is not known here: this node missed an order."""
+        """Synchronize with all nodes whenever a peer uses an unknown key, which suggests a missed rotation."""
         while True:
             await self._peers.unknown_key.wait()
             self._peers.unknown_key = trio.Event()
@@ -144,7 +154,7 @@ class KeyRotation:
             await trio.sleep(SYNC_INTERVAL_S)
 
     async def sync_with(self, node: str) -> None:
-        """Compare keys with a node that appeared, until it answers or is gone."""
+        """Synchronize keys with a node that has come up, retrying while it is alive."""
         for pause_s in RETRIES_S:
             if not isinstance(await self._compare(node), str) or node not in self._alive():
                 return
@@ -152,7 +162,7 @@ class KeyRotation:
         log.warning("cannot synchronize keys with a node that came up", node=node)
 
     async def _compare(self, node: str) -> ClusterKeys | str:
-        """Tell a node this node's keys; return the keys it holds then, or why they are not known."""
+        """Exchange keys with a node. Return its resulting keys, or the reason for the failure."""
         try:
             theirs = _decode(await self._peers.call(node, METHOD, _encode(self._keys), CALL_TIMEOUT_S))
             await self._apply(theirs)
@@ -170,7 +180,7 @@ class KeyRotation:
         return _encode(self._keys)
 
     async def _apply(self, keys: ClusterKeys) -> None:
-        """Use these keys if they are newer. They are saved first; KeysNotSettled if that fails."""
+        """Save and apply `keys` if they are newer. Raises KeysNotInSync if they are invalid or cannot be saved."""
         async with self._apply_lock:
             if keys <= self._keys:
                 return

@@ -1,7 +1,7 @@
-"""A minimal HTTP/1.1 parser for calls between nodes: a head and a body of declared length.
+"""A minimal HTTP/1.1 parser for RPC between nodes: a head and a body with a declared length.
 
-Owns reading within bounds; node/base/http/heads.py reads the lines of heads. Knows no paths and no calls. Anything else
-(chunks, repeated fields) is refused; nodes never send it.
+This module enforces the size limits, and `heads.py` parses the header lines. Features that nodes never use, such as
+chunked encoding and repeated headers, are rejected.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ HEAD_BYTES_MAX = 8 * 1024
 
 
 class Head(NamedTuple):
-    """A request's or an answer's first line, and its fields by their names in small letters."""
+    """The first line of a request or response, and its header fields by lowercase name."""
 
     line: str
     fields: Mapping[str, str]
 
     def length(self) -> int:
-        """Return the length of the body. Raises Malformed if it is not declared."""
+        """Return the length of the body. Raises Malformed unless Content-Length alone determines it."""
         length = parse_content_length(self.fields.get("content-length", ""))
         if length is None:
             raise Malformed("Content-Length is missing or invalid")
@@ -32,7 +32,7 @@ class Head(NamedTuple):
 
 
 async def take_head(stream: BufferedStream) -> Head | None:
-    """Take the next head; None where the connection ends instead. Malformed."""
+    """Read the next head, or return None if the connection has closed. Raises Malformed if the head is invalid."""
     try:
         head = await next_head(stream.buffer, stream.receive_more, HEAD_BYTES_MAX)
         line, fields = parse_head(head or b"")
@@ -51,7 +51,7 @@ async def take_head(stream: BufferedStream) -> Head | None:
 
 
 async def take_body(stream: BufferedStream, length: int) -> bytes:
-    """Take the next `length` bytes; Malformed if fewer come."""
+    """Read exactly `length` bytes. Raises Malformed if the connection closes first."""
     while len(stream.buffer) < length:
         if not await stream.receive_more():
             raise Malformed("the connection closed in the middle of the body")

@@ -1,7 +1,7 @@
-"""Checks at a node's start whether its name is taken, and when a node of that name was last started.
+"""Check at startup whether this node's name is in use, and find the last boot epoch of that name.
 
-A name belongs to the node that is alive. If a host has moved, the name is known at a new address, and nothing answers
-at the old one.
+A name belongs to the live node that responds to it. A host that has changed its address can reuse its name, because
+nothing responds at the old address.
 """
 
 from __future__ import annotations
@@ -23,32 +23,34 @@ from node.peers.gossip_sockets import connect, receive_frame, send_frame
 
 TIMEOUT_S = 1.0
 STRAGGLER_WAIT_S = 0.05
-"""How long to wait for others after the first answer: answers rarely differ."""
+"""Time to wait for further responses after the first. Responses rarely differ."""
 CONTACTS_MAX = 16
 
 T = TypeVar("T")
 
 
 class NameInfo(msgspec.Struct, frozen=True):
-    """What others know of a name: how many answered, its last start (0: none), the address of a living node with it,
-    and what that start published."""
+    """The peers' information about a node name."""
 
     response_count: int = 0
+    """The number of peers that responded."""
     boot_epoch: int = 0
+    """The name's latest boot epoch, or 0 if it is unknown."""
     alive_at: Address | None = None
+    """The address of a live node with this name."""
     state: Mapping[str, bytes] = msgspec.field(default_factory=dict)
+    """The gossip state that was published under this name."""
 
 
 class NameCheck:
-    """The check at one node's start. `own`: the address where it will listen itself."""
+    """The name check of one agent start. `local_address` is the address that this node will listen on."""
 
     def __init__(self, config: GossipConfig, key_ring: KeyRing | None, local_address: Address) -> None:
         self._inquiry = Inquiry(config, key_ring, random.Random(secrets.randbits(256)))
         self._local_address = local_address
 
     async def query(self, name: str, contacts: Iterable[Address]) -> NameInfo:
-        """Ask other nodes about the name, then check at the addresses they give whether a node of this name is
-        there."""
+        """Query the contacts about `name`, then check whether such a node responds at any address that they report."""
         inquiry = self._inquiry
         targets = [each for each in dict.fromkeys(contacts) if each != self._local_address][:CONTACTS_MAX]
         responses = await _query_all(
@@ -67,7 +69,7 @@ class NameCheck:
         )
 
     async def find(self, name: str, addresses: Iterable[Address]) -> Address | None:
-        """Return the first of these addresses, except this node's own, where the node of this name answers."""
+        """Return the first of `addresses` at which the node `name` responds, skipping this node's own address."""
         inquiry = self._inquiry
         others = set(addresses) - {self._local_address}
         results = (
@@ -81,7 +83,7 @@ class NameCheck:
 async def _query_all(
     contacts: Iterable[Address], make_request: Callable[[], bytes], read: Callable[[bytes, bytes], T]
 ) -> dict[Address, T]:
-    """Return the answers that came in time, by the address that was asked."""
+    """Query all contacts concurrently, and return the responses that arrive in time, by address."""
     responses: dict[Address, T] = {}
 
     async def query_one(contact: Address, timeout: trio.CancelScope) -> None:

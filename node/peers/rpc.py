@@ -1,11 +1,13 @@
-"""Remote calls between nodes: a method name and bytes, answered by bytes; sealed, bounded, and carried out at most
-once.
+"""RPC between nodes: encrypted, size-limited calls that execute at most once.
 
-Owns the address book of the other nodes, which the agent fills from gossip, and the table of methods. Does not know
-what the bytes mean. A call is an HTTP request whose body is sealed as gossip is. Without a cluster's key bodies are not
-sealed, and the node listens only on loopback. The seal ties an answer to its call.
+A call is a method name and a payload of bytes, and its result is bytes too. `Peers` holds the method table and the
+address book, which the agent fills from gossip.
 
-After PeerUnreachable a call may or may not have been carried out. So methods are idempotent, or say what they do.
+Each call is an HTTP request whose body is encrypted like a gossip packet, and each response is cryptographically bound
+to its request. Without a cluster key, bodies are plaintext and the node listens only on loopback.
+
+After PeerUnreachable, a call may or may not have executed. Methods must therefore be idempotent or document their
+behaviour.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from scheduler.model.timeline import HomeIndex, Timeline
 BODY_BYTES_MAX = 16 << 20
 UNTRUSTED_BODY_BYTES_MAX = 64 << 10
 TICKET = b"large body"
-CALLS_PER_METHOD_MAX = 256  # unanswered calls of one method to one node; many are long polls
+CALLS_PER_METHOD_MAX = 256  # pending calls per node and method; many are long polls
 MEMBERS_MAX = 20_000
 TIMEOUT_S_MAX = 120.0
 
@@ -44,29 +46,29 @@ log = logs.get("peers")
 
 
 class PlainBodies:
-    """Bodies without a seal, for a node without a cluster's key, on loopback."""
+    """A plaintext substitute for `BodyCipher`, for a node on loopback without a cluster key."""
 
     def __init__(self, sender: str) -> None:
         self._sender = sender
 
     def encrypt(self, body: bytes, reply_to: bytes = b"") -> bytes:
-        """Return the body with its sender's name."""
+        """Return the body together with the sender's name."""
         return _encode((self._sender, body))
 
     def decrypt(self, encrypted: bytes, reply_to: bytes = b"") -> tuple[str, bytes]:
-        """Return (sender, body); BadPacket for anything else."""
+        """Return the sender and the body. Raises BadPacket if the input is malformed."""
         try:
             return _decode_plain(encrypted)
         except msgspec.DecodeError as error:
             raise BadPacket("malformed", str(error)) from None
 
     def nonce_of(self, encrypted: bytes) -> bytes:
-        """Return nothing: replies are not bound."""
+        """Return empty bytes, because plaintext replies are not bound to their requests."""
         return b""
 
 
 def body_cipher(name: str, ring: KeyRing | None) -> BodyCipher | PlainBodies:
-    """Return what seals this node's bodies: with the cluster's keys, or plainly where there are none."""
+    """Return the cipher for this node's RPC bodies, or the plaintext substitute if there is no key ring."""
     if ring is None:
         return PlainBodies(name)
     return BodyCipher(ring, name, secrets.token_bytes(SESSION_BYTES), clock=time.time)
@@ -80,7 +82,7 @@ class _Call(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Response(msgspec.Struct, frozen=True, array_like=True):
-    refusal: str  # empty: carried out
+    refusal: str  # the error; empty on success
     payload: bytes
 
 
@@ -91,6 +93,8 @@ _decode_response = msgspec.msgpack.Decoder(_Response).decode
 
 
 class Peers:
+    """The RPC client, method table and address book of one node."""
+
     def __init__(self, name: str, cipher: BodyCipher | PlainBodies, connections: ConnectionPool | None = None) -> None:
         self.name = name
         self._cipher = cipher
@@ -102,11 +106,11 @@ class Peers:
         self._outbound: Counter[tuple[str, str]] = Counter()
         self._inbound: Counter[tuple[str, str]] = Counter()
         self.refused: Counter[str] = Counter()
-        """The number of refused bodies, by reason."""
+        """The number of rejected bodies, by reason."""
         self.unknown_key = trio.Event()
-        """Set when a body was sealed under a key that this node does not have. Anybody can cause that."""
+        """Set when a body uses a key that this node lacks. Unauthenticated senders can trigger this."""
 
-    # --- the address book
+    # --- Address book
 
     def set_member(
         self,
@@ -116,7 +120,7 @@ class Peers:
         timelines: Sequence[Timeline] = (),
         boot_epoch: int = 0,
     ) -> None:
-        """Add or change a node: its number (None: none yet), the `host:port` of its API, and its timelines."""
+        """Add or update a node, with its number (None if unassigned), its API's `host:port` and its timelines."""
         if name not in self._addresses and len(self._addresses) >= MEMBERS_MAX:
             raise Busy(f"Cannot add node {name}: the address book is limited to {MEMBERS_MAX:,} nodes.")
         self.remove_member(name)
@@ -135,13 +139,17 @@ class Peers:
         return self._homes.home_of(job_id)
 
     def address_of(self, name: str) -> str | None:
-        """Return the `host:port` of a node's API, if it is known."""
+        """Return the `host:port` of a node's API, or None if it is unknown."""
         return self._addresses.get(name)
 
-    # --- calling
+    # --- Outgoing calls
 
     async def call(self, node: str, method: str, payload: bytes, timeout_s: float) -> bytes:
-        """Call a method on another node. Raises PeerUnreachable, PeerRefused; Busy when too many calls wait for it."""
+        """Call a method on a node and return its result.
+
+        Raises PeerUnreachable if there is no response, PeerRefused if the node rejects the call, and Busy if too many
+        calls to it are pending.
+        """
         timeout_s = min(timeout_s, TIMEOUT_S_MAX)
         call = _Call(node, method, timeout_s, payload)
         with _limit_concurrency(
@@ -177,25 +185,28 @@ class Peers:
             raise PeerRefused(call.to, f"node {sender} responded instead; check the address")
         return response
 
-    # --- being called
+    # --- Incoming calls
 
     def register(self, method: str, handler: Handler) -> None:
-        """Have `handler(sender, payload)` answer a method. Its CallerError becomes PeerRefused at the sender, as does a
-        payload that it can't decode."""
+        """Register `handler(sender, payload)` for a method.
+
+        A CallerError from the handler, or a payload that it cannot decode, becomes PeerRefused at the caller.
+        """
         assert method not in self._methods, method
         self._methods[method] = handler
 
     def register_later(self, register_rest: Callable[[], Awaitable[object]]) -> None:
-        """Set a function that registers further methods when one of them is first called."""
+        """Set a function that registers the remaining methods when an unregistered method is first called."""
         self._register_rest = register_rest
 
     def _new_ticket(self) -> str:
         return base64.b64encode(self._cipher.encrypt(TICKET)).decode("ascii")
 
     def body_bytes_max(self, ticket: str | None) -> int:
-        """Return how large a body may be, before it is read: only a sender with a good ticket may send a large one.
+        """Return the size limit for a body that has not been read yet. A large body requires a valid ticket.
 
-        The body's own seal can be checked only when all of it is in memory, so strangers could fill the memory.
+        A body can be authenticated only once it is entirely in memory, so unauthenticated senders could otherwise
+        exhaust the memory.
         """
         if ticket is not None:
             with suppress(BadPacket, binascii.Error, UnicodeEncodeError):
@@ -204,7 +215,10 @@ class Peers:
         return UNTRUSTED_BODY_BYTES_MAX
 
     async def handle(self, body: bytes) -> tuple[int, bytes]:
-        """Carry out a received call; return the HTTP status and body of the answer. Never raises for bad bodies."""
+        """Execute an incoming call, and return the response's HTTP status and body.
+
+        A bad body never raises an error.
+        """
         try:
             sender, plain = self._cipher.decrypt(body)
             call = _decode_call(plain)
@@ -243,7 +257,7 @@ class Peers:
         except msgspec.DecodeError as error:
             log.warning("cannot decode a call", method=call.method, sender=sender, why=str(error))
             return _Response(f"cannot decode {call.method}, possibly because of a version mismatch: {error}", b"")
-        except Exception:  # A bug in one method must not end the agent; its log has it.
+        except Exception:  # A bug in one method must not crash the agent.
             log.exception("RPC method failed", method=call.method, sender=sender)
             return _Response(f"internal error in {call.method}; see that node's log", b"")
 
@@ -265,7 +279,7 @@ def _limit_concurrency(counter: Counter[tuple[str, str]], key: tuple[str, str], 
 
 
 async def call_all(nodes: Iterable[str], call: Callable[[str], Awaitable[T]]) -> dict[str, T]:
-    """Ask several nodes at once; return what `ask` made of each."""
+    """Run `call` for all nodes concurrently, and return the results by node."""
     results: dict[str, T] = {}
 
     async def call_one(node: str) -> None:

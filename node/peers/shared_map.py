@@ -1,7 +1,7 @@
-"""Maps that are the same on all nodes: of each key the newest entry wins, in whatever order nodes hear of them.
+"""Maps that are replicated to all nodes. For each key the newest entry wins, regardless of arrival order.
 
-Every node keeps the whole map in a file of its own. A change is told to all others at once, and everything to each node
-that appears. An entry's version is the clock of the node that wrote it, in milliseconds, raised above what that knew.
+Every node stores the whole map in a file. A change is sent to all nodes at once, and the whole map is sent to each node
+that comes up. An entry's version is the writer's clock in milliseconds, raised above the previous version if necessary.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ def encode(entries: Iterable[msgspec.Struct]) -> bytes:
 
 
 class SharedMap(Generic[E]):
-    """One node's copy. Changes are in memory at once; `keep` makes them durable, in a thread.
+    """One node's replica of a map. Changes apply in memory at once, and `persist` makes them durable.
 
-    `decode` reads what `encode` wrote, less what no node would say; ValueError for anything else. `rank`: an entry's
-    version, and what decides between two of the same one. HostError for a damaged file.
+    `decode` parses the output of `encode`, dropping implausible entries, and raises ValueError for anything else.
+    `rank` returns an entry's version and a tiebreaker. The constructor raises HostError if the file is damaged.
     """
 
     def __init__(
@@ -62,11 +62,11 @@ class SharedMap(Generic[E]):
             raise HostError(f"{path} is damaged ({error}). Delete it; the other nodes have a copy.") from None
 
     def entries(self) -> list[E]:
-        """Return everything that is known, removed keys included."""
+        """Return all entries, including tombstones."""
         return list(self._entries.values())
 
     def merge(self, entries: Iterable[E]) -> list[E]:
-        """Take over what is newer; return those entries."""
+        """Apply the entries that are newer than the stored ones, and return them."""
         newer: dict[str, E] = {}
         for entry in entries:
             current = self._entries.get(key := self.key(entry))
@@ -76,7 +76,7 @@ class SharedMap(Generic[E]):
         return list(newer.values())
 
     def assign(self, entry: E) -> E:
-        """Have an entry replace what is known, whatever its version; return it with its new one."""
+        """Store an entry, raising its version above the current one if necessary. Return the stored entry."""
         current = self._entries.get(self.key(entry))
         version = max(self._rank(entry)[0], self._rank(current)[0] + 1 if current else 0)
         entry = msgspec.structs.replace(entry, version=version)
@@ -84,7 +84,10 @@ class SharedMap(Generic[E]):
         return entry
 
     async def put(self, entry: E, *, keep_on_error: bool = False) -> E:
-        """`assign` with the time as version, durably. OSError with nothing changed, or changed `for_now`."""
+        """Store an entry with the current time as its version, and persist the map.
+
+        Raises OSError if the write fails. The change is then undone, unless `keep_on_error` is true.
+        """
         current = self._entries.get(key := self.key(entry))
         entry = self.assign(msgspec.structs.replace(entry, version=int(time.time() * 1000)))
         try:
@@ -97,7 +100,7 @@ class SharedMap(Generic[E]):
         return entry
 
     async def persist(self) -> None:
-        """Make what is known now durable, if it is not; OSError."""
+        """Write the map to disk in a thread if it has changed. Raises OSError on failure."""
         async with self._write_lock:
             if not self._persisted:
                 self._persisted = True
@@ -109,12 +112,15 @@ class SharedMap(Generic[E]):
 
 
 async def _ignore_merge(former: object, entry: object) -> None:
-    """What most maps do with news."""
+    """Do nothing. This is the default callback for merged entries."""
 
 
 class MapExchange(Generic[E]):
-    """Keeps a map the same on all nodes by calls of one method. `alive` names the others that can be asked; `took` is
-    called with each entry that came from one of them, and what it replaces."""
+    """Synchronizes a `SharedMap` between nodes through one RPC method.
+
+    `alive` returns the other reachable nodes. `on_merged` is called with the previous and the new entry for each merged
+    change.
+    """
 
     def __init__(
         self,
@@ -132,7 +138,7 @@ class MapExchange(Generic[E]):
         peers.register(method, self._on_entries)
 
     async def broadcast(self, *entries: E) -> None:
-        """Tell all nodes these entries, and take over what they answer with: all that they know."""
+        """Send entries to all live nodes, and merge the full maps that they return."""
         await call_all(self._alive(), lambda node: self._exchange(node, entries))
 
     async def sync_with(self, node: str) -> bool:
@@ -143,7 +149,7 @@ class MapExchange(Generic[E]):
         try:
             response = await self._peers.call(node, self._method, encode(entries), SYNC_TIMEOUT_S)
             await self.apply(self._map.decode(response))
-        except (PeerError, Busy, ValueError) as error:  # it is told again when it comes up the next time
+        except (PeerError, Busy, ValueError) as error:  # retried when the node next comes up
             log.info("cannot synchronize a shared map with a node", what=self._method, node=node, why=str(error))
             return False
         return True
@@ -153,7 +159,7 @@ class MapExchange(Generic[E]):
         return encode(self._map.entries())
 
     async def apply(self, entries: Iterable[E]) -> None:
-        """Take over what is newer, as far as the disk lets us durably."""
+        """Merge the newer entries and persist them. A failed write is only logged."""
         former = {self._map.key(entry): entry for entry in self._map.entries()}
         newer = self._map.merge(entries)
         try:

@@ -1,8 +1,10 @@
-"""Remembers the tokens that were used at this node, and all revoked ones, in a file.
+"""Persist the tokens that were used on this node and all revoked tokens.
 
-Tokens are signed, so any node can check one without a register. A list of tokens can therefore only have used ones,
-collected from all nodes. Unused ones can still be revoked by their ids. A revocation is sent to all nodes at once, and
-to nodes that appear later, until they answer. It is never undone.
+Tokens are signed, so any node can verify one without a registry. A token listing therefore contains only tokens that
+were used, collected from all nodes. An unused token can still be revoked by its ID.
+
+A revocation is sent to all live nodes at once and to other nodes when they come up, and is retried until they respond.
+It is permanent.
 """
 
 from __future__ import annotations
@@ -27,13 +29,13 @@ SEEN_MAX = 10_000
 REVOKED_MAX = 100_000
 RETRY_S = 10.0
 NO_METHOD = "there is no method"
-"""The answer of nodes of the first release, which know no revocations."""
+"""The error text from nodes on the first release, which do not support revocation."""
 
 log = logs.get("tokens")
 
 
 class SeenToken(Claims, frozen=True, array_like=True):
-    """A token without its signature: it opens nothing."""
+    """A token's claims without its signature. It grants no access."""
 
 
 class _Register(msgspec.Struct, frozen=True, array_like=True):
@@ -47,7 +49,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class TokenRegistry:
-    """Of one node. `path` None: in memory."""
+    """The used and revoked tokens of one node. If `path` is None, they are stored only in memory."""
 
     def __init__(self, path: Path | None, peers: Peers, alive: Callable[[], Sequence[str]]) -> None:
         self._path = path
@@ -58,9 +60,9 @@ class TokenRegistry:
         self._changed = trio.Event()
         self._writing = trio.Lock()
         self._retry_nodes: set[str] = set()
-        """Nodes that did not answer, and have to be told again."""
+        """Nodes that did not respond and need a retry."""
         self.revision = 0
-        """The number of changes to the revoked tokens."""
+        """A counter that increases whenever the set of revoked tokens changes."""
         if path is not None and path.exists():
             try:
                 stored = _decode(path.read_bytes())
@@ -76,7 +78,7 @@ class TokenRegistry:
         return id_ in self._revoked
 
     def record_use(self, claims: Claims) -> bool:
-        """Remember a valid token that was used; return whether it is new."""
+        """Record the use of a valid token, and return whether it is the first use."""
         if claims.id in self._seen:
             return False
         if len(self._seen) >= SEEN_MAX:
@@ -91,9 +93,10 @@ class TokenRegistry:
         return [each for each in self._seen.values() if each.expires_unix_s > unix_s and each.id not in self._revoked]
 
     async def revoke(self, id_: str, expires_unix_s: int) -> list[str]:
-        """Revoke a token on all nodes; return the live ones that did not answer, which are told later.
+        """Revoke a token on all nodes. Return the live nodes that did not respond, which are retried later.
 
-        Raises DiskFull if it could be saved nowhere and no other node knows it: then only this agent refuses the token.
+        Raises DiskFull if the revocation could not be saved and no other node received it. Only this agent then rejects
+        the token.
         """
         self._merge({id_: expires_unix_s})
         failed = await self._write()
@@ -106,7 +109,10 @@ class TokenRegistry:
         return sorted(node for node, responded in responses.items() if not responded)
 
     async def sync_with(self, node: str) -> bool:
-        """Exchange revoked tokens with a node; return whether it answered. If not, it is asked again while it lives."""
+        """Exchange revocations with a node, and return whether it responded.
+
+        A failure is retried while the node is alive.
+        """
         self._retry_nodes.discard(node)
         try:
             response = await self._peers.call(node, METHOD, _encode(self._revoked), SYNC_TIMEOUT_S)
@@ -118,7 +124,10 @@ class TokenRegistry:
         return True
 
     async def retry_forever(self) -> None:
-        """Tell nodes that did not answer, until cancelled. Nodes that are gone are told when they appear again."""
+        """Retry nodes that did not respond, until cancelled.
+
+        Unreachable nodes are synchronized when they come up again.
+        """
         while True:
             await aligned_sleep(RETRY_S)
             self._retry_nodes.intersection_update(self._alive())
@@ -126,7 +135,7 @@ class TokenRegistry:
                 await self.sync_with(node)
 
     async def persist_forever(self) -> None:
-        """Save changes until cancelled, and try again if that fails."""
+        """Save changes until cancelled, retrying failed writes."""
         while True:
             await self._changed.wait()
             self._changed = trio.Event()
@@ -148,7 +157,7 @@ class TokenRegistry:
             self._changed.set()
 
     async def _write(self) -> str:
-        """Return why it failed, "" where it didn't."""
+        """Write the file, and return the error text, or "" on success."""
         if self._path is None:
             return ""
         async with self._writing:

@@ -1,4 +1,4 @@
-"""What sacct's columns say of a job, of the elements of an array, and of their steps; sacct(1) has the names."""
+"""The columns of sacct for jobs, array elements and steps. The names are those of sacct(1)."""
 
 from __future__ import annotations
 
@@ -18,13 +18,15 @@ BRIEF = "jobid,state,exitcode"
 LONG = "jobid,jobidraw,jobname,partition,maxrss,ntasks,alloccpus,elapsed,state,exitcode,reqmem,avecpu,alloctres"
 
 Steps = Callable[[Mapping[str, Any]], Sequence[Mapping[str, Any]]]
-"""Returns what `GET /v1/jobs/ID/steps` tells of a job."""
+"""Returns the response of `GET /v1/jobs/ID/steps` for a job."""
 
 
 class AccountingRecord(NamedTuple):
-    """A job or one of its steps; `step` is "" for the job itself. `name`, `tasks`: of a step that `srun` started.
+    """An accounting record for a job or one of its steps.
 
-    `worst_code`: the highest exit code of the job's steps.
+    - `step`: the step's ID, or "" for the job itself.
+    - `name`, `tasks`: the name and task count of a step that `srun` started.
+    - `worst_code`: the highest exit code among the job's steps.
     """
 
     line: JobRow
@@ -39,7 +41,7 @@ class AccountingRecord(NamedTuple):
 
 
 def records(jobs: Sequence[dict[str, Any]], steps_of: Steps | None) -> Iterator[AccountingRecord]:
-    """Yield the jobs, each followed by its steps: what the script itself used is the step `batch`."""
+    """Yield each job followed by its steps. The script's own usage is reported as the step `batch`."""
     for job in jobs:
         task_reports = steps_of(job) if steps_of is not None else ()
         for line in lines(job):
@@ -52,7 +54,7 @@ def records(jobs: Sequence[dict[str, Any]], steps_of: Steps | None) -> Iterator[
 
 
 def running_steps(line: JobRow, steps_of: Steps) -> Iterator[JobRow]:
-    """Yield the steps of a job's line that run now, each as a line with an id and a name of its own."""
+    """Yield a job's running steps, each as a row with its own ID and name."""
     for record in _steps(line, steps_of(line.job)):
         if record.line.state == "RUNNING":
             name = record.step if record.step == "batch" else record.name
@@ -61,7 +63,7 @@ def running_steps(line: JobRow, steps_of: Steps) -> Iterator[JobRow]:
 
 
 def _steps(line: JobRow, task_reports: Sequence[Mapping[str, Any]]) -> Iterator[AccountingRecord]:
-    """Yield what ran of a job's line, or of its element: the script itself, and what it started."""
+    """Yield the steps of a job or array element: the script itself, and then the steps that it started."""
     if not line.start_unix_s:
         return
     task_report = next((each for each in task_reports if each["task"] == (line.index or 0)), {})
@@ -77,21 +79,21 @@ def _steps(line: JobRow, task_reports: Sequence[Mapping[str, Any]]) -> Iterator[
 
 
 def _batch(line: JobRow) -> JobRow:
-    """Return the script itself, which runs on the first of the job's nodes."""
+    """Return the row for the batch script, which runs on the job's first node."""
     killed = line.state == "FAILED" and line.result.get("signal") == signal.SIGKILL
     state = "CANCELLED" if killed or line.state == "PREEMPTED" else line.state
     return line.replace(state=state, nodes=line.nodes[:1])
 
 
 def _exit_code(record: AccountingRecord) -> str:
-    """As there, 128 is taken off a code that has it."""
+    """Format the exit code. As in Slurm, the code is taken modulo 128."""
     of_script = not record.step or (record.step == "batch" and record.line.crash)
     code, _, number = (record.line.exit_code if of_script else record.line.step_exit_code).partition(":")
     return f"{int(code) % 128}:{number}"
 
 
 def _step(line: JobRow, step_report: Mapping[str, Any]) -> AccountingRecord:
-    """Return a step as a line of its own."""
+    """Return the record for one step."""
     code = step_report["code"]
     end_unix_s = step_report["ended_unix_s"] or line.end_unix_s
     state = "CANCELLED" if code == 128 + signal.SIGKILL else "FAILED" if code else "COMPLETED"
@@ -121,7 +123,7 @@ def _state(record: AccountingRecord) -> str:
 
 
 def _cpu(seconds: float) -> str:
-    """`MM:SS.mmm`, or `HH:MM:SS`."""
+    """Format CPU time as `MM:SS.mmm`, or as `HH:MM:SS` from one hour on."""
     if seconds >= 3600:
         return format_elapsed(seconds)
     minutes, rest = divmod(seconds, 60)
@@ -143,14 +145,14 @@ def _kilobytes(record: AccountingRecord) -> str:
 
 
 def _tres(record: AccountingRecord) -> str:
-    """What a step used, as Slurm's "trackable resources"."""
+    """Format a step's usage as Slurm's trackable resources (TRES)."""
     if not record.step:
         return ""
     return f"cpu={format_elapsed(_used(record, 'cpu_ns') / 1e9)},mem={_kilobytes(record) or '0'}"
 
 
 def _job_only(value: Callable[[JobRow], str]) -> Callable[[AccountingRecord], str]:
-    """A step leaves these empty, as there."""
+    """Wrap a column that is empty for steps, as in Slurm."""
     return lambda record: "" if record.step else value(record.line)
 
 
@@ -159,7 +161,7 @@ def _of_line(value: Callable[[JobRow], str]) -> Callable[[AccountingRecord], str
 
 
 def _allocated(record: AccountingRecord) -> str:
-    """A step is not billed."""
+    """Format the allocated TRES. Steps have no billing entry."""
     if not record.line.start_unix_s:
         return ""
     tres = sort_tres(allocated(record.line))
@@ -175,7 +177,7 @@ def _raw_id(record: AccountingRecord) -> str:
 
 
 _TABLE: tuple[tuple[str, int, Callable[[AccountingRecord], str]], ...] = (
-    # name, width (to the left where negative), value
+    # name, width (negative for left alignment), value
     ("JobID", -12, lambda record: record.id),
     ("JobIDRaw", -12, _raw_id),
     ("JobName", 10, lambda record: record.step if record.step == "batch" else record.name or record.line.name),
@@ -247,7 +249,7 @@ UNSUPPORTED_COLUMNS = (
     "TRESUsageInMinTask TRESUsageOutAve TRESUsageOutMax TRESUsageOutMaxNode TRESUsageOutMaxTask "
     "TRESUsageOutMin TRESUsageOutMinNode TRESUsageOutMinTask TRESUsageOutTot WCKeyID"
 )
-"""Columns that nothing here has anything for."""
+"""Columns for which Fofoca has no data."""
 COLUMNS = {normalize_name(name): (Column(name, value), width) for name, width, value in _TABLE}
 COLUMNS |= {normalize_name(name): (Column(name, lambda _: ""), 14) for name in UNSUPPORTED_COLUMNS.split()}
 
@@ -257,7 +259,7 @@ UNITS = "KMGTP"
 
 
 def in_unit(text: str, unit: str) -> str:
-    """Write an amount such as `5120K` in another unit, as `--units` wants it: `5M`, `0.26G`."""
+    """Convert an amount such as `5120K` to the unit given by `--units`, for example `5M` or `0.26G`."""
     if not text:
         return ""
     count = float(text[:-1]) * 1024.0 ** (UNITS.index(text[-1]) - UNITS.index(unit))
@@ -272,7 +274,10 @@ def _in_unit_of(value: Callable[[AccountingRecord], str], unit: str, record: Acc
 
 
 def fields(text: str, unit: str = "") -> list[Field[AccountingRecord]]:
-    """Read `JobID%20,State,JobName%-30`; memory is written in `unit`. Raises OptionError."""
+    """Parse a format such as `JobID%20,State,JobName%-30`.
+
+    Memory is shown in `unit`. Raises OptionError if it is invalid.
+    """
     named = (",".join(COLUMNS) if word.strip().lower() == "all" else word for word in text.split(","))
     chosen = by_widths(",".join(named), COLUMNS)
     return [each._replace(column=_with_unit(each.column, unit)) for each in chosen] if unit else chosen

@@ -1,4 +1,4 @@
-"""Which users belong to which accounts, as the cluster's settings have them."""
+"""Derive the membership of users in accounts from the cluster's settings."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 
 def associations(settings: Iterable[Mapping[str, Any]]) -> list[tuple[str, str]]:
-    """Return pairs (account, user), each account with the user "" first; one that names nobody is everybody's."""
+    """Return (account, user) pairs. Each account starts with the user "". An account without users is open to all."""
     users: dict[str, set[str]] = {}
     for each in settings:
         if each["kind"] == "account":

@@ -1,6 +1,7 @@
-"""Tables as Slurm's commands print them: columns by letters (`%.18i`) or by names (`JobID:20`; `JobID%-20` in records).
+"""Format tables as Slurm's commands do.
 
-Owns widths, headers and separators; what stands in a column is its table's.
+Columns are selected by letter (`%.18i`) or by name (`JobID:20`, or `JobID%-20` for accounting records). This module
+handles widths, headers and separators. Each table defines its own columns.
 """
 
 from __future__ import annotations
@@ -17,25 +18,28 @@ from node.slurm.option_parser import OptionError, ParsedOptions
 Item = TypeVar("Item")
 
 NAMED_WIDTH = 20
-"""Of squeue's and sinfo's columns by name."""
+"""The default width of a squeue or sinfo column that is selected by name."""
 WIDTH_MAX = 10_000
 
 
 class Column(NamedTuple, Generic[Item]):
-    """What a column is called, and what it has of an item."""
+    """A column's header and the function that computes its value for an item."""
 
     header: str
     value: Callable[[Item], str]
     is_whole: bool = False
-    """Whether a value may be wider than its column: half a time is another one."""
+    """Whether values may exceed the column's width. A truncated time would read as a different time."""
 
     def of(self, item: Item) -> str:
-        """Return what is printed of an item: names and comments are whatever their users wrote."""
+        """Return an item's value in printable form, because names and comments can contain any characters."""
         return printable(self.value(item))
 
 
 class Field(NamedTuple, Generic[Item]):
-    """A column as it was asked for; `width` 0: as wide as it comes. `prefix`, `suffix`: text around it."""
+    """A column with its requested layout.
+
+    A `width` of 0 means no padding or truncation. `prefix` and `suffix` surround it.
+    """
 
     column: Column[Item]
     width: int = 0
@@ -44,7 +48,7 @@ class Field(NamedTuple, Generic[Item]):
     suffix: str = ""
 
     def text(self, value: str) -> str:
-        """Return a value in its width: what is too long is cut."""
+        """Pad or truncate a value to the field's width."""
         if self.width:
             value = value if self.column.is_whole and value != self.column.header else value[: self.width]
             value = value.rjust(self.width) if self.right else value.ljust(self.width)
@@ -52,28 +56,31 @@ class Field(NamedTuple, Generic[Item]):
 
 
 ALL = "%all"
-"""Every column, parted by |."""
+"""The format that selects all columns, separated by |."""
 _LETTER = re.compile(r"%(\.?)(\d{0,5})([A-Za-z])")
 
 
 def _all(columns: Mapping[str, Column[Item]]) -> list[Field[Item]]:
-    """Every column, small letters first."""
+    """Return all columns, lowercase letters first."""
     letters = sorted(columns, key=lambda letter: (letter.isupper(), letter))
     return [Field(columns[letter], suffix="" if letter == letters[-1] else "|") for letter in letters]
 
 
 def _warn_unknown_column(name: str) -> None:
-    """As there, a column that does not exist is told of and left out: formats outlive versions."""
+    """Warn about an unknown column. As in Slurm this is not fatal, so formats written for other versions still work."""
     print(f"{os.path.basename(sys.argv[0])}: error: Invalid job format specification: {name}", file=sys.stderr)
 
 
 def by_letters(text: str, columns: Mapping[str, Column[Item]]) -> list[Field[Item]]:
-    """Read `%.18i %.9P`; text between fields is printed as it stands. Raises OptionError."""
+    """Parse a format such as `%.18i %.9P`.
+
+    Text between fields is printed literally. Raises OptionError if it is invalid.
+    """
     if text == ALL:
         return _all(columns)
     fields: list[Field[Item]] = []
     position = 0
-    text = text.replace("%%", "")  # as there
+    text = text.replace("%%", "")  # as in Slurm
     for match in _LETTER.finditer(text):
         column = columns.get(match[3])
         if column is None:
@@ -90,16 +97,16 @@ def by_letters(text: str, columns: Mapping[str, Column[Item]]) -> list[Field[Ite
 
 
 def by_names(text: str, columns: Mapping[str, Column[Item]]) -> list[Field[Item]]:
-    """Read `JobID:10,Name:.20,State`, names in any letter case. Raises OptionError."""
+    """Parse a format such as `JobID:10,Name:.20,State`, ignoring case. Raises OptionError if it is invalid."""
     fields: list[Field[Item]] = []
     for word in filter(None, (each.lstrip(" \t\n") for each in text.split(","))):
-        name, colon, width = word.partition(":")  # what follows the width is kept: blanks, and control characters
+        name, colon, width = word.partition(":")  # the suffix retains spaces and control characters
         match = re.fullmatch(r"(\.?)(\d{0,5})(.*)", width)
         column = columns.get(normalize_name(name))
         if column is None or match is None:
             _warn_unknown_column(name)
             continue
-        size = int(match[2] or 0) if colon else NAMED_WIDTH  # `JobID:|`: as wide as it comes
+        size = int(match[2] or 0) if colon else NAMED_WIDTH  # `JobID:|` has no fixed width
         fields.append(Field(column, min(size, WIDTH_MAX), bool(match[1]), suffix=match[3]))
     if not fields:
         raise OptionError(f"Invalid job format specification: {text}")
@@ -107,7 +114,7 @@ def by_names(text: str, columns: Mapping[str, Column[Item]]) -> list[Field[Item]
 
 
 def normalize_name(name: str) -> str:
-    """Return a column's name without what people write in different ways."""
+    """Normalize a column name by removing differences in case, underscores and hyphens."""
     return name.strip().lower().replace("_", "").replace("-", "")
 
 
@@ -121,7 +128,10 @@ def table(fields: Sequence[Field[Item]], items: Iterable[Item], *, header: bool)
 def sort_items(
     items: Iterable[Item], order: str, columns: Mapping[str, Column[Item]], keys: Mapping[str, Callable[[Item], Any]]
 ) -> list[Item]:
-    """Sort as `-S P,-V,i` says, by letters; `keys`: of columns whose texts sort otherwise. Raises OptionError."""
+    """Sort items by a specification such as `-S P,-V,i`. Raises OptionError if it is invalid.
+
+    `keys` holds the sort keys of columns that do not sort by their text.
+    """
     ordered = list(items)
     for word in reversed([each.strip() for each in order.split(",") if each.strip()]):
         letter = word.lstrip("+-%.")[:1]
@@ -132,7 +142,7 @@ def sort_items(
 
 
 def _natural_key(column: Column[Item]) -> Callable[[Item], Any]:
-    """Numbers in texts count as numbers: n9 comes before n10."""
+    """Return a natural sort key, so that n9 comes before n10."""
     return lambda item: [
         (not part.isdecimal(), int(part) if part.isdecimal() else 0, part)
         for part in re.split(r"(\d+)", column.value(item))
@@ -140,11 +150,14 @@ def _natural_key(column: Column[Item]) -> Callable[[Item], Any]:
     ]
 
 
-# --- records: what sacct, sstat, sshare and sacctmgr print
+# --- record tables of sacct, sstat, sshare and sacctmgr
 
 
 def by_widths(text: str, columns: Mapping[str, tuple[Column[Item], int]]) -> list[Field[Item]]:
-    """Read `JobID%20,State,JobName%-30`, names in any letter case or shortened; a width below 0 is to the left."""
+    """Parse a format such as `JobID%20,State,JobName%-30`.
+
+    Names are case-insensitive and may be abbreviated. A negative width aligns to the left.
+    """
     fields = []
     for word in filter(None, (each.strip() for each in text.split(","))):
         name, _, size = word.partition("%")
@@ -158,7 +171,7 @@ def by_widths(text: str, columns: Mapping[str, tuple[Column[Item], int]]) -> lis
 
 
 def record_table(fields: Sequence[Field[Item]], items: Iterable[Item], parsed: ParsedOptions) -> Iterator[str]:
-    """Yield the lines as `--noheader`, `--parsable`, `--parsable2` and `--delimiter` want them."""
+    """Yield a table's lines, honouring `--noheader`, `--parsable`, `--parsable2` and `--delimiter`."""
     header = "noheader" not in parsed
     if "parsable" in parsed or "parsable2" in parsed:
         delimiter = parsed.get("delimiter") or "|"
@@ -174,5 +187,5 @@ def record_table(fields: Sequence[Field[Item]], items: Iterable[Item], parsed: P
 
 
 def _truncate(field: Field[Item], value: str) -> str:
-    """What does not fit ends in a +, as there."""
+    """Truncate a value that does not fit, and mark it with a trailing + as Slurm does."""
     return field.text(f"{value[: field.width - 1]}+" if len(value) > field.width > 1 else value)

@@ -1,4 +1,4 @@
-"""What the components of a heterogeneous job come to together: a gang whose nodes are as large as the largest needs."""
+"""Combine the components of a heterogeneous job into one gang whose nodes are sized for the largest component."""
 
 from __future__ import annotations
 
@@ -10,12 +10,15 @@ from node.base.notation.job_components import Component, format_components
 from node.slurm.sizes import sizes
 
 INHERITED = ("mem", "exclude")
-"""What holds for the components that follow, too, as far as it is said of nodes."""
+"""Node-related options of the first component that also apply to the following ones."""
 MUST_MATCH = ("partition", "constraint", "nodelist", "exclude", "reservation", "account")
 
 
 def combine_components(components: Sequence[Mapping[str, str]]) -> tuple[dict[str, Any], int, str]:
-    """Return the fields of a submission, how many tasks there are in all, and what the job is to know; InvalidValue."""
+    """Return the submission's fields, the total task count, and the encoded component list for the job.
+
+    Raises InvalidValue if the components cannot be combined.
+    """
     first = components[0]
     largest: dict[str, Any] = {}
     layouts, inherited = [], {name: first[name] for name in INHERITED if name in first}
@@ -36,7 +39,7 @@ def combine_components(components: Sequence[Mapping[str, str]]) -> tuple[dict[st
 
 
 def _larger(one: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, Any]:
-    """Each amount as the larger of two; a limit only where both have one."""
+    """Return the larger of each amount. If either size has a memory limit, the result has the largest limit."""
     larger = {name: max(one[name], other[name]) for name in ("cpu_milli", "memory_bytes")}
     extra = {
         name: max(one["extra"].get(name, 0), other["extra"].get(name, 0)) for name in {**one["extra"], **other["extra"]}

@@ -21,7 +21,7 @@ _ENTRY = re.compile(r"\s*(@\S+|\S+(?:\s+\S+){4})\s+(\S.*)")
 
 
 class CrontabEntry(NamedTuple):
-    """One job: `line` is where it stands, `source` all lines since the entry before."""
+    """One crontab job. `line` is its line number, and `source` is the text since the previous entry."""
 
     line: int
     every: str
@@ -45,7 +45,7 @@ class CrontabEntry(NamedTuple):
 
 
 def entries(text: str) -> Iterator[CrontabEntry]:
-    """Yield the entries of a crontab; the last one has what follows it, too. Raises OptionError."""
+    """Yield the entries of a crontab. The last entry's `source` includes any trailing text. Raises OptionError."""
     variables: dict[str, str] = {}
     words, options, source = list[str](), ParsedOptions(), ""
     lines = text.splitlines(keepends=True)
@@ -97,7 +97,7 @@ def _options(words: list[str]) -> ParsedOptions:
 
 
 def _split_entry(line: str, variables: dict[str, str]) -> tuple[str, str]:
-    """Return when a job runs, and its command with the crontab's own variables filled in."""
+    """Split a line into its schedule and its command, and expand the crontab's variables in the command."""
     entry = _ENTRY.fullmatch(line.rstrip())
     if entry is None:
         raise OptionError("expected five time fields or a keyword such as @daily, followed by a command")

@@ -1,4 +1,4 @@
-"""The `#SBATCH` lines of a batch script."""
+"""Parse the `#SBATCH` directives of a batch script, and validate the script."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from scheduler.text_encoding import SAMPLE_BYTES, detect_encoding, undecodable_w
 SCRIPT_BYTES_MAX = 4 << 20
 DIRECTIVE = "#SBATCH"
 NEXT_COMPONENT = (["hetjob"], ["packjob"])
-"""What stands between the components of a heterogeneous job."""
+"""The directives that separate the components of a heterogeneous job."""
 
 
 def script_components(script: str) -> list[ParsedOptions]:
-    """Return the options that a script's `#SBATCH` lines set, for each component of its job. Raises OptionError."""
+    """Return the options that the `#SBATCH` lines set, for each component of the job. Raises OptionError."""
     components: list[list[str]] = [[]]
     for words in _directives(script):
         if words in NEXT_COMPONENT:
@@ -31,12 +31,12 @@ def script_components(script: str) -> list[ParsedOptions]:
 
 
 def _directives(script: str) -> Iterator[list[str]]:
-    """Yield the arguments of each `#SBATCH` line; the first command ends them. Raises OptionError."""
+    """Yield the arguments of each `#SBATCH` line before the first command. Raises OptionError for invalid quoting."""
     for number, line in _comments(script):
         if not line.startswith(DIRECTIVE) or line[len(DIRECTIVE) : len(DIRECTIVE) + 1].strip(" \t-"):
-            continue  # as there, `#SBATCH--mem=1G` is one
+            continue  # as in Slurm, `#SBATCH--mem=1G` is a directive
         try:
-            # As in a shell, a '#' after a blank begins a comment.
+            # As in a shell, a '#' after whitespace starts a comment.
             yield shlex.split(line[len(DIRECTIVE) :], comments=True)
         except ValueError as error:
             raise OptionError(f"line {number} of the script: {error}: {line.strip()!r}") from None
@@ -51,12 +51,15 @@ def _comments(script: str) -> Iterator[tuple[int, str]]:
 
 
 def is_script(head: bytes) -> bool:
-    """Whether a file that begins so is meant to be one, though an editor may have saved it as no kernel runs it."""
+    """Return whether a file starts with `#!` in any encoding, even one that the kernel cannot execute."""
     return head.decode(detect_encoding(head), "replace").startswith("#!")
 
 
 def check_script(content: bytes) -> str:
-    """Return a script's text, or say what `sbatch` says of one that can't be run. Raises OptionError."""
+    """Return a script's text.
+
+    Raises OptionError, with `sbatch`'s message where it has one, if the script cannot run.
+    """
     if len(content) > SCRIPT_BYTES_MAX:
         raise OptionError(f"Batch script is larger than {SCRIPT_BYTES_MAX >> 20} MiB")
     if not content.strip():

@@ -1,4 +1,4 @@
-"""Jobs in the JSON that Slurm's commands print (`--json`), as far as its readers go by the same names."""
+"""Format jobs as the JSON that Slurm's commands print with `--json`, for the fields that clients read by name."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ VERSION = {"data_parser": "v0.0.40"}
 
 
 def jobs_document(shown: Sequence[JobRow], warning: str = "") -> str:
-    """Return the lines as `{"jobs": [...], "meta": ..., "errors": [], "warnings": []}`."""
+    """Return the rows as `{"jobs": [...], "meta": ..., "errors": [], "warnings": []}`."""
     return document(warning, jobs=[job_document(line) for line in shown])
 
 
 def document(warning: str = "", /, **lists: object) -> str:
-    """Return an answer with what stands beside every one."""
+    """Return a JSON response with Slurm's standard `meta`, `errors` and `warnings` fields."""
     warnings = [{"description": warning, "source": "fofoca"}] if warning else []
     plugin = {"type": "openapi/slurmctld", "name": "Slurm OpenAPI slurmctld", **VERSION}
     envelope = {"meta": {"plugin": plugin, "slurm": {"release": "23.11.4"}}, "errors": [], "warnings": warnings}
@@ -26,12 +26,12 @@ def document(warning: str = "", /, **lists: object) -> str:
 
 
 def number(value: float | None) -> dict[str, Any]:
-    """A number that may be missing or without a bound."""
+    """Return Slurm's representation of a number that may be unset or infinite."""
     return {"set": value is not None, "infinite": False, "number": int(value or 0)}
 
 
 def job_document(line: JobRow) -> dict[str, Any]:
-    """Return one line; the names are those of squeue and sacct both."""
+    """Return the JSON object for one row, with the field names of both squeue and sacct."""
     job, spec = line.job, line.asked
     limit_s = spec.get("time_limit_s")
     in_array = bool(spec.get("array"))

@@ -1,4 +1,4 @@
-"""Files of host names: `-F FILE`, and `-w` and `-x` with a path, which is what Slurm takes a list with a slash for."""
+"""Read host files for `-F FILE`, and for `-w` and `-x` values that contain a slash, which Slurm treats as paths."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ COMMENT = re.compile(r"#.*")
 
 
 def expand_host_files(options: Mapping[str, str]) -> dict[str, str]:
-    """Return options with the names in the files' place; InvalidValue for a file that can't be read, or has none."""
+    """Return the options with each host file replaced by its names.
+
+    Raises InvalidValue if a file is unreadable or empty.
+    """
     replaced = dict(options)
     if "nodefile" in replaced:
         replaced["nodelist"] = _read("nodefile", replaced.pop("nodefile"))

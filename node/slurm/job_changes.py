@@ -1,4 +1,4 @@
-"""From what `scontrol update JobId=` is told to the body of PATCH /v1/jobs/ID, and Slurm's words for a refusal."""
+"""Translate `scontrol update JobId=` to the body of PATCH /v1/jobs/ID, and API errors to Slurm's messages."""
 
 from __future__ import annotations
 
@@ -27,7 +27,11 @@ _MESSAGES = MESSAGES_BY_FIELD | {"queueing.after": "Circular job dependency", "g
 def change_body(
     fields: Mapping[str, str], spec: Mapping[str, Any], nodes_max: int, start_unix_s: float = 0.0
 ) -> dict[str, Any]:
-    """Return the body; `asked`: what the job has now, `nodes_max`: the cluster's. Raises InvalidValue, OptionError."""
+    """Return the request body for the changed `fields`.
+
+    `spec` is the job's current specification, and `nodes_max` is the number of nodes in the cluster. Raises
+    InvalidValue or OptionError for an invalid value.
+    """
     body: dict[str, Any] = {"queueing": {}, "script": {}, **_sizes(fields, spec, nodes_max)}
     for name, value in fields.items():
         match name:
@@ -42,7 +46,7 @@ def change_body(
                 body["at_once"] = _number(name, value)
             case "StartTime":
                 body["queueing"]["begin_unix_s"] = _parse_timestamp(name, value)
-            case "Partition":  # of several the first counts, as when a job is submitted
+            case "Partition":  # use the first of several, as on submission
                 first = value.partition(",")[0]
                 body["queueing"]["partition"] = "" if first == DEFAULT_PARTITION else first
             case "Dependency":
@@ -57,7 +61,7 @@ def change_body(
 
 
 def _sizes(fields: Mapping[str, str], spec: Mapping[str, Any], nodes_max: int) -> dict[str, Any]:
-    """Slurm counts the cores of all nodes; here amounts are those of one."""
+    """Convert size changes. Slurm counts cores across all nodes, whereas Fofoca's amounts are per node."""
     body: dict[str, Any] = {}
     nodes, cores = spec.get("nodes") or 1, max(1, spec.get("cpu_milli", 0) // 1000)
     if "NumNodes" in fields:
@@ -94,7 +98,7 @@ def _number(name: str, value: str, *, signed: bool = False) -> int:
 
 
 def _time_limit_s(value: str, spec: Mapping[str, Any]) -> float | None:
-    """With a sign it is so much more, or less."""
+    """Parse a time limit. A leading + or - makes it relative to the current limit."""
     if not value.startswith(("+", "-")):
         return parse_time(value)
     limit_s: float | None = spec.get("time_limit_s")
@@ -104,7 +108,7 @@ def _time_limit_s(value: str, spec: Mapping[str, Any]) -> float | None:
 
 
 def rejection_message(problem: ApiProblem, state: str) -> str:
-    """Return Slurm's sentence for a change that was refused; `state`: the job's."""
+    """Return Slurm's message for a rejected change to a job in `state`."""
     if problem.status == 403:
         return DENIED
     if state not in ("pending", "running"):
@@ -114,5 +118,5 @@ def rejection_message(problem: ApiProblem, state: str) -> str:
 
 
 def invalid_value_message(error: InvalidValue) -> str:
-    """Return Slurm's sentence for a value that means nothing."""
+    """Return Slurm's message for an invalid value."""
     return {"dependency": NEVER_MET, "NumNodes": BAD_NODE_COUNT}.get(error.field, "Invalid argument")

@@ -1,4 +1,4 @@
-"""What squeue's columns say of a job's line, by letter (`-o`) and by name (`-O`); squeue(1) has them all."""
+"""The columns of squeue, by letter (`-o`) and by name (`-O`). See squeue(1) for their meanings."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ISO = "%Y-%m-%dT%H:%M:%S"
 
 
 def _relative(unix_s: float) -> str:
-    """How a moment is written that is so many days from today."""
+    """Return the strftime format for `SLURM_TIME_FORMAT=relative`, which depends on the distance from today."""
     then, today = time.localtime(unix_s), time.localtime()
     days = 1000 * (then.tm_year - today.tm_year) + then.tm_yday - today.tm_yday
     near = {-1: "Ystday %H:%M", 0: "%H:%M:%S", 1: "Tomorr %H:%M"}.get(days)
@@ -27,7 +27,7 @@ def _relative(unix_s: float) -> str:
 
 
 def format_timestamp(unix_s: float, missing: str = NO_TIME) -> str:
-    """Write a moment in the local time zone, as `SLURM_TIME_FORMAT` wants it."""
+    """Format a timestamp in the local time zone, according to `SLURM_TIME_FORMAT`."""
     form = os.environ.get("SLURM_TIME_FORMAT", ISO)
     if form == "relative" and unix_s:
         form = _relative(unix_s)
@@ -35,7 +35,7 @@ def format_timestamp(unix_s: float, missing: str = NO_TIME) -> str:
 
 
 def group_name(gid: int) -> str:
-    """Return what this host calls a group."""
+    """Return a group's name on this host, or its ID if it has none."""
     from grp import getgrgid
 
     try:
@@ -45,7 +45,7 @@ def group_name(gid: int) -> str:
 
 
 def memory(size: int) -> str:
-    """Write memory as Slurm does: `512M`, `4G`."""
+    """Format an amount of memory as Slurm does, for example `512M` or `4G`."""
     for unit, bits in (("T", 40), ("G", 30), ("M", 20), ("K", 10)):
         if size >= 1 << bits and size % (1 << bits) == 0:
             return f"{size >> bits}{unit}"
@@ -53,14 +53,14 @@ def memory(size: int) -> str:
 
 
 def expected_end(line: JobRow) -> float:
-    """When a job ended, or has to end."""
+    """Return when a job finished or will reach its time limit, or 0 if that is unknown."""
     limit_s, start_unix_s = line.asked.get("time_limit_s"), line.shown_start_unix_s
     return line.end_unix_s or (start_unix_s + limit_s if start_unix_s and limit_s else 0.0)
 
 
 def file_name(line: JobRow, field: str) -> str:
-    """Return the file that a script reads or writes, as far as it is known without its node."""
-    from scheduler.model.spec.script import expand_file_pattern as named  # most tables have no such column
+    """Return the path of a script's stdin, stdout or stderr file, leaving out details that only its node has."""
+    from scheduler.model.spec.script import expand_file_pattern as named  # imported lazily: few tables need it
 
     spec, index = line.asked, "" if line.index is None else str(line.index)
     default_pattern = "" if field == "stdin" else "slurm-%A_%a.out" if spec.get("array") else "slurm-%j.out"
@@ -85,13 +85,13 @@ def _time_left(line: JobRow) -> str:
 
 
 def _nodes_or_reason(line: JobRow) -> str:
-    """Where it runs, else why it does not."""
+    """Return the job's nodes, or the reason if it is pending or has failed."""
     has_failed = line.state in ("FAILED", "TIMEOUT", "OUT_OF_MEMORY", "NODE_FAIL")
     return f"({line.reason})" if line.state == "PENDING" or has_failed else line.node_list
 
 
 def dependencies(line: JobRow) -> str:
-    """What it waits for, and whether that can still be; of several it is not known which one can't."""
+    """Format a job's dependencies with their states. With several dependencies, the failed one cannot be identified."""
     after = line.asked.get("after", ())
     state = "failed" if line.reason == "DependencyNeverSatisfied" and len(after) == 1 else "unfulfilled"
     in_minutes = (re.sub(r"\+(\d+)s$", lambda match: f"+{int(match[1]) // 60}", each) for each in after)
@@ -103,7 +103,7 @@ def _extra(line: JobRow) -> str:
 
 
 def command(line: JobRow) -> str:
-    """The script's file, or a command; a script that came without a file has none."""
+    """Return the script's path or the job's command. A script that was submitted without a file has neither."""
     words = " ".join(line.asked.get("command", ()))
     return line.asked.get("file") or (words if words != line.job["name"] else "") or "(null)"
 
@@ -117,7 +117,7 @@ def _end(line: JobRow) -> str:
 
 
 def _min_memory(line: JobRow) -> str:
-    """0 is all that a node has."""
+    """Format the requested memory. 0 means all of a node's memory."""
     return "0" if line.asked.get("whole_node") in ("memory", "all") else memory(line.asked.get("memory_bytes", 0))
 
 
@@ -126,12 +126,12 @@ def _shared(line: JobRow) -> str:
 
 
 def allocated(line: JobRow) -> str:
-    """What it has in all, as Slurm's "trackable resources"."""
+    """Format the job's total allocation as Slurm's trackable resources (TRES)."""
     return _tres(line, line.cpus, line.memory_bytes)
 
 
 def requested(line: JobRow) -> str:
-    """What it asked for: all of a node's memory is as much as its node has."""
+    """Format the job's request as TRES. A request for all memory counts as the node's memory."""
     return _tres(line, line.requested_cpus, line.memory_bytes * line.requested_cpus // line.cpus)
 
 
@@ -142,7 +142,7 @@ def _tres(line: JobRow, cpus: int, memory_bytes: int) -> str:
 
 
 def sort_tres(tres: str) -> str:
-    """Return "trackable resources" in the order in which records have them."""
+    """Sort a TRES list by name, as accounting records do."""
     return ",".join(sorted(tres.split(",")))
 
 
@@ -236,7 +236,7 @@ SORT_KEYS: dict[str, Callable[[JobRow], Any]] = {
     "t": lambda line: list(COMPACT).index(line.state),
 }
 SORT_KEYS["T"] = SORT_KEYS["t"]
-"""What `squeue -S` compares where it is not the text."""
+"""The sort keys of `squeue -S` for columns that do not sort by their text."""
 UNSUPPORTED_COLUMNS = (
     "accruetime admin_comment allocnodes allocsid associd boardspernode burstbuffer burstbufferstate "
     "clusterfeature container containerid cpufreq cpus-per-tres deadline hetjobid hetjobidset "
@@ -245,7 +245,7 @@ UNSUPPORTED_COLUMNS = (
     "siblingsactive siblingsactiveraw siblingsviable siblingsviableraw system_comment tres-bind tres-freq "
     "tres-per-job tres-per-socket tres-per-step tres-per-task "
 )
-"""Columns by name that nothing here has anything for."""
+"""Named columns for which Fofoca has no data."""
 BY_NAME: dict[str, Column[JobRow]] = {
     normalize_name(name): Column(name.upper(), lambda _: NO_TIME) for name in UNSUPPORTED_COLUMNS.split()
 }

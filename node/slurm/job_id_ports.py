@@ -1,7 +1,7 @@
-"""Finds the lines of a batch script that make a port of the last digits of its job's id, to warn of them.
+"""Warn about batch scripts that derive a port number from the last digits of the job ID.
 
-In Slurm ids follow each other, so these digits tell jobs on one node apart. Here the last three name the job's home,
-as all releases promise.
+Slurm's job IDs are consecutive, so their last digits distinguish the jobs on a node. In Fofoca the last three digits
+identify the job's home node, which all releases guarantee.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from scheduler.model.job_id import SHORT_NUMBER_MAX
 
 PORTS_MIN = 100
-"""Of so many, jobs that share a node seldom get the same."""
+"""With at least this many distinct ports, jobs on the same node rarely collide."""
 LINE_LENGTH_MAX = 500
 _ID = r"SLURM_JOB_?ID"
 _REMAINDER = re.compile(rf"{_ID}(?::-\w*)?[\"}} ]*% *([1-9]\d{{0,8}})\b")
@@ -21,7 +21,7 @@ _DIGITS = re.compile(rf"{_ID}(?:[\"}} ]*\| *tail -c ?|: +-|:\(-)([1-9])\b")
 
 
 def port_warning(script: str) -> str:
-    """Return what to tell of the first such line; "" where there is none."""
+    """Return a warning for the first line that derives too few distinct ports, or "" if there is none."""
     for number, divisor in _divisors(script):
         ports = divisor // math.gcd(divisor, SHORT_NUMBER_MAX + 1)
         if ports < min(PORTS_MIN, divisor):

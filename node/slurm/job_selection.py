@@ -1,4 +1,4 @@
-"""Which jobs are meant: by the filters of squeue, sacct and scancel, and by ids of jobs and of elements of arrays."""
+"""Select jobs by the filters of squeue, sacct and scancel, and by the IDs of jobs and array elements."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from node.slurm.option_parser import ParsedOptions
 from scheduler.model.ranges import Ranges, intersect_ranges
 
 JobSelector = tuple[int, Ranges]
-"""A job, and those of its elements that are meant, () for all."""
+"""A job ID and the selected array elements, or () for all elements."""
 
 FILTERS: Mapping[str, Callable[[JobRow, Collection[str]], bool]] = {
     "user uid": lambda line, users: line.job["owner"] in users or str(line.asked.get("uid")) in users,
@@ -20,18 +20,18 @@ FILTERS: Mapping[str, Callable[[JobRow, Collection[str]], bool]] = {
     "account accounts": lambda line, names: line.asked.get("account", "") in names,
     "reservation": lambda line, names: line.asked.get("reservation", "") in names,
     "qos": lambda _, names: QOS in names,
-    "wckey wckeys": lambda _line, _names: False,  # no job has one
+    "wckey wckeys": lambda _line, _names: False,  # jobs never have a wckey
     "licenses": lambda line, names: any(each.partition(":")[0] in line.asked.get("licences", {}) for each in names),
     "nodelist": lambda line, names: not {*expand_hosts(",".join(names))}.isdisjoint(line.nodes),
 }
-"""By the names of their options."""
+"""The filters, keyed by the names of their options."""
 
 
 def filters(parsed: ParsedOptions, *, empty_counts: bool = False) -> dict[str, list[str]]:
-    """Return the filters that were given, each with its words.
+    """Return the filters that were given, each with its values.
 
-    One without a word chooses all jobs, as there; if it counts, it chooses none: an empty variable in a script must not
-    end them all.
+    As in Slurm, a filter without values selects all jobs. With `empty_counts` it selects none, so that an empty
+    variable in a script cannot cancel every job.
     """
     given = {names: [name for name in names.split() if name in parsed] for names in FILTERS}
     words = {
@@ -43,19 +43,19 @@ def filters(parsed: ParsedOptions, *, empty_counts: bool = False) -> dict[str, l
 
 
 def is_selected(line: JobRow, wanted: Mapping[str, Collection[str]], named: Sequence[JobSelector]) -> bool:
-    """Whether all filters keep a line, and it is of what was named, if anything was."""
+    """Return whether a row passes all filters and, if any jobs were named, belongs to one of them."""
     return all(FILTERS[names](line, words) for names, words in wanted.items()) and (
         not named or any(matches_selector(line, *each) for each in named)
     )
 
 
 def matches_selector(line: JobRow, job: int, elements: Ranges) -> bool:
-    """Whether a line tells of a job, or of one of these elements."""
+    """Return whether a row belongs to `job` and, if `elements` is not empty, includes one of them."""
     return line.job["id"] == job and (not elements or bool(intersect_ranges(line.elements, elements)))
 
 
 def resolve_element_ids(jobs: Iterable[Mapping[str, Any]], named: Sequence[JobSelector]) -> list[JobSelector]:
-    """Return what was named, where an id is an element's own as that element of its job."""
+    """Replace each array element's own job ID in `named` with the array's ID and the element's index."""
     unresolved = {job for job, _ in named} - {job["id"] for job in jobs}
     listed = ((job["id"], task) for job in jobs for task in job["listed"]) if unresolved else ()
     elements = {

@@ -1,6 +1,7 @@
-"""Jobs as Slurm's commands list them: a line for a job, for each element of an array, and one for those that wait.
+"""Present jobs as the rows that Slurm's commands list, with Slurm's names for states and reasons.
 
-Made of the documents of `GET /v1/jobs?tasks=...`; owns the words that Slurm has for states and reasons.
+A plain job or a gang has one row. An array has one row per started element, plus summary rows for elements that have
+never run. Rows are built from the response of `GET /v1/jobs?tasks=...`.
 """
 
 from __future__ import annotations
@@ -15,10 +16,10 @@ from scheduler.model.formatting import PREEMPTED_ON
 from scheduler.model.ranges import Ranges
 
 DEFAULT_PARTITION = "all"
-"""The name of the nodes where no partition is set."""
+"""The partition name that is shown when no partition is configured."""
 
 QOS = "normal"
-"""The only one there is."""
+"""The only QOS."""
 
 COMPACT = {
     "PENDING": "PD", "RUNNING": "R", "SUSPENDED": "S", "COMPLETED": "CD", "CANCELLED": "CA", "FAILED": "F",
@@ -27,7 +28,7 @@ COMPACT = {
     "RESV_DEL_HOLD": "RD", "REQUEUE_FED": "RF", "REQUEUE_HOLD": "RH", "REVOKED": "RV", "SIGNALING": "SI",
     "SPECIAL_EXIT": "SE", "STAGE_OUT": "SO",
 }  # fmt: skip
-"""Slurm's states, in the order in which it sorts them."""
+"""Slurm's states and their abbreviations, in Slurm's sort order."""
 UNFINISHED = ("PENDING", "RUNNING", "SUSPENDED", "COMPLETING", "CONFIGURING")
 
 _STATES = {
@@ -46,14 +47,21 @@ _FAILURE_REASONS = {
 CRASHES = (4, 6, 7, 8, 11)
 """SIGILL, SIGABRT, SIGBUS, SIGFPE and SIGSEGV."""
 NO_FILE = ("can't write the output file", "can't read the input file")
-"""Of what the launcher says (node/containers/runtime/launch.c). People know it by the code 0:53."""
+"""Fragments of the launcher's messages (node/containers/runtime/launch.c).
+
+Slurm reports these failures as exit code 0:53.
+"""
 
 _BY_NAME = ("node=", "node in (", "node!=", "node not in (")
-"""How constraints begin that name nodes."""
+"""The prefixes of constraints that select nodes by name."""
 
 
 class JobRow:
-    """One line: what `job` says, of the task `index` or of all that were never tried (`waiting`, such as `3-9%2`)."""
+    """One row of a job listing.
+
+    The row covers a whole job, the array element `index`, or the elements that have never run (`waiting`, such as
+    `3-9%2`).
+    """
 
     def __init__(
         self,
@@ -82,27 +90,29 @@ class JobRow:
 
     @property
     def id(self) -> str:
-        """The id as people write it: `1001`, `1001_3`, `1001_[4-9%2]`."""
+        """The ID in Slurm's notation: `1001`, `1001_3` or `1001_[4-9%2]`."""
         if self.waiting:
             return f"{self.job['id']}_[{self.waiting}]"
         return str(self.job["id"]) if self.index is None else f"{self.job['id']}_{self.index}"
 
     @property
     def number(self) -> int:
-        """The id of the job, or the element's own: what `SLURM_JOB_ID` says there. As in Slurm one that was never tried
-        has none yet, but the array's."""
+        """The numeric ID of the job or array element, as in `SLURM_JOB_ID`.
+
+        As in Slurm, an element that has never run has the array's ID.
+        """
         return self.element_id or int(self.job["id"])
 
     @property
     def elements(self) -> Ranges:
-        """Which elements of an array it tells of."""
-        if self.waiting:  # of very many the first ones are told
+        """The array elements that this row covers."""
+        if self.waiting:  # a very long list is truncated
             return parse_ranges(self.waiting.partition("%")[0].removesuffix(",..."))
         return () if self.index is None else ((self.index, self.index),)
 
     @property
     def asked(self) -> Mapping[str, Any]:
-        """What the job was submitted with, or was given since."""
+        """The job's specification, including changes since submission."""
         spec: Mapping[str, Any] = self.job["asked"]
         return {**spec, "time_limit_s": self.task["time_limit_s"]} if "time_limit_s" in self.task else spec
 
@@ -117,51 +127,51 @@ class JobRow:
 
     @property
     def node_count(self) -> int:
-        """On how many nodes it runs, or is to run."""
+        """The number of nodes that the job uses or requests."""
         return len(self.nodes) or self.asked.get("nodes") or 1
 
     @property
     def requested_cpus(self) -> int:
-        """The cores that it asked for on all its nodes; a part of one counts as one."""
+        """The number of cores requested across all nodes. Fractions of a core are rounded up."""
         per_node = self.asked.get("tasks_per_node") or 1
         cores: int = max(1, -(-self.asked.get("cpu_milli", 0) // 1000)) * per_node * self.node_count
         return cores
 
     @property
     def cpus(self) -> int:
-        """Its cores on all its nodes: all that they have where it has them for itself."""
+        """The number of cores across all nodes. A job with exclusive nodes has all their cores."""
         if self.is_exclusive and (sizes := self._sizes()):
             return sum(cores for cores, _ in sizes)
         return self.requested_cpus
 
     @property
     def nice(self) -> int:
-        """How far it steps back for others."""
+        """The job's nice value, which is the amount by which its priority was lowered."""
         return max(0, -int(self.asked.get("priority", 0)))
 
     @property
     def priority(self) -> int:
-        """Its own; as there, 0 is one that is held."""
+        """The job's priority. As in Slurm, 0 means that the job is held."""
         return 0 if self.reason.startswith("JobHeld") else max(1, int(self.asked.get("priority", 0)))
 
     @property
     def is_exclusive(self) -> bool:
-        """Whether it asked for whole nodes, and not for all of their memory alone."""
+        """Whether the job requested whole nodes, and not just all of their memory."""
         return self.asked.get("whole_node", "") not in ("", "memory")
 
     def _sizes(self) -> list[tuple[int, int]]:
-        """The cores and the memory of its nodes, as far as they are told."""
+        """Return the cores and memory of each of the job's nodes for which they are reported."""
         node_sizes: Mapping[str, tuple[int, int]] = self.job.get("node_sizes", {})
         return [node_sizes[node] for node in self.nodes if node in node_sizes]
 
     @property
     def tasks(self) -> int:
-        """How many processes it was submitted for."""
+        """The number of Slurm tasks (processes) that the job requested."""
         return self.asked.get("tasks") or self.node_count * (self.asked.get("tasks_per_node") or 1)
 
     @property
     def memory_bytes(self) -> int:
-        """Its memory on each node."""
+        """The job's memory per node."""
         requested_bytes = int(self.asked.get("memory_bytes", 0)) * (self.asked.get("tasks_per_node") or 1)
         whole, sizes = self.asked.get("whole_node", ""), self._sizes()
         if whole in ("memory", "all") and sizes:
@@ -170,7 +180,7 @@ class JobRow:
 
     @property
     def reason(self) -> str:
-        """Why it waits, or why it failed; `None` where there is nothing to say."""
+        """Slurm's reason why the job is pending or has failed, or "None"."""
         if self.state == "FAILED" and self.result.get("signal") and not self.crash:
             return "JobLaunchFailure"
         if self.state != "PENDING":
@@ -192,14 +202,14 @@ class JobRow:
 
     @property
     def features(self) -> str:
-        """What it asks of its nodes beside their names, `a&(b|c)`."""
+        """The job's node constraints other than node names, such as `a&(b|c)`."""
         constraints = [
             each for each in dict.fromkeys(self.asked.get("constraints", ())) if not each.startswith(_BY_NAME)
         ]
         return "&".join(f"({each})" if "|" in each and len(constraints) > 1 else each for each in constraints)
 
     def requested_nodes(self, *, excluded: bool = False) -> str:
-        """Return the nodes that it names itself, or those that it does not want, as a host list."""
+        """Return the nodes that the job requests by name, or those that it excludes, as a host list."""
         forms = _BY_NAME[2:] if excluded else _BY_NAME[:2]
         for each in self.asked.get("constraints", ()):
             if each.startswith(forms) and "|" not in each:
@@ -208,8 +218,8 @@ class JobRow:
 
     @property
     def exit_code(self) -> str:
-        """`CODE:SIGNAL`, of which one is 0."""
-        if self.state in ("CANCELLED", "TIMEOUT", "PREEMPTED"):  # as there: how its steps ended is theirs to tell
+        """The exit code as `CODE:SIGNAL`, where at least one part is 0."""
+        if self.state in ("CANCELLED", "TIMEOUT", "PREEMPTED"):  # as in Slurm, only the steps show the actual code
             return "0:0"
         if any(each in self.result.get("last_lines", "") for each in NO_FILE):
             return "0:53"
@@ -217,22 +227,23 @@ class JobRow:
 
     @property
     def crash(self) -> int:
-        """The signal of which a script's last program died, 0 for none.
+        """The signal with which the script's last program crashed, or 0.
 
-        Nodes can't tell a shell's own death from its code 128 + n; but it is programs that crash, and not shells.
+        Nodes cannot distinguish a shell that died of signal n from one that exited with 128 + n. A crash is attributed
+        to the program, because shells rarely crash.
         """
         signal = self.result.get("signal") or 0
         return signal if self.state == "FAILED" and signal in CRASHES and self.asked.get("directory") else 0
 
     @property
     def step_exit_code(self) -> str:
-        """The same, of what ran."""
+        """The exit code of the process itself, as `CODE:SIGNAL`."""
         signal = self.result.get("signal") or 0
         return f"{0 if signal else self.result.get('exit_code') or 0}:{signal}"
 
     @property
     def shown_start_unix_s(self) -> float:
-        """When it started, or is expected to, which is never in the past; 0 where nobody knows."""
+        """The actual or expected start time, or 0 if it is unknown. An expected time is never in the past."""
         if self.state != "PENDING" or self.held or self.start_unix_s:
             return self.start_unix_s
         now_unix_s, begin_unix_s = time.time(), float(self.asked.get("begin_unix_s", 0.0))
@@ -241,7 +252,7 @@ class JobRow:
         return begin_unix_s if begin_unix_s > now_unix_s else 0.0
 
     def run_s(self, now_unix_s: float | None = None) -> float:
-        """How long it ran, so far or in all."""
+        """Return the run time in seconds, so far or in total."""
         if not self.start_unix_s:
             return 0.0
         until_s = self.end_unix_s or (now_unix_s if now_unix_s is not None else time.time())
@@ -249,7 +260,7 @@ class JobRow:
 
 
 def lines(job: Mapping[str, Any]) -> Iterator[JobRow]:
-    """Yield the lines of a job: elements of an array one by one, a gang as one."""
+    """Yield a job's rows: one per array element, or a single row for a gang."""
     listed = job.get("listed") or []
     if not job["asked"].get("array"):
         yield _job_row(job, listed)
@@ -267,12 +278,12 @@ def lines(job: Mapping[str, Any]) -> Iterator[JobRow]:
 
 
 def _expand_steps(text: str) -> str:
-    """Write `0-9:3` as `0,3,6,9`: who reads lists of elements knows no steps."""
+    """Expand `0-9:3` to `0,3,6,9`, because tools that parse element lists do not support steps."""
     return format_ranges(parse_ranges(text)) if ":" in text else text
 
 
 def _job_row(job: Mapping[str, Any], listed: list[Mapping[str, Any]]) -> JobRow:
-    """A job that is no array: a gang's members run, end and are told of together."""
+    """Return the row for a job that is not an array. A gang's members are reported together."""
     if not listed:
         return JobRow(job, state_of(job["state"], {}, bool(job.get("frozen"))), end_unix_s=job.get("ended_unix_s", 0.0))
     worst = next((task for task in listed if task["state"] == job["state"]), listed[0])
@@ -309,7 +320,7 @@ def _element_row(job: Mapping[str, Any], task: Mapping[str, Any]) -> JobRow:
 
 
 def state_of(state: str, result: Mapping[str, Any], frozen: bool, reason: str = "") -> str:
-    """Return Slurm's word for a state."""
+    """Return Slurm's name for a state."""
     if state == "lost" and reason.startswith(PREEMPTED_ON):
         return "PREEMPTED"
     if state == "running" and frozen:
@@ -322,7 +333,7 @@ def state_of(state: str, result: Mapping[str, Any], frozen: bool, reason: str = 
 
 
 def read_states(words: list[str]) -> frozenset[str]:
-    """Return the states that people name, by long or short names in any case; ValueError names a wrong one."""
+    """Parse long or short state names in any case. Raises ValueError with the first invalid name."""
     states = set()
     short = {compact: state for state, compact in COMPACT.items()}
     for word in words:

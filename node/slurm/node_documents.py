@@ -1,4 +1,4 @@
-"""Nodes, partitions, reservations and licences in the JSON that Slurm's commands print, as its readers know them."""
+"""Format nodes, partitions, reservations and licences as the JSON that Slurm's commands print."""
 
 from __future__ import annotations
 
@@ -57,14 +57,14 @@ def node_document(node: Mapping[str, Any], known: Iterable[Partition]) -> dict[s
 
 
 def _states(node: Mapping[str, Any]) -> list[str]:
-    """The state, and what more there is to say of it."""
+    """Return a node's base state followed by its state flags."""
     state = state_of(node)
     not_responding = ["NOT_RESPONDING"] * (node["state"] in ("failed", "suspect"))
     return _STATES.get(state, [state.upper()]) + not_responding
 
 
 def sinfo_document(each: Partition, node: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a line of sinfo's: a node in one of its partitions."""
+    """Return one sinfo entry, for a node in one of its partitions."""
     whole = node_document(node, [each])
     total, busy, state = whole["cpus"], whole["alloc_cpus"], state_of(node)
     used = state in ("allocated", "mixed", "draining")

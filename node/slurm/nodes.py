@@ -1,4 +1,4 @@
-"""Nodes and partitions as Slurm's commands list them, made of the documents of the API."""
+"""Present the API's nodes and partitions as Slurm's commands list them."""
 
 from __future__ import annotations
 
@@ -22,11 +22,14 @@ STATES = (
     "perfctrs", "cloud", "completing", "powering_down", "powered_down", "power_down", "powering_up", "fail", "maint",
     "reboot", "planned",
 )  # fmt: skip
-"""What `sinfo -t` may name, or by its first letters."""
+"""The states that `sinfo -t` accepts, in full or abbreviated."""
 
 
 def in_state(node: Mapping[str, Any], word: str) -> bool:
-    """Whether a node is in a state as people name it; ValueError. `drain`: it takes nothing more, busy or not."""
+    """Return whether a node is in the named state. Raises ValueError for an unknown name.
+
+    `drain` matches any node that accepts no new tasks, whether it is busy or not.
+    """
     wanted, state = word.lower().rstrip("*"), state_of(node)
     short = {compact: state for state, compact in COMPACT.items() if compact != "drain"}
     wanted = short.get(wanted) or next((each for each in STATES if len(wanted) > 1 and each.startswith(wanted)), "")
@@ -42,7 +45,7 @@ def in_state(node: Mapping[str, Any], word: str) -> bool:
 
 
 class Partition(NamedTuple):
-    """A partition with the nodes that its constraints leave."""
+    """A partition and the nodes that satisfy its constraints."""
 
     name: str
     nodes: tuple[Mapping[str, Any], ...]
@@ -54,19 +57,19 @@ class Partition(NamedTuple):
 
 
 class NodeGroup(NamedTuple):
-    """One line of sinfo: the nodes of a partition that are alike in what is shown."""
+    """One row of sinfo: the nodes of a partition that agree in all displayed columns."""
 
     partition: Partition
     nodes: tuple[Mapping[str, Any], ...]
 
     @property
     def representative(self) -> Mapping[str, Any]:
-        """A node of it, or nothing of one."""
+        """A representative node, or an empty mapping if the group has none."""
         return self.nodes[0] if self.nodes else {}
 
 
 def partitions(nodes: Sequence[Mapping[str, Any]], settings: Iterable[Mapping[str, Any]]) -> list[Partition]:
-    """Return the partitions that operators set; without any there is one of all nodes."""
+    """Return the configured partitions. If none is the default, a default partition of all nodes is added."""
     declared = [
         Partition(
             each["name"],
@@ -86,7 +89,7 @@ def partitions(nodes: Sequence[Mapping[str, Any]], settings: Iterable[Mapping[st
 
 
 def _meets_all(node: Mapping[str, Any], constraints: Iterable[str]) -> bool:
-    """Whether a node's labels meet constraints, in the words of `fofoca settings`."""
+    """Return whether a node's labels satisfy constraints written in the syntax of `fofoca settings`."""
     labels = {"node": node["name"], **node["labels"]}
     return all(_meets(labels, text) for text in constraints)
 
@@ -99,7 +102,7 @@ def _meets(labels: Mapping[str, str], text: str) -> bool:
 
 
 def state_of(node: Mapping[str, Any]) -> str:
-    """Return Slurm's word for a node's state."""
+    """Return Slurm's name for a node's state."""
     if node["state"] in ("down", "failed", "left"):
         return "down"
     busy = node["committed"]["cpu_milli"]
@@ -111,12 +114,12 @@ def state_of(node: Mapping[str, Any]) -> str:
 
 
 def shown_state(node: Mapping[str, Any]) -> str:
-    """The state with a * where nobody hears of the node."""
+    """Return a node's state, with a trailing * if the node is not responding."""
     return state_of(node) + ("*" if node["state"] in ("failed", "suspect") else "")
 
 
 def sinfo_rank(node: Mapping[str, Any]) -> int:
-    """Where sinfo lists a node: first those that something is wrong with, then the busy ones, then those with room."""
+    """Return a node's sort rank in sinfo: unavailable nodes first, then busy ones, then idle ones."""
     state = shown_state(node)
     order = ("draining", "drained", "mixed", "allocated", "idle", "down")
     return -1 if state.endswith("*") else order.index(state) if state in order else len(order)
@@ -135,7 +138,7 @@ def cores(node: Mapping[str, Any]) -> int:
 
 
 def _cpus(group: NodeGroup) -> str:
-    """Allocated, idle, other, total."""
+    """Format the CPU counts as allocated/idle/other/total."""
     total = sum(map(cores, group.nodes))
     used = sum(min(cores(node), -(-node["committed"]["cpu_milli"] // 1000)) for node in group.nodes)
     other = sum(cores(node) for node in group.nodes if state_of(node) in ("down", "drained"))
@@ -149,33 +152,33 @@ def _counts(group: NodeGroup) -> str:
 
 
 def features(node: Mapping[str, Any]) -> str:
-    """Return the labels that operators gave a node, as features."""
-    from scheduler.placement.requirements import operator_labels  # takes longer than all else that sinfo does
+    """Return a node's operator-assigned labels as Slurm features."""
+    from scheduler.placement.requirements import operator_labels  # imported lazily: it dominates sinfo's run time
 
     labels = sorted(operator_labels(node.get("labels", {})).items())
     return ",".join(f"{name}={value}" if value else name for name, value in labels)
 
 
 def extras(node: Mapping[str, Any], of: str) -> str:
-    """Return what a node has besides (`gpu:4`), or how much of it is taken; by type where there are types."""
+    """Format a node's allocatable or committed generic resources, such as `gpu:4`, by type where types exist."""
     counts: Mapping[str, int] = node.get(of, {}).get("extra", {})
-    if of == "committed":  # who names no type has one of any
+    if of == "committed":  # a request without a type can use any type
         counts = {name: count for name, count in counts.items() if "/" not in name}
     return ",".join(format_extras(counts))
 
 
 def megabytes(node: Mapping[str, Any], of: str) -> str:
-    """Return memory that a node has, or what is taken of it."""
+    """Return a node's allocatable, committed or used memory in MiB."""
     return str(int(node.get(of, {}).get("memory_bytes", 0)) >> 20)
 
 
 def tmp_disk(node: Mapping[str, Any]) -> str:
-    """Return the size of the disk that jobs' /tmp is on, in megabytes; 0 where a node's release does not tell it."""
+    """Return the size in MiB of the disk that holds jobs' /tmp, or 0 if the node's release does not report it."""
     return str(int(node.get("labels", {}).get("max.disk", 0)) >> 20)
 
 
 def totals(nodes: Iterable[Mapping[str, Any]], of: str = "allocatable") -> str:
-    """Return what nodes have together, as Slurm's "trackable resources"."""
+    """Format the nodes' combined resources as Slurm's trackable resources (TRES)."""
     amounts = [node[of] for node in nodes]
     cpus, size = sum(-(-each["cpu_milli"] // 1000) for each in amounts), sum(each["memory_bytes"] for each in amounts)
     names = sorted({name for each in amounts for name in each.get("extra", {})})
@@ -244,7 +247,7 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
 
 
 def reason(node: Mapping[str, Any]) -> str:
-    """Why a node takes nothing, or not all: an operator's words, or its own."""
+    """Return why a node is closed or degraded, as given by an operator or by the node itself."""
     text: str = node.get("closed_for") or node.get("trouble") or ""
     return text
 
@@ -259,4 +262,4 @@ BY_NAME = {normalize_name(name): Column(header, value) for _, names, header, val
 BY_NAME["state"] = BY_NAME["statecompact"]
 
 AGGREGATE_COLUMNS = frozenset(BY_LETTER[letter].header for letter in "ACDFN")
-"""Columns that tell of all of a line's nodes together; nodes that differ in none of the others share a line."""
+"""The columns that aggregate a row's nodes. Nodes that agree in all other columns share a row."""

@@ -1,10 +1,10 @@
-"""Reads the options of Slurm's commands, as GNU getopt does, by a table that each command has.
+"""Parse the options of Slurm's commands as GNU getopt does, using one table per command.
 
-Each option says what becomes of it: it is used, it means nothing here and is passed over (a word on stderr under -v),
-or it would change the result, can't be honoured, and is refused by name.
+Each option is supported, ignored or rejected. An ignored option has no meaning in Fofoca and is reported on stderr with
+-v. A rejected option would change the result and cannot be honoured, so it causes an error that names it.
 
-Scripts call these commands in loops, so that what all of them import is light: named tuples, and no dataclasses, whose
-module takes longer than an answer does.
+Scripts call these commands in loops, so shared imports must be fast. This package uses named tuples because importing
+`dataclasses` takes longer than a request.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 
 class Value(Enum):
-    """Whether an option takes a value; an optional one only as `--name=value` or `-xvalue`."""
+    """Whether an option takes a value. An optional value must be written as `--name=value` or `-xvalue`."""
 
     NONE = "none"
     REQUIRED = "required"
@@ -23,7 +23,7 @@ class Value(Enum):
 
 
 class OptionSupport(Enum):
-    """What becomes of an option here."""
+    """How Fofoca treats an option."""
 
     USED = "used"
     IGNORED = "ignored"
@@ -31,34 +31,36 @@ class OptionSupport(Enum):
 
 
 class Option(NamedTuple):
-    """An option by its long name without dashes. `why`: what it means, or why it is not used.
-
-    `same_as`: of which it is another name, or says this value (`says`)."""
+    """An option of a Slurm command."""
 
     name: str
+    """The long name, without the leading dashes."""
     short: str = ""
     value: Value = Value.REQUIRED
     meaning: OptionSupport = OptionSupport.USED
     why: str = ""
+    """The help text, or the reason why the option is ignored or rejected."""
     same_as: str = ""
+    """The option for which this one is an alias."""
     implied_value: str = ""
+    """The fixed value that this option sets."""
 
 
 class OptionError(Exception):
-    """The caller's fault, in the words that Slurm's commands have for it."""
+    """A usage error, worded as Slurm's commands word it."""
 
 
 class HelpRequested(OptionError):
-    """`--help`, `--usage` or `--version` stood among the options."""
+    """The options include `--help`, `--usage` or `--version`."""
 
 
 HELP = ("help", "usage", "version")
 COUNTED = ("tasks", "cpus", "gpus")
-"""How names of options begin that are numbers."""
+"""Words that mark an option as numeric when they begin its name."""
 
 
 class ParsedOptions:
-    """What was said: the last value of each option, and the words that are no options."""
+    """A parsed command line: the last value of each option, and the positional arguments in `words`."""
 
     def __init__(self, values: Mapping[str, str] | None = None, words: Iterable[str] = ()) -> None:
         self.values = dict(values or {})
@@ -66,12 +68,12 @@ class ParsedOptions:
         self.lists: dict[str, list[str]] = {}
 
     def put(self, name: str, value: str) -> None:
-        """Take an option: the last one counts, but where several do."""
+        """Record an option. The last value wins, and `each` returns all values."""
         self.values[name] = value
         self.lists.setdefault(name, []).append(value)
 
     def each(self, name: str) -> list[str]:
-        """Return what was said of an option that may come again, its commas parted."""
+        """Return all values of a repeatable option, split at commas."""
         return [word for value in self.lists.get(name, ()) for word in value.split(",") if word]
 
     def __contains__(self, name: str) -> bool:
@@ -82,7 +84,7 @@ class ParsedOptions:
 
 
 def check_support(parsed: ParsedOptions, table: OptionTable) -> list[str]:
-    """Return what to tell about options that mean nothing here; OptionError for one that can't be honoured."""
+    """Return a warning for each ignored option. Raises OptionError for a rejected option."""
     given = [table.options[name] for name in parsed.values]
     for option in given:
         if option.meaning is OptionSupport.REFUSED:
@@ -91,7 +93,7 @@ def check_support(parsed: ParsedOptions, table: OptionTable) -> list[str]:
 
 
 def _shown_value(option: Option) -> str:
-    """What stands for an option's value in help texts."""
+    """Return the placeholder for an option's value in help texts."""
     name_parts = option.name.split("-")
     word = "n" if name_parts[0].endswith(COUNTED) else name_parts[-1]
     word = {"nodes": "N", "begin": "time"}.get(option.name, word)
@@ -104,14 +106,17 @@ class OptionTable:
         self._short = {option.short: option for option in self.options.values() if option.short}
 
     def canonical(self, name: str, value: str) -> tuple[str, str]:
-        """Return under which name, and with which value, an option counts; HelpAsked."""
+        """Return an option's canonical name and value. Raises HelpRequested for a help option."""
         option = self.options[name]
         if name in HELP:
             raise HelpRequested(name)
         return option.same_as or name, option.implied_value or value
 
     def parse(self, arguments: Sequence[str], *, anywhere: bool = False) -> ParsedOptions:
-        """Read arguments; words end the options unless they may stand `anywhere`. Raises OptionError."""
+        """Parse a command line. The first positional argument ends the options unless `anywhere` is set.
+
+        Raises OptionError.
+        """
         parsed = ParsedOptions()
         rest = list(arguments)
         while rest:
@@ -131,7 +136,7 @@ class OptionTable:
         return parsed
 
     def help_text(self) -> str:
-        """Return all options, a line each, with what becomes of them."""
+        """Return the help text, with one line per option that states how it is treated."""
         rows = []
         for each in sorted(self.options.values(), key=lambda option: (option.name in HELP, option.name.lower())):
             short = f"-{each.short}, " if each.short else "    "
@@ -159,7 +164,7 @@ class OptionTable:
         parsed.put(*self.canonical(option.name, value))
 
     def _find(self, name: str) -> Option:
-        """By its whole name, or a beginning that only one has."""
+        """Look up an option by its full name or an unambiguous prefix."""
         if name in self.options:
             return self.options[name]
         matching = [option for option in self.options.values() if name and option.name.startswith(name)]
@@ -171,7 +176,7 @@ class OptionTable:
         return matching[0]
 
     def _short_options(self, letters: str, rest: list[str], parsed: ParsedOptions) -> None:
-        """Short options: several may share a dash, and the last may be followed by its value."""
+        """Parse short options. Several may share one dash, and the last may be followed by its value."""
         while letters:
             letter, letters = letters[0], letters[1:]
             option = self._short.get(letter)
@@ -189,11 +194,13 @@ class OptionTable:
 
 
 def used(*names: str, value: Value = Value.REQUIRED) -> list[Option]:
-    """Return options as `name` or `name/x`, x being the short one."""
+    """Return supported options from specifications of the form `name` or `name/x`, where x is the short option."""
     return [Option(name, short, value) for name, _, short in (each.partition("/") for each in names)]
 
 
 def table_of(values: str = "", flags: str = "", optional: str = "", others: Iterable[Option] = ()) -> OptionTable:
-    """Return the options of a command that uses all: those with a value, without one, and those that may have one."""
+    """Return a table of supported options from the names of those with a required value, no value and an optional
+    value.
+    """
     kinds = ((values, Value.REQUIRED), (flags, Value.NONE), (optional, Value.OPTIONAL))
     return OptionTable([*(option for names, value in kinds for option in used(*names.split(), value=value)), *others])

@@ -1,6 +1,6 @@
-"""What `srun` runs in a command's place: each task's own program (`--multi-prog`), and others before and after it.
+"""Build the shell wrappers for `srun --multi-prog`, `--task-prolog` and `--task-epilog`.
 
-Owns the form of the file that says which is whose, after srun(1). May not know: files, processes.
+The format of the `--multi-prog` configuration file follows srun(1). This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -27,13 +27,16 @@ trap : INT TERM HUP USR1 USR2
 "$after"
 exit $code
 """
-"""The shell outlives what its command is told, so that the last program runs."""
+"""The shell traps the signals sent to its command, so that the epilog still runs."""
 OTHERS = "*"
 _PLACEHOLDER = re.compile(r"%([to])")
 
 
 def command(text: str, extra_arguments: Sequence[str] = ()) -> list[str]:
-    """Return a command that runs the program of the task that it is; `more`: arguments that all get. OptionError."""
+    """Return a command that runs the configured program for the current task.
+
+    `extra_arguments` are appended to every program. Raises OptionError if the configuration is invalid.
+    """
     lines = [_line(words, extra_arguments) for words in _entries(text)]
     if not lines:
         raise OptionError("error: the configuration file names no program")
@@ -42,14 +45,14 @@ def command(text: str, extra_arguments: Sequence[str] = ()) -> list[str]:
 
 
 def with_prolog_and_epilog(words: Sequence[str], before: str, after: str) -> list[str]:
-    """Return a command that runs a program before (`--task-prolog`), which may set variables, and one after it."""
+    """Wrap a command with a task prolog, which may set variables, and a task epilog."""
     if not (before or after):
         return list(words)
     return ["/bin/sh", "-c", PROLOG_EPILOG_SCRIPT, "srun", before or ":", after or ":", *words]
 
 
 def _entries(text: str) -> Iterator[list[str]]:
-    """Yield the words of each line; a backslash at its end joins it to the next one."""
+    """Yield the words of each line. A trailing backslash continues the line."""
     for number, line in enumerate(text.replace("\\\n", " ").splitlines()):
         if number >= LINES_MAX:
             raise OptionError(f"error: the configuration file has more than {LINES_MAX:,} lines")
@@ -75,7 +78,9 @@ def _line(words: Sequence[str], extra_arguments: Sequence[str]) -> str:
 
 
 def _with_offsets(ranges: Ranges) -> Iterator[tuple[int, int, int]]:
-    """Yield each range, and what its ranks have more than their place among all of them."""
+    """Yield each range with its offset, which is the difference between a rank and its position among all listed
+    ranks.
+    """
     before = 0
     for first, last in ranges:
         yield first, last, first - before
@@ -83,7 +88,7 @@ def _with_offsets(ranges: Ranges) -> Iterator[tuple[int, int, int]]:
 
 
 def _quote_program(program: Sequence[str], extra_arguments: Sequence[str], offset: int) -> str:
-    """Quote a program for the shell; %t is the task, %o its place among those of its line."""
+    """Quote a program for the shell. %t is the task's rank, and %o its position among the ranks of its line."""
     values = {"t": '"$SLURM_PROCID"', "o": f'"$((SLURM_PROCID - {offset}))"'}
     texts = []
     for word in program:

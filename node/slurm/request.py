@@ -1,6 +1,6 @@
-"""From what `sbatch` is told, by its options and a script's #SBATCH lines, to the body of POST /v1/jobs.
+"""Translate `sbatch`'s options and a script's #SBATCH directives to the body of POST /v1/jobs.
 
-Owns what Slurm's words mean for a job here; sizes.py has the amounts. May not know: HTTP, files.
+`sizes.py` computes the resource amounts. This module does not send the request.
 """
 
 from __future__ import annotations
@@ -28,24 +28,24 @@ from node.slurm.sizes import MEMORY_PER_CORE_BYTES, NUMBERS, node_range, number,
 from node.slurm.syntax import parse_memory, parse_time
 
 JOB_VARIABLE_PREFIXES = ("SLURM_", "FOFOCA_")
-"""What another job was told of itself is not passed on."""
+"""Prefixes of variables that describe the submitting job. They are not inherited."""
 NETWORKS = ("host", "bridge", "none")
-"""Other words of --network are for switches that Slurm steers."""
-PRIVATE_DIRECTORIES = ("/tmp", "/run", "/dev/shm")  # noqa: S108 (names, not places to write to)
-"""What each job has for itself, and nobody else sees."""
+"""The --network values that Fofoca uses. Other values configure switches in Slurm."""
+PRIVATE_DIRECTORIES = ("/tmp", "/run", "/dev/shm")  # noqa: S108 (names only, never written to)
+"""Directories of which each job has a private copy."""
 PIDS_MAX = 1 << 22
-"""More than any node leaves a host's user, who has so many for each core."""
+"""Higher than any node's per-core process limit for a host user."""
 NICE_DEFAULT = 100
 SUBMIT_LINE_LENGTH_MAX = 4096
-"""Of a longer one `sacct` tells the beginning; scripts may stand in it (`--wrap`)."""
+"""`sacct` shows only this much of a longer command line, which can contain a whole script (`--wrap`)."""
 KILL_WAIT_S = 30
-"""Slurm's KillWait: what is asked to end has so long to bring its results home."""
+"""Slurm's KillWait: the time that a job has to save its results after the stop signal."""
 _EXPORTED = re.compile(r"""(?:[^,'"]|'[^']*'|"[^"]*"|['"])+""")
-"""A comma between quotes parts nothing."""
+"""Matches one --export item. A comma inside quotes is not a separator."""
 
 
 class Submission(NamedTuple):
-    """What a job is submitted with, beside options: a script, and who submits it from where."""
+    """The parts of a submission other than its options: the script and the submitter's context."""
 
     text: str
     name: str
@@ -55,27 +55,28 @@ class Submission(NamedTuple):
     umask: int = 0o022
     environment: Mapping[str, str] = {}
     login: Callable[[], Mapping[str, str]] = dict
-    """Returns what a login sets, for a script that does not have all variables of who submits it."""
+    """Returns the login environment, for a script that does not inherit all of the submitter's variables."""
     line: str = ""
-    """The command that submits it, as it was typed."""
+    """The submitting command line, as it was typed."""
 
 
 def job_body(
     options: Mapping[str, str], submission: Submission, others: Sequence[Mapping[str, str]] = ()
 ) -> dict[str, Any]:
-    """Return the body; what was not asked for is left out. Raises InvalidValue.
+    """Return the request body, omitting everything that was not requested. Raises InvalidValue for an invalid option.
 
-    `options`: by their long names, as `Table.parse` gives them. `others`: those of further components of the job.
+    `options` are keyed by long name, as `OptionTable.parse` returns them. `others` holds the options of the job's
+    further components.
     """
     _check_in_order(options)
-    if "mem-per-cpu" in options and not parse_memory(options["mem-per-cpu"]):  # as there, all that a node has
+    if "mem-per-cpu" in options and not parse_memory(options["mem-per-cpu"]):  # as in Slurm, 0 means all memory
         options = {"mem": "0", **options}
     body: dict[str, Any] = {
         "name": job_name(options.get("job-name", submission.name)),
         "image": options.get("image", "host"),
         "env": _environment(options, submission),
         "script": _script(options, submission),
-        "array": options["array"].removesuffix("%0") if "array" in options else None,  # 0: as many as there are
+        "array": options["array"].removesuffix("%0") if "array" in options else None,  # %0 means no limit
         "queueing": _queueing(options),
         "life": _warning(options["signal"]) if "signal" in options else None,
         "network": options["network"] if options.get("network") in NETWORKS else "auto",
@@ -86,12 +87,12 @@ def job_body(
         "notify": _notify(options),
     }
     if "time" in options:
-        body["time_limit_s"] = parse_time(options["time"]) or None  # as there, 0 is no limit
+        body["time_limit_s"] = parse_time(options["time"]) or None  # as in Slurm, 0 means no limit
     size, body["script"]["tasks"] = sizes(options)
     body["env"] |= _request_variables(options, submission.directory, body["script"]["tasks"])
     if submission.line:
         body["env"][SUBMIT_LINE] = submission.line[:SUBMIT_LINE_LENGTH_MAX]
-    if body["queueing"].get("exclusive") and "exclusive" not in options:  # all memory leaves the cores as asked
+    if body["queueing"].get("exclusive") and "exclusive" not in options:  # --mem=0 does not add cores
         body["env"]["SLURM_CPUS_ON_NODE"] = str(size["cpu_milli"] // 1000)
     if others:
         from node.slurm.components import combine_components
@@ -104,7 +105,7 @@ def job_body(
 
 
 def _check_in_order(options: Mapping[str, str]) -> None:
-    """Of several values that mean nothing, Slurm tells of the first."""
+    """Validate the options in the order given, because Slurm reports the first invalid value."""
     readers: dict[str, Callable[[str], object]] = {
         "nodes": node_range,
         "time": parse_time,
@@ -120,18 +121,18 @@ def _check_in_order(options: Mapping[str, str]) -> None:
 
 
 def _environment(options: Mapping[str, str], submission: Submission) -> dict[str, str]:
-    """Return the chosen variables; below them those of a login, unless all were chosen."""
+    """Return the exported variables. Unless all are exported, they are added on top of the login environment."""
     export = options.get("export", "ALL")
     chosen = environment(export, submission.environment)
     if chosen.get("TMPDIR", "").startswith(tuple(f"{private}/" for private in PRIVATE_DIRECTORIES)):
-        chosen["TMPDIR"] = PRIVATE_DIRECTORIES[0]  # as slurmd does where a node has no such folder
+        chosen["TMPDIR"] = PRIVATE_DIRECTORIES[0]  # as slurmd does if the directory is missing
     if "get-user-env" not in options and "ALL" in export.upper().split(","):
         return chosen
     return {**environment("ALL", submission.login()), **chosen, "SLURM_GET_USER_ENV": "1"}
 
 
 def submission_warnings(options: Mapping[str, str], directory: str) -> Iterator[str]:
-    """Yield what the submitter may not have meant: it is taken all the same."""
+    """Yield warnings about probable mistakes that do not prevent the submission."""
     if options.get("qos", QOS) != QOS:
         yield f"--qos={options['qos']} is ignored: the only QOS is {QOS}"
     minimum, tasks = options.get("nodes", "").partition("-")[0], options.get("ntasks", "")
@@ -164,7 +165,7 @@ def submission_warnings(options: Mapping[str, str], directory: str) -> Iterator[
 
 
 def environment(export: str, variables: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that a job gets of those of who submits it: ALL, NONE, NIL, or names and NAME=VALUE."""
+    """Return the submitter's variables that `export` selects: ALL, NONE, NIL, or a list of NAME and NAME=VALUE."""
     passed = {
         name: value for name, value in variables.items() if not name.startswith(JOB_VARIABLE_PREFIXES) and name != "_"
     }
@@ -187,21 +188,21 @@ OPTION_VARIABLES = {
     "threads-per-core": "THREADS_PER_CORE", "tres-per-task": "TRES_PER_TASK", "gpus": "GPUS",
     "cpus-per-task": "CPUS_PER_TASK", "dependency": "JOB_DEPENDENCY",
 }  # fmt: skip
-"""Options that a script, and its steps, are told of as they were given; the others are in slurm_variables.py."""
+"""Options that are passed verbatim to the script and its steps as variables. `slurm_variables.py` sets the others."""
 MEMORY_VARIABLES = {"mem": "MEM_PER_NODE", "mem-per-cpu": "MEM_PER_CPU", "mem-per-gpu": "MEM_PER_GPU"}
 COUNT_TASKS = ("ntasks", "ntasks-per-node", "ntasks-per-gpu")
-"""Without these a script is not told how many tasks it has: libraries start one for each device then."""
+"""SLURM_NTASKS is set only with one of these options. Without it, libraries start one task per device."""
 
 
 def _request_variables(options: Mapping[str, str], directory: str, tasks: int) -> dict[str, str]:
-    """Return what a script is told of how it was asked for; SLURM_SUBMIT_DIR says that this is all there is to tell."""
+    """Return the SLURM_ variables that describe the request. SLURM_SUBMIT_DIR marks this set as complete."""
     variables = {variable: options[name] for name, variable in OPTION_VARIABLES.items() if options.get(name)}
     amounts = {variable: options[name] for name, variable in MEMORY_VARIABLES.items() if name in options}
     amounts = amounts or {"MEM_PER_CPU": f"{MEMORY_PER_CORE_BYTES >> 20}"}
     variables |= {name: str(megabytes) for name, text in amounts.items() if (megabytes := parse_memory(text) >> 20)}
     if any(name in options for name in COUNT_TASKS):
         variables |= dict.fromkeys(("NTASKS", "NPROCS"), str(tasks))
-    if "threads-per-core" in options:  # then a hint is not listened to
+    if "threads-per-core" in options:  # it overrides --hint
         variables.pop("HINT", None)
     elif options.get("hint") == "nomultithread":
         variables["THREADS_PER_CORE"] = "1"
@@ -229,13 +230,13 @@ def _script(options: Mapping[str, str], submission: Submission) -> dict[str, Any
 
 
 def _warning(text: str) -> dict[str, Any]:
-    """One that is to come no time before the end comes a second before it."""
+    """Parse --signal. A signal with no lead time is sent one second before the time limit."""
     warning = parse_warning(text.removeprefix("R:"))
     return warning and {**warning, "warn_s": warning["warn_s"] or 1.0}
 
 
 def _notify(options: Mapping[str, str]) -> dict[str, Any] | None:
-    """Nobody is told unless --mail-type says of what, as there."""
+    """Return the notification settings. As in Slurm, nothing is sent without --mail-type."""
     if on := parse_mail_types(options.get("mail-type", "NONE")):
         return {"mail": options.get("mail-user") or pwd.getpwuid(os.getuid()).pw_name, "on": on}
     return None
@@ -264,11 +265,11 @@ def _constraints(options: Mapping[str, str], *, several_nodes: bool) -> list[str
 
 
 def _queueing(options: Mapping[str, str]) -> dict[str, Any]:
-    # Of several partitions or reservations the first counts: there, whichever lets the job start first.
+    # Use the first of several partitions or reservations. Slurm uses the one in which the job can start earliest.
     named = ("account", "partition", "reservation")
     queueing: dict[str, Any] = {name: options[name].partition(",")[0] for name in named if name in options}
     if queueing.get("partition") == DEFAULT_PARTITION:
-        del queueing["partition"]  # what commands call all nodes where an operator has made no partitions
+        del queueing["partition"]  # the implicit partition of all nodes
     if options.get("dependency"):
         queueing |= parse_dependencies(options["dependency"], unit="m")
     if "begin" in options:
@@ -281,7 +282,7 @@ def _queueing(options: Mapping[str, str]) -> dict[str, Any]:
         queueing["licences"] = parse_counts(tuple(options["licenses"].split(",")), "licenses")
     if "hold" in options:
         queueing["hold"] = True
-    if "exclusive" in options or (options.get("mem") and not parse_memory(options["mem"])):  # 0: all there is
+    if "exclusive" in options or (options.get("mem") and not parse_memory(options["mem"])):  # 0 means all memory
         queueing["exclusive"] = True
     if options.get("kill-on-invalid-dep", "").lower() in ("yes", "y"):
         queueing["unmet"] = "cancel"

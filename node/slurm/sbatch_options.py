@@ -1,6 +1,6 @@
-"""The options of sbatch, and of srun and salloc, which share most: what each means here, or why it doesn't.
+"""The option tables of sbatch, srun and salloc, which state whether each option is supported, ignored or rejected.
 
-Owns the three tables alone; sizes.py computes a job's amounts from them, request.py the rest of it, steps.py a step.
+`sizes.py` computes a job's resources from the options, `request.py` the rest of the job, and `steps.py` a step.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ SIZES = [
     Option("gpus", "G", why="number of GPUs for the whole job"),
 ]
 
-# What sbatch, srun and salloc share: a request for resources.
+# The resource request options that sbatch, srun and salloc share.
 REQUEST = (
     SIZES
     + used(
@@ -70,7 +70,7 @@ REQUEST = (
 
 NO_LOGIN = _ignored("--export selects the job's variables", "get-user-env", value=Value.OPTIONAL)
 IMAGE = used("image")
-"""Ours: another image than the node's own software."""
+"""A Fofoca extension that runs the job in an image instead of on the node's own software."""
 
 SBATCH = OptionTable(
     REQUEST
@@ -127,11 +127,11 @@ _VARIABLES = {
     "STDOUTMODE": "output", "STDERRMODE": "error", "STDINMODE": "input", "WORKING_DIR": "chdir", "MPI_TYPE": "mpi",
     "SRUN_MULTI": "multi-prog",
 }  # fmt: skip
-"""Options whose variables have other names."""
+"""Variables whose names differ from those of their options."""
 
 
 def from_environment(prefix: str, table: OptionTable, environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the options that variables such as SBATCH_PARTITION set; the command line goes before them."""
+    """Return the options set by variables such as SBATCH_PARTITION. The command line takes precedence over them."""
     options: dict[str, str] = {}
     for name, value in environment.items():
         if not name.startswith(f"{prefix}_"):

@@ -1,7 +1,7 @@
-"""What `scontrol show` prints of jobs, nodes, partitions, reservations and licences.
+"""The output of `scontrol show` for jobs, nodes, partitions, reservations and licences.
 
-The names and what stands on one line are scontrol's own: scripts pick their values by line and place. What squeue and
-sinfo show, too, goes here by the names of their columns.
+Field names and line breaks match scontrol exactly, because scripts extract values by line and position. Values that
+squeue or sinfo also show are referenced in the templates by their column names.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from node.slurm.nodes import NodeGroup, Partition, cores, reason, shown_state, t
 from node.slurm.syntax import format_extras
 
 Entry = list[str]
-"""The lines of one thing."""
+"""The output lines for one object."""
 VERSION = "23.11.4"
 NONE = "(null)"
 
@@ -98,12 +98,12 @@ Users={users} Accounts={accounts} State={state}"""
 
 
 def text(entry: Entry, one_line: bool) -> str:
-    """Return a thing as it is printed, over several lines or on one."""
+    """Format an entry on several lines or on one."""
     return " ".join(entry) if one_line else "\n   ".join(entry) + "\n"
 
 
 class _Columns(dict[str, str], Generic[Item]):
-    """Values by their names, those of a table's columns included."""
+    """Template values by name, falling back to a table's columns."""
 
     def __init__(self, columns: Mapping[str, Column[Item]], item: Item, **own: object) -> None:
         super().__init__({name: printable(str(value)) for name, value in own.items() if value is not None})
@@ -116,7 +116,7 @@ class _Columns(dict[str, str], Generic[Item]):
 
 
 def _fill_template(template: str, values: Mapping[str, str]) -> Entry:
-    """Fill in a thing's lines; one with a value that is None is left out."""
+    """Fill in a template. A line that references a value of None is omitted."""
     lines = []
     for line in template.split("\n"):
         with suppress(KeyError):
@@ -125,7 +125,7 @@ def _fill_template(template: str, values: Mapping[str, str]) -> Entry:
 
 
 def job_entry(line: JobRow, *, details: bool = False) -> Entry:
-    """Return a job, or an element of an array; `details`: with what it has on each node."""
+    """Return the entry for a job or array element. `details` adds its resources on each node."""
     job, spec = line.job, line.asked
     extra = ",".join(f"gres/{each}" for each in format_extras(spec.get("extra", {})))
     last = max(1, line.cpus // line.node_count) - 1
@@ -168,7 +168,7 @@ def job_entry(line: JobRow, *, details: bool = False) -> Entry:
 
 
 def step_entry(line: JobRow) -> Entry:
-    """Return a step that runs, as a line of its own."""
+    """Return the entry for a running step."""
     identity = {"id": line.job["id"], "uid": line.asked.get("uid") or 0, "nodes": line.node_list or NONE}
     times = {"start": format_timestamp(line.start_unix_s, "Unknown"), "limit": _limit(line.asked.get("time_limit_s"))}
     return _fill_template(STEP, _Columns(job_columns.BY_NAME, line, **identity, **times))
@@ -179,7 +179,7 @@ def _limit(limit_s: float | None) -> str:
 
 
 def node_entry(node: Mapping[str, Any], known: Iterable[Partition]) -> Entry:
-    """Return a node with its partitions."""
+    """Return the entry for a node, including its partitions."""
     node_partitions = [each for each in known if any(other["name"] == node["name"] for other in each.nodes)]
     used, state = -(-node["committed"]["cpu_milli"] // 1000), shown_state(node).upper()
     taken = re.sub(",billing=[0-9]+", "", totals([{"committed": node["committed"]}], "committed")) if used else ""
@@ -191,7 +191,7 @@ def node_entry(node: Mapping[str, Any], known: Iterable[Partition]) -> Entry:
         used=used,
         state=state.replace("DRAINED", "IDLE+DRAIN").replace("DRAINING", "MIXED+DRAIN"),
         partitions=",".join(each.name for each in node_partitions),
-        all=totals([node]).replace(",node=1", ""),  # of one node it is not said that it is one
+        all=totals([node]).replace(",node=1", ""),  # Slurm omits the count for a single node
         taken=taken.replace(",node=1", ""),
         why=reason(node) + attribution if reason(node) else None,
     )
@@ -199,7 +199,6 @@ def node_entry(node: Mapping[str, Any], known: Iterable[Partition]) -> Entry:
 
 
 def partition_entry(each: Partition) -> Entry:
-    """Return a partition."""
     values = _Columns(
         nodes.BY_NAME,
         NodeGroup(each, each.nodes),
@@ -216,7 +215,6 @@ def partition_entry(each: Partition) -> Entry:
 
 
 def reservation_entry(each: Mapping[str, Any]) -> Entry:
-    """Return a reservation of nodes."""
     start_s, end_s = each["start_unix_s"], each["end_unix_s"]
     values = {
         "name": each["name"],

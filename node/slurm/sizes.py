@@ -1,6 +1,7 @@
-"""What Slurm's requests for nodes, tasks, cores, memory and GPUs come to: one container on each node.
+"""Convert Slurm's requests for nodes, tasks, cores, memory and GPUs to one container per node.
 
-In it the script, and what it starts, has the cores, the memory and the devices of all the job's tasks there.
+Each container has the combined cores, memory and devices of all the job's tasks on its node. The script and its steps
+share them.
 """
 
 from __future__ import annotations
@@ -15,12 +16,12 @@ from node.slurm.syntax import parse_memory
 
 GPU = "gpu"
 MEMORY_PER_CORE_BYTES = 512 << 20
-"""Where none is asked for; Slurm's DefMemPerCPU."""
+"""The default when no memory is requested, like Slurm's DefMemPerCPU."""
 LIMIT_BYTES_MIN = 30 << 20
-"""Who asks for less is counted so, but has room to begin; Slurm's MinRAMSpace."""
+"""The minimum memory limit, like Slurm's MinRAMSpace. Smaller requests are accounted as given but get this limit."""
 NODES_ANY = "1-100000"
 NO_LIMIT_BYTES = 1 << 50
-"""Who has a node for himself, and names no memory, has all of it."""
+"""The limit for an exclusive job that requests no memory, and so may use all of it."""
 NUMBERS = frozenset({
     "cpus-per-gpu", "cpus-per-task", "mincpus", "ntasks", "ntasks-per-core", "ntasks-per-gpu", "ntasks-per-node",
     "ntasks-per-socket", "priority", "threads-per-core",
@@ -32,7 +33,10 @@ _GRES = re.compile(
 
 
 def sizes(options: Mapping[str, str]) -> tuple[dict[str, Any], int]:
-    """Return the fields of a submission, and how many tasks the script may start in all. Raises InvalidValue."""
+    """Return the submission's resource fields and the total number of tasks.
+
+    Raises InvalidValue for an invalid option.
+    """
     nodes = node_range(options["nodes"])[0] if "nodes" in options else None
     per_node, tasks = number(options, "ntasks-per-node"), number(options, "ntasks")
     if nodes is None:
@@ -58,7 +62,7 @@ def sizes(options: Mapping[str, str]) -> tuple[dict[str, Any], int]:
 
 
 def node_range(text: str) -> tuple[int, int]:
-    """Return the least and the most nodes of `N` or `N-M`; InvalidValue."""
+    """Parse `N` or `N-M` into the minimum and maximum node count. Raises InvalidValue if it is invalid."""
     minimum, _, maximum = text.partition("-")
     counts = [max(1, number({"nodes": each}, "nodes") or 1) for each in (minimum or "1", maximum or minimum)]
     if counts[1] < counts[0]:
@@ -67,8 +71,9 @@ def node_range(text: str) -> tuple[int, int]:
 
 
 def nodes_for(options: Mapping[str, str], nodes: Iterable[Mapping[str, Any]]) -> int:
-    """Return on how many of a cluster's nodes tasks go that have no room on as many as they name at least; 0 where more
-    nodes are no help, or were not asked for.
+    """Return the number of nodes needed for tasks that do not fit on the requested minimum.
+
+    Returns 0 if more nodes would not help or the options do not allow them.
     """
     if "nodes" in options and "-" not in options["nodes"]:
         return 0
@@ -91,8 +96,8 @@ def nodes_for(options: Mapping[str, str], nodes: Iterable[Mapping[str, Any]]) ->
 
 
 def describe_node_need(options: Mapping[str, str], nodes: int) -> str:
-    """Say what so many tasks come to, of whom nobody asked for nodes."""
-    from scheduler.model.resources import format_amount  # most submissions never come here
+    """Describe the nodes that the tasks need when no node count was requested."""
+    from scheduler.model.resources import format_amount  # imported lazily: rarely needed
 
     size, tasks = sizes({**options, "nodes": str(nodes)})
     return f"{tasks} tasks need {nodes} nodes of {format_amount('cpu', size['cpu_milli'])}"
@@ -111,16 +116,16 @@ def _memory(options: Mapping[str, str], cpus: int, gpus: int) -> dict[str, Any]:
 
 
 def requested_extras(options: Mapping[str, str], nodes: int, tasks: int) -> Counter[str]:
-    """Return what is asked for on each node besides cores and memory: `gpu`, and `gpu/a100` of a type."""
+    """Return the generic resources requested per node, such as `gpu` and the typed `gpu/a100`."""
     tasks_per_node = -(-tasks // nodes)
     counts = _counted(options, "gres")
-    if not counts[GPU]:  # as there, --gres goes first
+    if not counts[GPU]:  # as in Slurm, --gres takes precedence
         counts |= _counted(options, "gpus-per-node") | _counted(options, "gpus-per-socket")
     counts |= _counted(options, "gpus-per-task", tasks_per_node) | _counted(
         options, "tres-per-task", tasks_per_node
-    )  # of the same ones
+    )  # both describe the same devices
     del counts["cpu"]
-    if not counts[GPU]:  # --gpus is of the whole job; where both are given, the other says how they are spread
+    if not counts[GPU]:  # --gpus is a job total, so per-node options take precedence
         counts |= _counted(options, "gpus", among=nodes)
     return counts
 
@@ -133,7 +138,7 @@ def _counted(options: Mapping[str, str], option: str, times: int = 1, among: int
 
 
 def gpus_of_task(options: Mapping[str, str]) -> int:
-    """Return how many each task is to have for itself."""
+    """Return the number of GPUs that each task gets exclusively."""
     named = (each for option in ("gpus-per-task", "tres-per-task") for each in _parse_gres(options, option))
     return sum(count for name, _, count in named if name == GPU)
 
@@ -143,7 +148,7 @@ def _of_task(options: Mapping[str, str], wanted: str) -> int:
 
 
 def _parse_gres(options: Mapping[str, str], option: str) -> Iterator[tuple[str, str, int]]:
-    """Yield name, type and count of each word; those of --gpus and its like are GPUs."""
+    """Yield the name, type and count of each item. Items of --gpus and related options are always GPUs."""
     for word in filter(None, options.get(option, "").split(",")):
         text = word if option in ("gres", "tres-per-task") else f"{GPU}:{word}"
         match = _GRES.fullmatch(text)
@@ -155,7 +160,7 @@ def _parse_gres(options: Mapping[str, str], option: str) -> Iterator[tuple[str, 
 
 
 def number(options: Mapping[str, str], name: str) -> int | None:
-    """Return a whole number, None where it is not given; InvalidValue."""
+    """Parse an integer option, or return None if it is absent. Raises InvalidValue if it is invalid."""
     if name not in options:
         return None
     text = options[name]

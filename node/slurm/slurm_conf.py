@@ -1,6 +1,7 @@
-"""Reads slurm.conf and what `sacctmgr show assoc` prints: a site's nodes, and its rules as a cluster's settings here.
+"""Import a Slurm site's nodes and scheduling rules from slurm.conf and the output of `sacctmgr show assoc`.
 
-The parameters are those of slurm.conf(5). What decides about jobs and is not taken over is told by name.
+The rules become cluster settings. The parameters are those of slurm.conf(5). Parameters that affect scheduling but are
+not imported are reported by name.
 """
 
 from __future__ import annotations
@@ -35,13 +36,13 @@ NOT_IMPORTED = {
 }  # fmt: skip
 LIMITS = ("GrpJobs", "GrpSubmit", "GrpWall", "GrpTRESMins", "GrpTRESRunMins", "MaxJobs", "MaxSubmit", "MaxWall",
           "MaxTRES", "MaxTRESPerNode", "MaxTRESMins")  # fmt: skip
-"""Of associations, and not taken over."""
+"""Association limits that are not imported."""
 ASSOCIATION_NEEDS = ("Account", "User", "Share")
 ASSOCIATION_MAY_HAVE = ("Cluster", "Partition", "Par Name", "GrpTRES", *LIMITS)
 
 
 class SlurmNodes(NamedTuple):
-    """Nodes that are alike."""
+    """A group of identical nodes."""
 
     names: tuple[str, ...]
     processors: int
@@ -52,19 +53,23 @@ class SlurmNodes(NamedTuple):
 
 @dataclass
 class SlurmSite:
-    """`settings`: as `GET /v1/settings` lists them; `not_taken`: what decides in Slurm and is not in them;
-    `counts_memory`: whether jobs get memory of their own."""
+    """A Slurm site, converted to Fofoca's terms."""
 
     name: str = ""
     nodes: list[SlurmNodes] = field(default_factory=list)
     settings: list[dict[str, Any]] = field(default_factory=list)
+    """The cluster settings, in the format of `GET /v1/settings`."""
     not_taken: list[str] = field(default_factory=list)
+    """The Slurm parameters that affect scheduling but were not imported."""
     counts_memory: bool = False
+    """Whether Slurm allocates memory to jobs."""
 
 
 def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _path: None) -> SlurmSite:
-    """Return the site of a slurm.conf; InvalidValue for what can't be one. `included` returns the text of a file that
-    it names, None where there is none."""
+    """Parse a slurm.conf. Raises InvalidValue if it is invalid.
+
+    `included` returns the text of an included file, or None if that file does not exist.
+    """
     site = SlurmSite()
     defaults: dict[str, dict[str, str]] = {"nodename": {}, "partitionname": {}}
     partitions: list[dict[str, str]] = []
@@ -103,7 +108,7 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
 
 
 def add_associations(site: SlurmSite, rows: Iterable[Mapping[str, str]]) -> None:
-    """Add accounts and users with their shares and limits, of the rows of `sacctmgr show associations`."""
+    """Add accounts and users, with their shares and limits, from the rows of `sacctmgr show associations`."""
     known = {(each["kind"], each["name"]): each for each in site.settings}
     skipped: Counter[str] = Counter()
     for row in rows:
@@ -140,14 +145,14 @@ def _not_imported(row: Mapping[str, str], *, again: bool) -> Iterator[str]:
 
 
 def _lines(text: str) -> Iterator[str]:
-    """Yield the lines without comments; one that ends with a backslash goes on in the next."""
+    """Yield the lines without comments. A trailing backslash continues a line."""
     for line in re.sub(r"\\\r?\n", " ", text).splitlines():
         if content := re.split(r"(?<!\\)#", line)[0].strip():
             yield content
 
 
 def _with_included(text: str, included: Callable[[str], str | None]) -> Iterator[str]:
-    """Yield the lines, with those of the files that they include in their places."""
+    """Yield the lines, with each Include directive replaced by the lines of its file."""
     remaining, files = [*_lines(text)][::-1], 0
     while remaining:
         line = remaining.pop()
@@ -184,7 +189,7 @@ def _nodes(pairs: Mapping[str, str]) -> SlurmNodes:
 
 
 def _merge_identical(nodes: Iterable[SlurmNodes]) -> list[SlurmNodes]:
-    """Return nodes that are alike as one kind: many sites have a line for each node."""
+    """Merge identical nodes into one group. Many sites have one line per node."""
     kinds: dict[SlurmNodes, list[str]] = {}
     for each in nodes:
         kinds.setdefault(each._replace(names=()), []).extend(each.names)
@@ -220,7 +225,7 @@ def _partition(pairs: Mapping[str, str], sets: Mapping[str, list[str]]) -> dict[
 
 
 def _members(pairs: Mapping[str, str], nodes: Iterable[SlurmNodes]) -> list[str]:
-    """Return the nodes of a NodeSet: those that it names, and those with its feature."""
+    """Return the nodes of a NodeSet, selected by name or by feature."""
     named = pairs.get("nodes", "")
     if named.upper() == "ALL":
         return [name for each in nodes for name in each.names]
@@ -229,7 +234,10 @@ def _members(pairs: Mapping[str, str], nodes: Iterable[SlurmNodes]) -> list[str]
 
 
 def _ranking(rules: Mapping[str, str]) -> dict[str, float]:
-    """Say what a share is worth in seconds of waiting: Slurm adds weighted factors from 0 to 1, of which age is one."""
+    """Convert Slurm's priority weights to the seconds of waiting that a full fair share is worth.
+
+    Slurm's priority is a weighted sum of factors from 0 to 1, and age is one of them.
+    """
     if not rules.get("prioritytype", "priority/multifactor").lower().endswith("multifactor"):
         return {"share_s": 0.0}
     age, share = _number(rules, "priorityweightage", 0), _number(rules, "priorityweightfairshare", 0)
@@ -239,7 +247,7 @@ def _ranking(rules: Mapping[str, str]) -> dict[str, float]:
 
 
 def _preemption(site: SlurmSite, rules: Mapping[str, str]) -> Iterator[dict[str, Any]]:
-    """Take over that higher tiers have others requeued; other kinds of preemption are none here."""
+    """Import preemption by partition tier with requeueing. Other kinds of preemption are reported as not imported."""
     kind = rules.get("preempttype", "preempt/none").lower()
     if kind in ("", "preempt/none"):
         return

@@ -1,7 +1,8 @@
-"""Which of its job's GPUs a step has, and which of those each of its tasks sees.
+"""Determine which of a job's GPUs a step gets, and which of those each of its tasks sees.
 
-After srun(1): `--gpus` and its like, `--gres`, `--gpu-bind`. Which ones are free says the job's list of steps
-(node/containers/runtime/srun.c); a task is told of its own by the variables that programs know GPUs by.
+This follows srun(1) for `--gpus` and related options, `--gres` and `--gpu-bind`. The job's step list
+(node/containers/runtime/srun.c) tracks which GPUs are free. Each task receives its GPUs in the standard device
+visibility variables.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ INHERITED_VARIABLES = {
     "SLURM_TRES_PER_TASK": "tres-per-task",
     "SLURM_GPU_BIND": "gpu-bind",
 }
-"""What a job was told that its steps do as well."""
+"""Job variables that steps inherit as options."""
 BINDS = "Use none, closest, single:TASKS, per_task:GPUS or map_gpu:LIST."
 VISIBILITY_SCRIPT = """case $SLURM_LOCALID in %s esac
 for name in CUDA_VISIBLE_DEVICES ROCR_VISIBLE_DEVICES ZE_AFFINITY_MASK; do
@@ -32,20 +33,20 @@ exec "$@"
 
 
 class StepGpus(NamedTuple):
-    """What a step asks for: so many of each node's, or None for all of them, which others may have as well."""
+    """A step's GPU request. `wanted` is the count per node, or None for shared access to all of the job's GPUs."""
 
     wanted: int | None
     of_node: int
     bind: str = ""
 
     def indices(self, mask: int) -> list[int]:
-        """Return the step's by their places among its job's; `mask`: those that it alone was given, a bit each."""
+        """Return the step's GPUs as indices into the job's GPUs. `mask` has one bit per exclusively assigned GPU."""
         given = [index for index in range(self.of_node) if mask >> index & 1]
         return given or list(range(self.of_node if self.wanted is None else min(self.wanted, self.of_node)))
 
 
 def step_gpus(step_options: Mapping[str, str], variables: Mapping[str, str], nodes: int, tasks: int) -> StepGpus:
-    """Return what a step's options, and its job's `variables`, come to. OptionError, InvalidValue."""
+    """Derive a step's GPU request from its options and its job's `variables`. Raises OptionError or InvalidValue."""
     requests_gpus = any(name in step_options for name in GPU_OPTIONS)
     inherited = {option: variables[name] for name, option in INHERITED_VARIABLES.items() if name in variables}
     options = {**({} if requests_gpus else inherited), **step_options}
@@ -64,7 +65,10 @@ def step_gpus(step_options: Mapping[str, str], variables: Mapping[str, str], nod
 
 
 def with_visible_gpus(words: Sequence[str], gpus: StepGpus, mask: int, tasks: int) -> list[str]:
-    """Return a command that sees its task's GPUs alone; `tasks`: the most on a node. InvalidValue."""
+    """Wrap a command so that each task sees only its own GPUs.
+
+    `tasks` is the highest number of tasks on one node. Raises InvalidValue for an invalid binding.
+    """
     indices = gpus.indices(mask)
     shares = [list(dict.fromkeys(_share(gpus.bind, indices, task))) for task in range(tasks)]
     if not gpus.of_node or all(share == list(range(gpus.of_node)) for share in shares):
@@ -74,7 +78,7 @@ def with_visible_gpus(words: Sequence[str], gpus: StepGpus, mask: int, tasks: in
 
 
 def _share(bind: str, indices: Sequence[int], task: int) -> Iterator[int]:
-    """Yield what one of a node's tasks sees of the step's."""
+    """Yield the step's GPUs that are visible to one task on a node."""
     kind, _, value = re.sub(r"^(quiet|verbose|q|v),?", "", bind).partition(":")
     if kind in ("", "none", "closest"):
         yield from indices

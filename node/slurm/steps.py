@@ -1,8 +1,7 @@
-"""Steps of a job: which of its nodes get which tasks, and what the program that starts them there is told.
+"""Job steps: the distribution of a step's tasks over the job's nodes, and the launch specification for each node.
 
-Owns what `srun`'s options for a step mean, and the form of the orders that node/containers/runtime/srun.c reads. May
-not
-know: HTTP, processes.
+This module interprets `srun`'s step options and encodes the specification that node/containers/runtime/srun.c reads. It
+starts no processes.
 """
 
 from __future__ import annotations
@@ -19,9 +18,9 @@ from node.slurm.syntax import parse_time
 from scheduler.model.ranges import union_ranges
 
 PROGRAM = "/run/fofoca/bin/srun"
-"""Inside every job of a host's user."""
+"""The path of the launcher inside every job of a host user."""
 TASKS_MAX = 4_096
-"""On one node."""
+"""The maximum number of a step's tasks on one node."""
 STEP_OPTIONS = frozenset({
     "chdir", "cpus-per-task", "distribution", "epilog", "error", "exclude", "export", "gpu-bind", "gpus",
     "gpus-per-node", "gpus-per-socket", "gpus-per-task", "gres", "het-group", "input", "job-name", "jobid",
@@ -29,23 +28,27 @@ STEP_OPTIONS = frozenset({
     "output", "overlap", "oversubscribe", "preserve-env", "prolog", "pty", "quiet", "quit-on-interrupt", "relative",
     "task-epilog", "task-prolog", "test-only", "time", "tres-per-task", "verbose", "wait", "whole",
 })  # fmt: skip
-"""Options of srun that mean something within a job; the others are for a job of its own."""
+"""The srun options that apply to a step. The others apply only when srun creates a job."""
 TOO_MANY_NODES = "error: Unable to create step for job {}: Node count specification invalid"
 
 
 class SlurmAllocation(NamedTuple):
-    """A job that runs, as its variables tell it. `shown`: those of its nodes that a step may have. `tasks`: 0 where
-    nobody asked for any, which is one on each node."""
+    """A running job, as described by its environment variables."""
 
     job: str
     nodes: tuple[str, ...]
     shown: tuple[str, ...]
+    """The job's nodes that a step may use."""
     tasks: int
+    """The requested number of tasks, or 0 for the default of one per node."""
     variables: Mapping[str, str]
 
     @classmethod
     def read(cls, variables: Mapping[str, str]) -> SlurmAllocation:
-        """Of a job's environment; inside a step that launches MPI programs, SLURM_JOB_NODELIST has the step's alone."""
+        """Read a job's environment.
+
+        In a step that launches MPI programs, SLURM_JOB_NODELIST has only the step's nodes.
+        """
         listed = expand_hosts(variables.get("SLURM_JOB_NODELIST") or variables.get("SLURM_NODELIST", "localhost"))
         nodes = tuple(filter(None, variables.get("FOFOCA_NODES", "").split(","))) or tuple(listed)
         usable_nodes = tuple(node for node in nodes if node in listed)
@@ -54,7 +57,10 @@ class SlurmAllocation(NamedTuple):
 
 
 class StepRequest(NamedTuple):
-    """A step: so many tasks on so many nodes of a job, or on these (by their places in its list)."""
+    """A step's task and node counts.
+
+    `nodes` optionally selects specific nodes by their index in the job's node list.
+    """
 
     tasks: int
     node_count: int
@@ -64,13 +70,13 @@ class StepRequest(NamedTuple):
 
     @property
     def tasks_per_node(self) -> list[int]:
-        """As many on each as can be, the first ones one more."""
+        """The number of tasks on each node. They are spread evenly, and the first nodes get the remainder."""
         each, more = divmod(self.tasks, self.node_count)
         return [each + (node_index < more) for node_index in range(self.node_count)]
 
     @property
     def ranks(self) -> list[list[int]]:
-        """The tasks of each node: neighbours together, or dealt one by one."""
+        """The ranks on each node, in block or cyclic distribution."""
         if self.cyclic:
             return [list(range(node_index, self.tasks, self.node_count)) for node_index in range(self.node_count)]
         by_node, first = [], 0
@@ -81,13 +87,13 @@ class StepRequest(NamedTuple):
 
 
 def step_request(parsed: ParsedOptions, allocation: SlurmAllocation) -> StepRequest:
-    """Return what a step is to have of its job; OptionError for what it can't, in srun's words."""
+    """Compute a step's share of its job. Raises OptionError, with srun's message, if the job cannot provide it."""
     if "time" in parsed:
-        parse_time(parsed.get("time"))  # so that no step is counted for it
+        parse_time(parsed.get("time"))  # validate before a step ID is used up
     named = _named_nodes(parsed, allocation)
     nodes, per_node = _number(parsed, "nodes"), _number(parsed, "ntasks-per-node")
     cpus = _number(parsed, "cpus-per-task")
-    if cpus and not (per_node or allocation.tasks or "ntasks" in parsed):  # as many as have room
+    if cpus and not (per_node or allocation.tasks or "ntasks" in parsed):  # as many tasks as fit
         per_node = _job_number(allocation, "SLURM_JOB_CPUS_PER_NODE") // cpus
     tasks = _number(parsed, "ntasks") or (nodes or len(named) or len(allocation.shown)) * per_node or 0
     tasks = tasks or max(allocation.tasks, nodes, len(named)) or len(allocation.shown)
@@ -108,7 +114,7 @@ def step_request(parsed: ParsedOptions, allocation: SlurmAllocation) -> StepRequ
 
 
 def ignored_option_warnings(parsed: ParsedOptions, table: OptionTable) -> list[str]:
-    """Return what to tell about options that mean nothing for a step; OptionError for one that can't be honoured."""
+    """Return warnings for options that a step ignores. Raises OptionError for an unsupported option."""
     warnings = check_support(parsed, table)
     if "image" in parsed:
         raise OptionError("--image is not supported: a step uses its job's image")
@@ -118,7 +124,7 @@ def ignored_option_warnings(parsed: ParsedOptions, table: OptionTable) -> list[s
 
 
 def describe_options(parsed: ParsedOptions) -> list[str]:
-    """Return what srun tells of itself under -v, first its options; tools read these lines."""
+    """Return the option list that srun prints with -v. Other tools parse these lines."""
     values = {**parsed.values, "verbose": str(len(parsed.lists.get("verbose", ())))}
     rule = f"{'-' * 20} {'-' * 20}"
     return ["defined options", rule, *(f"{name:<20}: {value or 'set'}" for name, value in values.items()), rule]
@@ -127,7 +133,7 @@ def describe_options(parsed: ParsedOptions) -> list[str]:
 def describe_launch(
     allocation: SlurmAllocation, request: StepRequest, step: int, node_indices: Sequence[int]
 ) -> list[str]:
-    """Return which nodes a job has, and which of a step's tasks start where."""
+    """Return the lines that srun prints with -v about the job's nodes and the placement of a step's tasks."""
     messages = [f"jobid {allocation.job}: nodes({len(allocation.nodes)}):`{hosts_in_order(allocation.nodes)}'"]
     for node_index, ranks in zip(node_indices, request.ranks, strict=True):
         spans = format_ranges(union_ranges((rank, rank) for rank in ranks))
@@ -154,13 +160,13 @@ def _named_nodes(parsed: ParsedOptions, allocation: SlurmAllocation) -> tuple[in
 
 
 def _job_number(allocation: SlurmAllocation, variable: str) -> int:
-    """Of a list such as 4(x2),8 the first."""
+    """Return the first number in a job variable such as 4(x2),8, or 1 if there is none."""
     match = re.match(r"[1-9]\d{0,8}", allocation.variables.get(variable, ""), re.ASCII)
     return int(match[0]) if match else 1
 
 
 def _number(parsed: ParsedOptions, name: str) -> int:
-    """0 where it is not given; of a range such as 1-4 the first."""
+    """Parse an integer option, or return 0 if it is absent. For a node range such as 1-4, return the minimum."""
     text = parsed.get(name).partition("-")[0] if name == "nodes" else parsed.get(name)
     if not text:
         return 0
@@ -172,7 +178,7 @@ def _number(parsed: ParsedOptions, name: str) -> int:
 def step_variables(
     parsed: ParsedOptions, request: StepRequest, step: int, names: Sequence[str], job_name: str
 ) -> dict[str, str]:
-    """Return the `SLURM_*` variables that all tasks of a step have alike."""
+    """Return the `SLURM_*` variables that are the same for all tasks of a step."""
     per_node = format_repeated_counts(request.tasks_per_node)
     exact = any(name in parsed for name in ("cpus-per-task", "exact", "exclusive"))
     values = {
@@ -195,7 +201,7 @@ def step_variables(
 
 
 def kills_on_bad_exit(parsed: ParsedOptions) -> bool:
-    """Whether a task that fails ends the others."""
+    """Return whether a failed task stops the other tasks."""
     return parsed.get("kill-on-bad-exit", "0") != "0"
 
 
@@ -208,7 +214,7 @@ def encode_launch_spec(
     directory: str,
     umask: int = 0o022,
 ) -> bytes:
-    """Return what `srun --part` reads first, on the node at that place of the step's."""
+    """Encode the launch specification that `srun --part` reads on the step's node with index `node_index`."""
     texts = "".join(f"{text}\0" for text in _texts(parsed, request, step, node_index, environment))
     texts += f"d{parsed.get('chdir', directory)}\0u{umask:o}\0"
     content = texts.encode("utf-8", "surrogateescape")

@@ -1,6 +1,7 @@
-"""What Slurm's commands say of a submission: that it is not taken, or when it would start. Tools read these words.
+"""Slurm's messages for a rejected submission and for a predicted start time.
 
-Of a refusal they are the last line; what exactly is wrong is said in the line before.
+Other tools parse these texts. In a rejection, Slurm's message is the last line, and the line before it gives the
+specific reason.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.sizes import NUMBERS
 
 BATCH_FAILED = "Batch job submission failed"
-"""What `sbatch` tells before Slurm's sentence; `srun` and `salloc` have their own."""
+"""The prefix that `sbatch` prints before Slurm's message. `srun` and `salloc` use other prefixes."""
 IMPOSSIBLE = "Requested node configuration is not available"
 NO_GRES = "Invalid generic resource (gres) specification"
 WOULD_WAIT = "urn:fofoca:problem:would-wait"
@@ -31,7 +32,7 @@ MESSAGES_BY_FIELD = {
     "time_limit_s": "Requested time limit is invalid (missing or exceeds some limit)",
     "array": "Invalid job array specification",
 }
-"""By the field that is refused."""
+"""Slurm's message for each field that the API can reject."""
 _MESSAGES_BY_TYPE = {
     "urn:fofoca:problem:busy": "Job violates accounting/QOS policy (job submit limit, user's size and/or time limits)",
     WOULD_WAIT: IMPOSSIBLE,
@@ -40,7 +41,7 @@ _MESSAGES_BY_TYPE = {
 
 
 def invalid_option_message(error: InvalidValue) -> tuple[str, int]:
-    """Return what is told of an option's value that means nothing, and the exit code."""
+    """Return Slurm's message and exit code for an invalid option value."""
     if error.field == "dependency":
         return f"{BATCH_FAILED}: {NEVER_MET}", 1
     if error.field == "nodes":
@@ -54,11 +55,11 @@ def invalid_option_message(error: InvalidValue) -> tuple[str, int]:
 
 
 class SubmissionRejected(NodeError):
-    """A submission that failed; its text is what follows `error: `, a line or two."""
+    """A submission failed. The message has one or two lines and is printed after `error: `."""
 
 
 def rejection_for(problem: ApiProblem, failed: str = BATCH_FAILED) -> SubmissionRejected:
-    """Return how a refusal is told."""
+    """Convert an API problem to a `SubmissionRejected` with Slurm's message."""
     sentence = MESSAGES_BY_FIELD.get(str(problem.document.get("field"))) or _MESSAGES_BY_TYPE.get(problem.type)
     if sentence is None:
         return SubmissionRejected(f"{failed}: {problem}")
@@ -72,8 +73,11 @@ def unschedulable_message(
     codes: Sequence[str] = (),
     body: Mapping[str, Any] = {},
 ) -> str:
-    """Return why a job that was told these warnings could never start, "" if it may: as there, nodes that are away or
-    drained count as if they came back. `codes`: the warnings'; agents of earlier releases tell none."""
+    """Return the error for a job whose warnings show that it can never start, or "" if it may start.
+
+    As in Slurm, unreachable and drained nodes are assumed to come back. `codes` are the warnings' codes, which agents
+    of earlier releases do not send.
+    """
     coded = list(zip(warnings, codes or map(_code_of_text, warnings), strict=True))
     never = [each for each, code in coded if code == "never-met"]
     if never:
@@ -90,7 +94,7 @@ def unschedulable_message(
 
 
 def _unknown_resource_message(body: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]]) -> str:
-    """Return Slurm's sentence for what no node is called, or has."""
+    """Return Slurm's message for a node name, feature or generic resource that no node has, or ""."""
     names = {node["name"] for node in nodes}
     for each in body.get("constraints", ()):
         if each.startswith("node in (") and not set(each[9:-1].split(", ")) <= names:
@@ -102,14 +106,17 @@ def _unknown_resource_message(body: Mapping[str, Any], nodes: Sequence[Mapping[s
 
 
 def _code_of_text(warning: str) -> str:
-    """Read what an earlier release says in words alone."""
+    """Derive a warning's code from its text, for agents of earlier releases."""
     if "no such job" in warning and "not waited for" not in warning:
         return "never-met"
     return "no-such-node" if warning.startswith("it waits until the cluster changes") else ""
 
 
 def expected_start(body: Mapping[str, Any], forecast: Mapping[str, Any]) -> str:
-    """Return when and where a job would start (`--test-only`); NotTaken for one that never would."""
+    """Return the `--test-only` message of when and where a job would start.
+
+    Raises SubmissionRejected if it never would.
+    """
     if not forecast.get("places") and forecast.get("start_in_s") is None:
         raise SubmissionRejected(f"allocation failure: {forecast['summary']}")
     start_time = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(time.time() + (forecast.get("start_in_s") or 0)))

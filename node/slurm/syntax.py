@@ -1,6 +1,7 @@
-"""How Slurm writes times, memory and signals: read and written. Host lists and job ids are in node/base/notation/.
+"""Parse and format times, memory sizes and signals in Slurm's syntax.
 
-After the manual pages of sbatch, squeue and scontrol. Owns no option and no command.
+The syntax follows the manual pages of sbatch, squeue and scontrol. Host lists and job IDs are handled in
+node/base/notation/.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ _UNITS = {"k": 10, "": 20, "m": 20, "g": 30, "t": 40}
 
 
 def parse_time(text: str, field: str = "time") -> float | None:
-    """Return seconds, None for no limit; a bare number is minutes."""
+    """Parse a duration into seconds, or None for no limit. A bare number means minutes."""
     trimmed = text.strip()
     if trimmed.lower() in UNLIMITED:
         return None
@@ -39,7 +40,7 @@ def parse_time(text: str, field: str = "time") -> float | None:
 
 
 def format_time(seconds: float | None) -> str:
-    """Write a time as `squeue` does: `5:03`, `1:00:00`, `2-03:04:05`."""
+    """Format a duration as `squeue` does: `5:03`, `1:00:00` or `2-03:04:05`."""
     if seconds is None:
         return "UNLIMITED"
     minutes, rest = divmod(max(0, int(seconds)), 60)
@@ -51,8 +52,8 @@ def format_time(seconds: float | None) -> str:
 
 
 def parse_signal(text: str) -> int:
-    """Return the number of `USR1`, `SIGUSR1` or `10`."""
-    import signal  # most commands need none
+    """Parse a signal such as `USR1`, `SIGUSR1` or `10` into its number."""
+    import signal  # imported lazily: most commands do not need it
 
     name = text.strip().upper().removeprefix("SIG")
     number = int(name) if name.isdecimal() and len(name) < 3 else getattr(signal, f"SIG{name}", None)
@@ -62,13 +63,13 @@ def parse_signal(text: str) -> int:
 
 
 def format_extras(extra: Mapping[str, int], sign: str = ":") -> list[str]:
-    """Write what nodes have besides as `gpu:a100:2`, of each type where there are types."""
+    """Format generic resources such as `gpu:a100:2`. A resource that has types is listed by type only."""
     typed = {name.partition("/")[0] for name in extra if "/" in name}
     return [f"{name.replace('/', ':')}{sign}{count}" for name, count in sorted(extra.items()) if name not in typed]
 
 
 def parse_memory(text: str, field: str = "mem") -> int:
-    """Return bytes; a bare number is megabytes, 0 is all there is on a node."""
+    """Parse a memory size into bytes. A bare number means megabytes, and 0 means all of a node's memory."""
     match = _MEMORY.fullmatch(text.strip())
     if match is None:
         raise InvalidValue(field, text, MEMORY_EXPECTED)

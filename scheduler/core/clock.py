@@ -1,7 +1,7 @@
-"""Converts between the monotonic clock and wall-clock time, which is used for dates only.
+"""Convert between the monotonic clock and wall-clock time.
 
-Every event that carries both keeps the two in step, so that a wall clock that was set right is followed. Nothing that
-must be safe is decided by it.
+Every event that carries both times resynchronizes the offset, so corrections of the wall clock take effect. Wall-clock
+time is used only for dates, never for decisions that affect safety.
 """
 
 from __future__ import annotations
@@ -10,15 +10,15 @@ from datetime import UTC, datetime
 
 
 class WallClock:
-    """How this node's wall clock lies to its monotonic one."""
+    """Tracks the offset between this node's wall clock and its monotonic clock."""
 
     def __init__(self) -> None:
         self._offset_s = 0.0
         self.now = 0.0
-        """When the clock was last read, for queries about the present."""
+        """The latest monotonic time, for queries about the present."""
 
     def sync(self, now: float, unix_s: float) -> None:
-        """Both clocks were read at once."""
+        """Update the offset from simultaneous readings of both clocks."""
         self.now = now
         if unix_s:
             self._offset_s = unix_s - now

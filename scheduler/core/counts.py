@@ -1,4 +1,4 @@
-"""Counters of what a node's scheduler did since its start, for monitoring. They only grow."""
+"""Monotonic counters of the scheduler's activity since the agent started, for monitoring."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ import enum
 
 
 class Count(enum.StrEnum):
-    """What is counted; the value is its name in metrics."""
+    """A counter. The value is the counter's name in the metrics."""
 
-    SUBMISSION = "submissions"  # jobs taken here, as their home
-    PLACEMENT = "placements"  # attempts asked of nodes, as their home
-    RETRY = "retries"  # attempts that ended or were lost, and that another one follows
+    SUBMISSION = "submissions"  # Jobs accepted by this home.
+    PLACEMENT = "placements"  # Attempts that this home requested from nodes.
+    RETRY = "retries"  # Attempts that exited or were lost, and are retried.
     SUCCEEDED = "tasks_succeeded"
     FAILED = "tasks_failed"
     LOST = "tasks_lost"
     CANCELLED = "tasks_cancelled"
-    ATTEMPT_ENDED = "attempts_ended"  # attempts that ended here, as their node
-    ATTEMPT_FAILED = "attempts_failed"  # those of them that went wrong, and not because they were told to end
-    ADMISSION = "admissions"  # attempts admitted here, as their node
-    REFUSAL = "refusals"  # attempts refused here
-    SCHEDULING_PASS = "scheduling_passes"  # noqa: S105 (no password) passes over the queue, as its leader
+    ATTEMPT_ENDED = "attempts_ended"  # Attempts that finished on this node.
+    ATTEMPT_FAILED = "attempts_failed"  # Attempts that failed here without a stop request.
+    ADMISSION = "admissions"  # Attempts that this node admitted.
+    REFUSAL = "refusals"  # Attempts that this node refused.
+    SCHEDULING_PASS = "scheduling_passes"  # noqa: S105 (not a password) Passes run as the queue leader.

@@ -1,7 +1,7 @@
-"""Collects what one event brings about: ledger changes, actions, and items for other nodes, batched by receiver.
+"""Collect the effects of one event: ledger changes, actions, and outgoing items batched by receiver.
 
-One `Effects` lives for one `handle`; its `outcome` is what the caller makes durable and then carries out. Machines
-that want to say the last word once (a repeated change of the same thing) do so just before `outcome`.
+Each call of `Scheduler.handle` creates one `Effects` and returns its `outcome`. Components that coalesce repeated
+changes to the same object emit the final value just before `outcome` is called.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ class Effects:
         self.now = now
         self.answer: object = None
         self.report_only = False
-        """Whether the event was only another node's report."""
+        """Whether the event only delivered another node's report."""
         self._changes: dict[tuple[str, str], Change] = {}
         self._actions: list[Action] = []
         self._outbox: dict[str, list[Item]] = {}
@@ -32,11 +32,11 @@ class Effects:
         self.counts[event] = self.counts.get(event, 0) + times
 
     def notify(self, notice: Notice) -> None:
-        """Send an event to everybody who follows them."""
+        """Publish a user-visible event."""
         self._notices.append(notice)
 
     def put(self, table: str, key: str, value: bytes) -> None:
-        """Store a row. The last change of a row counts."""
+        """Store a row. If a row is changed several times, the last change wins."""
         self._changes[(table, key)] = Put(table, key, value)
 
     def delete(self, table: str, key: str) -> None:
@@ -46,15 +46,15 @@ class Effects:
         self._actions.append(action)
 
     def send(self, to: str, item: Item) -> None:
-        """Tell another node (or ourselves) something; all items to one node travel together, in order."""
+        """Queue an item for a node, which can be the local node. All items for one node are sent together, in order."""
         self._outbox.setdefault(to, []).append(item)
 
     def has_items_for(self, node: str) -> bool:
-        """Whether a node is told anything."""
+        """Return whether any item is queued for a node."""
         return node in self._outbox
 
     def job_changed(self, job: int) -> None:
-        """Wake the callers that wait for this job, once."""
+        """Wake the callers that are waiting for a job. Repeated calls have no additional effect."""
         self._jobs[job] = None
 
     def jobs_changed(self) -> list[int]:

@@ -1,25 +1,28 @@
-"""The rows of the ledger: tables, keys and encodings. One row a job, one a task that was ever attempted.
+"""The ledger's schema: tables, keys and encodings. There is one row per job, and one per task that has been attempted.
 
-jobs         JOB                 JobRecord: written when taken and when cancelled
-tasks        JOB.INDEX           TaskRecord: written for each attempt and each end, not for progress in between,
-                                 which node and home tell each other anew after a restart
-allocations  JOB.INDEX.ATTEMPT   AllocationRecord: written when admitted, frozen by preemption, thawed, and ended,
-                                 removed when its home took the end
-settings     KIND/NAME           Entry: the cluster's settings, the same on every node
-learnt       node                History: how this node's tasks behave (overcommit/history.py), after each step
-services     OWNER/NAME          ServiceEntry: the cluster's services, the same on every node
-schedules    OWNER/NAME          ScheduleEntry: the cluster's schedules, the same on every node
-sites        KEY                 SiteRecord: written when made, woken, frozen, thawed and asleep again
-usage        DAY/ACCOUNT/USER    Used: what attempts of this home's jobs used that ended that day; also job/JOB
-meta         sequence            highest job sequence among dropped jobs, so that ids are never reused
-meta         epoch               highest epoch this node has led with
-meta         home.NUMBER         KnownHome: which node has, or had, this number
-meta         moment.OWNER/NAME   Vote: the last moment of a schedule for which this node let another one start a run
-meta         range.ID            RangeRecord: untouched tasks of an array that are bound to a node, for a second or two
-meta         may_lack_commits    there where the ledger was restored from a backup, repaired, or replaced by an older
-                                 file: commits that were acknowledged may be missing, ids given out since among them
-                                 (node/ledger/origin.py). Delete it in the commit that makes new ids safe
-meta         timelines           Timelines: which job ids this ledger knows to be its own, as JSON
+Table        Key                Value
+jobs         JOB                JobRecord. Written on submission and on cancellation.
+tasks        JOB.INDEX          TaskRecord. Written when an attempt is created or finishes. Progress in
+                                between is not stored, because node and home resynchronize after a restart.
+allocations  JOB.INDEX.ATTEMPT  AllocationRecord. Written on admission, freeze by preemption, thaw and exit.
+                                Deleted when the home acknowledges the result.
+settings     KIND/NAME          SettingEntry. Replicated to every node.
+learnt       node               The usage history of this node's tasks (overcommit/history.py).
+                                Written after each learning step.
+services     OWNER/NAME         ServiceEntry. Replicated to every node.
+schedules    OWNER/NAME         ScheduleEntry. Replicated to every node.
+sites        KEY                SiteRecord. Written when a site is created, woken, frozen, thawed or stopped.
+usage        DAY/ACCOUNT/USER   The usage of this home's attempts that finished on that day.
+usage        job/JOB            The usage of one job.
+meta         sequence           The highest sequence number of any dropped job, so that IDs are never reused.
+meta         epoch              The highest epoch in which this node was the queue leader.
+meta         home.NUMBER        KnownHome. The node that has, or had, this node number.
+meta         moment.OWNER/NAME  Vote. The latest scheduled time for which this node granted a vote.
+meta         range.ID           RangeRecord. Unstarted array tasks that are bound to a node for a second or two.
+meta         may_lack_commits   Present if the ledger was restored, repaired or replaced by an older file, so
+                                that acknowledged commits and issued IDs may be missing (node/ledger/origin.py).
+                                Delete it in the same commit that makes new IDs safe.
+meta         timelines          Timelines, as JSON. The job IDs that this ledger is responsible for.
 """
 
 from __future__ import annotations
@@ -51,34 +54,37 @@ SITES = "sites"
 USAGE = "usage"
 TABLES = (JOBS, TASKS, ALLOCATIONS, LEARNED, META, SCHEDULES, SERVICES, SETTINGS, SITES, USAGE)
 HOST_LOCAL_TABLES = frozenset({ALLOCATIONS, LEARNED})
-"""Tables that must survive the agent, but not the host: when a host loses power its containers are gone too, and their
-homes find out by asking (Census)."""
+"""The tables that must survive an agent restart but not a host failure.
+
+When a host loses power, its containers are gone too, and their homes detect that with `Reconcile`.
+"""
 
 Rows = Mapping[str, Mapping[str, bytes]]
 T = TypeVar("T")
 
 
 class AllocationRecord(msgspec.Struct, frozen=True, gc=False):
-    """What a node keeps of an allocation: the order, and the result once there is one.
-
-    `unhealthy`: why it is being ended, if its checks are the reason. `frozen_for`: the job of a higher tier for which
-    it was frozen, or is about to be, or thaws; written before, and forgotten after, when it counts as `stood`.
-    `sent_away`: why it is being ended, if the node is short of what it promised.
-    """
+    """The executing node's durable record of an allocation, with its result once it has one."""
 
     allocation: Allocation
     result: Result | None = None
     unhealthy: str = ""
+    """The reason why the allocation is being stopped, if it failed its health checks."""
     frozen_for: FrozenFor | None = None
+    """The higher-tier job that the allocation is frozen for.
+
+    It is written before the freeze and cleared after the thaw, when the freeze is added to `stood`.
+    """
     stood: FreezeTotals | None = None
     sent_away: str = ""
+    """The reason why the allocation is being evicted, if the node ran out of overcommitted resources."""
 
 
 _encoder = msgspec.msgpack.Encoder()
 
 
 def put_job(fx: Effects, record: JobRecord) -> int:
-    """Write a job's row; return its size in bytes."""
+    """Write a job's row and return its size in bytes."""
     row = _encoder.encode(record)
     fx.put(JOBS, str(record.id), row)
     return len(row)
@@ -109,17 +115,17 @@ def put_meta_number(fx: Effects, key: str, value: int) -> None:
 
 
 def get_meta_number(rows: Rows, key: str) -> int:
-    """Read a number from meta; 0 when it was never written."""
+    """Read a number from the meta table. Return 0 if it was never written."""
     return int(rows.get(META, {}).get(key, b"0"))
 
 
 def read_table(rows: Rows, table: str, kind: type[T]) -> dict[str, T]:
-    """Decode a whole table; raises msgspec.DecodeError on a row this version can't read."""
+    """Decode a whole table. Raises msgspec.DecodeError if this release cannot read a row."""
     decoder = msgspec.msgpack.Decoder(kind)
     return {key: decoder.decode(value) for key, value in rows.get(table, {}).items()}
 
 
 def parse_task_key(key: str) -> tuple[int, int]:
-    """Split a task's key into (job, index)."""
+    """Parse a task's key into (job, index)."""
     job, index = key.split(".")
     return int(job), int(index)

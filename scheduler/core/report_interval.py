@@ -1,6 +1,7 @@
-"""How often nodes gossip their load: less often in larger clusters, so that each node hears about the same amount.
+"""Compute how often a node gossips its load.
 
-The same figures tell when another node's report is too old.
+The interval grows with the cluster size, so that the rate of reports that each node receives stays about constant. The
+same intervals determine when another node's report is stale.
 """
 
 from __future__ import annotations
@@ -11,10 +12,10 @@ IDLE_INTERVAL_FACTOR = 8
 
 
 def busy_interval_s(config: SchedulerConfig, nodes: int) -> float:
-    """Return how long a node whose load changes all the time waits between two reports; 0 for no wait."""
+    """Return the minimum interval between two reports of a node whose load keeps changing. 0 means no limit."""
     return nodes / config.reports_per_second if nodes > config.reports_per_second else 0.0
 
 
 def idle_interval_s(config: SchedulerConfig, nodes: int) -> float:
-    """Return the interval at which a node repeats its report when nothing has changed."""
+    """Return the interval at which a node repeats an unchanged report."""
     return max(config.report_interval_s, IDLE_INTERVAL_FACTOR * busy_interval_s(config, nodes))

@@ -1,11 +1,13 @@
-"""Repeats messages to peers, with backoff, until they are answered or no longer matter.
+"""Retransmit messages to peers, with exponential backoff, until they are acknowledged or obsolete.
 
-Owns the bookkeeping for one kind of entry (asks, stops, ends, waiting jobs) towards all peers; the owner's `speak`
-turns entries into items. At most `window` entries are on their way to one peer; answers let the next ones go, so a slow
-peer is never flooded. Nothing is sent to a peer that can't be reached. When it is back, everything is sent again.
+A `Retransmitter` tracks one kind of entry (such as admission requests, stop requests, results or pending jobs) for all
+peers. It stores only keys. The `send_items` callback turns the keys into protocol items.
 
-The first wait grows with a peer's recent answer times, because repeating everything would only load a busy cluster
-more.
+At most `window` entries are in flight to one peer, and each acknowledgement frees room for the next, so a slow peer is
+never flooded. Nothing is sent to an unreachable peer. When the peer returns, all its entries are sent again.
+
+The initial timeout adapts to the peer's recent response times, because spurious retransmissions would add load to an
+already busy cluster.
 """
 
 from __future__ import annotations
@@ -21,29 +23,33 @@ from scheduler.core.timers import Timers
 from scheduler.model.config import SchedulerConfig
 
 TIMEOUT_DECAY = 0.75
-"""How much of a slow peer's longer wait is left after each quick answer."""
+"""The factor by which a slow peer's timeout decays with each fast response."""
 
 K = TypeVar("K", bound=Hashable)
 
 
 @dataclass(slots=True)
 class _Peer(Generic[K]):
-    """`sent` remembers at which ring an entry was first said: what was said since the last one is not late yet.
-
-    With it the time; `answered_s` is the earliest such time of what was answered in this event.
-    """
+    """The retransmission state of one peer."""
 
     wait_s: float
     unsent: dict[K, None] = field(default_factory=dict)
+    """The entries that have not been sent yet."""
     sent: dict[K, tuple[int, float]] = field(default_factory=dict)
+    """The timeout count and the time at which each entry was first sent.
+
+    An entry that was sent after the last timeout is not overdue yet.
+    """
     timeouts: int = 0
     acked_sent_s: float = inf
+    """The earliest send time among the entries that were acknowledged during the current event."""
 
 
 class Retransmitter(Generic[K]):
-    """Entries by peer: fresh (to be said at the end of this event) and sent (to be repeated when its alarm rings).
+    """Sends entries at the end of the current event, and resends them on a timer until they are acknowledged.
 
-    `wait_s`: the first wait; for a slow peer it grows up to `wait_max_s`. Both are the config's retry_s if not given.
+    `wait_s` is the initial timeout. For a slow peer, it grows up to `wait_max_s`. Both default to the configured
+    `retry_s`.
     """
 
     def __init__(
@@ -65,12 +71,12 @@ class Retransmitter(Generic[K]):
         self._send_pending = send_items
         self._peers: dict[str, _Peer[K]] = {}
         self._slow: dict[str, float] = {}
-        """The first wait for peers that take longer to answer."""
+        """The increased initial timeout of each slow peer."""
         self._touched: dict[str, None] = {}
         timers.handle(**{kind: self.on_timeout})
 
     def send(self, peer: str, key: K) -> None:
-        """Say this at the end of the event, and again until it is answered."""
+        """Send an entry at the end of the current event, and resend it until it is acknowledged."""
         state = self._peers.get(peer)
         if state is None:
             state = self._peers[peer] = _Peer(self._slow.get(peer, self._wait_s))
@@ -79,7 +85,7 @@ class Retransmitter(Generic[K]):
         self._touched[peer] = None
 
     def acknowledge(self, peer: str, key: K) -> None:
-        """Stop repeating; an answer shows that the peer is well, so the backoff starts anew at its next ring."""
+        """Stop resending an entry. An acknowledgement shows that the peer is responsive, so its backoff is reset."""
         state = self._peers.get(peer)
         if state is None:
             return
@@ -94,7 +100,7 @@ class Retransmitter(Generic[K]):
         return state is not None and (key in state.sent or key in state.unsent)
 
     def resend_all(self, peer: str) -> None:
-        """The peer can be reached (again): send everything anew."""
+        """Send all of a peer's entries again, because the peer has become reachable."""
         state = self._peers.get(peer)
         if state is not None:
             state.unsent = {**dict.fromkeys(state.sent), **state.unsent}
@@ -104,7 +110,7 @@ class Retransmitter(Generic[K]):
             self._touched[peer] = None
 
     def forget(self, peer: str) -> None:
-        """Say nothing more to this peer."""
+        """Discard all entries and state of a peer."""
         self._slow.pop(peer, None)
         self._drop(peer)
 
@@ -113,7 +119,7 @@ class Retransmitter(Generic[K]):
         self._timers.cancel((self.kind, peer))
 
     def on_timeout(self, fx: Effects, peer: str) -> None:
-        """The alarm (kind, peer) rang: repeat what was unanswered at its last ring already."""
+        """Handle a peer's timeout by resending the entries that were already unacknowledged at the previous timeout."""
         state = self._peers.get(peer)
         if state is None or not self._reachable(peer):
             return
@@ -125,7 +131,7 @@ class Retransmitter(Generic[K]):
         self._touched[peer] = None
 
     def flush(self, fx: Effects) -> None:
-        """Send new entries, as far as the window allows. Called once at the end of every event."""
+        """Send new entries, as far as the window allows. Call this once at the end of every event."""
         if self._touched:
             touched, self._touched = self._touched, {}
             for peer in touched:
@@ -152,7 +158,10 @@ class Retransmitter(Generic[K]):
         self._timers.set_if_unset((self.kind, peer), fx.now + state.wait_s)
 
     def _adapt_timeout(self, peer: str, took_s: float) -> None:
-        """An answer to a repeated entry counts for the first time it was sent, so that the wait can grow."""
+        """Adapt a peer's initial timeout to a response time.
+
+        The time is measured from the entry's first transmission, even if it was resent, so that the timeout can grow.
+        """
         wait_s = min(max(2 * took_s, TIMEOUT_DECAY * self._slow.get(peer, 0.0)), self._wait_max_s)
         if wait_s > self._wait_s:
             self._slow[peer] = wait_s

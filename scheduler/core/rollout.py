@@ -1,10 +1,16 @@
-"""Plans the next step of a rollout, for services and sites: first start, new version, rollback, scaling up and down.
+"""Plan the next step of a rollout for a service or site: first start, update, rollback or scaling.
 
-New instances start before old ones end. While both run there are at most `at_once` more than wanted, and never fewer
-ready ones than before. An old instance ends once a new one is ready for it, at once if it is not ready itself. Old
-instances end first where there is no room for both, or where both would write to the same files. Then up to `at_once`
-instances are missing for a while. A version whose instances fail again and again is given up. A pure function from what
-is there to the next steps; asked again whenever anything changes.
+The planner is a pure function from the goal and the current instances to the next step. The controller calls it
+whenever anything changes.
+
+New instances normally start before old ones stop. During the overlap, at most `at_once` extra instances exist, and the
+number of ready instances does not drop. An old instance is stopped when a new one is ready to replace it, or
+immediately if the old instance is not ready.
+
+Old instances stop first if there is no capacity for both, or if both would write to the same files. In that case, up to
+`at_once` instances are temporarily missing.
+
+The rollout of a new version is aborted if its instances fail repeatedly or make no progress.
 """
 
 from __future__ import annotations
@@ -14,70 +20,72 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 FAILURES_MAX = 2
-"""How many failures of its instances a new version may have before it is given up."""
+"""The number of instance failures at which the rollout of a new version is aborted."""
 STUCK_S = 600.0
-"""A new version is also given up if no further instance gets ready for this long."""
+"""The rollout of a new version is also aborted if no further instance becomes ready for this long."""
 CAPACITY_WAIT_S = 3.0
-"""A new instance waits this long for room before an old one makes it some."""
+"""How long a new instance waits for capacity before an old instance is stopped to free some."""
 
 
 @dataclass(frozen=True, slots=True)
 class RolloutInstance:
-    """An instance as its keeper sees it. `waits_s`: for room, for so long; None: it has a place.
-
-    `leaving`: it gets no requests, and ends soon; `hopeless`: no node could ever run it; `failures`: how often it
-    ended, or was ended as unhealthy; `why`: it is not ready. `gives_room`: its end would let a new one start.
-    `behind`: other jobs would get that room first.
-    """
+    """An instance as the controller sees it."""
 
     job: int
     version: int
     ready: bool
     node: str = ""
     waits_s: float | None = None
+    """How long the instance has waited for capacity, or None if it has been placed."""
     leaving: bool = False
+    """Whether the instance receives no more requests and will stop soon."""
     unschedulable: bool = False
+    """Whether no node could ever run the instance."""
     failures: int = 0
+    """How often the instance exited or was stopped as unhealthy."""
     why: str = ""
+    """The reason why the instance is not ready."""
     frees_capacity: bool = True
+    """Whether stopping the instance would let a new one start."""
     behind_others: bool = False
+    """Whether other queued jobs would receive the freed capacity first."""
 
 
 @dataclass(frozen=True, slots=True)
 class RolloutGoal:
-    """What is wanted. `proven`: whether this version has been well before, and so is never given up.
-
-    `served`: how many instances have been ready at once since this version is wanted; `failures`: of instances that are
-    no more; `in_place`: an old instance has to have ended before a new one starts in its place; `stuck_s`: for how long
-    no further one has got ready, 0 where there is nothing to go back to.
-    """
+    """The desired state of a rollout."""
 
     version: int
     replicas: int
     at_once: int
     proven: bool
+    """Whether this version has been healthy before. The rollout of such a version is never aborted."""
     served: int = 0
+    """The highest number of instances that were ready at the same time since this version became the goal."""
     failures: int = 0
+    """The failures of instances that no longer exist."""
     in_place: bool = False
+    """Whether an old instance must have stopped before its replacement starts."""
     stuck_s: float = 0.0
+    """The time since an instance last became ready, or 0 if there is no version to roll back to."""
 
 
 @dataclass(frozen=True, slots=True)
 class RolloutStep:
-    """What to do now: start so many, stop these jobs; `give_up`: why the version isn't wanted any more.
-
-    `done`: all is as wanted. `doing` says it for people.
-    """
+    """The next step of a rollout: the number of instances to start, and the jobs to stop."""
 
     start: int = 0
     stop: tuple[int, ...] = ()
     abort_reason: str = ""
+    """If set, the reason to abort the rollout."""
     done: bool = False
+    """Whether the goal has been reached."""
     activity: str = ""
+    """A description of the step for users."""
 
 
 def next_step(goal: RolloutGoal, instances: Sequence[RolloutInstance]) -> RolloutStep:
-    """Return what brings the instances nearer to the goal."""
+    """Return the step that moves the instances toward the goal."""
     active = [each for each in instances if not each.leaving]
     new = [each for each in active if each.version == goal.version]
     old = [each for each in active if each.version != goal.version]
@@ -92,7 +100,7 @@ def next_step(goal: RolloutGoal, instances: Sequence[RolloutInstance]) -> Rollou
     start = min(missing, max(0, goal.at_once - len(starting))) if old else missing
     if goal.in_place:
         start = min(start, max(0, goal.replicas - len(new) - len(old) - len(leaving)))
-    # End no more serving instances than may be missing.
+    # Stop no more serving instances than are allowed to be missing.
     spare = len(ready) + len(serving) - (min(goal.replicas, goal.served) - goal.at_once)
     stuck = any((each.waits_s or 0.0) >= CAPACITY_WAIT_S and not each.behind_others for each in starting)
     blocked = (stuck and not leaving) or (goal.in_place and missing > start)
@@ -104,13 +112,16 @@ def next_step(goal: RolloutGoal, instances: Sequence[RolloutInstance]) -> Rollou
 
 
 def are_on_distinct_nodes(instances: Sequence[RolloutInstance]) -> bool:
-    """Whether each instance has its node for itself: where several write to one folder, more may."""
+    """Return whether every instance runs on a different node.
+
+    If several instances already share a node's directory, more instances may share it too.
+    """
     nodes = [each.node for each in instances if each.node and not each.leaving]
     return len(set(nodes)) == len(nodes)
 
 
 def _abort_reason(goal: RolloutGoal, new: Sequence[RolloutInstance]) -> str:
-    """Return why a new version is no good, if it isn't."""
+    """Return the reason to abort the rollout of a new version, or "" if there is none."""
     if goal.failures + sum(each.failures for each in new) >= FAILURES_MAX:
         reason = next((each.why for each in new if each.failures and each.why), "")
         return reason or f"its instances exited {FAILURES_MAX} times before becoming ready"
@@ -124,7 +135,9 @@ def _abort_reason(goal: RolloutGoal, new: Sequence[RolloutInstance]) -> str:
 
 
 def pick_surplus(instances: Sequence[RolloutInstance], count: int) -> list[RolloutInstance]:
-    """Return the `count` instances to end first: those not ready, then those on the fullest nodes, then the newest."""
+    """Return the `count` instances to stop first: unready ones, then those on the most crowded nodes, then the
+    newest.
+    """
     if count <= 0:
         return []
     per_node = Counter(each.node for each in instances if each.node)

@@ -1,15 +1,16 @@
-"""Limits how much of a shared, bounded resource one owner may take: much while it is empty, never the last of it.
+"""Limit one owner's share of a bounded resource.
 
-Dynamic thresholds (Choudhury and Hahne, IEEE/ACM Transactions on Networking 6, 1998): an owner that has more than a
-fixed multiple of what is left gets no more. The number of owners need not be known.
+An owner can take much of the resource while it is mostly free, but cannot take the last of it. This uses dynamic
+thresholds (Choudhury and Hahne, IEEE/ACM Transactions on Networking 6, 1998): an owner that holds a fixed multiple of
+the remaining amount gets no more. The number of owners does not need to be known.
 """
 
 from __future__ import annotations
 
 THRESHOLD_FACTOR = 4
-"""A single owner gets four fifths, each of two gets four ninths."""
+"""The threshold as a multiple of the remaining amount. One owner can get 4/5, and each of two owners 4/9."""
 
 
 def is_below_threshold(owned: int, taken: int, limit: int) -> bool:
-    """Whether an owner that has `own` may take one more, where all have `taken` of `most`."""
+    """Return whether an owner that holds `owned` units may take one more, if all owners hold `taken` of `limit`."""
     return owned < THRESHOLD_FACTOR * (limit - taken)

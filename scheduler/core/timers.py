@@ -1,6 +1,7 @@
-"""Named timers on one heap: set, move, cancel, do what is due. Owns no clock.
+"""Named timers on one heap. The caller supplies the current time.
 
-Lazy deletion: a moved or cancelled alarm stays in the heap until it surfaces, so every operation is O(log n).
+Deletion is lazy. A rescheduled or cancelled timer stays in the heap until it reaches the top, so every operation takes
+O(log n).
 """
 
 from __future__ import annotations
@@ -12,30 +13,30 @@ from scheduler.core.effects import Effects
 
 Key = tuple[str, object]
 Handler = Callable[..., object]
-"""Does what a kind of timer is for; takes the detail, too, where there is one."""
+"""The callback for one kind of timer. It receives the effects, and the key's detail if that is not None."""
 
 
 class Timers:
-    """One time for each key (kind, detail)."""
+    """A set of timers, with at most one deadline for each (kind, detail) key."""
 
     def __init__(self) -> None:
         self._at: dict[Key, tuple[float, int]] = {}
         self._heap: list[tuple[float, int, Key]] = []
         self.mark = 0
-        """Tells timers set before now from those set later."""
+        """A counter that increases with each `set`. It distinguishes existing timers from those that are set later."""
         self._handlers: dict[str, Handler] = {}
 
     def handle(self, **handlers: Handler) -> None:
-        """Say what timers of these kinds do."""
+        """Register the handlers for the given kinds of timers."""
         self._handlers.update(handlers)
 
     def fire(self, fx: Effects, key: Key) -> None:
-        """Do what a timer that was due is for; a kind that nobody handles is a bug where it was set."""
+        """Run the handler of an expired timer. A kind without a handler is a bug in the code that set the timer."""
         kind, detail = key
         self._handlers[kind](fx) if detail is None else self._handlers[kind](fx, detail)
 
     def set(self, key: Key, at: float) -> None:
-        """Ring at `at`, instead of any earlier setting of this key."""
+        """Set a timer's deadline, replacing any previous deadline for this key."""
         self.mark += 1
         self._at[key] = (at, self.mark)
         heapq.heappush(self._heap, (at, self.mark, key))
@@ -43,7 +44,7 @@ class Timers:
             self._compact()
 
     def set_if_unset(self, key: Key, at: float) -> None:
-        """Ring at `at` unless the key has a time already."""
+        """Set a timer's deadline unless the key already has one."""
         if key not in self._at:
             self.set(key, at)
 
@@ -60,8 +61,8 @@ class Timers:
     def pop_due(self, now: float, mark: int) -> Key | None:
         """Remove and return the earliest key that is due at `now`, or None.
 
-        A timer set after `mark` is left for the next call, so that one which sets itself again at once can't loop for
-        ever.
+        Timers that were set after `mark` are left for a later event. This prevents an infinite loop if a handler sets
+        its own timer to expire immediately.
         """
         self._drop_stale()
         if not self._heap or self._heap[0][0] > now or self._heap[0][1] > mark:

@@ -1,7 +1,8 @@
-"""A replicated map: when two nodes have different versions of an entry, the higher version wins.
+"""A replicated last-writer-wins map (Shapiro et al. 2011).
 
-A last-writer-wins map (Shapiro et al. 2011). A removed entry stays for a while as one without a value, so that an older
-copy can't bring it back. Pure: the owner sends the entries to other nodes.
+If two nodes have different versions of an entry, the higher (version, author) wins. A removed entry remains as a
+tombstone for some time, so that an older copy cannot restore it. The map performs no I/O, and its user sends the
+entries to other nodes.
 """
 
 from __future__ import annotations
@@ -14,7 +15,10 @@ TOMBSTONE_TTL_S = 30 * 86_400.0
 
 
 class VersionedEntry(Protocol):
-    """One entry. Without a value it was removed; it may be forgotten after `forget_unix_s`, if that is not 0."""
+    """An entry of the map. An entry without a value is a tombstone.
+
+    The entry can be discarded after `forget_unix_s`, unless that is 0.
+    """
 
     @property
     def name(self) -> str: ...
@@ -32,20 +36,21 @@ E = TypeVar("E", bound=VersionedEntry)
 
 
 def version_key(entry: VersionedEntry) -> tuple[int, int]:
-    """Return the key by which two entries of a name are compared: the higher wins."""
+    """Return the key that orders two entries with the same name. The higher key wins."""
     return entry.version, entry.author
 
 
 def next_version(old: VersionedEntry | None, unix_s: float) -> int:
-    """Return the version of a change made now: above the one known here, and no lower than the time in seconds.
+    """Return the version for a new change: above the locally known version, and at least the current Unix time.
 
-    A node that has just lost its ledger may not know an entry that others have, and its change is the newer one.
+    The time bound matters for a node that has lost its ledger. Its change must win even against entries that it has not
+    received yet.
     """
     return max(old.version + 1 if old is not None else 1, int(unix_s))
 
 
 class VersionedMap(Generic[E]):
-    """All entries known here, `entries_max` at most."""
+    """The local replica of a map with at most `entries_max` entries."""
 
     def __init__(self, entries_max: int) -> None:
         self._entries: dict[str, E] = {}
@@ -53,27 +58,32 @@ class VersionedMap(Generic[E]):
         self._digest = b""
 
     def entries(self) -> list[E]:
-        """Return all entries, removed ones included."""
+        """Return all entries, including tombstones."""
         return list(self._entries.values())
 
     def entry(self, name: str) -> E | None:
-        """Return an entry, also one that was removed; None where there never was one."""
+        """Return an entry, which can be a tombstone, or None if the name is unknown."""
         return self._entries.get(name)
 
     @property
     def full(self) -> bool:
-        """Whether no further name is taken."""
+        """Whether the map rejects new names."""
         return len(self._entries) >= self._entries_max
 
     def version_for(self, name: str, unix_s: float) -> int:
-        """Return the version of a change made now; where the map is full that of a new name is above the oldest removed
-        one's, whose place it takes."""
+        """Return the version for a new change to `name`.
+
+        If the map is full, a new name gets a version above that of the oldest tombstone, which it replaces.
+        """
         old, oldest = self._entries.get(name), self._oldest_tombstone() if self.full else None
         return max(next_version(old, unix_s), oldest.version + 1 if old is None and oldest is not None else 0)
 
     def evict_tombstone(self, entry: E) -> str:
-        """Have a full map forget the removed entry that changed first, if that was before this one; return its name, ""
-        for none. A node that was away meanwhile may bring that entry back."""
+        """If the map is full, evict the oldest tombstone, provided that it is older than `entry`.
+
+        Return the evicted name, or "" if nothing was evicted. A node that missed the removal can restore the evicted
+        entry.
+        """
         oldest = self._oldest_tombstone() if self.full and entry.name not in self._entries else None
         if oldest is None or version_key(oldest) >= version_key(entry):
             return ""
@@ -84,11 +94,11 @@ class VersionedMap(Generic[E]):
         return min((each for each in self._entries.values() if each.value is None), key=version_key, default=None)
 
     def accepts(self, entry: E) -> bool:
-        """Whether an entry of another node makes sense here."""
+        """Return whether an entry from another node is valid. Subclasses can override this method."""
         return True
 
     def merge(self, entries: Iterable[E], unix_s: float) -> list[E]:
-        """Merge entries, and return those that were newer than the known ones."""
+        """Merge entries into the map, and return those that were newer than the local ones."""
         merged = []
         for entry in entries:
             old = self._entries.get(entry.name)
@@ -103,7 +113,7 @@ class VersionedMap(Generic[E]):
         return merged
 
     def drop_expired(self, unix_s: float) -> list[str]:
-        """Drop removed entries whose time is over; return their names."""
+        """Discard expired entries and return their names."""
         names = [name for name, each in self._entries.items() if 0 < each.forget_unix_s < unix_s]
         for name in names:
             del self._entries[name]
@@ -112,7 +122,7 @@ class VersionedMap(Generic[E]):
 
     @property
     def digest(self) -> bytes:
-        """Eight bytes that differ whenever two maps differ."""
+        """An eight-byte hash of the names and versions, for comparing replicas."""
         if not self._digest:
             lines = [f"{name} {version_key(self._entries[name])}" for name in sorted(self._entries)]
             self._digest = hashlib.blake2b("\n".join(lines).encode(), digest_size=8).digest()

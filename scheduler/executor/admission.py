@@ -1,8 +1,10 @@
-"""Admits or refuses attempts of tasks on this node, and keeps out those that are older than a known one.
+"""Admission control: decide whether a task attempt may start on this node.
 
-This has the last word on the node's resources: whatever other nodes believe, an admission never commits more than is
-permitted in any dimension. Owns the fence: an attempt never starts if it is not newer than one that was refused or
-ended here. The executor starts and stops allocations.
+The node is the final authority on its resources. Whatever other nodes assume, admission never commits more than the
+permitted amount in any dimension.
+
+Admission also fences attempts. An attempt starts only if it is newer than every attempt of the same task that was
+refused or has finished here. Starting and stopping allocations is the executor's job.
 """
 
 from __future__ import annotations
@@ -21,14 +23,14 @@ from scheduler.placement.fit import first_unmet, shortage
 from scheduler.placement.requirements import describe_missing, requirements
 
 FENCE_ENTRIES_MAX = 100_000
-"""How many ended or refused tasks a node remembers, so that late doubles start nothing."""
+"""Number of finished or refused tasks that a node remembers, so that late duplicate requests start nothing."""
 
 Refusal = tuple[str, int, int]
-"""Why an attempt was refused, with how much was needed and how much is free if a resource is short."""
+"""The reason for a refusal, followed by the required and free amounts if a resource is insufficient."""
 
 
 class Admission(NodePart):
-    """For one node, until its host restarts."""
+    """Admission control for one node. Its state is not persisted."""
 
     def __init__(self, node: NodeShared, gang_reservations: GangReservations) -> None:
         super().__init__(node)
@@ -36,7 +38,10 @@ class Admission(NodePart):
         self._fence: OrderedDict[tuple[int, int], int] = OrderedDict()
 
     def decide(self, fx: Effects, home: str, request: Admit, id_: AllocationId) -> Refusal | None:
-        """Return None if the attempt may start; what was reserved for it, or for an older one, is released."""
+        """Return the reason to refuse an attempt, or None if it may start.
+
+        Any gang reservation of this attempt or of an older one is released.
+        """
         if self._gang_reservations.release(home, id_):
             return None
         self._gang_reservations.drop_older(home, id_)
@@ -45,8 +50,9 @@ class Admission(NodePart):
         return self.refusal_for(fx, home, request)
 
     def raise_fence(self, id_: AllocationId) -> None:
-        """Remember that attempts up to this one never start here (again). Beyond the bound the oldest entries are
-        dropped.
+        """Prevent this attempt and all older attempts of its task from starting here.
+
+        The oldest entries are dropped once the fence has more than `FENCE_ENTRIES_MAX`.
         """
         key = (id_.job, id_.index)
         self._fence[key] = max(id_.attempt, self._fence.get(key, 0))
@@ -55,7 +61,7 @@ class Admission(NodePart):
             self._fence.popitem(last=False)
 
     def refusal_for(self, fx: Effects, home: str, request: Admit) -> Refusal | None:
-        """Return None if there is room for one more task of the job, and nothing else is in its way."""
+        """Return the reason why one more task of the job cannot start here, or None if it can."""
         if request.boot_epoch != self._boot_epoch:
             return NODE_RESTARTED, request.boot_epoch, self._boot_epoch
         if request.epoch and request.epoch < self._reporter.epoch:
@@ -85,7 +91,7 @@ class Admission(NodePart):
         return labels
 
     def _blocked_by_hold(self, fx: Effects, home: str, request: Admit, free: Resources) -> Refusal | None:
-        """Refuse what would take capacity held for a better-ranked job."""
+        """Return a refusal if the task would use capacity that is held for a higher-ranked job."""
         need, run_s = request.spec.request, expected_run_s(request.spec, self._config)
         leader_position = (request.epoch, request.directive_id)
         hold = self._holds.blocking_hold(fx.now, home, request.job, request.rank, leader_position, run_s, need, free)

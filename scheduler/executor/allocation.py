@@ -12,10 +12,9 @@ from scheduler.model.task import NO_ENDPOINT, Allocation, Endpoint, Result
 
 @dataclass(slots=True)
 class LocalAllocation:
-    """An allocation of this node: admitted, running, being stopped, or ended and kept for its home.
+    """An allocation on this node.
 
-    `sent_away`: why it is being ended, if the node is short of what it promised. `updated`: the newest change of its
-    limits that its home asked for.
+    It is admitted, running, stopping, or finished and waiting for its home node to acknowledge the result.
     """
 
     allocation: Allocation
@@ -26,18 +25,21 @@ class LocalAllocation:
     unhealthy: str = ""
     frozen_for: FrozenFor | None = None
     freeze_totals: FreezeTotals | None = None
+    """The number and total duration of the task's completed freezes."""
     stopping: bool = False
     eviction_reason: str = ""
+    """The reason why this node is evicting the task, if the node has run out of resources that it committed."""
     update_revision: int = 0
+    """The revision of the latest limit change that the home node requested."""
     result: Result | None = None
 
     @property
     def live(self) -> bool:
-        """Whether it has not ended, and is not being ended."""
+        """Whether the allocation has neither finished nor begun to stop."""
         return self.result is None and not self.stopping
 
     def write(self, fx: Effects) -> None:
-        """Make durable what a new agent has to know of it."""
+        """Persist the state that a restarted agent needs for this allocation."""
         record = AllocationRecord(
             self.allocation, self.result, self.unhealthy, self.frozen_for, self.freeze_totals, self.eviction_reason
         )

@@ -1,7 +1,7 @@
-"""Adds up what is reserved and what is free on this node, for admission, preemption and reports.
+"""Track the reserved and free capacity of this node for admission, preemption and reports.
 
-Owns the reservation of each live allocation (and of gang members that may come), and when it is expected to end.
-`overcommit/node.py` decides how much may be promised. Does not know why anything is reserved.
+Each live allocation, and each expected gang member, has a reservation with an expected end time. This module does not
+record the purpose of a reservation. `overcommit/node.py` decides how much may be committed.
 """
 
 from __future__ import annotations
@@ -15,14 +15,18 @@ from scheduler.overcommit.node import Claim, NodeOvercommit
 
 
 class Release(NamedTuple):
-    """So much is expected to come free at that time."""
+    """An amount of resources and the time at which it is expected to become free."""
 
     at_s: float
     amount: Resources
 
 
 class NodeCapacity:
-    """For one node. `allocatable`: what it has for tasks. `changed`: whether no report shows the newest state yet."""
+    """The reservations of one node.
+
+    `allocatable` is the capacity available to tasks. `changed` is true while the latest report does not reflect the
+    current state.
+    """
 
     def __init__(self, overcommit: NodeOvercommit) -> None:
         self.overcommit = overcommit
@@ -35,7 +39,7 @@ class NodeCapacity:
 
     @property
     def exclusive(self) -> bool:
-        """Whether a task has the node for itself: beside it nothing fits, however little it asked for."""
+        """Whether a task has the node to itself. If so, nothing else fits, however small that task's request is."""
         return self._exclusive > 0
 
     @property
@@ -44,7 +48,7 @@ class NodeCapacity:
 
     @property
     def committed(self) -> Resources:
-        """The sum of all reservations. Any container at all keeps jobs out that want the whole node."""
+        """The sum of all reservations. A single container is enough to exclude jobs that need the whole node."""
         return self._committed + WHOLE if self.containers and not self._exclusive else self._committed
 
     @property
@@ -53,7 +57,7 @@ class NodeCapacity:
         return permitted - (permitted if self._exclusive else self.committed)
 
     def free_without(self, keys: Collection[Hashable], frozen: Collection[Hashable] = ()) -> Resources:
-        """Return what could be committed if these live allocations were gone, and those were frozen."""
+        """Return the free capacity if the allocations in `keys` had exited and those in `frozen` were frozen."""
         released = [self._reserved[key].amount for key in keys]
         if self._exclusive > sum(each.get(WHOLE_NODE) for each in released):
             return Resources()
@@ -62,7 +66,7 @@ class NodeCapacity:
         return self.permitted - (committed + WHOLE if self.containers > len(released) else committed)
 
     def reserve(self, key: Hashable, claim: Claim, end_s: float) -> None:
-        """Add a live allocation, with its expected end (infinity: unknown)."""
+        """Reserve capacity for a live allocation. `end_s` is its expected end time, or infinity if unknown."""
         request = claim.request
         self.overcommit.reserve(str(key), claim)
         self._committed = self._committed + request
@@ -80,7 +84,7 @@ class NodeCapacity:
         self.changed = True
 
     def resize(self, key: Hashable, request: Resources, claim: Claim | None = None) -> None:
-        """A live allocation takes another amount from now on; with `claim`, other limits too."""
+        """Change the amount reserved for a live allocation. If `claim` is given, its limits change too."""
         end_s, old = self._reserved[key]
         self.overcommit.change(str(key), request, claim)
         self._committed = self._committed - old + request
@@ -90,24 +94,24 @@ class NodeCapacity:
     def reserved(self, key: Hashable) -> Resources:
         return self._reserved[key].amount
 
-    # --- when it comes free
+    # --- Expected releases
 
     def set_end(self, key: Hashable, end_s: float) -> None:
         self._reserved[key] = self._reserved[key]._replace(at_s=end_s)
         self.changed = True
 
     def limit_end(self, key: Hashable, end_s: float) -> None:
-        """A live allocation ends by then, unless it would before."""
+        """Move the expected end of a live allocation to `end_s`, unless it is already earlier."""
         self.set_end(key, min(end_s, self.end_of(key)))
 
     def end_of(self, key: Hashable) -> float:
-        """Return when a live allocation is expected to end (infinity: unknown)."""
+        """Return the expected end time of a live allocation, or infinity if it is unknown."""
         return self._reserved[key].at_s
 
     def releases(self) -> list[Release]:
-        """Return the expected releases in order of time, without allocations that have no end."""
+        """Return the expected releases in chronological order, omitting allocations with no known end."""
         return sorted((each for each in self._reserved.values() if each.at_s < inf), key=lambda each: each.at_s)
 
     def freed_by(self, amount: Resources) -> Resources:
-        """Return how much can be committed anew once tasks with these requests have ended."""
+        """Return the capacity that can be committed again once tasks with total request `amount` have exited."""
         return self.overcommit.freed_by(amount, self._committed)

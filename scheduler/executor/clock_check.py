@@ -1,8 +1,8 @@
-"""Compares this node's wall clock with the other nodes': one that is far off can't call them, nor be called.
+"""Detect whether this node's wall clock is skewed relative to the other nodes.
 
-Every report says what its node's wall clock showed. The largest group of clocks that agree with each other counts as
-right (of equal ones the group with the lowest node number). A node outside it can't be called, so it should take no
-tasks. All nodes come to the same answer. Wall clocks decide this and nothing else.
+Nodes whose clocks differ too much reject each other's calls, so a skewed node should accept no tasks. Every report
+carries its sender's wall-clock time. The largest group of clocks that agree is taken to be correct, and ties go to the
+group with the lowest node number. All nodes therefore reach the same verdict. No other decision depends on wall clocks.
 """
 
 from __future__ import annotations
@@ -13,18 +13,24 @@ from scheduler.core.clock import WallClock
 from scheduler.model.report import Report
 
 SKEW_MAX_S = 30.0
-"""Nodes whose clocks differ by more refuse each other's calls (`cluster.encryption`)."""
+"""Nodes whose clocks differ by more than this reject each other's calls (see `cluster.encryption`)."""
 
 
 class _PeerClock(NamedTuple):
-    """Another node's clock: how far it is ahead of ours. What came late seems further behind than it is."""
+    """The offset of another node's clock from the local clock.
+
+    A delayed report makes that clock seem further behind.
+    """
 
     ahead_s: float
     number: int
 
 
 class ClockCheck:
-    """For one node. `patience_s`: how long its clock must seem wrong, because reports may be old."""
+    """Clock skew detection for one node.
+
+    Reports can be stale, so skew counts only after it has lasted for `grace_s` seconds.
+    """
 
     def __init__(self, number: int, grace_s: float) -> None:
         self._number = number
@@ -33,14 +39,14 @@ class ClockCheck:
         self._peer_clocks: dict[str, _PeerClock] = {}
         self._skewed_since_s: float | None = None
         self.offset_s = 0
-        """How many seconds this clock is ahead of most others (below 0: behind); 0 while they agree."""
+        """Seconds by which this clock is ahead of most others (negative if behind), or 0 if they agree."""
 
     def unix_s(self, now: float) -> int:
-        """Return what to say of this node's wall clock; 0 while it is not known."""
+        """Return the wall-clock time to put in this node's report, or 0 if it is not known yet."""
         return int(self._wall.unix_s(now)) if self._wall is not None else 0
 
     def on_report(self, now: float, report: Report) -> None:
-        """Compare with what another node's clock showed just now."""
+        """Record the clock offset of the node that has just sent `report`."""
         if report.unix_s and self._wall is not None:
             self._peer_clocks[report.node] = _PeerClock(report.unix_s - self._wall.unix_s(now), report.number)
 
@@ -48,7 +54,7 @@ class ClockCheck:
         self._peer_clocks.pop(node, None)
 
     def measure(self, now: float, unix_s: float) -> bool:
-        """Read this node's clocks, and judge; return whether somebody has set the wall clock."""
+        """Record a reading of the local clocks and update `offset_s`. Return whether the wall clock has jumped."""
         if not unix_s:
             return False
         if self._wall is None:
@@ -56,7 +62,7 @@ class ClockCheck:
         moved_s = unix_s - self._wall.unix_s(now)
         was_set = abs(moved_s) > 1.0
         if was_set and self._peer_clocks:
-            # The clock was set, so the comparisons with other nodes are void.
+            # The local clock jumped, so the offsets of the other nodes must be corrected.
             self._peer_clocks = {
                 name: each._replace(ahead_s=each.ahead_s - moved_s) for name, each in self._peer_clocks.items()
             }
@@ -72,7 +78,7 @@ class ClockCheck:
         return was_set
 
     def _offset_from_majority(self) -> int:
-        """Return how far this clock is from the largest group's; 0 if it is in it."""
+        """Return this clock's offset from the largest group of agreeing clocks, or 0 if it belongs to that group."""
         if all(abs(each.ahead_s) <= SKEW_MAX_S for each in self._peer_clocks.values()):
             return 0
         clocks = sorted([_PeerClock(0.0, self._number), *self._peer_clocks.values()])

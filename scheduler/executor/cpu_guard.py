@@ -1,9 +1,14 @@
-"""Relieves this node when its tasks have wanted more CPU than it has for a while, because it was overcommitted.
+"""Relieve sustained CPU pressure on an overcommitted node.
 
-Only for nodes that learn how much to overcommit: a fixed ratio is the operator's choice. While the shortage lasts, it
-takes these steps in order. Tasks that use more than their request get a smaller weight. Batch tasks of the lowest tier
-are frozen one by one, the hungriest first. Then the task that loses least is moved to another node. Meanwhile nothing
-new is promised. Each step is an event. Samples come from the shell, some seconds apart.
+The guard runs only on nodes that learn their overcommit ratio, because a fixed ratio is the operator's choice. The
+driver supplies a sample every few seconds. While the shortage lasts, the node stops overcommitting further and
+escalates in this order:
+
+- Tasks that use more CPU than they requested get a lower weight.
+- Batch tasks of the lowest tier are frozen one at a time, the heaviest user first.
+- The task that would lose the least work is evicted to another node.
+
+Each step emits an event.
 """
 
 from __future__ import annotations
@@ -28,13 +33,14 @@ from scheduler.model.task import AllocationId
 from scheduler.overcommit.relief import choose_victim
 
 FREEZE_AFTER, EVICT_AFTER, RECOVER_AFTER = 4, 20, 2
-"""Samples in a row with too little CPU before a task is frozen, and moved; and with enough before the shortage is over.
+"""Consecutive overloaded samples before a task is frozen or evicted, and consecutive normal samples that end a
+shortage.
 """
 THROTTLED_PERMILLE = 100
-"""So much of its weight has a task that takes too much."""
+"""The CPU weight of a throttled task, in thousandths of its normal weight."""
 GRACE_S = 30.0
 FREEZE_MAX_S = 600.0
-"""How long a task is frozen at most. If there is still too little CPU then, another one is frozen."""
+"""Maximum duration of a freeze. If the shortage persists after it, another task is frozen."""
 
 
 class CpuGuard(NodePart):
@@ -53,7 +59,9 @@ class CpuGuard(NodePart):
         self._throttled.discard(id_)
 
     def on_sample(self, fx: Effects, tasks: Iterable[TaskUse], *, overloaded: bool) -> None:
-        """Take a sample; `over`: the tasks wanted more than there is of what they asked for."""
+        """Process a CPU sample. `overloaded` means that the tasks' demand within their requests exceeded the node's
+        capacity.
+        """
         self._normal_samples = 0 if overloaded else self._normal_samples + 1
         if overloaded:
             self._overloaded_samples += 1
@@ -68,9 +76,9 @@ class CpuGuard(NodePart):
             self._evict_one(fx, live)
 
     def _update_weights(self, fx: Effects, live: Mapping[AllocationId, TaskUse]) -> None:
-        """Tasks above their request have less weight until they are below it, or the shortage is over.
+        """Throttle tasks that exceed their request until they drop below it or the shortage ends.
 
-        A task below its request gets its full weight back: then all tasks are equally short.
+        A task below its request gets its full weight back, so that all tasks share the shortage equally.
         """
         excess = {
             id_: each.cpu_milli - self._allocations[id_].allocation.spec.request.cpu_milli for id_, each in live.items()
@@ -105,7 +113,7 @@ class CpuGuard(NodePart):
         )
 
     def _evict_one(self, fx: Effects, live: Mapping[AllocationId, TaskUse]) -> None:
-        """Move the batch task of the lowest tier that loses least, unless one is ending already."""
+        """Evict the lowest-tier batch task that would lose the least work, unless an eviction is in progress."""
         if any(each.eviction_reason and each.result is None for each in self._allocations.values()):
             return
         victim = choose_victim(eviction_candidate(fx.now, self._allocations[id_], self._job_policy) for id_ in live)

@@ -1,8 +1,10 @@
-"""Ends the task that fills this node's disk, before others and the ledger are short of room.
+"""Stop the task that is filling this node's disk, before other tasks and the ledger run out of space.
 
-As with memory, whoever keeps to what it asked for is left alone: the first to go is the one that wrote most beyond
-that, and only if it wrote as much as should be free, so that ending it helps. What has ended goes before what runs. The
-agent measures only while little is free. Does not know file systems.
+As with memory, a task that stays within its request is never stopped. The victim is the task that exceeds its request
+the most. It is stopped only if its excess is at least the required free space, so that stopping it helps. Containers of
+finished tasks are removed before any running task is stopped.
+
+The agent measures usage only while free space is low. This module does not access file systems.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ class DiskGuard(NodePart):
         self._stop_task = stop_task
 
     def on_measured(self, fx: Effects, event: DiskMeasured) -> None:
-        """Little is free: choose one that has to go, unless what is going already makes room."""
+        """Handle low disk space by stopping one task, unless the tasks that are already exiting free enough."""
         reclaimable, excess = 0, dict[AllocationId, int]()
         for id_, amount in event.tasks:
             local = self._allocations.get(id_)
@@ -31,7 +33,7 @@ class DiskGuard(NodePart):
                 continue
             reclaimable += amount
             if local is not None and local.result is not None:
-                fx.act(RemoveContainer(id_))  # its home may be away for long
+                fx.act(RemoveContainer(id_))  # its home node may be unreachable for a long time
         victim = max(excess, key=excess.__getitem__, default=None)
         if reclaimable >= event.minimum or victim is None or excess[victim] < event.minimum:
             return

@@ -1,8 +1,8 @@
-"""Cordons, drains and uncordons this node, and remembers it across restarts.
+"""Cordon, drain and uncordon this node, and persist that state across restarts.
 
-A cordoned node takes nothing new. A draining one also asks the homes of what it has to take it elsewhere: services at
-once, batch tasks at the deadline if there is one and until then they may end. Homes decide what becomes of their
-tasks; the node goes on asking until it was told to stop them.
+A cordoned node accepts no new tasks. A draining node also requests that the home nodes of its tasks move them. Services
+are evicted at once. Batch tasks may run to completion, or until the deadline if there is one. Each home node decides
+what happens to its tasks, and this node repeats the request until it is instructed to stop them.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ HOMES_LISTED_MAX = 3
 
 
 class DrainRecord(msgspec.Struct, frozen=True, array_like=True):
-    """The row of META for an operator's drain or cordon, with its reason, the operator and the time."""
+    """The `META` row that stores a drain or cordon. `closed_for` holds the reason, the operator and the time."""
 
     accepting: bool
     draining: bool
@@ -38,7 +38,7 @@ class DrainRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class DrainState(NodePart):
-    """The drain state of one node. It only reads `allocations`."""
+    """The drain state of one node. It does not modify `allocations`."""
 
     def __init__(self, node: NodeShared) -> None:
         super().__init__(node)
@@ -57,7 +57,7 @@ class DrainState(NodePart):
             self._set(fx, row.accepting, row.draining, row.deadline_unix_s)
 
     def on_accepting(self, fx: Effects, event: SetAccepting) -> None:
-        """Cordon or uncordon; either ends a drain that has not come to its end."""
+        """Cordon or uncordon the node. Either one cancels a drain in progress."""
         self._reporter.cordon_reason = NO_REASON if event.accepting else _reason(event)
         self._set(fx, event.accepting, False, None)
         self._write(fx)
@@ -66,7 +66,7 @@ class DrainState(NodePart):
         fx.notify(Notice(kind, text, node=self._me, by=event.by))
 
     def on_drain(self, fx: Effects, event: Drain) -> None:
-        """Take nothing new, and send away what is here: services now, batch tasks at the deadline."""
+        """Stop accepting tasks, and evict services now and batch tasks at the deadline."""
         self._clock.sync(fx.now, event.unix_s)
         deadline = None if event.deadline_s is None else self._clock.unix_s(fx.now) + event.deadline_s
         self._reporter.cordon_reason = _reason(event)
@@ -77,18 +77,18 @@ class DrainState(NodePart):
         fx.notify(Notice(NoticeKind.NODE_DRAINED, text, node=self._me, by=event.by))
 
     def on_timer(self, fx: Effects) -> None:
-        """The deadline is over: batch tasks too are to go."""
+        """Evict all remaining tasks because the drain deadline has passed."""
         for id_, local in self._allocations.items():
             if local.live:
                 self._evictions.send(local.allocation.home, id_)
 
     def on_adopted(self, fx: Effects, allocation: Allocation) -> None:
-        """A task has come out of a range, perhaps after the deadline."""
+        """Evict a task that was promoted from a range to an allocation, if the deadline has passed."""
         if self._deadline_unix_s is not None and self._clock.unix_s(fx.now) >= self._deadline_unix_s:
             self._evictions.send(allocation.home, allocation.id)
 
     def allocation_ended(self, home: str, id_: AllocationId) -> None:
-        """It has ended, or its home has had it stopped."""
+        """Withdraw the eviction request for a task that has exited or that its home node has stopped."""
         self._evictions.acknowledge(home, id_)
 
     def on_up(self, home: str) -> None:
@@ -96,12 +96,14 @@ class DrainState(NodePart):
         self.on_home_unreachable()
 
     def on_home_unreachable(self) -> None:
-        """A home came or went: publish which tasks stay here because of it."""
+        """Refresh the report after a home node's reachability changed, because that affects which tasks can be
+        evicted.
+        """
         if self._reporter.draining:
             self._reporter.refresh()
 
     def _describe_blockers(self) -> str:
-        """Say which tasks can't leave a draining node yet, because their homes, which would move them, are away."""
+        """Describe the tasks that block the drain because their home nodes are unreachable, or return ""."""
         if not self._reporter.draining:
             return ""
         live_ids = (id_ for id_, local in self._allocations.items() if local.live)

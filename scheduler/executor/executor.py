@@ -1,8 +1,10 @@
-"""The executing node: starts and stops attempts, reports on them, and keeps ends until their homes have them.
+"""The executor role: start and stop task attempts on this node and report on them to their home nodes.
 
-Owns the allocations of this node. `admission.py` says which attempts may start. An older attempt that still runs when
-a newer one arrives is stopped. Everything is durable before it is answered. May not know jobs as a whole, queues or
-other nodes' loads.
+The executor owns the node's allocations, and `admission.py` decides which attempts may start. When a newer attempt of a
+task arrives, an older one that is still running is stopped. Every state change is persisted before it is acknowledged.
+A result is stored and retransmitted until the home node confirms it.
+
+The executor sees only individual attempts. It has no access to whole jobs, queues or the load of other nodes.
 """
 
 from __future__ import annotations
@@ -74,22 +76,24 @@ from scheduler.overcommit.node import NodeOvercommit, claim_of
 from scheduler.settings.shared import Component, Shared
 
 STOP_S = 1.0
-"""How long the end of a container takes beyond its grace, for planning."""
+"""Time that a container is expected to need for exiting after its grace period. Used for planning."""
 ORPHAN_CLEANUP_S = 60.0
-"""How long after its stop the remains of an unclaimed task are removed."""
+"""Delay between stopping an orphaned task and removing its container and record."""
 UNCLAIMED_S = 10.0
-"""How long to wait for the timelines of a home that has just ordered a task: they may arrive later than its order."""
+"""Time to wait for the timelines of a home node that has just started a task. They can arrive after its request."""
 
 
 @dataclass(slots=True)
 class _HomeAllocations:
-    """What this node holds of one home."""
+    """The live allocations of one home node, and the position of the next status batch."""
 
     live: dict[AllocationId, None] = field(default_factory=dict)
     next_sent: int = 0
 
 
 class Executor(Component):
+    """The executor role of one node."""
+
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
         self._allocations: dict[AllocationId, LocalAllocation] = {}
@@ -97,7 +101,7 @@ class Executor(Component):
         self._homes: dict[str, _HomeAllocations] = {}
         self._results = self._retransmitter("ends", self._send_results)
         self._homes_to_notify: dict[str, None] = {}
-        """Those of tasks that ended: one report for all of an event goes before their ends."""
+        """Home nodes of tasks that finished during this event. Each gets one report ahead of the results."""
         self.capacity = NodeCapacity(NodeOvercommit(permission_of(shared.config)))
         self.learning = UsageLearning(shared, self.capacity)
         self.reporter = NodeReporter(shared, self.capacity)
@@ -124,14 +128,14 @@ class Executor(Component):
         self._timers.handle(orphan=self.on_orphan_timer, unclaimed=self.on_timelines)
         self._timers.handle(instance_stop=self.on_instance_stop_timer, lease_requests=self.on_lease_requests_timer)
 
-    # --- what the rest of this node asks
+    # --- Interface for the rest of this node
 
     def allocations(self) -> dict[AllocationId, LocalAllocation]:
-        """Return this node's allocations, with ended ones whose homes don't have the end yet. Read only."""
+        """Return this node's allocations, including finished ones with unacknowledged results. Do not modify them."""
         return self._allocations
 
     def restore(self, fx: Effects, rows: Rows) -> None:
-        """Take over what the ledger remembers; what became of the containers, the agent reports next."""
+        """Restore the allocations from the ledger. The agent reports the state of their containers afterwards."""
         self.learning.restore(rows)
         self.ranges.started_s = fx.now
         for record in read_table(rows, ALLOCATIONS, AllocationRecord).values():
@@ -147,7 +151,7 @@ class Executor(Component):
                 self._track(fx, local)
                 self.memory_guard.on_restored(local)
             else:
-                # Kept from now on: a wall clock that was wrong once must not make a result look old.
+                # Restart the retention period, so that a wall clock that was once wrong cannot expire a result.
                 self._retain_result(fx, record.allocation)
             self._allocations[record.allocation.id] = local
             if record.result is None:
@@ -158,9 +162,10 @@ class Executor(Component):
             self._timers.set_if_unset(("allocation_status", home), fx.now)
 
     def on_measured(self, fx: Effects, event: ResourcesMeasured) -> None:
-        """Report what this node has and uses, and learn from it; InvalidSpec.
+        """Update the report and the overcommit model from a measurement of the node's resources.
 
-        What begins or ceases to keep it from its work is told.
+        Emits an event when the node becomes unhealthy or recovers. Raises InvalidSpec if the labels are too large to
+        gossip.
         """
         old = self.reporter.measured
         self.reporter.measure(fx.now, event)
@@ -177,11 +182,11 @@ class Executor(Component):
         self.memory_guard.on_measured(fx, event)
         self._update_overcommit_halt()
 
-    # --- messages from homes
+    # --- Messages from home nodes
 
     def on_admit(self, fx: Effects, home: str, request: Admit) -> None:
-        """Admit or refuse each task of the order; the answer travels with a fresh report."""
-        self.freezer.return_cpu(fx)  # an earlier item of the same message may have ended a hold
+        """Admit or refuse each task in the request, and send the response together with a current report."""
+        self.freezer.return_cpu(fx)  # an earlier item in this message may have released a hold
         admitted: list[tuple[int, int]] = []
         refused: dict[Refusal, list[tuple[int, int]]] = {}
         for index, attempt in request.tasks:
@@ -201,7 +206,7 @@ class Executor(Component):
         self._acknowledge_placement(fx, request)
 
     def on_stop(self, fx: Effects, home: str, request: Stop) -> None:
-        """Stop an attempt of this home; one that is not here will never start either."""
+        """Stop an attempt on behalf of its home node. An unknown attempt is fenced, so that it never starts."""
         local = self._allocations.get(request.id)
         if local is None:
             if self.gang_reservations.release(home, request.id):
@@ -228,16 +233,16 @@ class Executor(Component):
             fx.send(home, Gone(tuple(gone)))
 
     def on_ended_ack(self, fx: Effects, home: str, ack: EndedAck) -> None:
-        """Forget what the home has in its ledger."""
+        """Discard the results that the home node has written to its ledger."""
         for id_ in ack.ids:
             local = self._allocations.get(id_)
             if local is not None and local.result is not None and self._belongs_to(home, local):
                 self._forget(fx, local)
 
-    # --- events of containers
+    # --- Container events
 
     def on_started(self, fx: Effects, event: ContainerStarted) -> None:
-        """The container runs: tell its home. A container nobody ordered is stopped."""
+        """Notify the home node that a container is running. A container without an allocation is stopped."""
         local = self._allocations.get(event.id)
         if local is None or local.result is not None:
             fx.act(StopContainer(event.id, 0.0, "no such allocation on this node"))
@@ -257,7 +262,10 @@ class Executor(Component):
             self._stop(fx, local, local.unhealthy)
 
     def on_condition(self, fx: Effects, event: ContainerCondition) -> None:
-        """Tell its home what it is doing; end what is unhealthy, if it asks so. Its home decides what follows."""
+        """Forward a container's condition to its home node.
+
+        An unhealthy task is stopped if its specification requires that. The home node decides what happens next.
+        """
         local = self._allocations.get(event.id)
         if local is None or local.result is not None:
             return
@@ -276,7 +284,10 @@ class Executor(Component):
             self._stop(fx, local, f"unhealthy: {local.unhealthy}")
 
     def on_wake(self, fx: Effects, id_: AllocationId) -> bool:
-        """A site's container is about to go on; False: there is no room. It was frozen with what it might have then."""
+        """Reserve capacity for a site container that is about to thaw. Return False if the capacity is insufficient.
+
+        The container still has the memory cap from the time it was frozen, so the cap is recomputed.
+        """
         can_resume = self.sleeping_sites.wake(fx, id_)
         if can_resume and id_ in self._allocations:
             self.memory_guard.on_started(fx, self._allocations[id_])
@@ -289,7 +300,7 @@ class Executor(Component):
             self._send_condition(fx, local)
 
     def on_ended(self, fx: Effects, event: ContainerEnded) -> None:
-        """The container ended: release its capacity, keep the result until its home has it."""
+        """Release an exited container's capacity, and store its result until the home node acknowledges it."""
         local = self._allocations.get(event.id)
         if local is None:
             fx.act(RemoveContainer(event.id))
@@ -332,10 +343,10 @@ class Executor(Component):
         if local is not None and local.running and local.live:
             self.memory_guard.on_updated(fx, local)
 
-    # --- members and timers
+    # --- Membership changes and timers
 
     def on_timelines(self, fx: Effects, home: str) -> None:
-        """A home says which timelines it knows. Allocations of other timelines are kept as orphans."""
+        """Handle a change in a home node's timelines. Allocations from any other timeline become orphans."""
         lost, regained = self.orphans.reconcile(fx, home)
         for id_ in lost:
             self._results.acknowledge(home, id_)
@@ -351,14 +362,14 @@ class Executor(Component):
             self._timers.set(("allocation_status", home), fx.now)
 
     def on_stop_orphans(self, fx: Effects, event: StopOrphans) -> int:
-        """Somebody knows that nobody will claim these tasks."""
+        """Stop a job's orphaned tasks on request, without waiting for the grace period. Return their number."""
         ids = self.orphans.running(event.job)
         for id_ in ids:
             self.on_orphan_timer(fx, id_)
         return len(ids)
 
     def on_orphan_timer(self, fx: Effects, id_: AllocationId) -> None:
-        """A task was not claimed for long enough: end it, and remove its remains later."""
+        """Stop an orphan whose grace period has expired. When the timer fires again, remove the orphan."""
         local = self._allocations.get(id_)
         if local is not None and local.result is None:
             self._stop(fx, local, f"{local.allocation.home} {ORPHANED_REASON}")
@@ -367,7 +378,7 @@ class Executor(Component):
             self._forget(fx, local)
 
     def on_up(self, fx: Effects, name: str) -> None:
-        """A node is back: send it its ends and the status of its allocations here."""
+        """Resend results and allocation status to a node that is reachable again."""
         self.leases.on_up(fx, name)
         self.drain_state.on_up(name)
         self._results.resend_all(name)
@@ -377,24 +388,24 @@ class Executor(Component):
             self._timers.set(("allocation_status", name), fx.now)
 
     def on_home_unreachable(self, fx: Effects, name: str) -> None:
-        """A home is out of reach: nothing is held for its jobs, and it can't be asked for others' sake."""
+        """Drop the holds and preemption requests that depend on a home node that has become unreachable."""
         self.holds.on_home_unreachable(name)
         self.drain_state.on_home_unreachable()
         self.preemption.on_home_unreachable(fx, name)
 
     def on_forgotten(self, name: str) -> None:
-        """A home is gone for good. Ended allocations are still kept for a while, in case it returns."""
+        """Forget a home node that has failed permanently. Its results are retained for a while in case it returns."""
         if name in self._homes and not self._homes[name].live:
             del self._homes[name]
             self._timers.cancel(("allocation_status", name))
 
     def on_new_epoch(self, fx: Effects, leader: str, epoch: int) -> None:
-        """A new leader begins: tell it how this node stands; holds that it does not renew end soon."""
+        """Send the current report to a new queue leader. Holds that it does not renew expire soon."""
         self.reporter.push()
         self.holds.on_new_epoch(fx.now, epoch, SETTLE_S)
 
     def on_instance_stop_timer(self, fx: Effects, id_: AllocationId) -> None:
-        """An instance that leaves gets no new requests, and those under way have had their time: stop it."""
+        """Stop a departing service instance after its in-flight requests have had time to complete."""
         local = self._allocations.get(id_)
         if local is not None and local.result is None:
             fx.act(StopContainer(id_, self.freezer.grace_s(local), "the service no longer needs this instance"))
@@ -406,18 +417,18 @@ class Executor(Component):
                 self._stop(fx, local, reason)
 
     def on_lease_requests_timer(self, fx: Effects) -> None:
-        """Ask for leases again, and give up what never got one."""
+        """Renew leases, and fail the allocations that did not get their first lease in time."""
         for id_ in self.leases.on_timer(fx):
             self.on_ended(fx, ContainerEnded(id_, Result(error="its home node did not grant a lease")))
 
     def on_result_expired(self, fx: Effects, id_: AllocationId) -> None:
-        """A result was kept long enough: its home is gone for good."""
+        """Discard a result that its home node has not acknowledged within the retention period."""
         local = self._allocations.get(id_)
         if local is not None and local.result is not None:
             self._forget(fx, local)
 
     def on_allocation_status_timer(self, fx: Effects, home: str) -> None:
-        """Send a home the status of its allocations here, a batch at a time."""
+        """Send a home node the status of the next batch of its allocations."""
         state = self._homes.get(home)
         if state is None or not state.live:
             self._homes.pop(home, None)
@@ -453,10 +464,10 @@ class Executor(Component):
         self.preemption.flush(fx)
         self.reporter.flush(fx)
 
-    # --- inside
+    # --- Internals
 
     def _decide(self, fx: Effects, home: str, request: Admit, id_: AllocationId) -> Refusal | None:
-        """Start an attempt, or reserve capacity for it, if it may; else return why not."""
+        """Start an attempt or reserve capacity for it. Return the reason if the attempt is refused."""
         local = self._allocations.get(id_)
         if local is not None:
             return None if _matches_request(local.allocation, home, request) else ("held for another job", 0, 0)
@@ -482,7 +493,7 @@ class Executor(Component):
         return refusal
 
     def _belongs_to(self, home: str, local: LocalAllocation) -> bool:
-        """Whether it is this home's, and of a job that the home's ledger knows."""
+        """Return whether an allocation belongs to `home` and to a job that is in that node's ledger."""
         return local.allocation.home == home and local.allocation.id not in self.orphans
 
     def _admit(self, fx: Effects, local: LocalAllocation) -> None:
@@ -502,7 +513,7 @@ class Executor(Component):
             fx.act(StartContainer(local.allocation))
 
     def _adopt(self, fx: Effects, allocation: Allocation) -> None:
-        """A task of a range lasts: it runs on as an allocation, in the slot that its range gave up."""
+        """Turn a long-running task of a range into an allocation. It takes the slot that the range released."""
         if allocation.id not in self._allocations:
             self.admission.raise_fence(allocation.id)
             self._admit(fx, LocalAllocation(allocation))
@@ -512,7 +523,7 @@ class Executor(Component):
         fx.send(local.allocation.home, ConditionChanged(local.allocation.id, self.freezer.condition(local)))
 
     def _track(self, fx: Effects, local: LocalAllocation) -> None:
-        """Count a live allocation in; by the estimate it ends when it has run that long from now on."""
+        """Reserve capacity for a live allocation and index it. Its expected run time counts from now."""
         id_, spec = local.allocation.id, local.allocation.spec
         claim = claim_of(local.allocation.owner, spec)
         self.capacity.reserve(id_, claim, fx.now + expected_run_s(spec, self._config))
@@ -530,12 +541,12 @@ class Executor(Component):
             self._homes[local.allocation.home].live.pop(id_, None)
 
     def _send_report(self, fx: Effects, home: str) -> None:
-        """The newest report travels before this answer, and to the leader."""
+        """Send the latest report to `home` ahead of the response, and push it to the queue leader."""
         self.reporter.send_to(fx, home)
         self.reporter.push()
 
     def _acknowledge_placement(self, fx: Effects, request: Admit) -> None:
-        """Tell the leader that its order is answered, with the report that shows how."""
+        """Notify the queue leader that its placement was processed, along with a report that shows the outcome."""
         if request.epoch:
             self.reporter.push()
             self.reporter.leader_updates.acknowledge_placement(
@@ -543,7 +554,7 @@ class Executor(Component):
             )
 
     def _stop(self, fx: Effects, local: LocalAllocation, reason: str) -> None:
-        """Stop a live one; asking again is harmless, the agent may have crashed in between."""
+        """Stop a live allocation. This is idempotent, because the request is repeated after an agent crash."""
         id_, linger_s = local.allocation.id, self.instances.linger_s(local)
         lingers = self._timers.due_s(("instance_stop", id_)) is not None
         local.stopping = True
@@ -558,12 +569,12 @@ class Executor(Component):
             self.capacity.limit_end(id_, fx.now + linger_s + grace_s + STOP_S)
 
     def _evict(self, fx: Effects, local: LocalAllocation, reason: str, grace_s: float) -> None:
-        """End a task that this node has too little capacity for, within a time. Its home decides where it goes."""
+        """Evict a task within `grace_s` because this node lacks capacity. Its home node decides where it runs next."""
         local.eviction_reason = reason
         self._force_stop(fx, local, reason, grace_s)
 
     def _force_stop(self, fx: Effects, local: LocalAllocation, reason: str, grace_s: float) -> None:
-        """End a task within a time, whatever grace it asked for."""
+        """Stop a task within `grace_s`, even if it requested a longer grace period."""
         local.stopping = True
         local.write(fx)
         self._withdraw_requests(local.allocation)
@@ -572,14 +583,14 @@ class Executor(Component):
         self.capacity.limit_end(local.allocation.id, fx.now + grace_s + STOP_S)
 
     def _update_overcommit_halt(self) -> None:
-        """While anything is short, nothing more is promised than is committed, where that is learnt."""
+        """Suspend learned overcommit while CPU or memory is under pressure, and resume it afterwards."""
         under_pressure = self.memory_guard.under_pressure or self.cpu_guard.under_pressure
         if under_pressure != self.capacity.overcommit.halted:
             self.capacity.overcommit.halted = under_pressure
             self.reporter.refresh()
 
     def _withdraw_requests(self, allocation: Allocation) -> None:
-        """It has ended, or is ending: stop asking for its lease or for another node."""
+        """Withdraw the lease, eviction and preemption requests of an allocation that is stopping or has finished."""
         self.leases.release(allocation.id)
         self.drain_state.allocation_ended(allocation.home, allocation.id)
         self.preemption.allocation_ended(allocation.home, allocation.id)
@@ -607,9 +618,10 @@ class Executor(Component):
 
 
 def _matches_request(allocation: Allocation, home: str, request: Admit) -> bool:
-    """Whether an allocation belongs to the job that a home asks for. Two ledgers may have given out the same id.
+    """Return whether an allocation belongs to the job in a home node's request.
 
-    Limits are not compared, because they may have been changed meanwhile.
+    The job ID is not enough, because two ledgers may have issued the same ID. Limits are not compared, because they may
+    have been updated.
     """
     spec, requested = allocation.spec, request.spec
     same = (allocation.owner, spec.name, spec.argv, spec.image_digest) == (

@@ -1,20 +1,23 @@
-"""Preemption by freezing: lends a task's CPU to a higher tier, and gives it back.
+"""Preemption by freezing: lend a task's CPU to a higher tier and return it later.
 
-A freeze has stages. It is *requested*, which is durable before anything is done. The task is *frozen* once the kernel
-has confirmed it, then it *thaws*, and the freeze is forgotten when the kernel has confirmed that the task goes on. The
-task keeps its memory all the time.
+A freeze passes through three stages. It is *requested*, which is persisted before any action. The task is *frozen* once
+the kernel confirms the freeze. It is then *thawing* until the kernel confirms that it runs again, and the freeze is
+forgotten. The task retains its memory throughout.
 
-Its CPU is lent while it is frozen. It gets the CPU back bit by bit as it comes free, before other tasks of its tier,
-though a newer hold of a higher tier may take that again. It only thaws once it has all of its CPU, and before the
-capacity is reported as free. So what runs here never needs more CPU than is permitted, wherever an agent dies: after a
-restart, tasks that were to be frozen count in full, and are frozen again.
+A task's CPU is lent only while it is frozen. The CPU is returned gradually as it becomes free, ahead of other tasks of
+the same tier, although a newer hold for a higher tier can take it again. The task thaws only when it has all of its
+CPU, and before that capacity is reported as free.
 
-An overcommitted node also freezes tasks for its own need. Such a task keeps its CPU, and is only frozen for a limited
-time, even if the node is still short: by then others have left, or none can.
+The invariant is that running tasks never need more CPU than is permitted, at whatever point the agent crashes. After a
+restart, tasks with a recorded freeze count in full and are frozen again.
 
-Only batch tasks without a time limit are frozen, because the limit would run on. This is like Slurm's suspension by
-partition priority, except that Slurm never saves CPU for suspended jobs. Does not know jobs or leaders: `preemption.py`
-decides which task is frozen for which job.
+An overcommitted node also freezes tasks to relieve its own resource pressure. Such a task retains its CPU reservation.
+It thaws after a limited time even if the pressure persists, because by then other tasks have either been evicted or
+cannot be.
+
+Only batch tasks without a time limit are frozen, because the limit would keep counting. This resembles Slurm's
+suspension by partition priority, except that Slurm never sets CPU aside for suspended jobs. `preemption.py` decides
+which task is frozen for which job.
 """
 
 from __future__ import annotations
@@ -40,11 +43,11 @@ from scheduler.model.task import AllocationId
 from scheduler.placement.requirements import FREEZE, LIMITS
 
 REFREEZE_S = 30.0
-"""How long a task stays frozen that was frozen for the node's own need before the agent restarted."""
+"""How long a task stays frozen after an agent restart if it was frozen to relieve resource pressure."""
 
 
 class FreezeStage(enum.Enum):
-    """How far it is: of its CPU something is lent only while it is frozen."""
+    """The progress of a freeze. CPU is lent only in the `FROZEN` stage."""
 
     REQUESTED = enum.auto()
     FROZEN = enum.auto()
@@ -53,23 +56,28 @@ class FreezeStage(enum.Enum):
 
 @dataclass(slots=True)
 class _FrozenTask:
-    """`left_s`: what it has left to run by its estimate. `asked`: the sender to answer if it can't be frozen after all.
-    `until_s`: when it goes on at the latest, if it is frozen for the node's own need."""
+    """A task that is being frozen, is frozen or is thawing."""
 
     local: LocalAllocation
     stage: FreezeStage = FreezeStage.REQUESTED
     remaining_s: float = inf
+    """The task's estimated remaining run time."""
     request: tuple[str, Preempt] | None = None
+    """The queue leader and its request, for the response in case the freeze fails."""
     until_s: float = 0.0
+    """The latest time to thaw, if the task was frozen to relieve resource pressure."""
 
     @property
     def lends_cpu(self) -> bool:
-        """Whether its CPU is lent to other tasks."""
+        """Whether the task's CPU is lent to other tasks."""
         return self.local.frozen_for is None or self.local.frozen_for.job != NODE_PRESSURE
 
 
 class PreemptionFreezer(NodePart):
-    """Freezes tasks of one node. `is_updating`: whether a task's limits are being changed."""
+    """Freezes and thaws the tasks of one node.
+
+    `is_updating` returns whether a task's limits are being changed.
+    """
 
     def __init__(self, node: NodeShared, is_updating: Callable[[AllocationId], bool]) -> None:
         super().__init__(node)
@@ -77,15 +85,15 @@ class PreemptionFreezer(NodePart):
         self._frozen: dict[AllocationId, _FrozenTask] = {}
         self._unfreezable: set[AllocationId] = set()
         self.is_under_pressure: Callable[[], bool] = lambda: False
-        """Whether this node is overcommitted at the moment: tasks that it froze for itself then stay frozen."""
+        """Returns whether the node is under resource pressure. Tasks frozen for that reason stay frozen meanwhile."""
         self.thaw_callback: Callable[[float, AllocationId], None] = lambda _now, _id: None
-        """Told of each that goes on."""
+        """Called for each task that has thawed."""
         self._timers.handle(thaw=self.return_cpu)
 
-    # --- what others ask
+    # --- Queries
 
     def can_freeze(self, local: LocalAllocation) -> bool:
-        """Whether a task may be frozen: only single batch tasks without a time limit."""
+        """Return whether a task can be frozen now. Only standalone batch tasks without a time limit qualify."""
         spec = local.allocation.spec
         return (
             _may_freeze(spec)
@@ -98,7 +106,7 @@ class PreemptionFreezer(NodePart):
         )
 
     def lending_below(self, tier: int) -> list[AllocationId]:
-        """Return the tasks below a tier that are frozen or soon will be, whose reserved CPU could be used."""
+        """Return the tasks below `tier` that are frozen or about to be, and whose reserved CPU can be lent."""
         return [
             id_
             for id_, task in self._frozen.items()
@@ -106,7 +114,7 @@ class PreemptionFreezer(NodePart):
         ]
 
     def cpu_owed(self) -> list[CpuOwed]:
-        """Return the frozen ones that wait for CPU, the next to go on first."""
+        """Return the CPU that each frozen task is waiting for, in the order in which the tasks thaw."""
         owed = []
         for task in sorted(self._all_frozen(), key=self._thaw_order):
             request = task.local.allocation.spec.request
@@ -115,17 +123,20 @@ class PreemptionFreezer(NodePart):
         return [task for task in owed if task.cpu_milli]
 
     def tiers(self) -> set[int]:
-        """Return the tiers of frozen tasks that have some of their CPU back, which a higher tier could take."""
+        """Return the tiers of frozen tasks that have regained some CPU, which a higher tier could take."""
         return {self._tier(task) for id_, task in self._frozen.items() if self._has_cpu(id_, task)}
 
     def grace_s(self, local: LocalAllocation) -> float:
-        """Return the grace for its end. A task thaws to end, and would then use CPU that is lent to another one."""
+        """Return the grace period for stopping a task.
+
+        It is 0 for a frozen task, which has to thaw in order to exit and would then use CPU that is lent out.
+        """
         task = self._frozen.get(local.allocation.id)
         lent = local.frozen_for is not None and (task is None or task.stage is not FreezeStage.THAWING)
         return 0.0 if lent else local.allocation.spec.stop_grace_s
 
     def condition(self, local: LocalAllocation) -> Condition:
-        """Return a task's condition, with the job that it is frozen for, and how often it was frozen."""
+        """Return a task's condition, including the job that it is frozen for and its freeze totals."""
         condition = (
             replace(local.condition, freeze_totals=local.freeze_totals)
             if local.freeze_totals is not None
@@ -135,13 +146,13 @@ class PreemptionFreezer(NodePart):
         if task is None:
             return condition
         if task.stage is FreezeStage.REQUESTED:
-            return replace(condition, frozen=False)  # reported once it is frozen, with the reason
+            return replace(condition, frozen=False)  # reported with its reason once the freeze is confirmed
         return replace(condition, frozen=True, frozen_for=local.frozen_for)
 
-    # --- what happens to them
+    # --- State changes
 
     def freeze(self, fx: Effects, ids: Iterable[AllocationId], leader: str, item: Preempt) -> None:
-        """Freeze these for a job; their CPU stays theirs until they are frozen."""
+        """Freeze tasks on behalf of a job. They retain their CPU until the freeze is confirmed."""
         for id_ in ids:
             local = self._allocations[id_]
             local.frozen_for = FrozenFor(item.job, self._job_policy.wall.unix_s(fx.now))
@@ -150,9 +161,9 @@ class PreemptionFreezer(NodePart):
             fx.act(FreezeContainer(id_, item.job))
 
     def freeze_lowest(self, fx: Effects, demand: Mapping[AllocationId, float], max_s: float) -> bool:
-        """Freeze a task of the lowest tier for this node's own need, for a limited time; return whether there is one.
+        """Freeze one lowest-tier task for up to `max_s` to relieve resource pressure. Return whether there was one.
 
-        The one that was frozen for the shortest time so far; of equal ones the one that wants most.
+        The task that has spent the least time frozen is chosen. Ties go to the highest value in `demand`.
         """
         candidates = [local for id_ in demand if (local := self._allocations[id_]).running and self.can_freeze(local)]
         tier = self._job_policy.tier
@@ -174,14 +185,17 @@ class PreemptionFreezer(NodePart):
         return True
 
     def on_started(self, fx: Effects, local: LocalAllocation) -> None:
-        """It runs, as far as a new agent knows: one that was to be frozen may be so, or not. Freeze it again."""
+        """Repeat a recorded freeze after an agent restart, because it may or may not have taken effect."""
         id_ = local.allocation.id
         if local.frozen_for is not None and id_ not in self._frozen:
             self._frozen[id_] = _FrozenTask(local, until_s=fx.now + REFREEZE_S)
             fx.act(FreezeContainer(id_, local.frozen_for.job, recovering=True))
 
     def on_frozen(self, fx: Effects, event: ContainerFrozen) -> LocalAllocation | None:
-        """It is frozen, and its CPU is free; or it can't be, and is not tried again. Return what has changed."""
+        """Handle the outcome of a freeze, and return the allocation if it is now frozen.
+
+        On success the task's CPU is released. After a failure the task is not frozen again.
+        """
         task = self._frozen.get(event.id)
         if task is None or task.stage is not FreezeStage.REQUESTED:
             return None
@@ -202,7 +216,7 @@ class PreemptionFreezer(NodePart):
         return task.local
 
     def on_thawed(self, fx: Effects, event: ContainerThawed) -> LocalAllocation | None:
-        """It goes on: there is nothing left to remember. Return what has changed."""
+        """Complete a thaw, and return the allocation if its state changed."""
         task = self._frozen.get(event.id)
         if task is None or task.stage is not FreezeStage.THAWING:
             return None
@@ -217,9 +231,10 @@ class PreemptionFreezer(NodePart):
         self._unfreezable.discard(local.allocation.id)
 
     def return_cpu(self, fx: Effects) -> None:
-        """Give back what is free, beside what is held for higher tiers: to the highest first, then to the eldest.
+        """Return free CPU to frozen tasks, except for CPU that is held for higher tiers.
 
-        Before anybody is told what is free, and whenever that, or what is held, may have changed.
+        The highest tier is served first, and within a tier the oldest freeze. Call this before reporting free capacity,
+        and whenever the free or held capacity may have changed.
         """
         if not self._frozen:
             self._timers.cancel(("thaw", None))
@@ -240,15 +255,17 @@ class PreemptionFreezer(NodePart):
             self._timers.cancel(("thaw", None))
 
     def _expire_pressure_freezes(self, fx: Effects) -> float:
-        """Let those go on that the node had frozen for itself, if it has enough again, or their time is over; return
-        when that is so for the next one."""
+        """Thaw tasks that were frozen for resource pressure if the pressure is over or their time has expired.
+
+        Return the next expiry time.
+        """
         frozen, under_pressure = [task for task in self._all_frozen() if not task.lends_cpu], self.is_under_pressure()
         for task in frozen:
             if not under_pressure or task.until_s <= fx.now:
                 self._thaw(fx, task)
         return min((task.until_s for task in frozen if task.stage is FreezeStage.FROZEN), default=inf)
 
-    # --- inside
+    # --- Internals
 
     def _all_frozen(self) -> list[_FrozenTask]:
         return [task for task in self._frozen.values() if task.stage is FreezeStage.FROZEN and task.local.live]
@@ -286,7 +303,7 @@ class PreemptionFreezer(NodePart):
         fx.act(ThawContainer(task.local.allocation.id))
 
     def _add_to_totals(self, fx: Effects, local: LocalAllocation) -> None:
-        """It is not frozen any more: only the number and the sum of its freezes are kept."""
+        """Add a completed freeze to the task's totals and clear its freeze record."""
         if local.frozen_for is not None:
             before = local.freeze_totals or FreezeTotals()
             duration_s = max(0.0, self._job_policy.wall.unix_s(fx.now) - local.frozen_for.since_unix_s)
@@ -298,6 +315,9 @@ class PreemptionFreezer(NodePart):
 
 
 def _may_freeze(spec: JobSpec) -> bool:
-    """A frozen task's time limit would run on, and the other members of a gang would wait for it on their CPU."""
+    """Return whether a job's tasks may be frozen.
+
+    A time limit would keep counting, and the other members of a gang would occupy their CPUs while they wait.
+    """
     standalone = spec.gang is None and not spec.request.get(WHOLE_NODE)
     return standalone and spec.kind is JobKind.BATCH and spec.time_limit_s is None and spec.request.cpu_milli > 0

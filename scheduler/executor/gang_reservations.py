@@ -1,8 +1,8 @@
-"""Capacity that a node reserves for members of gangs while their home waits for the others.
+"""Reserve capacity for gang members while their home node waits for the rest of the gang.
 
-Only for a moment, and in memory: nothing runs in it and nothing of it is durable. The home either has it turned into an
-allocation, or gives it back (by the attempt's number, so that a late message about an older attempt releases nothing),
-or lets it run out.
+A reservation is short-lived and exists only in memory. Nothing runs in it. The home node converts it into an
+allocation, releases it, or lets it expire. A release names the attempt, so a late message about an older attempt has no
+effect.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class _Reservation(NamedTuple):
 
 
 class GangReservations(NodePart):
-    """At most one for each task: that of its newest attempt."""
+    """The gang reservations of one node. Each task has at most one, for its newest attempt."""
 
     def __init__(self, node: NodeShared) -> None:
         super().__init__(node)
@@ -30,7 +30,7 @@ class GangReservations(NodePart):
         self._timers.handle(gang_reservation=self.on_expired)
 
     def reserve(self, fx: Effects, home: str, id_: AllocationId, claim: Claim, end_s: float, reserve_s: float) -> None:
-        """Reserve, or reserve for longer; what an older attempt has is to be released before."""
+        """Create or extend a reservation. The caller must first release that of any older attempt."""
         key = (id_.job, id_.index)
         if key not in self._reservations:
             self._reservations[key] = _Reservation(home, id_)
@@ -40,17 +40,17 @@ class GangReservations(NodePart):
         )
 
     def is_reserved(self, home: str, id_: AllocationId) -> bool:
-        """Whether capacity is reserved for this very attempt of that home."""
+        """Return whether capacity is reserved for exactly this attempt and home node."""
         return self._reservations.get((id_.job, id_.index)) == _Reservation(home, id_)
 
     def drop_older(self, home: str, id_: AllocationId) -> None:
-        """A newer attempt of the task is asked for: the older one's reservation is over."""
+        """Release the reservation of an attempt that `id_` supersedes."""
         reservation = self._reservations.get((id_.job, id_.index))
         if reservation is not None and reservation.home == home and reservation.id.attempt < id_.attempt:
             self.release(home, reservation.id)
 
     def release(self, home: str, id_: AllocationId) -> bool:
-        """Release what this very attempt has; return whether it had any."""
+        """Release the reservation of exactly this attempt, and return whether there was one."""
         if not self.is_reserved(home, id_):
             return False
         del self._reservations[(id_.job, id_.index)]
@@ -59,7 +59,7 @@ class GangReservations(NodePart):
         return True
 
     def on_expired(self, fx: Effects, id_: AllocationId) -> None:
-        """The home took too long."""
+        """Release a reservation that the home node did not use in time."""
         reservation = self._reservations.get((id_.job, id_.index))
         if reservation is not None and reservation.id == id_:
             self.release(reservation.home, id_)

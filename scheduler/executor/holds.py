@@ -1,4 +1,4 @@
-"""Keeps capacity of this node free for the best-ranked waiting jobs, as the queue leader orders."""
+"""Keep capacity on this node free for the highest-ranked pending jobs, as directed by the queue leader."""
 
 from __future__ import annotations
 
@@ -16,19 +16,21 @@ from scheduler.placement.fit import fits
 
 @dataclass(slots=True)
 class _Hold:
-    """A hold on this node. `started`: the newest attempt of its job that has capacity here."""
+    """A hold on this node."""
 
     hold: HoldCapacity
     shadow_s: float
     until_s: float
     started_attempt: int = 0
+    """The newest attempt of the job that has received capacity here."""
 
 
 class NodeHolds:
-    """The holds on one node: one for each job, the newest of the newest leader.
+    """The holds on one node. Each job has at most one: the latest from the newest queue leader.
 
-    An ended hold is kept for its time to live, so that a late older message can't renew it. While ranks change, many
-    holds end each second, so ended ones are kept apart and only looked at when their time is up.
+    A released hold stays as a tombstone for its time to live, so that a delayed older message cannot revive it. Many
+    holds are released each second while ranks change, so tombstones are stored separately and are scanned only when
+    they expire.
     """
 
     def __init__(self, config: SchedulerConfig) -> None:
@@ -40,7 +42,7 @@ class NodeHolds:
         return [job for job, entry in self._holds.items() if entry.until_s > now]
 
     def cpu_above(self, now: float, tier: int) -> int:
-        """Return how much CPU is held for jobs of higher tiers than this."""
+        """Return the CPU that is held for jobs above `tier`, in millicores."""
         return sum(
             entry.hold.amount.cpu_milli
             for entry in self._holds.values()
@@ -48,11 +50,11 @@ class NodeHolds:
         )
 
     def next_expiry_s(self, now: float) -> float:
-        """Return when the next hold ends, unless it is renewed; infinity: there is none."""
+        """Return the time at which the next hold expires unless renewed, or infinity if there is none."""
         return min((entry.until_s for entry in self._holds.values() if entry.until_s > now), default=inf)
 
     def on_hold_capacity(self, now: float, hold: HoldCapacity) -> None:
-        """Hold what a leader orders, unless a newer order came before it."""
+        """Apply a hold from the queue leader, unless a newer one has already arrived."""
         self._expire(now)
         existing = self._holds.get(hold.job) or self._tombstones.get(hold.job)
         if existing is not None:
@@ -69,13 +71,13 @@ class NodeHolds:
         (self._holds if entry.hold.amount != NOTHING else self._tombstones)[entry.hold.job] = entry
 
     def on_new_epoch(self, now: float, epoch: int, within_s: float) -> None:
-        """A new leader has begun: what it does not renew within that time ends."""
+        """Make the holds of earlier queue leaders expire after `within_s`, unless the new leader renews them."""
         for entry in (*self._holds.values(), *self._tombstones.values()):
             if entry.hold.epoch < epoch:
                 entry.until_s = min(entry.until_s, now + within_s)
 
     def on_started(self, job: int, attempt: int) -> None:
-        """This attempt of the job has its capacity here: nothing more is held for it."""
+        """Release a job's hold because `attempt` has received its capacity here."""
         entry = self._holds.get(job) or self._tombstones.get(job)
         if entry is not None:
             entry.started_attempt = max(entry.started_attempt, attempt)
@@ -83,7 +85,7 @@ class NodeHolds:
             self._store(entry)
 
     def on_home_unreachable(self, node: str) -> None:
-        """A home is out of reach: its jobs can't start."""
+        """Drop the holds of an unreachable home node, whose jobs cannot start."""
         for holds in (self._holds, self._tombstones):
             for job in [job for job, entry in holds.items() if entry.hold.owner == node]:
                 del holds[job]
@@ -99,11 +101,15 @@ class NodeHolds:
         need: Resources,
         free: Resources,
     ) -> HoldCapacity | None:
-        """Return a hold that keeps `need` from starting in `free` now, or None.
+        """Return a hold that prevents a task that needs `need` from starting in `free` now, or None.
 
-        Those of a worse rank bind nobody; neither do the asker's own (a lost withdrawal must not starve it), nor those
-        before whose shadow time the job is over by its estimate, nor those that the leader knew of when it gave the
-        order (epoch, go): the message that they are over may be late.
+        These holds are ignored:
+
+        - Holds for the same job, or for jobs that do not outrank it.
+        - Holds of the requesting home node, so that a lost withdrawal cannot starve that node.
+        - Holds whose shadow time is after the task's estimated end (backfill).
+        - Holds that the queue leader issued before this placement, whose (epoch, go) is `leader_position`. The leader
+          has accounted for them, and the message that releases them may be delayed.
         """
         self._expire(now)
         end_s = now + estimate_s

@@ -1,11 +1,11 @@
-"""Tells every node which containers of services run here, where they are reached, and whether they are ready.
+"""Announce this node's service instances, their addresses and their readiness to every node.
 
-What others do with it (names, published ports, rollouts) they do from what they heard last, so nobody has to ask when
-an instance comes or goes, and nothing hangs on the node that keeps the service. An instance that is to end is told as
-leaving first, and is stopped a little later, so that requests end and nobody sends new ones.
+Other nodes base DNS, published ports and rollouts on the latest announcement. They therefore need no query when an
+instance starts or stops, and they do not depend on the service's controller. An instance is announced as leaving
+shortly before it is stopped, so that in-flight requests complete and no new ones arrive.
 
-After a restart of the agent its containers are told of again only once it is known how each of them is: until then the
-others go on with what they knew.
+After an agent restart, a service's instances are announced only when the state of each is known. Until then the other
+nodes use the previous announcement.
 """
 
 from __future__ import annotations
@@ -23,11 +23,14 @@ from scheduler.model.task import Allocation, AllocationId
 from scheduler.settings.shared import Component, Shared
 
 ALL = ""
-"""Stands for all instances announced before this start of the agent."""
+"""The service key that stands for all instances announced before this agent started."""
 
 
 class InstanceAnnouncer(Component):
-    """For one node. `peers` returns the other nodes that understand services."""
+    """Announces the service instances of one node.
+
+    `peers` returns the other nodes that support services.
+    """
 
     def __init__(self, shared: Shared, allocations: Mapping[AllocationId, LocalAllocation]) -> None:
         super().__init__(shared)
@@ -41,16 +44,16 @@ class InstanceAnnouncer(Component):
         self._messages = self._retransmitter("instances", self._send_pending)
         self.peers: Callable[[], list[str]] = list
 
-    # --- what the executing node tells
+    # --- Notifications from the executor
 
     def on_restored(self, local: LocalAllocation) -> None:
-        """It may run since before this life of the agent."""
+        """Register an allocation from before the agent's restart, whose state is not confirmed yet."""
         if local.allocation.spec.service is not None:
             self._unconfirmed.add(local.allocation.id)
             self.on_changed(local)
 
     def on_changed(self, local: LocalAllocation) -> None:
-        """It came, started, is well or unwell, leaves, or has ended."""
+        """Note that an allocation was admitted, started, changed health, began to stop or finished."""
         allocation = local.allocation
         if allocation.spec.service is None:
             return
@@ -65,17 +68,17 @@ class InstanceAnnouncer(Component):
         self._dirty[key] = None
 
     def linger_s(self, local: LocalAllocation) -> float:
-        """Return how long an instance that is to end should run on, as it may be answering a request."""
+        """Return how long to delay stopping an instance, because it may be serving a request."""
         serves = local.allocation.spec.service is not None and _state(local) is InstanceState.READY
         return SITE_LINGER_S if serves and not local.unhealthy else 0.0
 
     def of_service(self, key: str) -> list[AllocationId]:
         return list(self._by_service.get(key, ()))
 
-    # --- telling the others
+    # --- Announcements
 
     def on_peer(self, node: str) -> None:
-        """A node came up, or can be told from now on: it may know nothing."""
+        """Send all announcements to a node that has come up or has just become able to receive them."""
         for key in self._announced:
             self._messages.send(node, key)
 
@@ -129,7 +132,7 @@ def _key(allocation: Allocation) -> str:
 
 
 def _is_state_known(local: LocalAllocation) -> bool:
-    """Whether it is known how a container is that was found running."""
+    """Return whether the health of a container that was found running is known."""
     has_verdict = local.condition.health in (HealthState.HEALTHY, HealthState.UNHEALTHY)
     return local.running and (has_verdict or not is_checked(local.allocation.spec, local.condition))
 
@@ -143,7 +146,7 @@ def _state(local: LocalAllocation) -> InstanceState:
 
 
 def _instance(local: LocalAllocation) -> Instance | None:
-    """Return what to announce of a container; None for one that no other node needs to know any more."""
+    """Return the announcement for a container, or None if other nodes no longer need it."""
     allocation, member, state = local.allocation, local.allocation.spec.service, _state(local)
     if member is None or local.result is not None or (state is InstanceState.LEAVING and not local.running):
         return None

@@ -1,7 +1,7 @@
-"""Sends the queue leader this node's newest report, and the orders it has answered, without waiting for gossip.
+"""Send this node's latest report and placement outcomes directly to the queue leader.
 
-They are repeated until the leader acknowledges them, because capacity that it does not know of stays empty while jobs
-wait. Gossip is the fallback. Owns the updates not acknowledged yet, not the content of reports.
+Updates are retransmitted until the leader acknowledges them, because capacity that the leader has not seen stays idle
+while jobs wait. Gossip is the fallback. This module tracks unacknowledged updates and does not build reports.
 """
 
 from __future__ import annotations
@@ -14,11 +14,14 @@ from scheduler.model.messages import DirectiveProcessed, GangMemberEnded
 from scheduler.settings.shared import Component, Shared
 
 _Update = DirectiveProcessed | GangMemberEnded | None
-"""The outcome of an order or of a gang's member, which the newest report includes. None: only the report."""
+"""A placement outcome or gang member exit that the latest report reflects. None stands for the report alone."""
 
 
 class LeaderUpdates(Component):
-    """`send_report` sends the newest report to a node and returns its sequence."""
+    """The unacknowledged updates for the queue leader.
+
+    `send_report` sends the latest report to a node and returns its sequence number.
+    """
 
     def __init__(self, shared: Shared, send_report: Callable[[Effects, str], int]) -> None:
         super().__init__(shared)
@@ -26,15 +29,17 @@ class LeaderUpdates(Component):
         self._sent: dict[_Update, int] = {}
         self._leader = shared.view.leader
         self.on_local_member_ended: Callable[[Effects, GangMemberEnded], None] = lambda _fx, _ended: None
-        """Our own leader has to know of it before its next pass, in the same event: it sees the capacity already."""
+        """Notifies a queue leader on this node within the same event, because its next pass already sees the
+        capacity.
+        """
         self._updates = self._retransmitter("leader_updates", self._send_pending, QUICK_RETRY_S)
 
     def queue_report(self) -> None:
-        """The leader is to know the newest report."""
+        """Queue the latest report for the leader."""
         self._send(None)
 
     def acknowledge_placement(self, fx: Effects, epoch: int, go: int, count: int) -> None:
-        """Tell the leader how many tasks of its order the newest report accounts for."""
+        """Notify the leader that the latest report accounts for `count` tasks of one of its placements."""
         answered = DirectiveProcessed(epoch, go, count)
         if self._view.leader == self._me:
             fx.send(self._me, answered)
@@ -42,20 +47,20 @@ class LeaderUpdates(Component):
             self._send(answered)
 
     def gang_member_ended(self, fx: Effects, ended: GangMemberEnded) -> None:
-        """The leader is to know that the newest report shows a part of the capacity that an ending gang frees."""
+        """Notify the leader that the latest report includes part of the capacity that a finishing gang releases."""
         if self._view.leader == self._me:
             self.on_local_member_ended(fx, ended)
         else:
             self._send(ended)
 
     def on_report_ack(self, leader: str, sequence: int) -> None:
-        """The leader knows the report of that sequence, and what was sent with it or before."""
+        """Stop retransmitting the updates that were sent with report `sequence` or earlier."""
         for update in [update for update, sent in self._sent.items() if sent <= sequence]:
             del self._sent[update]
             self._updates.acknowledge(leader, update)
 
     def on_up(self, node: str) -> None:
-        """A node is back; if it leads, it is sent again what it did not acknowledge."""
+        """Resend the unacknowledged updates if the node that is reachable again is the leader."""
         self._updates.resend_all(node)
 
     def flush(self, fx: Effects) -> None:
@@ -68,7 +73,7 @@ class LeaderUpdates(Component):
             self._updates.send(self._view.leader, update)
 
     def _follow_leader(self) -> None:
-        """Another node leads: it asks for what it needs."""
+        """Discard the pending updates if the leader has changed. A new leader requests the state that it needs."""
         if self._leader != self._view.leader:
             self._updates.forget(self._leader)
             self._sent.clear()

@@ -1,8 +1,8 @@
-"""Learns how this node's tasks use CPU and memory: takes samples, stores the results and shares them with other nodes.
+"""Learn how this node's tasks use CPU and memory, persist the model and share it with other nodes.
 
-Samples of some minutes are one step of learning (`overcommit/`). After each step everything learnt goes to the ledger,
-so that a restarted agent can go on with it. Now and then a digest is gossiped, for new nodes and for nodes that will
-run similar tasks.
+The samples of a few minutes form one learning step (see `overcommit/`). After each step the whole model is written to
+the ledger, so that a restarted agent can continue with it. A digest is gossiped occasionally for new nodes and for
+nodes that will run similar tasks.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ from scheduler.settings.shared import Component, Shared
 ROW = "node"
 DIGESTS_PER_HOUR = 32
 DEFAULT_STEP_S = 300.0
-"""Where steps are shorter, a node's hours and days are, too."""
+"""The default length of a step. With shorter steps, the model's hours and days shrink in proportion."""
 
 
 class TaskNeed(NamedTuple):
-    """The most CPU and memory that a task used, in means of some minutes, since it is known."""
+    """The peak CPU and memory use of a task, averaged over a few minutes, and how long it has been observed."""
 
     allocation: Allocation
     most: Resources
@@ -56,7 +56,7 @@ def permission_of(config: SchedulerConfig) -> OvercommitPolicy:
 
 
 class _Step:
-    """What the tasks wanted in one step so far: by key the sum of cores, the number of samples, the most memory."""
+    """The samples of one learning step. Stores the sum of cores, the sample count and the peak memory per task."""
 
     def __init__(self, step_number: int) -> None:
         self.step_number = step_number
@@ -87,8 +87,11 @@ class UsageLearning(Component):
             restore_history(self.overcommit, value)
 
     def on_measured(self, fx: Effects, event: ResourcesMeasured) -> bool | None:
-        """Take a sample; the first of a new step ends the one before. Return whether tasks wanted more CPU than there
-        is, of what they asked for; None if that was not sampled."""
+        """Record a sample. The first sample of a new step completes the previous step.
+
+        Return whether the tasks' CPU demand within their requests exceeded the capacity, or None if tasks were not
+        sampled.
+        """
         self.overcommit.swap_bytes = event.swap_bytes
         if event.tasks is None:
             return None
@@ -103,7 +106,7 @@ class UsageLearning(Component):
         return overloaded
 
     def needs(self, allocations: Mapping[AllocationId, LocalAllocation]) -> Iterator[TaskNeed]:
-        """Yield what each running task was seen to need."""
+        """Yield the observed peak usage of each running task."""
         for id_, local in allocations.items():
             seen = self.overcommit.memory.tasks.get(str(id_))
             if local.running and local.live and seen is not None:
@@ -111,11 +114,11 @@ class UsageLearning(Component):
                 yield TaskNeed(local.allocation, Resources(cpu_milli, round(seen.peak)), seen.steps * DEFAULT_STEP_S)
 
     def on_gossip(self, value: bytes) -> None:
-        """Another node says how such tasks behave; BadMessage."""
+        """Merge another node's usage digest into the model. Raises BadMessage if it is malformed."""
         self._peer_digests.merge(self.overcommit, decode_digest(value))
 
     def _demand_milli(self, tasks: Iterable[TaskUse]) -> float:
-        """The CPU that tasks wanted, up to their requests. What they use beyond that is never promised."""
+        """Return the tasks' CPU demand, capped at their requests. Use beyond a request is never guaranteed."""
         requested = self.overcommit.requested_milli
         return sum(min(requested(str(each.id)), each.wanted_milli) for each in tasks)
 
@@ -126,7 +129,7 @@ class UsageLearning(Component):
         self.overcommit.learn(step.step_number, uses, allocatable, step.overloaded_samples / step.samples)
         self._capacity.changed = True
         fx.put(LEARNED, ROW, encode_history(self.overcommit))
-        # A few nodes' digests are enough for all, and not all nodes should gossip one at once.
+        # Digests from a few nodes are enough, and the nodes should not all gossip at the same time.
         period = STEPS_PER_HOUR * -(-self._view.alive_count // DIGESTS_PER_HOUR)
         if (step.step_number + self._number) % period == 0 and (digest := encode_digest(self.overcommit)) is not None:
             fx.act(Publish(GOSSIP_KEY, digest, load=True))

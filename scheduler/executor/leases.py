@@ -1,4 +1,4 @@
-"""Runs jobs marked `single` on this node only while it holds a lease for them."""
+"""Run tasks of jobs marked `single` only while this node holds a lease for them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ FIRST_LEASE_S = 10.0
 
 
 class LeaseHolder(Component):
-    """For one node: starts tasks that have a lease, and renews leases in good time."""
+    """Acquires and renews the leases of one node, and starts each task when its first lease arrives."""
 
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
@@ -22,19 +22,22 @@ class LeaseHolder(Component):
         self._until: dict[AllocationId, float] = {}
 
     def acquire(self, fx: Effects, allocation: Allocation) -> None:
-        """Admitted (or found after a restart): start it as soon as it has a lease."""
+        """Request a lease for an admitted or restored allocation. The task starts when the lease is granted."""
         self._allocations[allocation.id] = allocation
         self._since[allocation.id] = fx.now
         self._request(fx, allocation.home, [allocation.id])
         self._timers.set_if_unset(("lease_requests", None), fx.now + self._renewal_interval_s)
 
     def release(self, id_: AllocationId) -> None:
-        """It has ended, or is not to start any more."""
+        """Stop requesting leases for an allocation that has finished or must no longer start."""
         for table in (self._allocations, self._since, self._until):
             table.pop(id_, None)
 
     def on_lease_grant(self, fx: Effects, home: str, lease: LeaseGrant) -> None:
-        """The home's grant counts from the moment we asked. One asked for before this boot is void: so is its clock."""
+        """Apply a lease grant, which counts from the time of the request.
+
+        A grant that was requested before this boot is ignored, because its clock reading is no longer valid.
+        """
         if lease.boot_epoch != self._boot_epoch:
             return
         until_s = lease.clock_s + lease.lease_s
@@ -46,7 +49,10 @@ class LeaseHolder(Component):
             self._until[id_] = until_s
 
     def on_timer(self, fx: Effects) -> list[AllocationId]:
-        """Ask for all again; return those that have waited too long for their first lease: others need the capacity."""
+        """Request all leases again, and return the allocations whose first lease has timed out.
+
+        The caller fails those allocations, because other tasks need the capacity.
+        """
         homes: dict[str, list[AllocationId]] = {}
         for id_, allocation in self._allocations.items():
             homes.setdefault(allocation.home, []).append(id_)
@@ -58,7 +64,7 @@ class LeaseHolder(Component):
         return [id_ for id_, since_s in self._since.items() if id_ not in self._until and fx.now > since_s + timeout_s]
 
     def on_up(self, fx: Effects, home: str) -> None:
-        """A home is back: what it did not answer is asked again at once."""
+        """Repeat the lease requests to a home node that is reachable again."""
         self._request(fx, home, [id_ for id_, each in self._allocations.items() if each.home == home])
 
     @property

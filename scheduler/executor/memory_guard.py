@@ -1,16 +1,22 @@
-"""Keeps this node's memory from running out, so that nobody is killed for what others take.
+"""Keep this node from running out of memory, so that no task is killed for another task's usage.
 
-Only tasks that may exceed their request can take memory from others. While such a task runs, it is held to what it has
-plus a share of what is free, and one share is always left over. So whatever these tasks do together, each meets its own
-bound before the node's memory ends, and only that task is killed. The kernel keeps the bounds, also while no agent
-runs. Sites have one share together, all of which each may take: they are many, seldom grow at once, and a page takes
-its memory sooner than anybody could look. If they do grow at once, the kernel ends who is furthest above his request.
+Only *burstable* tasks, whose limit exceeds their request, can take memory from others. Each is capped at its current
+usage plus a share of the free memory, and one share is always left unassigned. Whatever these tasks do together, each
+reaches its own cap before the node runs out, and only that task is killed. The kernel enforces the caps even while no
+agent is running.
 
-Sleeping sites leave first. When little memory is left without them, no task may grow beyond its request. When nearly
-nothing is left, one has to leave, which `relief.py` chooses. If none took too much, a batch task of the lowest tier is
-frozen first. Each step is an event.
+All sites have one common share, and each may use all of it. Sites are numerous, rarely grow at the same time, and a
+page request allocates memory faster than the guard can poll. If they do grow together, the kernel kills the one that is
+furthest above its request.
 
-The agent measures memory often while `guarded` names any tasks. Does not know control groups.
+Under pressure the guard escalates, and emits an event for each step:
+
+- Sleeping sites give up their memory first.
+- If memory is still low, no task may grow beyond its request.
+- If memory is nearly exhausted, `relief.py` chooses a task to stop. If no task exceeds its request, a batch task of the
+  lowest tier is frozen first.
+
+The agent measures memory frequently while `guarded` returns any tasks. This module does not access control groups.
 """
 
 from __future__ import annotations
@@ -42,21 +48,24 @@ from scheduler.model.task import AllocationId, Result
 from scheduler.overcommit.relief import choose_victim
 
 LOW_FREE, CRITICAL_FREE = 0.1, 0.03
-"""Shares of the allocatable memory: with less free than the first no task may grow beyond its request, with less than
-the second one has to leave.
+"""Thresholds for free memory, as fractions of allocatable memory.
+
+Below the first, no task may grow beyond its request. Below the second, a task is stopped.
 """
 LOW_STALL, CRITICAL_STALL = 0.2, 0.5
-"""Shares of the time in which everything waited for memory: as bad as having little, or nothing."""
+"""Fractions of time in which all tasks were stalled on memory. They count as low and critical memory, respectively."""
 CAP_TOLERANCE, HEADROOM_TOLERANCE = 16, 4
-"""Smaller changes of a bound are left out: below 1/SAME of it while no task may grow, otherwise below 1/PART of the
-room that it leaves its task."""
+"""Divisors for the smallest cap change that is applied.
+
+Under pressure the first divides the cap. Otherwise the second divides the task's headroom.
+"""
 UNKNOWN = -1
-"""A bound that a former agent may have set."""
+"""Marks a cap that a previous agent may have set."""
 SITES = "sites"
-"""Stands for all of them where free memory is shared out."""
+"""The key that represents all sites when free memory is divided."""
 OVER_REQUEST_GRACE_S, EVICTION_GRACE_S = 0.0, 2.0
 FREEZE_MAX_S = 30.0
-"""How long a task is frozen at most, so that others can leave meanwhile."""
+"""Maximum duration of a freeze, which gives other tasks time to exit."""
 
 
 class MemoryGuard(NodePart):
@@ -69,27 +78,34 @@ class MemoryGuard(NodePart):
         self._stop_task = stop_task
         self._free_bytes: int | None = None
         self._caps: dict[AllocationId, tuple[int, bool]] = {}
-        """By running task that may exceed its request: how much it may have (0: its limit), and whether it is killed
-        for more."""
+        """For each running burstable task: its cap in bytes (0 for its own limit), and whether exceeding the cap kills
+        it.
+        """
         self._sizes: dict[AllocationId, int] = {}
         self._sites: set[AllocationId] = set()
         self._throttled: set[AllocationId] = set()
         self._has_frozen = False
         self._is_low = False
 
-    # --- what others ask
+    # --- Queries
 
     @property
     def under_pressure(self) -> bool:
-        """Whether no task may grow beyond its request. When no task is left that could, memory is no longer watched."""
+        """Whether tasks are currently prevented from growing beyond their requests.
+
+        This is false when no remaining task could take others' memory, because memory is then no longer monitored.
+        """
         return self._is_low and (
             self._is_overcommitted
             or any(each.running and _is_burstable(each.allocation.spec) for each in self._allocations.values())
         )
 
     def guarded(self) -> list[AllocationId]:
-        """Return the tasks that could take others' memory: those allowed more than their request, or all on an
-        overcommitted node, but for sleeping sites, which take nothing; else one of these, if there is any."""
+        """Return the tasks whose memory must be monitored.
+
+        These are the burstable tasks, or all tasks if memory is overcommitted. Sleeping sites cannot grow and are
+        excluded. If that leaves no task, the longest-sleeping site is returned, if any.
+        """
         overcommitted = self._is_overcommitted
         guarded = [
             id_
@@ -99,13 +115,13 @@ class MemoryGuard(NodePart):
         return guarded or self._sleeping_sites.longest_asleep()
 
     def annotate_result(self, local: LocalAllocation, result: Result) -> Result:
-        """Return a task's result, marked if it was killed because the node ran short of memory."""
+        """Return a task's result, annotated if the task was killed because the node was low on memory."""
         id_ = local.allocation.id
         cap, _ = self._caps.get(id_, (0, False))
         if local.eviction_reason and local.unhealthy:
             return replace(result, oom_killed=True)
         if local.eviction_reason:
-            # Without an exit code homes of the first release start it again, too.
+            # Omit the exit code, so that home nodes on the first release also restart the task.
             return replace(result, unfit=True, error=local.eviction_reason, exit_code=None, signal=None)
         if result.oom_killed and cap > 0:
             available, requested = _format_sizes(cap, local.allocation.spec.request.memory_bytes)
@@ -116,17 +132,17 @@ class MemoryGuard(NodePart):
             )
         return result
 
-    # --- what happens
+    # --- Events
 
     def on_restored(self, local: LocalAllocation) -> None:
-        """A former agent may have held it to something."""
+        """Record that a previous agent may have set a cap on the task."""
         if _is_burstable(local.allocation.spec):
             self._caps[local.allocation.id] = UNKNOWN, False
 
     def on_started(self, fx: Effects, local: LocalAllocation) -> None:
-        """It runs: from its first moment it has no more than its share of what is left. The next look sees to others'.
+        """Cap a newly started task at its share of the free memory. The next measurement adjusts the other tasks.
 
-        What was set up for others may still hold it to what these might have.
+        A reused container may still have the cap of an earlier task.
         """
         id_, spec = local.allocation.id, local.allocation.spec
         if _is_burstable(spec):
@@ -138,7 +154,7 @@ class MemoryGuard(NodePart):
             self._cap(fx, id_, max(spec.request.memory_bytes, self._sizes.get(id_, 0)), share)
 
     def on_updated(self, fx: Effects, local: LocalAllocation) -> None:
-        """Its limits were changed, or could not be: its present bound is not known."""
+        """Reset a task's cap after an attempt to change its limits, which leaves the current cap unknown."""
         id_ = local.allocation.id
         cap_bytes, _ = self._caps.pop(id_, (0, False))
         self._sites.discard(id_)
@@ -173,7 +189,7 @@ class MemoryGuard(NodePart):
         elif free < CRITICAL_FREE * allocatable or event.stalled > CRITICAL_STALL:
             self._relieve(fx, used)
 
-    # --- inside
+    # --- Internals
 
     @property
     def _is_overcommitted(self) -> bool:
@@ -184,16 +200,16 @@ class MemoryGuard(NodePart):
 
     @property
     def _free(self) -> int:
-        """The free memory. Before the first look: what is not promised to any task."""
+        """The free memory in bytes. Before the first measurement, this is the uncommitted memory."""
         if self._free_bytes is not None:
             return self._free_bytes
         return max(0, self._capacity.allocatable.memory_bytes - self._capacity.committed.memory_bytes)
 
     def _shares(self, burstable: Mapping[AllocationId, int]) -> dict[AllocationId, int]:
-        """Return by how much each task may grow until the next look, so that one such share stays free.
+        """Return how many bytes each task may grow until the next measurement, leaving one share unassigned.
 
-        The shares are equal, except that tasks which have just grown get more: a single one gets about half of
-        everything.
+        The shares are equal, except that tasks that have just grown get more. A single growing task gets about half of
+        the total.
         """
         consumers: dict[AllocationId, Hashable] = {id_: SITES if id_ in self._sites else id_ for id_ in burstable}
         grown: Counter[Hashable] = Counter()
@@ -206,7 +222,7 @@ class MemoryGuard(NodePart):
         return {id_: distributable * weights[consumer] // total_weight for id_, consumer in consumers.items()}
 
     def _cap(self, fx: Effects, id_: AllocationId, base_bytes: int, share_bytes: int) -> None:
-        """Bound a task's memory, unless that is above its limit. Small changes are left out."""
+        """Cap a task's memory, or remove the cap if it would exceed the task's limit. Small changes are skipped."""
         size_bytes = base_bytes + share_bytes
         if size_bytes >= _limit_bytes(self._allocations[id_].allocation.spec):
             size_bytes = 0
@@ -239,7 +255,7 @@ class MemoryGuard(NodePart):
             )
 
     def _relieve(self, fx: Effects, used: Mapping[AllocationId, int]) -> None:
-        """Choose a task that has to leave. One after the other, because each may be enough."""
+        """Choose a task and stop it. Only one is stopped at a time, because that may be enough."""
         if any(each.eviction_reason and each.result is None for each in self._allocations.values()):
             return
         live = ((self._allocations[id_], size) for id_, size in used.items())
@@ -265,8 +281,9 @@ class MemoryGuard(NodePart):
             )
 
     def _freeze(self, fx: Effects, used: Mapping[AllocationId, int]) -> bool:
-        """Once in each shortage, freeze the task of the lowest tier that may still grow most; return whether there was
-        one.
+        """Freeze the lowest-tier task that can still grow the most, once per shortage.
+
+        Return whether a task was frozen.
         """
         if self._has_frozen:
             return False

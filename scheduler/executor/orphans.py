@@ -1,7 +1,8 @@
-"""Finds tasks whose home no longer knows them, because its ledger was lost or replaced by an older one.
+"""Track orphans: tasks whose home node has no record of them because its ledger was lost or restored from a backup.
 
-They run on, and their ends are kept, for the ledger that knows them may return; then its home hears of them as if
-nothing had been. Those that nobody claims for long enough are ended. May not know why the home began anew.
+Orphans continue to run and their results are retained, because the original ledger may return. In that case reporting
+to the home node resumes as usual. Orphans that are not claimed within the grace period are stopped. The cause of the
+ledger change does not matter here.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ ORPHANED_REASON = "restarted with no record of this task"
 
 
 class Orphans(Component):
-    """The orphans on one node. `allocations` are the executor's, and only read here."""
+    """The orphans on one node. `allocations` belongs to the executor and is not modified here."""
 
     def __init__(self, shared: Shared, allocations: Mapping[AllocationId, LocalAllocation]) -> None:
         super().__init__(shared)
@@ -34,12 +35,13 @@ class Orphans(Component):
         return id_ in self._ids
 
     def is_claimed(self, allocation: Allocation) -> bool:
-        """Whether its home, as far as it says, is the one that gave out the job's id."""
+        """Return whether the home node's published timelines include the one that issued the allocation's job ID."""
         return is_responsible_for(self._view.timelines(allocation.home), allocation.timeline, allocation.id.job)
 
     def reconcile(self, fx: Effects, home: str) -> tuple[list[AllocationId], list[AllocationId]]:
-        """Compare the allocations here with the timelines that a home knows; return those it has lost, and those it has
-        again.
+        """Compare the local allocations with a home node's timelines.
+
+        Return the newly orphaned and the reclaimed IDs.
         """
         lost, regained = [], []
         for id_, local in self._allocations.items():
@@ -61,7 +63,7 @@ class Orphans(Component):
         return lost, regained
 
     def _emit_events(self, fx: Effects, home: str, ids: tuple[AllocationId, ...], grace_s: float | None) -> None:
-        """Send one event for each job, as they may have different owners."""
+        """Emit one event per job, because the jobs may have different owners."""
         by_job: dict[int, list[AllocationId]] = {}
         for id_ in ids:
             by_job.setdefault(id_.job, []).append(id_)
@@ -85,6 +87,6 @@ class Orphans(Component):
         return [id_ for id_ in self._ids if id_.job == job and self._allocations[id_].result is None]
 
     def counts(self) -> tuple[tuple[str, int], ...]:
-        """Return how many run, by home, as a report tells it."""
+        """Return the number of running orphans per home node, for the node's report."""
         running = Counter(home for id_, home in self._ids.items() if self._allocations[id_].result is None)
         return tuple(running.most_common(HOMES_REPORTED_MAX))

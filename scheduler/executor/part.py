@@ -1,6 +1,6 @@
-"""What the parts of the executing node have in common, beside what all parts of a scheduler have.
+"""State and helpers shared by the components of the executor.
 
-The guards of memory and CPU also share what a task would lose if it had to go, and the events about it.
+The helpers let the memory and CPU guards estimate the cost of evicting a task and emit events about it.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from scheduler.settings.job_policy import JobPolicy
 from scheduler.settings.shared import Component, Shared
 
 StopTaskCallback = Callable[[Effects, LocalAllocation, str, float], None]
-"""Stops a task, with a reason and a grace in seconds."""
+"""A callback that stops a task, given a reason and a grace period in seconds."""
 
 
 class NodeShared(NamedTuple):
-    """`allocations` are the executor's: the others only read them."""
+    """The state shared by the executor's components. Only the executor modifies `allocations`."""
 
     shared: Shared
     capacity: NodeCapacity
@@ -35,6 +35,8 @@ class NodeShared(NamedTuple):
 
 
 class NodePart(Component):
+    """Base class for components of the executor."""
+
     def __init__(self, node: NodeShared) -> None:
         super().__init__(node.shared)
         self._capacity, self._reporter = node.capacity, node.reporter
@@ -44,7 +46,7 @@ class NodePart(Component):
 def eviction_candidate(
     now: float, local: LocalAllocation, job_policy: JobPolicy, excess_bytes: float = 0.0
 ) -> EvictionCandidate:
-    """Return a task as `choose_victim` sees it: it would lose all that it has run, on the cores it asked for."""
+    """Describe a task for `choose_victim`. Eviction loses its whole run time on the cores that it requested."""
     allocation, spec = local.allocation, local.allocation.spec
     ran_s = max(0.0, job_policy.wall.unix_s(now) - local.started_unix_s)
     restartable = spec.kind is JobKind.BATCH and spec.gang is None and spec.on_lost is OnLost.REQUEUE

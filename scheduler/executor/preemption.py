@@ -1,10 +1,12 @@
-"""Preempts tasks on this node when the queue leader asks for capacity, and reports what could be preempted.
+"""Preempt tasks on this node at the queue leader's request, and report the preemptible capacity.
 
-The node chooses among its own tasks: the lowest tiers first, then the youngest, and no more than needed. It asks their
-homes, which decide and stop them. If the settings say so, it freezes them without asking, as they lose nothing
-(`freezing.py`). Nothing is done unless capacity is held here for the waiting job, so that no other job gets it. A task
-stays if it has run for less than `run_min_s`, if its home is out of reach or declined a short while ago, or if it can't
-be frozen where others are.
+The node chooses the victims itself: lowest tier first, then youngest first, and no more than necessary. It sends a
+request to their home nodes, which decide whether to stop them. In freeze mode it freezes them without a request,
+because they lose no work (see `freezing.py`).
+
+Preemption happens only while capacity is held here for the pending job, so that no other job takes it. A task is exempt
+if it has run for less than `run_min_s`, if its home node is unreachable or recently declined, or if it cannot be frozen
+in freeze mode.
 """
 
 from __future__ import annotations
@@ -26,18 +28,18 @@ from scheduler.placement.fit import fits
 
 TIERS_REPORTED_MAX = 8
 SCAN_INTERVAL_S = 0.1
-"""The pause between searches for preemptible tasks, as each takes a millisecond with 500 containers."""
+"""Minimum interval between scans for preemptible tasks. A scan takes a millisecond with 500 containers."""
 DECLINE_BACKOFF_S = 60.0
-"""A task whose home did not let it go is not asked for again before this."""
+"""Time to wait before requesting a task's preemption again after its home node declined."""
 REQUEST_TIMEOUT_S = 30.0
-"""How long a home is asked. After that the capacity may not be needed any more."""
+"""Timeout of a preemption request to a home node. After it, the capacity may no longer be needed."""
 
 
 T = TypeVar("T")
 
 
 def minimal_subset(candidates: Sequence[T], is_enough: Callable[[Sequence[T]], bool]) -> list[T] | None:
-    """Return candidates that have to leave, the first of them first and none without need; None: all are too few."""
+    """Return a minimal sufficient subset of `candidates`, preferring earlier ones, or None if all are not enough."""
     chosen: list[T] = []
     for each in candidates:
         if is_enough(chosen):
@@ -53,7 +55,7 @@ def minimal_subset(candidates: Sequence[T], is_enough: Callable[[Sequence[T]], b
 
 
 class _Preemptible(NamedTuple):
-    """A task that could be preempted, once it has run for long enough. Sorted by which goes first."""
+    """A task that can be preempted once it has run long enough. Instances sort in preemption order."""
 
     tier: int
     sort_key: float
@@ -61,12 +63,12 @@ class _Preemptible(NamedTuple):
 
     @property
     def from_s(self) -> float:
-        """From then on it may be asked; the youngest go first."""
+        """The time from which the task may be preempted. The youngest tasks are preempted first."""
         return -self.sort_key
 
 
 class NodePreemption(NodePart):
-    """Preempts tasks of one node. It only reads `allocations`."""
+    """Preempts the tasks of one node. It does not modify `allocations`."""
 
     def __init__(self, node: NodeShared, freezer: PreemptionFreezer) -> None:
         super().__init__(node)
@@ -89,12 +91,12 @@ class NodePreemption(NodePart):
         return self._job_policy.settings.preemption.mode is PreemptMode.FREEZE
 
     def on_started(self, now: float, id_: AllocationId) -> None:
-        """It runs, as far as this agent knows since now."""
+        """Record the time at which this agent first saw the task running."""
         self._since.setdefault(id_, now)
         self.refresh()
 
     def _on_thawed(self, now: float, id_: AllocationId) -> None:
-        """It may run for its shortest time again before it is frozen once more."""
+        """Restart a thawed task's minimum run time, so that it is not frozen again at once."""
         self._since[id_] = now
         self.refresh()
 
@@ -102,7 +104,7 @@ class NodePreemption(NodePart):
         self._scanned_version = None
 
     def allocation_ended(self, home: str, id_: AllocationId) -> None:
-        """It has ended, or its home has had it stopped."""
+        """Forget a task that has exited or that its home node has stopped."""
         self._since.pop(id_, None)
         self._declined.pop(id_, None)
         if self._requested.pop(id_, None) is not None:
@@ -110,7 +112,10 @@ class NodePreemption(NodePart):
         self.refresh()
 
     def on_preempt(self, fx: Effects, leader: str, item: Preempt) -> None:
-        """Preempt for a job, if capacity is held for it here; without the hold the leader asks again."""
+        """Preempt tasks for a job that has a hold here.
+
+        Without a hold the request is ignored, and the leader retries.
+        """
         if not self.is_enabled or item.epoch != self._reporter.epoch or item.job not in self._holds.jobs(fx.now):
             return
         victims = self._choose_victims(fx.now, item)
@@ -133,7 +138,7 @@ class NodePreemption(NodePart):
             self._cancel_request(fx, home, id_)
 
     def on_home_unreachable(self, fx: Effects, home: str) -> None:
-        """A home is out of reach, and lets nobody go before it is back."""
+        """Cancel the requests to an unreachable home node, which cannot approve them."""
         for id_ in self._requested_from(home):
             self._cancel_request(fx, home, id_)
 
@@ -145,7 +150,7 @@ class NodePreemption(NodePart):
         self._requests.on_timeout(fx, home)
 
     def flush(self, fx: Effects) -> None:
-        """At the end of an event: send what is due, and report what could be preempted now, if anything changed."""
+        """Send pending requests at the end of an event, and update the reported preemptible capacity if it changed."""
         self._requests.flush(fx)
         version = self._reporter.version, self._job_policy.settings.digest
         if version == self._scanned_version:
@@ -161,13 +166,13 @@ class NodePreemption(NodePart):
         if self.is_enabled and (next_s := self._next_s(fx.now)) < inf:
             self._timers.set(("preemptible", None), next_s)
 
-    # --- inside
+    # --- Internals
 
     def _requested_from(self, home: str) -> list[AllocationId]:
         return [id_ for id_ in self._requested if self._allocations[id_].allocation.home == home]
 
     def _cancel_request(self, fx: Effects, home: str, id_: AllocationId) -> None:
-        """Stop asking for a task: the leader should look on other nodes."""
+        """Cancel a task's preemption request, and notify the queue leader so that it tries other nodes."""
         request, _ = self._requested.pop(id_)
         self._requests.acknowledge(home, id_)
         fx.send(self._view.leader, PreemptResponse(request.epoch, request.directive_id, request.job, False, 0.0))
@@ -186,7 +191,7 @@ class NodePreemption(NodePart):
         ]
 
     def _preemptible(self, now: float) -> list[_Preemptible]:
-        """What could be preempted, now or when it has run for longer."""
+        """Return the tasks that can be preempted now or after their minimum run time."""
         preemptible = []
         run_min_s = self._job_policy.settings.preemption.run_min_s
         for id_, local in self._allocations.items():
@@ -197,25 +202,26 @@ class NodePreemption(NodePart):
         return preemptible
 
     def _may_preempt(self, local: LocalAllocation) -> bool:
-        """What is frozen already gives nothing more; to be stopped, a task needs its home."""
+        """Return whether a task can be preempted.
+
+        A task that is already frozen releases nothing more. Stopping a task requires a reachable home node.
+        """
         if self._freezes:
             return self._freezer.can_freeze(local)
         return local.frozen_for is None and self._view.alive(local.allocation.home)
 
     def _wait_s(self, now: float, tier: int) -> float:
-        """In how many seconds the first task that is too young now may be preempted."""
+        """Return the seconds until the next task below `tier` reaches its minimum run time."""
         times = [each.from_s for each in self._preemptible(now) if each.tier < tier and each.from_s > now]
         return min(times, default=now) - now
 
     def _next_s(self, now: float) -> float:
-        """When more could be preempted: one has run for long enough, or its home may be asked again."""
+        """Return the next time at which a task reaches its minimum run time or a declined request may be retried."""
         times = [each.from_s for each in self._preemptible(now)]
         return min((each for each in (*times, *self._declined.values()) if each > now), default=inf)
 
     def _choose_victims(self, now: float, item: Preempt) -> list[AllocationId] | None:
-        """Return the tasks that have to leave in addition to those that are ending; None when all of them are not
-        enough.
-        """
+        """Return the tasks to preempt in addition to those already stopping, or None if all of them are not enough."""
         ready = [each for each in self._preemptible(now) if each.tier < item.tier and each.from_s <= now]
         return minimal_subset([id_ for _, _, id_ in sorted(ready)], lambda chosen: self._fits(item, chosen))
 
@@ -223,13 +229,15 @@ class NodePreemption(NodePart):
         return fits(item.amount, self._free(item.tier, chosen))
 
     def _free(self, tier: int, chosen: Sequence[AllocationId]) -> Resources:
-        """What would be free without these tasks, those ending already, and those frozen below a tier."""
+        """Return the free capacity without `chosen`, the stopping tasks and the frozen tasks below `tier`."""
         gone, frozen = self._stopping_ids(), self._freezer.lending_below(tier)
         (frozen if self._freezes else gone).extend(chosen)
         return self._capacity.free_without(gone, frozen)
 
     def _tiers(self, now: float) -> tuple[PreemptibleCapacity, ...]:
-        """What would be free if all tasks up to a tier were preempted, including what is ending already."""
+        """Return, for each tier, the capacity that is free if all tasks up to it are preempted and stopping tasks
+        exit.
+        """
         ready = [each for each in self._preemptible(now) if each.from_s <= now]
         tiers = []
         for tier in sorted({each.tier for each in ready} | self._freezer.tiers())[:TIERS_REPORTED_MAX]:

@@ -1,9 +1,11 @@
-"""Decides when this node's report is gossiped, and how much of it.
+"""Decide when to gossip this node's report, and whether to send all of it.
 
-What others have to know (it is drained, something is wrong, its labels) is told at once. How full the node is waits for
-its turn, which comes less often the more nodes there are (`core/report_interval.py`); then only that is told, in a
-fifth of
-the bytes. The leader and the homes of this node's tasks do not wait for gossip. May not know how a report is built.
+Urgent changes, such as a drain, a fault or new labels, are published at once. Load changes are rate-limited, with an
+interval that grows with the cluster (see `core/report_interval.py`). They are sent as a load-only update, a fifth of
+the size of a full report.
+
+The queue leader and the home nodes of this node's tasks get reports directly and do not wait for gossip. This module
+does not build reports.
 """
 
 from __future__ import annotations
@@ -22,15 +24,18 @@ from scheduler.model.report import Report
 from scheduler.settings.shared import Component, Shared
 
 CHANGE_PERMILLE = 50
-"""A change of this share of allocatable is gossiped at once rather than at the interval."""
+"""A load change above this fraction of the allocatable capacity is gossiped without waiting for the idle interval."""
 
 TIMER = ("report", None)
 LOADS_MAX = 64
-"""How many times a node gossips only its load before it gossips its whole report again."""
+"""Maximum number of load-only updates between two full reports."""
 
 
 class ReportGossip(Component):
-    """Gossips one node's reports. `with_clock` returns the newest one with the present clock."""
+    """Gossips the reports of one node.
+
+    `with_clock` returns the latest report, stamped with the current time.
+    """
 
     def __init__(self, shared: Shared, with_clock: Callable[[Effects], Report]) -> None:
         super().__init__(shared)
@@ -42,11 +47,11 @@ class ReportGossip(Component):
         self._label_split = LabelSplit()
 
     def force_full_report(self) -> None:
-        """Send the next report whole, and at once."""
+        """Make the next report go out in full and without delay."""
         self._last_full = self._published = None
 
     def offer(self, fx: Effects, report: Report) -> None:
-        """Gossip a new report, now or when it is this node's turn, if it differs enough from what others know."""
+        """Gossip a new report, now or when the rate limit allows, if it differs enough from the last published one."""
         if (
             self._last_full is None
             or self._published is None
@@ -61,7 +66,7 @@ class ReportGossip(Component):
                 self._timers.set(TIMER, due_s)
 
     def on_timer(self, fx: Effects, report: Report) -> None:
-        """It is this node's turn, or its last report is old."""
+        """Publish the report if a rate-limited change is due or the last published report is old."""
         quiet_until_s = self._published_s + idle_interval_s(self._config, self._view.alive_count)
         if self._published is None or fx.now >= quiet_until_s or self._differs(report, self._published):
             self._publish(fx, report)
@@ -99,7 +104,7 @@ class ReportGossip(Component):
         self._timers.set(TIMER, fx.now + idle_interval_s(self._config, self._view.alive_count))
 
     def _publish_labels(self, fx: Effects, report: Report) -> None:
-        """Publish the labels that the report has no room for, before the report."""
+        """Publish the labels that do not fit in the report. They are sent ahead of the report."""
         previous = self._label_split
         if report.labels != previous.labels:
             self._label_split = split_labels(report)
@@ -109,10 +114,12 @@ class ReportGossip(Component):
 
 
 def _urgent_fields(report: Report) -> tuple[object, ...]:
-    """What others have to know at once."""
+    """Return the fields whose changes must be published at once."""
     return report.largest, report.labels, report.accepting, report.draining, report.trouble
 
 
 def _non_load_fields(report: Report) -> tuple[object, ...]:
-    """The fields that only a whole report has, without those that only the leader needs: it gets them directly."""
+    """Return the fields that only a full report carries, except those that only the queue leader needs and gets
+    directly.
+    """
     return *_urgent_fields(report), report.runs, report.orphans, report.clock_off_s

@@ -1,8 +1,8 @@
-"""Shortens a node's report for gossip, where a name and its value have to fit into one packet.
+"""Shrink a node's report for gossip, where a key and its value must fit in one packet.
 
-A node says in labels what it can do, and every release adds some; operators add theirs. What a report has no room for
-is told beside it. Nodes of the first release don't hear that, so what they never ask for goes there first, and what
-operators place by last.
+Labels describe a node's capabilities. Every release adds some, and operators add their own. Labels that do not fit in
+the report are published under a separate key, which nodes on the first release do not read. Labels that those nodes
+never use are therefore moved out first, and the operators' placement labels last.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ from scheduler.placement.requirements import (
 )
 
 SPARE_BYTES = 200
-"""Reserved for fields that grow later: larger numbers, the clock, and the node's present trouble."""
+"""Bytes reserved for fields that grow later: larger numbers, the clock and the node's current fault."""
 OVERFLOW_BYTES_MAX = 400
 _NEWER_LABELS = frozenset({HOST, IMAGES, PROCESSES, PULLS, RANGES, SERVICES, VERSION, f"{MAXIMUM}{DISK}"})
-"""Labels that the first release knows nothing of."""
+"""Labels that the first release does not use."""
 
 
 class LabelSplit(NamedTuple):
-    """A node's labels: those in its report, and those beside it."""
+    """A node's labels, split into those in its report (`inline`) and those published separately (`overflow`)."""
 
     labels: Labels = ()
     inline: Labels = ()
@@ -43,7 +43,7 @@ class LabelSplit(NamedTuple):
 
 
 def split_labels(report: Report) -> LabelSplit:
-    """Share a report's labels out; raises InvalidSpec where there are too many."""
+    """Split a report's labels so that the report fits in a packet. Raises InvalidSpec if they are too large."""
     bare = msgspec.structs.replace(report, ends=(), runs="", tiers=(), trouble="")
     excess = len(encode_gossip(bare)) + SPARE_BYTES - REPORT_BYTES_MAX
     overflow: set[tuple[str, str]] = set()
@@ -69,9 +69,9 @@ def _overflow_order(label: tuple[str, str]) -> tuple[bool, bool]:
 
 
 def encode_bounded(report: Report) -> bytes:
-    """Encode a report, without its optional parts if it is too long to be gossiped."""
+    """Encode a report, dropping optional fields if it is too large to gossip."""
     value = encode_gossip(report)
-    # Expected releases only help planning, and the leader gets them directly. What is free must get through.
+    # Expected releases only help planning, and the leader gets them directly. The free capacity must always be sent.
     for without in ({"ends": (), "tiers": ()}, {"runs": ""}, {"trouble": ""}):
         if len(value) > REPORT_BYTES_MAX:
             report = msgspec.structs.replace(report, **without)

@@ -1,8 +1,10 @@
-"""Builds this node's report in versions, and sends it: with answers, to the queue leader, and by gossip.
+"""Build this node's versioned report and distribute it.
 
-Owns the measured capacity and use, and whether the node takes new tasks. `capacity.py` counts what is committed. A
-report goes where it matters at once (to the home with its answer, to the leader at every admission and release); all
-others hear of it by gossip (`report_gossip.py`).
+The reporter holds the measured capacity and usage, and whether the node accepts new tasks. `capacity.py` tracks the
+committed resources.
+
+A report is sent directly where it matters: to a home node with each response, and to the queue leader on every
+admission and release. All other nodes receive it by gossip (see `report_gossip.py`).
 """
 
 from __future__ import annotations
@@ -30,13 +32,13 @@ from scheduler.placement.affinity import RunningTags
 from scheduler.settings.shared import Component, Shared
 
 RELEASES_MAX = 16
-"""The most expected releases in a report, which has to stay small enough for gossip."""
+"""Maximum number of expected releases in a report, which must stay small enough for gossip."""
 SHORTAGE_REPORTED_S = 60.0
-"""How long a report mentions something that a task could not get here."""
+"""How long the report mentions that a task could not get a resource here."""
 
 
 class CpuOwed(NamedTuple):
-    """A frozen task: the CPU it waits for, how long it will then run, and its whole request."""
+    """The CPU that a frozen task is waiting for, its remaining run time and its full request."""
 
     cpu_milli: int
     remaining_s: float
@@ -44,7 +46,10 @@ class CpuOwed(NamedTuple):
 
 
 class NodeReporter(Component):
-    """This node's own report. `epoch` is the highest leader's epoch this node has seen."""
+    """Builds and sends this node's report.
+
+    `epoch` is the highest queue leader epoch that this node has seen.
+    """
 
     def __init__(self, shared: Shared, capacity: NodeCapacity) -> None:
         super().__init__(shared)
@@ -68,17 +73,17 @@ class NodeReporter(Component):
         self.tiers: tuple[PreemptibleCapacity, ...] = ()
         self.epoch = 0
         self.before_sending: Callable[[Effects], None] = lambda _fx: None
-        """Called before a report is sent, for parts that may still change what is free."""
+        """Called before a report is sent, for components that may still change the free capacity."""
         self.cpu_owed: Callable[[], list[CpuOwed]] = list
-        """Frozen tasks in the order in which they go on: they take their CPU back as it comes free."""
+        """Returns the frozen tasks in thaw order. They reclaim their CPU as it becomes free."""
         self.orphans: Callable[[], tuple[tuple[str, int], ...]] = tuple
         self.drain_blockers: Callable[[], str] = str
-        """What keeps a draining node from getting empty."""
+        """Returns a description of the tasks that block a drain."""
         self._timers.handle(report=self.on_timer, lacked=self.on_shortage_timer)
 
     @property
     def version(self) -> int:
-        """Another number after every change."""
+        """A number that changes whenever the report changes."""
         return self._sequence + self._outdated
 
     @property
@@ -87,14 +92,14 @@ class NodeReporter(Component):
 
     @property
     def disabled_reason(self) -> str:
-        """Why this node can't run anything at the moment, apart from its operator's settings; "" if it can."""
+        """The fault that prevents this node from running tasks, or "". A cordon or drain does not count."""
         if offset_s := self.clock_check.offset_s:
             direction = "ahead of" if offset_s > 0 else "behind"
             return f"its clock is {abs(offset_s)} s {direction} most other nodes, which reject its calls"
         return self.measured.fault if self.measured is not None else ""
 
     def report(self) -> Report:
-        """Return the newest report, an empty one before the first measurement."""
+        """Return the latest report. It is empty before the first measurement."""
         if self._outdated or self._report is None:
             return self._build()
         return self._report
@@ -130,8 +135,9 @@ class NodeReporter(Component):
         return msgspec.structs.replace(report, committed=report.permitted) if self._capacity.exclusive else report
 
     def _expected_releases(self) -> tuple[ExpectedRelease, ...]:
-        """When committed capacity comes free. If there are many releases, neighbours are joined at the later time, so
-        none is too early.
+        """Return the times at which committed capacity is expected to become free.
+
+        If there are too many, adjacent releases are merged at the later time, so that none is reported too early.
         """
         releases = self._capacity.releases()
         if owed := self.cpu_owed():
@@ -146,7 +152,7 @@ class NodeReporter(Component):
             expected[-1] = ExpectedRelease(expected[-1].at_ms, expected[-1].amount + WHOLE)
         return tuple(expected)
 
-    # --- what changes it
+    # --- Updates
 
     def set_tiers(self, tiers: tuple[PreemptibleCapacity, ...]) -> None:
         self.tiers = tiers
@@ -154,16 +160,16 @@ class NodeReporter(Component):
         self.push()
 
     def refresh(self) -> None:
-        """Something else that it tells has changed."""
+        """Mark the report as outdated and push it to the queue leader."""
         self._changed = True
         self.push()
 
     def measure(self, now: float, measured: ResourcesMeasured) -> None:
-        """Take the shell's newest figures; raises InvalidSpec when they would make a report too large to gossip."""
+        """Apply a new measurement. Raises InvalidSpec if the report would become too large to gossip."""
         old, self.measured = self.measured, measured
         had_fault = self._report is not None and bool(self._report.trouble)
         if self.clock_check.measure(now, measured.unix_s):
-            # Other nodes compare it with our clock in our last report.
+            # Other nodes judge this node's clock by its last report.
             self._gossip.force_full_report()
         built = self._build()
         if old is None or old.labels != measured.labels:
@@ -179,7 +185,7 @@ class NodeReporter(Component):
             self.push()
 
     def record_shortage(self, fx: Effects, resource: str) -> None:
-        """A task could not run here for lack of something: the report tells for a while."""
+        """Mention in the report, for a limited time, that a task could not run here for lack of `resource`."""
         self._recent_shortage = resource
         self._changed = True
         self._timers.set(("lacked", None), fx.now + SHORTAGE_REPORTED_S)
@@ -193,14 +199,14 @@ class NodeReporter(Component):
         self._changed = True
         self.push()
 
-    # --- sending it
+    # --- Sending
 
     def push(self) -> None:
-        """The leader is to know at once."""
+        """Send the report to the queue leader at the end of the current event."""
         self._push_due = True
 
     def send_to(self, fx: Effects, to: str) -> None:
-        """Send the newest report, once an event; our own home and leader see it in the view we share."""
+        """Send the latest report to a node, at most once per event. Local roles read it from the shared view."""
         if self.measured is None:
             return
         self.before_sending(fx)
@@ -219,7 +225,7 @@ class NodeReporter(Component):
             self._gossip.on_timer(fx, self.report())
 
     def flush(self, fx: Effects) -> None:
-        """At the end of an event: refresh, push and gossip, as far as it matters."""
+        """Rebuild, push and gossip the report as needed at the end of an event."""
         if self.measured is not None:
             self._refresh()
             if self._push_due:
@@ -231,7 +237,7 @@ class NodeReporter(Component):
         self._push_due = False
         self._sent.clear()
 
-    # --- inside
+    # --- Internals
 
     def _refresh(self) -> None:
         if self._outdated or self._report is None:
@@ -245,19 +251,20 @@ class NodeReporter(Component):
         return self._sequence
 
     def _with_clock(self, fx: Effects) -> Report:
-        """The newest report with the present clock, from which the receiver learns the offset between the clocks."""
+        """Return the latest report stamped with the current time, from which the receiver derives the clock offset."""
         unix_s = self.clock_check.unix_s(fx.now)
         return msgspec.structs.replace(self.report(), clock_ms=math.floor(fx.now * 1000), unix_s=unix_s)
 
 
 def _without_zeros(amount: Resources) -> Resources:
-    """Leave out what there is none of."""
+    """Return `amount` without the custom resources whose quantity is zero."""
     return Resources(amount.cpu_milli, amount.memory_bytes, tuple(each for each in amount.extra if each[1]))
 
 
 def _after_cpu_owed(releases: list[Release], owed: list[CpuOwed]) -> list[Release]:
-    """Return the releases that are left for other tasks: frozen tasks take back their CPU first, and release all they
-    have when they end.
+    """Return the releases that remain for other tasks.
+
+    Frozen tasks reclaim their CPU first, and release their full request when they finish.
     """
     remaining, numbers = [], itertools.count()
     upcoming = [(at_s, next(numbers), amount) for at_s, amount in releases]

@@ -1,9 +1,11 @@
-"""Sleeping sites on this node: their containers are frozen, and take no room from anybody who is awake.
+"""Manage the sleeping sites on this node, whose frozen containers take no capacity from running tasks.
 
-A frozen container counts with none of the CPU and memory that it asked for, like files that the kernel has cached.
-Sleepers give way before memory or addresses become short, the longest asleep first: into swap while there is some, then
-they are stopped. A site that wakes needs room for all that it asks for; where there is none any more its container
-ends, and its keeper starts another one elsewhere.
+A frozen container's CPU and memory requests do not count as committed, much like the kernel's page cache. Sleeping
+sites are reclaimed before memory or addresses run low, the longest-sleeping first. They are swapped out while swap
+space lasts, and stopped after that.
+
+A site needs capacity for its full request in order to wake. If the node no longer has it, the container is stopped and
+the site's controller starts another one elsewhere.
 """
 
 from __future__ import annotations
@@ -22,10 +24,15 @@ from scheduler.model.task import AllocationId
 from scheduler.placement.fit import fits
 
 ADDRESS_USE_MAX = 0.8
-"""With containers for this share of its addresses a node has enough left for those that come: one that was used rests
-for some seconds."""
+"""Fraction of the node's addresses that containers may use before sleeping sites are stopped.
+
+The rest is for new containers, because a released address cannot be reused for a few seconds.
+"""
 FREE_MEMORY_MIN = 0.2
-"""Sleepers leave this share of the memory free. A page may take a hundred megabytes sooner than they could leave."""
+"""Fraction of memory that sleeping sites must leave free.
+
+A page request can allocate 100 MB faster than they can be reclaimed.
+"""
 
 
 class SleepingSites(NodePart):
@@ -33,17 +40,17 @@ class SleepingSites(NodePart):
         super().__init__(node)
         self._stop_task = stop_task
         self._asleep: dict[AllocationId, bool] = {}
-        """Whether each was swapped out, the longest asleep first."""
+        """Whether each sleeping container is swapped out, ordered from the longest-sleeping."""
 
     def __contains__(self, id_: AllocationId) -> bool:
         return id_ in self._asleep
 
     def longest_asleep(self) -> list[AllocationId]:
-        """Return the one that has slept longest, if any sleeps."""
+        """Return a list with the longest-sleeping container, or an empty list if none is asleep."""
         return list(islice(self._asleep, 1))
 
     def on_condition(self, local: LocalAllocation) -> None:
-        """A container was frozen, or goes on, also when nobody asked for room before."""
+        """Update a site's reservation when its container freezes or thaws, even if `wake` was not called first."""
         id_ = local.allocation.id
         if local.condition.frozen and local.live and is_site_job(local.allocation.spec):
             self._asleep.setdefault(id_, False)
@@ -52,7 +59,10 @@ class SleepingSites(NodePart):
             self._restore_reservation(local)
 
     def wake(self, fx: Effects, id_: AllocationId) -> bool:
-        """Count a container in again that is about to go on; False: there is no room, and it ends."""
+        """Restore the reservation of a container that is about to thaw.
+
+        If it does not fit, stop it and return False.
+        """
         local = self._allocations.get(id_)
         if local is None or id_ not in self._asleep:
             return True
@@ -63,8 +73,10 @@ class SleepingSites(NodePart):
         return False
 
     def reclaim_memory(self, fx: Effects, memory: MemoryMeasured, *, urgent: bool) -> None:
-        """Have as many give way as leave memory to spare. `urgent`: there is no time for swap, and those go first whose
-        end frees most."""
+        """Swap out or stop sleeping sites until enough memory is free.
+
+        If `urgent` is true there is no time to swap, and sites that are still in memory are stopped first.
+        """
         deficit = round(FREE_MEMORY_MIN * self._capacity.allocatable.memory_bytes) - memory.free_bytes
         deficit = max(deficit, 1) if urgent else deficit
         if deficit <= 0 or (memory.swapping and not urgent):
@@ -84,7 +96,7 @@ class SleepingSites(NodePart):
             self._stop(fx, self._allocations[id_], "its memory was reclaimed while it was asleep")
 
     def reclaim_addresses(self, fx: Effects) -> None:
-        """A container comes: stop those that have slept longest where it and others may find no address."""
+        """Stop the longest-sleeping sites if new containers might otherwise find no free address."""
         excess = self._capacity.containers - int(ADDRESS_USE_MAX * self._config.containers_max)
         for id_ in list(self._asleep)[: max(0, excess)]:
             self._stop(fx, self._allocations[id_], "its address was reclaimed while it was asleep")
@@ -93,12 +105,14 @@ class SleepingSites(NodePart):
         self._asleep.pop(id_, None)
 
     def _size(self, id_: AllocationId) -> int:
-        """Return what a site is taken to hold. It asks for a little more than that, so the next look may find more to
-        do."""
+        """Return a site's estimated memory use.
+
+        The estimate is its request, which is slightly too high, so the next measurement may have to reclaim more.
+        """
         return self._allocations[id_].allocation.spec.request.memory_bytes
 
     def _take_at_least(self, ids: Iterable[AllocationId], size_bytes: int) -> list[AllocationId]:
-        """Return the fewest of the first that hold so much together, or all."""
+        """Return the shortest prefix of `ids` that uses at least `size_bytes`, or all of them."""
         chosen = []
         for id_ in ids:
             if size_bytes <= 0:

@@ -1,9 +1,11 @@
-"""The state machine of a task's health checks: a check's outcome in, the task's health and next check out.
+"""The health state machine of a task. It takes check results and yields the health and the time of the next check.
 
-During its start a task has a grace: failures don't count, and checks come more often, to notice early that it is up.
-Afterwards a number of failures in a row makes it unhealthy, and a number of successes healthy again, as with Docker's
-HEALTHCHECK and Kubernetes' probes. The node ends an unhealthy task itself, so that it ends even when its home is away.
-Makes no checks and has no clock.
+During the start period, failures do not count and checks run more often, to detect readiness early. After that, a
+number of consecutive failures makes the task unhealthy, and a number of consecutive successes makes it healthy again.
+This matches Docker's HEALTHCHECK and Kubernetes probes.
+
+The executing node stops an unhealthy task itself, so this works even while the home node is unreachable. This module
+runs no checks and reads no clock.
 """
 
 from __future__ import annotations
@@ -17,11 +19,14 @@ from scheduler.model.job import JobSpec
 from scheduler.model.spec.health import Health, ImageHealth, OnUnhealthy
 
 STARTING_INTERVAL_S = 1.0
-"""Between checks in the grace, or less where the job says so."""
+"""Interval between checks during the start period, unless the job's own interval is shorter."""
 
 
 def uses_image_check(spec: JobSpec) -> bool:
-    """Whether its image's own check counts, if there is one: for services without theirs, and where a job says so."""
+    """Return whether the image's health check applies, if the image has one.
+
+    It applies to services without a check of their own, and to jobs that enable it.
+    """
     changes, member = spec.life.image_health, spec.service
     if changes is not None:
         return not changes.off
@@ -29,10 +34,10 @@ def uses_image_check(spec: JobSpec) -> bool:
 
 
 def effective_check(spec: JobSpec, of_image: Health | None) -> Health | None:
-    """Return how a task is checked. `of_image`: its image's own check, where that counts.
+    """Return a task's effective health check. `of_image` is the image's check, if that applies.
 
-    Docker looks for the first time after one interval, and the times in images and Compose files rely on that. Here
-    the first look is at once, so that interval belongs to the grace.
+    Docker runs the first check after one interval, and the timings in images and Compose files rely on that. Fofoca
+    runs it immediately, so the start period is extended to at least one interval.
     """
     check = spec.life.health if of_image is None else (spec.life.image_health or ImageHealth()).apply_to(of_image)
     as_docker = of_image is not None or (spec.service is not None and not restarts_when_unhealthy(spec, of_image=False))
@@ -42,13 +47,16 @@ def effective_check(spec: JobSpec, of_image: Health | None) -> Health | None:
 
 
 def restarts_when_unhealthy(spec: JobSpec, *, of_image: bool) -> bool:
-    """Whether a task is ended once it is unhealthy."""
+    """Return whether a task is stopped when it becomes unhealthy."""
     check = spec.life.image_health if of_image else spec.life.health
     return check is not None and check.unhealthy is OnUnhealthy.RESTART
 
 
 def is_healthy(spec: JobSpec, condition: Condition) -> bool:
-    """Whether a task that runs is healthy, or has no check. Its node tells of a check before it tells of the start."""
+    """Return whether a running task is healthy or has no check.
+
+    A node reports the check before it reports the start.
+    """
     return condition.health is HealthState.HEALTHY or not is_checked(spec, condition)
 
 
@@ -57,7 +65,7 @@ def is_checked(spec: JobSpec, condition: Condition) -> bool:
 
 
 class HealthChange(enum.StrEnum):
-    """What a row of checks has shown."""
+    """The verdict from a series of consecutive check results."""
 
     RECOVERED = "risen"
     FAILED = "fallen"
@@ -68,11 +76,11 @@ TRANSITIONS: dict[HealthState, dict[HealthChange, HealthState]] = {
     HealthState.HEALTHY: {HealthChange.FAILED: HealthState.UNHEALTHY},
     HealthState.UNHEALTHY: {HealthChange.RECOVERED: HealthState.HEALTHY},
 }
-"""What is not listed changes nothing."""
+"""Combinations that are not listed leave the state unchanged."""
 
 
 class TaskHealth:
-    """The health of one task from `now_s` on. `next_s`: when it is to be checked next."""
+    """The health of one task, starting at `now_s`. `next_s` is the time of the next check."""
 
     def __init__(self, check: Health, now_s: float) -> None:
         self._check = check
@@ -83,7 +91,7 @@ class TaskHealth:
         self.next_s = now_s
 
     def on_result(self, started_s: float, now_s: float, failure: str) -> bool:
-        """Take the outcome of a check ("": it went well); return whether there is something to tell."""
+        """Record a check result, where an empty `failure` means success. Return whether there is a change to report."""
         before = self.state, bool(self.reason)
         in_grace = self.state is HealthState.STARTING and started_s < self._grace_until_s
         if failure:
@@ -97,7 +105,7 @@ class TaskHealth:
         return before != (self.state, bool(self.reason))
 
     def resume(self, now_s: float) -> None:
-        """It was frozen, and nobody looked: what failed before does not count."""
+        """Resume checks after a freeze. Earlier failures no longer count."""
         self._failures = 0
         self.next_s = now_s
 

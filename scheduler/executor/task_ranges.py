@@ -1,7 +1,7 @@
-"""The ranges that this node works off: admits each once, keeps its slots, and tells its home what became of its tasks.
+"""Run ranges on this node: admit each range once, reserve its slots, and report its tasks' outcomes to the home node.
 
-Nothing of a range is in the ledger: what its workers write down outlives the agent, and the next one hears all of it
-again. So its home may be told of a task twice. May not know how tasks are started.
+Ranges are not stored in the ledger. The workers write journals that outlive the agent, and a restarted agent receives
+all of their entries again. A home node may therefore get a task's outcome twice. This module does not start tasks.
 """
 
 from __future__ import annotations
@@ -35,12 +35,14 @@ from scheduler.model.task_range import RANGE_S, RANGES, RangeId, RangeProgress, 
 from scheduler.overcommit.node import claim_of
 
 CLOSED_RANGES_MAX = 10_000
-"""How many refused or finished ranges a node remembers, so that late doubles start nothing."""
+"""Number of refused or finished ranges that a node remembers, so that late duplicate requests start nothing."""
 TASKS_PER_STATUS_MAX = 200
-"""Tasks in one item: with their last lines they have to fit into a message."""
+"""Maximum number of tasks per status item. They must fit in one message with their last output lines."""
 
 
 class _Outcome(Enum):
+    """The outcome of a task that has no result: long-running, never started, or unknown."""
+
     LASTING = auto()
     UNTOUCHED = auto()
     UNKNOWN = auto()
@@ -48,19 +50,24 @@ class _Outcome(Enum):
 
 @dataclass(slots=True)
 class _LocalRange:
-    """`order`: None for one of a former agent, which is over. `keep`: how many of its first tasks may begin. `untold`:
-    what its home has not taken yet, by index."""
+    """A range on this node."""
 
     home: str
     task_range: TaskRange | None = None
+    """The range's definition. It is None for a finished range from a previous agent."""
     slots: int = 0
     keep: int = 0
+    """The number of leading tasks that may start."""
     cause: str = ""
     unacknowledged: dict[int, Result | _Outcome] = field(default_factory=dict)
+    """The outcomes that the home node has not acknowledged, by task index."""
 
 
 class NodeRanges(NodePart):
-    """`adopt` takes a task that lasts as an allocation."""
+    """The ranges of one node.
+
+    `adopt` turns a long-running task into an allocation.
+    """
 
     def __init__(self, node: NodeShared, admission: Admission, adopt: Callable[[Effects, Allocation], None]) -> None:
         super().__init__(node)
@@ -69,7 +76,7 @@ class NodeRanges(NodePart):
         self._ranges: dict[RangeId, _LocalRange] = {}
         self._closed: OrderedDict[RangeId, str] = OrderedDict()
         self.started_s = 0.0
-        """When this agent did."""
+        """The time at which this agent started."""
         self._progress = self._retransmitter("range_progress", self._send_progress)
         self._timers.handle(range_expiry=self._forget)
 
@@ -86,7 +93,7 @@ class NodeRanges(NodePart):
             )
 
     def on_check(self, fx: Effects, home: str, check: CheckRange) -> None:
-        """Begin no more tasks than its home wants; a range that is not here will never start either."""
+        """Shorten a range as its home node requests. An unknown range is closed, so that it never starts."""
         local_range = self._ranges.get(check.id)
         if local_range is not None and local_range.home == home:
             self._shorten(fx, check.id, local_range, check.keep)
@@ -106,7 +113,7 @@ class NodeRanges(NodePart):
             self._forget(fx, ack.id)
 
     def on_progress(self, fx: Effects, event: RangeProgressed) -> None:
-        """Give back the slots that it needs no more, and pass on to its home what became of its tasks."""
+        """Release the slots that a range no longer needs, and forward its tasks' outcomes to the home node."""
         progress = event.progress
         local_range = self._ranges.setdefault(progress.id, _LocalRange(event.home))
         local_range.cause = progress.cause
@@ -114,7 +121,7 @@ class NodeRanges(NodePart):
             local_range.slots -= 1
             self._capacity.release(("slot", progress.id, local_range.slots))
             self._reporter.push()
-        if local_range.task_range is not None:  # those of a former agent's are found as containers are
+        if local_range.task_range is not None:  # a previous agent's tasks are recovered like containers
             for index in progress.long_running:
                 self._adopt(fx, local_range.task_range.allocation(index))
             fx.count(Count.ADMISSION, len(progress.ended) + len(progress.long_running))
@@ -141,7 +148,7 @@ class NodeRanges(NodePart):
                 self._shorten(fx, id_, local_range, 0)
         self._progress.flush(fx)
 
-    # --- inside
+    # --- Internals
 
     def _admit(self, fx: Effects, home: str, bind: BindRange) -> None:
         request, slots = bind.request, 0
@@ -165,7 +172,7 @@ class NodeRanges(NodePart):
         fx.act(StartRange(work))
 
     def _overlap(self, work: TaskRange) -> Refusal | None:
-        """Refuse tasks that are here already: their home went back to an older ledger."""
+        """Refuse a range whose tasks are already here, which happens if the home node reverted to an older ledger."""
         local_indices = {id_.index for id_ in self._allocations if id_.job == work.id.job}
         return (ANSWERED_BEFORE, 0, 0) if local_indices and not local_indices.isdisjoint(work.indices()) else None
 
@@ -187,7 +194,7 @@ class NodeRanges(NodePart):
             self._closed.popitem(last=False)
 
     def _forget(self, fx: Effects, id_: RangeId) -> None:
-        """Its home has all of it, or is gone for good."""
+        """Remove a range whose home node has acknowledged every outcome or has failed permanently."""
         local_range = self._ranges.pop(id_)
         for index in local_range.unacknowledged:
             self._progress.acknowledge(local_range.home, (id_, index))
@@ -198,7 +205,7 @@ class NodeRanges(NodePart):
     def _send_progress(self, fx: Effects, home: str, tasks: list[tuple[RangeId, int]]) -> None:
         node = self._view.get(home)
         if node is not None and node.labels and RANGES not in node.labels:
-            return  # it went back to an earlier release, which would refuse the whole message
+            return  # downgraded to a release that would reject the whole message
         by_range: dict[RangeId, list[int]] = {}
         for id_, index in tasks:
             by_range.setdefault(id_, []).append(index)

@@ -1,4 +1,4 @@
-"""Changes the limits of running containers when their jobs are updated."""
+"""Change the limits of running containers when their jobs are updated."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ FROZEN_NOW = "the task is frozen for a higher tier; try again after it resumes"
 
 @dataclass(slots=True)
 class _Update:
-    """A change that the runtime works on."""
+    """A limit change that the runtime is applying."""
 
     home: str
     revision: int
@@ -35,14 +35,20 @@ class _Update:
 
 
 class ContainerUpdates(NodePart):
-    """For one node. Until the runtime has answered, the larger of the old and new limits is reserved."""
+    """The limit changes in progress on one node.
+
+    The larger of the old and new requests is reserved until the runtime responds.
+    """
 
     def __init__(self, node: NodeShared) -> None:
         super().__init__(node)
         self._updates: dict[AllocationId, _Update] = {}
 
     def on_update_tasks(self, fx: Effects, home: str, directive: UpdateTasks) -> None:
-        """Check the change for each task; what is begun is answered when the runtime has done it."""
+        """Validate and start the change for each task.
+
+        A started change is acknowledged when the runtime has applied it.
+        """
         for index, attempt in directive.tasks:
             id_ = AllocationId(directive.job, index, attempt)
             update = self._updates.get(id_)
@@ -51,7 +57,7 @@ class ContainerUpdates(NodePart):
             local = self._running(id_)
             if local is not None:
                 if directive.revision < local.update_revision:
-                    continue  # late: its home has asked for something else since
+                    continue  # superseded by a newer request
                 local.update_revision = directive.revision
             refusal = self._refusal(home, directive.spec, local, update)
             if refusal is not None:
@@ -60,7 +66,7 @@ class ContainerUpdates(NodePart):
                 self._start_update(fx, home, directive, local.allocation)
 
     def on_container_updated(self, fx: Effects, event: ContainerUpdated) -> None:
-        """The runtime did it, or put the former limits back."""
+        """Complete a change that the runtime has either applied or rolled back."""
         update = self._updates.get(event.id)
         if update is None or update.revision != event.revision:
             return
@@ -81,16 +87,19 @@ class ContainerUpdates(NodePart):
         return id_ in self._updates
 
     def allocation_ended(self, fx: Effects, local: LocalAllocation, result: Result) -> None:
-        """A shorter time limit may end a task before the runtime has answered."""
+        """Complete the pending change of a task that has exited.
+
+        A shorter time limit can stop it before the runtime responds.
+        """
         update = self._updates.pop(local.allocation.id, None)
         if update is not None:
             shorter = (update.changed.spec.time_limit_s or inf) < (local.allocation.spec.time_limit_s or inf)
             self._send(fx, update, "" if shorter and result.timed_out else NOT_RUNNING)
 
-    # --- inside
+    # --- Internals
 
     def _move_end(self, local: LocalAllocation, spec: JobSpec) -> None:
-        """Backfill plans by the ends that nodes report."""
+        """Adjust the task's expected end, because backfill relies on the end times that nodes report."""
         id_, before_s = local.allocation.id, expected_run_s(local.allocation.spec, self._config)
         if not local.stopping and (after_s := expected_run_s(spec, self._config)) != before_s:
             self._capacity.set_end(id_, self._capacity.end_of(id_) + after_s - before_s)

@@ -1,7 +1,8 @@
-"""Follows the attempts that this home has placed on nodes: requested, stopped and counted, until they are over.
+"""Track the live attempts that this home has placed on nodes.
 
-Owns which attempt is bound to which node, the claims on this node's view, and the messages to nodes about attempts that
-are not answered yet. Does not know why an attempt is made or what its end means.
+This module records which attempt is bound to which node, claims the attempts' resources in the local cluster view, and
+retransmits admission and stop requests until the nodes respond. Other components decide when to create an attempt and
+how to handle its exit.
 """
 
 from __future__ import annotations
@@ -25,11 +26,14 @@ from scheduler.placement.node import Membership
 from scheduler.settings.shared import Component, Shared
 
 RESPONSE_RETRIES = 10
-"""A node that is merely slow has this many first retries' time to answer."""
+"""The number of initial retry intervals that a slow node has to respond."""
 
 
 class AdmitOptions(NamedTuple):
-    """How an attempt is asked for: the leader's order (0, 0: none) and rank, and what a gang's nodes need."""
+    """The parameters of an admission request: the leader's directive, the job's rank and the gang options.
+
+    `epoch` and `directive_id` are 0 if the home placed the task itself.
+    """
 
     epoch: int = 0
     directive_id: int = 0
@@ -42,7 +46,7 @@ DEFAULT_OPTIONS = AdmitOptions()
 
 
 class Attempts(Component):
-    """Live attempts by node; `jobs` are the home's, read only here."""
+    """The home's live attempts, indexed by node. This class only reads `jobs`."""
 
     def __init__(self, shared: Shared, jobs: Mapping[int, Job], job_ids: JobIds) -> None:
         super().__init__(shared)
@@ -52,20 +56,20 @@ class Attempts(Component):
         self._overdue: dict[str, frozenset[AllocationId]] = {}
         self._options: dict[AllocationId, AdmitOptions] = {}
         self._admit_requests = self._retransmitter("asks", self._send_admit_requests, QUICK_RETRY_S)
-        # Lost messages are repeated after two waits at most, before the nodes' reservations are half over.
+        # A lost message is resent after at most two timeouts, before half of the nodes' reservation time has passed.
         waits_s = min(QUICK_RETRY_S, self._config.reserve_s / 10), self._config.reserve_s / 5
         self._gang_admit_requests = self._retransmitter("gang_asks", self._send_admit_requests, *waits_s)
         self._stops = self._retransmitter("stops", self._send_stops, QUICK_RETRY_S)
         self._timers.handle(reconcile=self.on_reconcile_timer)
 
     def on_node(self, node: str) -> list[AllocationId]:
-        """Return the live attempts bound to a node, oldest first."""
+        """Return the live attempts that are bound to a node, oldest first."""
         return list(self._by_node.get(node, ()))
 
     def request_admission(
         self, fx: Effects, id_: AllocationId, node: str, options: AdmitOptions = DEFAULT_OPTIONS
     ) -> None:
-        """Bind a durable attempt to a node and ask for it until the node answers."""
+        """Bind a recorded attempt to a node, claim its resources and request its admission until the node responds."""
         self.track(fx, id_, node)
         spec = self._jobs[id_.job].spec
         end_s = fx.now + expected_run_s(spec, self._config)
@@ -73,26 +77,28 @@ class Attempts(Component):
         self.send_admit_request(fx, id_, node, options)
 
     def send_admit_request(self, fx: Effects, id_: AllocationId, node: str, options: AdmitOptions) -> None:
-        """Ask for a bound attempt with other options: a reserved one is to start now."""
+        """Send the admission request of a bound attempt with new options, for example to start a reserved gang
+        member.
+        """
         if options != DEFAULT_OPTIONS:
             self._options[id_] = options
         (self._gang_admit_requests if options.reserve_s or options.gang_nodes else self._admit_requests).send(node, id_)
         self._timers.set_if_unset(("unanswered", node), self._response_deadline_s(fx))
 
     def rebind(self, fx: Effects, id_: AllocationId, node: str) -> None:
-        """Bind an attempt that may be at the node already (after a restart), and ask the node for it."""
+        """Bind an attempt after a restart and repeat its admission request. The node may already have the attempt."""
         self.track(fx, id_, node)
         self._admit_requests.send(node, id_)
         self._timers.set_if_unset(("unanswered", node), self._response_deadline_s(fx))
 
     def track(self, fx: Effects, id_: AllocationId, node: str) -> None:
-        """Bind an attempt to a node, without asking for it."""
+        """Bind an attempt to a node without sending an admission request."""
         self._by_node.setdefault(node, {})[id_] = None
         self._timers.set_if_unset(("reconcile", node), fx.now + self._config.census_interval_s)
 
     @property
     def response_timeout_s(self) -> float:
-        """How long a node that gossips has for an answer."""
+        """The time that a live node has to respond to a request."""
         return max(self._config.lost_grace_s, RESPONSE_RETRIES * self._config.retry_s)
 
     def make_admit_request(self, job: Job, tasks: Tasks, boot_epoch: int, options: AdmitOptions) -> Admit:
@@ -108,7 +114,7 @@ class Attempts(Component):
         return fx.now + self.response_timeout_s
 
     def overdue_requests(self, fx: Effects, node: str) -> list[AllocationId]:
-        """Return the attempts for which a node was asked, in vain, before this was looked at the last time."""
+        """Return the attempts whose admission request has been without a response since the previous call or longer."""
         requested = [id_ for id_ in self.on_node(node) if self._phase(id_) is Phase.REQUESTED]
         before = self._overdue.pop(node, frozenset())
         if not requested:
@@ -121,14 +127,18 @@ class Attempts(Component):
         return sorted(owed & before)
 
     def owes_response(self, node: str, never_responded: bool) -> bool:
-        """Whether a node's silence counts against it. Hosts that are away have their grace period instead.
+        """Return whether a missing response counts as the node's fault. Unreachable hosts have a grace period instead.
 
-        What a host without an agent had taken runs on there. What it was asked for too late would wait for ever.
+        If only the node's agent is down, admitted attempts keep running. A request that the agent never answered would
+        wait forever, so it does count.
         """
         return self._view.alive(node) or (never_responded and self._view.membership(node) is Membership.DOWN)
 
     def on_response(self, node: str, id_: AllocationId) -> None:
-        """The node answered for it: its report speaks for it from now on."""
+        """Handle a node's response for an attempt.
+
+        The claim is released, because the node's report now covers the attempt.
+        """
         self._admit_requests.acknowledge(node, id_)
         self._gang_admit_requests.acknowledge(node, id_)
         self._view.release(("ask", id_))
@@ -143,17 +153,17 @@ class Attempts(Component):
             self._timers.cancel(("reconcile", node))
 
     def stop(self, node: str, id_: AllocationId) -> None:
-        """Send the node a stop, until it answers that the attempt has ended or is not there."""
+        """Send a stop request until the node reports that the attempt has exited or does not exist."""
         self._stops.send(node, id_)
 
     def stopped(self, node: str, id_: AllocationId) -> None:
-        """The node answered that it has ended or is not there."""
+        """Stop retransmitting a stop request, because the attempt has exited or does not exist."""
         self._stops.acknowledge(node, id_)
 
-    # --- members and timers
+    # --- Membership and timers
 
     def on_up(self, fx: Effects, node: str) -> None:
-        """A node is back: repeat what it did not answer, ask what it has."""
+        """Resend the outstanding requests to a node that has returned, and reconcile its allocations."""
         self._admit_requests.resend_all(node)
         self._gang_admit_requests.resend_all(node)
         self._stops.resend_all(node)
@@ -161,7 +171,7 @@ class Attempts(Component):
             self._timers.set(("reconcile", node), fx.now)
 
     def on_lost(self, node: str) -> None:
-        """A node is given up: what it has to stop is sent again when it is back and reports its allocations."""
+        """Drop the stop requests for a failed node. They are sent again if it returns and reports the allocations."""
         self._stops.forget(node)
 
     def on_forgotten(self, node: str) -> None:
@@ -170,7 +180,7 @@ class Attempts(Component):
         self._stops.forget(node)
 
     def on_reconcile_timer(self, fx: Effects, node: str) -> None:
-        """Ask a node for what it admitted and should still hold."""
+        """Request that a node confirms the attempts that it has admitted."""
         if node not in self._by_node:
             return
         if self._view.alive(node):
@@ -184,13 +194,13 @@ class Attempts(Component):
         self._gang_admit_requests.flush(fx)
         self._stops.flush(fx)
 
-    # --- inside
+    # --- Helpers
 
     def _phase(self, id_: AllocationId) -> Phase:
         return phase_of(self._jobs[id_.job].tasks[id_.index])
 
     def _send_admit_requests(self, fx: Effects, node: str, ids: list[AllocationId]) -> None:
-        """A job's spec travels once for all its tasks of the same order."""
+        """Send admission requests, grouped so that a job's spec is sent once for all tasks with the same options."""
         groups: dict[tuple[int, int, AdmitOptions], list[tuple[int, int]]] = {}
         for id_ in ids:
             boot_epoch = self._jobs[id_.job].tasks[id_.index].boot_epoch
@@ -215,7 +225,7 @@ def _as_sent(spec: JobSpec) -> JobSpec:
 
 
 def _gang_nodes(job: Job) -> tuple[str, ...]:
-    """Where the members of a gang are bound, in the order of their ranks; () when some are not."""
+    """Return the nodes of a gang in rank order, or () if some members are not bound."""
     gang = job.spec.gang
     assert gang is not None
     nodes = tuple(job.task(first).node for first in range(0, gang.size, gang.tasks_per_node))

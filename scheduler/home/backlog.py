@@ -1,6 +1,7 @@
-"""Counts a home's unfinished jobs by owner and size, kept up to date so that a submission need not count them.
+"""Enforce the limits on the number and total size of a home's unfinished jobs.
 
-Owns the bounds. An owner that takes up much of them is refused earlier than others (`core/shares.py`).
+The counts are maintained incrementally, so a submission does not scan the jobs. An owner with a large share of the
+backlog is refused earlier than other owners (see `core/shares.py`).
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class Backlog:
         return self._counts[owner]
 
     def add(self, job_id: int, owner: str, size: int) -> None:
-        """Count a job that is new here, or known again after a restart, with the size of its row."""
+        """Count a new or restored job. `size` is the size of its ledger row in bytes."""
         self._sizes[job_id] = size
         self._bytes += size
         self._counts[owner] += 1
@@ -46,7 +47,7 @@ class Backlog:
             del self._counts[owner], self._bytes_of[owner]
 
     def check(self, owner: str, incoming: int, size: int) -> None:
-        """Raise Overloaded unless an owner may submit this many more jobs, with this many bytes in all."""
+        """Raise Overloaded unless an owner may submit `incoming` more jobs with a total of `size` bytes."""
         jobs_max, bytes_max = self._config.jobs_max, self._config.jobs_bytes_max
         if len(self) + incoming > jobs_max:
             raise Overloaded(

@@ -1,4 +1,4 @@
-"""What a home knows of a range that it has bound to a node, and of how fast a job's tasks go."""
+"""The home's state of a range that is bound to a node, and its estimate of the run time of a job's tasks."""
 
 from __future__ import annotations
 
@@ -15,19 +15,22 @@ NEWEST_WEIGHT = 1 / 8
 
 @dataclass(slots=True)
 class BoundRange:
-    """`left`: the indices of its tasks of which its node has told nothing yet. `keep`: how many of its first tasks may
-    begin. `record`: the job's when it was bound. `order`: until its node has answered."""
+    """A range that this home has bound to a node."""
 
     id: RangeId
     node: str
     boot_epoch: int
     slots: int
     left: set[int]
+    """The indices of the tasks that the node has not reported on yet."""
     bound_s: float
     keep: int = 0
+    """Only this many tasks from the start of the range may start."""
     reason: str = ""
     record: JobRecord | None = None
+    """The job's record at the time when the range was bound."""
     request: BindRange | None = None
+    """The bind request, until the node has responded."""
     last_contact_s: float = -inf
     started: int = 0
     initial_slots: int = field(init=False)
@@ -36,25 +39,30 @@ class BoundRange:
         self.initial_slots = self.slots
 
     def remaining_s(self, now: float) -> float:
-        """Return how long its node will take for the rest, at its rate so far."""
+        """Estimate how long the node needs for the remaining tasks at its rate so far."""
         return (self.keep - self.started) * (now - self.bound_s) / max(1, self.started)
 
 
 @dataclass(slots=True)
 class RangeSizer:
-    """`run_s`: how long a job's tasks ran of late; until one is `known` they are taken for short. `per_slot`: how many
-    to put into a range for each slot. `singly_on`: nodes that get no ranges of it."""
+    """The recent run time of a job's tasks, which determines the size of its ranges."""
 
     run_s: float = 0.0
+    """A moving average of the run time. Tasks are assumed to be short until `known` is true."""
     known: bool = False
     per_slot: int = PER_SLOT_INITIAL
+    """The number of tasks per slot in the next range."""
     no_range_nodes: frozenset[str] = frozenset()
+    """The nodes that receive this job's tasks individually instead of in ranges."""
 
     def add(self, run_s: float) -> None:
         self.run_s += (run_s - self.run_s) * (NEWEST_WEIGHT if self.known else 1)
         self.known = True
 
     def learn(self, bound: BoundRange) -> None:
-        """A range is over. The next ones are twice as long as what it got through: what is given back costs little."""
+        """Size the next ranges to twice the number of tasks that a finished range started.
+
+        Returning unstarted tasks is cheap.
+        """
         twice = 2 * bound.started // max(1, bound.initial_slots)
         self.per_slot = max(twice, self.per_slot if bound.started >= bound.keep else PER_SLOT_MIN)

@@ -1,8 +1,10 @@
-"""Evaluates dependencies between jobs: whether one is met, still waits, or can never be met.
+"""Evaluate whether a dependency between jobs is satisfied, still pending, or can never be satisfied.
 
-A fact (it began, it ended, how) never becomes untrue, so messages may come late, doubled or out of order. A job that
-nobody knows any more ended long ago: a dependency on its end is met, one on its success never will be. Pure functions;
-`job_watch.py` sends and receives the facts. The meanings are Slurm's.
+The facts about a job (it started, it finished, it succeeded) are monotonic, so status messages may arrive late,
+duplicated or out of order. A job without a record is assumed to have finished long ago. A dependency on its completion
+is then satisfied, and a dependency on its success never will be.
+
+The semantics are Slurm's. The functions are pure, and `job_watch.py` exchanges the facts between homes.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from scheduler.model.spec.queueing import After, Dependency
 
 
 class DependencyState(enum.Enum):
-    """How it stands with one dependency."""
+    """The result of evaluating a dependency."""
 
     MET = "met"
     WAITS = "waits"
@@ -27,16 +29,17 @@ class DependencyState(enum.Enum):
 
 @dataclass(slots=True)
 class JobProgress:
-    """What is known of a job that others wait for. `begun_s`: since when all its tasks have begun, on our clock."""
+    """The known facts about a job that other jobs depend on."""
 
     known: bool = True
     begun_s: float | None = None
+    """The time on the local clock since which all of the job's tasks have started."""
     ended: bool = False
     succeeded: bool = False
 
     @property
     def is_final(self) -> bool:
-        """Whether nothing more is to be learnt of it."""
+        """Whether the facts can no longer change."""
         return self.ended or not self.known
 
     def merge(self, newer: JobProgress) -> None:
@@ -51,14 +54,14 @@ def progress_of(job: Job) -> JobProgress:
 
 
 def progress_of_task(job: Job, index: int, now: float) -> JobProgress:
-    """Return the facts about one task of a job of this home; since when it runs counts from now on."""
+    """Return the facts about one task of a local job. A started task counts as started at `now`."""
     state = State.CANCELLED if job.is_cancelled(index) and index not in job.tasks else job.task(index).state
     begun_s = None if state is State.PENDING else now
     return JobProgress(True, begun_s, state.final, state is State.SUCCEEDED)
 
 
 def evaluate(dependency: Dependency, progress: JobProgress | None, now: float) -> DependencyState:
-    """Judge one dependency by what is known of its job (None: nothing yet)."""
+    """Evaluate one dependency. `progress` is None if no status of the other job has arrived yet."""
     if progress is None:
         return DependencyState.WAITS
     match dependency.kind:
@@ -78,7 +81,7 @@ def evaluate(dependency: Dependency, progress: JobProgress | None, now: float) -
 
 
 def combine(states: Iterable[DependencyState], alternatives: bool) -> DependencyState:
-    """Judge a job's dependencies together: all of them are needed, or one is (`alternatives`)."""
+    """Combine the states of a job's dependencies. All are required, or only one if `alternatives` is true."""
     distinct = set(states)
     if not distinct:
         return DependencyState.MET
@@ -91,12 +94,12 @@ def combine(states: Iterable[DependencyState], alternatives: bool) -> Dependency
 
 
 def format_dependency(dependency: Dependency) -> str:
-    """Write a dependency as users do: `afterok:1001`."""
+    """Format a dependency in command-line syntax, such as `afterok:1001`."""
     return f"{dependency.kind.value}:{dependency.job}" + (f"+{dependency.delay_s:g}s" if dependency.delay_s else "")
 
 
 def explain_dependency(dependency: Dependency, progress: JobProgress | None, absence: str = "") -> str:
-    """Say what keeps a dependency from being met; `absence`: why that job's home can't be asked."""
+    """Explain why a dependency is not satisfied. `absence` is the reason why the other job's home is unavailable."""
     if progress is None:
         return f"{format_dependency(dependency)}: {absence or 'no status received yet from the home node of that job'}"
     if not progress.known:
@@ -111,5 +114,5 @@ def explain_dependency(dependency: Dependency, progress: JobProgress | None, abs
 
 
 def succeeded_ranges(job: Job, past: int = -1) -> Ranges:
-    """Return the indices above `past` of the tasks that have succeeded, as ranges (first, last)."""
+    """Return the indices above `past` of the succeeded tasks, as (first, last) ranges."""
     return tuple(index_ranges(sorted(index for index in job.succeeded() if index > past)))

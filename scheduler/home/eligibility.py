@@ -1,8 +1,8 @@
-"""Decides whether a job may be queued yet: holds, begin times and dependencies.
+"""Decide whether a job is eligible for the queue, based on holds, start times and dependencies.
 
-Owns the pending reasons of every job of this home, and what must be remembered for good of how they went away. A job
-with pending reasons asks nobody for a place, so neither leader nor nodes know of it. Looks at a job when something
-happened that concerns it, never at all of them.
+This module computes each job's pending reasons, and durably records released holds and satisfied dependencies. A job
+with pending reasons is not sent to the leader or to any node. A job is re-evaluated only when an event concerns it,
+never by a scan of all jobs.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ MAY_RUN_ELSEWHERE = "its home node's ledger was restored, possibly from another 
 
 
 class Eligibility(Component):
-    """For one home. It writes the pending reasons and released tasks of the home's `jobs`."""
+    """Maintains the pending reasons and the released tasks of one home's jobs."""
 
     def __init__(self, shared: Shared, jobs: JobTable, known_homes: KnownHomes) -> None:
         super().__init__(shared)
@@ -45,16 +45,18 @@ class Eligibility(Component):
         self._clock = shared.job_policy.wall
         self._known_homes = known_homes
         self.safe_start_s: Callable[[Job], float] = lambda _job: -inf
-        """When no earlier attempt of a job can still run, including attempts that the ledger does not know."""
+        """Returns the time after which no earlier attempt of a job can be running, including attempts that the ledger
+        has lost.
+        """
         self._to_cancel: dict[int, str] = {}
         self._recheck_times: list[float] = []
         self.job_watches = JobWatches(shared, jobs)
         self.singletons = Singletons(shared, jobs)
 
-    # --- a job comes and goes
+    # --- Adding and removing jobs
 
     def check(self, owner: str, after: Iterable[Dependency]) -> None:
-        """Raise InvalidSpec for a dependency on a job that this home should know and does not."""
+        """Raise InvalidSpec if a dependency refers to an ID of this home that is not a job of `owner`."""
         for each in after:
             named = self._jobs.resolve(each.job)
             if self._view.home_of(each.job) == self._me and (named is None or named[0].record.owner != owner):
@@ -65,7 +67,7 @@ class Eligibility(Component):
                 )
 
     def check_change(self, job: Job, spec: JobSpec) -> None:
-        """The same for dependencies that a job gets; none may lead back to it, as far as this home's jobs show."""
+        """Validate the dependencies that an update adds to a job. They must not form a cycle among this home's jobs."""
         new = [each for each in spec.queueing.after if each not in job.spec.queueing.after]
         self.check(job.record.owner, new)
         to_visit, seen = [each.job for each in new], set[int]()
@@ -80,7 +82,7 @@ class Eligibility(Component):
                 to_visit += (each.job for each in other.spec.queueing.after)
 
     def replace_spec(self, fx: Effects, job: Job, spec: JobSpec) -> Job:
-        """Give a job another spec, and follow the jobs that it waits for then."""
+        """Replace a job's spec, and update its watches if its dependencies changed."""
         former, queueing = job.spec.queueing, spec.queueing
         dependencies_changed = (former.after, former.singleton) != (queueing.after, queueing.singleton)
         if dependencies_changed:
@@ -92,7 +94,7 @@ class Eligibility(Component):
         return self.review(fx, job)
 
     def unavailable_reason(self, dependency: Dependency) -> str:
-        """Say why the home of a job that is waited for can't be asked; "" if it can."""
+        """Return the reason why the home of a dependency's job cannot report on it, or "" if it can."""
         if self._view.home_of(dependency.job) == self._me:
             return ""
         if unavailable_reason := self._known_homes.describe_job_home(dependency.job):
@@ -116,34 +118,34 @@ class Eligibility(Component):
             self.job_watches.unwatch(each.job, job.record.owner, job.id)
 
     def review(self, fx: Effects, job: Job) -> Job:
-        """Look anew at what keeps a job from starting."""
+        """Recompute a job's pending reasons."""
         self._recheck_times.clear()
         job.pending_reasons = () if job.finished else tuple(self._pending_reasons(fx, job))
         if self._recheck_times:
-            # Review it before its time, too, because the wall clock may be set meanwhile.
+            # Also recheck periodically, because the wall clock may be adjusted in the meantime.
             self._timers.set(("eligibility", job.id), min(*self._recheck_times, fx.now + RECHECK_S))
         return job
 
     def changed(self, fx: Effects, job: Job) -> None:
-        """A job of this home changed: others may wait for it."""
+        """Propagate a change of a local job to the jobs that depend on it."""
         if job.begun_s is None and job.all_started:
             job.begun_s = fx.now
         self.job_watches.job_changed(fx, job)
 
     def pop_cancellations(self) -> list[tuple[int, str]]:
-        """Return once which jobs are to be cancelled, and why."""
+        """Return the (job ID, reason) pairs of the jobs to cancel, and clear the list."""
         pending, self._to_cancel = self._to_cancel, {}
         return list(pending.items())
 
-    # --- what happens
+    # --- Events
 
     def hold(self, fx: Effects, job: Job, event: HoldJob) -> Job:
-        """Keep a job, or some of its tasks, from starting; an operator's hold goes before an owner's."""
+        """Hold a job or some of its tasks. An operator's hold takes precedence over an owner's."""
         fields = fields_after_hold(job, job.select_positions(event.tasks), operator=event.operator)
         return self._update_holds(fx, job, fields)
 
     def hold_restored(self, fx: Effects, job: Job) -> Job:
-        """Keep a job from starting here until a user confirms that the machine it comes from is off."""
+        """Hold a restored job until a user confirms that the host it came from is off."""
         return self._update_holds(fx, job, {"held": job.record.held or RESTORED})
 
     def release(self, fx: Effects, job: Job, event: ReleaseJob) -> Job:
@@ -160,7 +162,7 @@ class Eligibility(Component):
     def on_message(
         self, fx: Effects, home: str, item: WatchedJobStatus | SingletonQuery | SingletonResponse
     ) -> list[Job]:
-        """Take in another home's message; return the jobs here that it concerns, looked at anew."""
+        """Handle another home's message. Re-evaluate and return the local jobs that it affects."""
         match item:
             case WatchedJobStatus():
                 return self.on_watched_job_status(fx, home, item)
@@ -171,7 +173,7 @@ class Eligibility(Component):
                 return [self.review(fx, job)] if job is not None else []
 
     def on_watched_job_status(self, fx: Effects, sender: str, status: WatchedJobStatus) -> list[Job]:
-        """Take in how a job stands; return the jobs that were waiting for it, looked at anew."""
+        """Handle the status of a watched job. Re-evaluate and return the jobs that depend on it."""
         jobs = [self._jobs[each] for each in self.job_watches.on_watched_job_status(fx, sender, status)]
         for job in jobs:
             corresponding = job.spec.queueing.corresponding
@@ -180,7 +182,7 @@ class Eligibility(Component):
             self.review(fx, job)
         return jobs
 
-    # --- inside
+    # --- Helpers
 
     def _pending_reasons(self, fx: Effects, job: Job) -> Iterator[PendingReason]:
         queueing, held = job.spec.queueing, job.record.held
@@ -231,7 +233,10 @@ class Eligibility(Component):
             yield PendingReason("dependency", f"waiting for {(' or ' if queueing.after_any else ' and ').join(texts)}")
 
     def _evaluate(self, fx: Effects, job: Job, position: int, dependency: Dependency) -> DependencyState:
-        """Judge, and remember for good what is met: the other job may be forgotten before this one starts."""
+        """Evaluate a dependency.
+
+        Record it durably once it is satisfied, because the other job may be dropped before this one starts.
+        """
         if position in job.record.met:
             return DependencyState.MET
         progress = self.job_watches.progress(dependency.job, job.record.owner)
@@ -248,7 +253,10 @@ class Eligibility(Component):
         return state
 
     def _mark_satisfied(self, fx: Effects, job: Job, position: int, **fields: object) -> None:
-        """A dependency is met for good; the other job need not be followed any more, unless for another one."""
+        """Record a dependency as permanently satisfied.
+
+        Stop watching the other job unless another dependency needs it.
+        """
         self._update_record(fx, job, met=(*job.record.met, position), **fields)
         after = job.spec.queueing.after
         other = after[position].job
@@ -256,7 +264,7 @@ class Eligibility(Component):
             self.job_watches.unwatch(other, job.record.owner, job.id)
 
     def _release(self, fx: Effects, job: Job, dependency: Dependency, status: WatchedJobStatus) -> None:
-        """Let the tasks go whose corresponding ones have succeeded."""
+        """Release the tasks whose corresponding tasks have succeeded."""
         job.release_tasks(status.ranges)
         if status.known and self.job_watches.is_final(status.job, job.record.owner):
             position = job.spec.queueing.after.index(dependency)

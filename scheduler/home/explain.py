@@ -1,7 +1,7 @@
-"""Explains why a job waits, or where and why it runs, from the job and this node's view of the cluster.
+"""Explain why a job is waiting, or where and why it was placed, based on this node's cluster view.
 
-No pending task without a reason: what is short by how much and on how many nodes, which constraint excludes how many,
-which nodes take nothing, and its place in the queue.
+Every pending task has a reason. The explanation covers insufficient resources (by amount and node count), the
+constraints that exclude nodes, the nodes that accept no tasks, and the job's position in the queue.
 """
 
 from __future__ import annotations
@@ -39,7 +39,10 @@ TASKS_SHOWN = 100
 
 
 class PlacedTask(msgspec.Struct, frozen=True):
-    """Where a task is, and why there. `doing`: what its node does for it before it runs, such as fetching its image."""
+    """The node of a task and the reason for its placement.
+
+    `doing` is the current setup step, such as pulling the image.
+    """
 
     index: int
     node: str
@@ -49,13 +52,9 @@ class PlacedTask(msgspec.Struct, frozen=True):
 
 
 class Explanation(msgspec.Struct, frozen=True):
-    """`summary` is one line for people; the rest are its parts. Counts are of nodes, unless they say tasks.
+    """The explanation of a job's status. `summary` is one line for users, and the other fields are its parts.
 
-    `blocks` keep the whole job out of the queue. `position` is its place there (0: next), -1 when not known or not in
-    the queue. `start_in_s`: when its reservation begins, None without one. `making_room`: on how many nodes
-    lower tiers are preempted for it.
-    `disabled`: those that take nothing at all; `unfit`: why nodes that were asked could not run it.
-    `last_failure`: what went wrong last, unless all went well in the end.
+    Counts refer to nodes unless the field name mentions tasks.
     """
 
     job: int
@@ -68,20 +67,30 @@ class Explanation(msgspec.Struct, frozen=True):
     constraints: tuple[tuple[str, int], ...] = ()
     leader: str = ""
     position: int = -1
+    """The job's position in the queue, where 0 is the head. It is -1 if unknown or not queued."""
     waiting: int = 0
     placed: tuple[PlacedTask, ...] = ()
     blocks: tuple[PendingReason, ...] = ()
+    """The reasons that keep the whole job out of the queue."""
     quota: str = ""
     making_room: int = 0
+    """The number of nodes on which lower-tier tasks are being preempted for the job."""
     start_in_s: float | None = None
+    """The time until the job's reservation starts, or None if it has no reservation."""
     disabled: tuple[DisabledNodes, ...] = ()
+    """The nodes that accept no tasks at all."""
     unfit: tuple[str, ...] = ()
+    """The reasons why nodes failed to run the job."""
     last_failure: Failure | None = None
+    """The most recent failure, unless the job succeeded in the end."""
     schedule: str = ""
 
 
 DescribeUnavailable = Callable[[Job, str, float], str]
-"""What keeps a node from answering, and what becomes of the job's tasks there; "" while it does."""
+"""Describes why a node is unavailable and what will happen to the job's tasks on it.
+
+Returns "" for an available node.
+"""
 
 
 def explain(
@@ -94,7 +103,7 @@ def explain(
     settings: ClusterSettings | None = None,
     reserved: ReservedNodeMap = NO_RESERVED_NODES,
 ) -> Explanation:
-    """Explain one job of this home; `kept`: nodes that are reserved for others."""
+    """Explain one of this home's jobs. `reserved` lists the nodes that are reserved for other users."""
     view = diagnoses.view
     unfit = describe_unfit(job, now) if job.waiting else []
     internal = () if job.pending_reasons or unfit else self_imposed_reasons(job)
@@ -105,7 +114,7 @@ def explain(
     if pending:
         causes = [each.text for each in job.pending_reasons or internal]
         if not causes:
-            # The leader sets aside what no node could take; the place that it told before holds no more.
+            # The leader sets aside jobs that fit on no node, so an earlier queue position is no longer valid.
             queue_text = _position(position if diagnosis.able else -1, waiting, view.leader)
             exceeded = describe_exceeded_quotas(settings, job.record.owner, job.spec) if settings is not None else ()
             causes = _home_fault(view) or [*exceeded, *unfit, *describe_causes(job, diagnosis), *queue_text]
@@ -138,12 +147,12 @@ def explain(
 
 
 def last_failure(job: Job) -> Failure | None:
-    """Return what went wrong last; nothing of a job that has succeeded in spite of it."""
+    """Return a job's most recent failure, or None if the job succeeded despite it."""
     return None if job.state is State.SUCCEEDED else job.last_failure
 
 
 def self_imposed_reasons(job: Job) -> tuple[PendingReason, ...]:
-    """What keeps back all tasks that wait, by the job's own rules: then no node is the reason."""
+    """Return the reason if the job's own rules, rather than any node, hold back all its waiting tasks."""
     if job.finished or job.placeable or not job.waiting:
         return ()
     if job.held_waiting == job.waiting:
@@ -170,7 +179,7 @@ def self_imposed_reasons(job: Job) -> tuple[PendingReason, ...]:
 
 
 def _diagnose(job: Job, diagnoses: DiagnosisCache, reserved: ReservedNodeMap) -> Diagnosis:
-    """Look at what a task needs, or a gang's share on one node."""
+    """Diagnose the placement of one task, or of a gang's tasks for one node."""
     spread = TopologySpread(job, diagnoses.view).constraints() if job.spec.placement.depends_on_siblings else ()
     amount = job.spec.request * (job.spec.gang.tasks_per_node if job.spec.gang is not None else 1)
     return diagnoses.diagnose(amount, (*requirements(job.spec), *spread, *exclude_unfit_nodes(job)), reserved)
@@ -179,14 +188,14 @@ def _diagnose(job: Job, diagnoses: DiagnosisCache, reserved: ReservedNodeMap) ->
 def unschedulable_reasons(
     job: Job, diagnoses: DiagnosisCache, reserved: ReservedNodeMap = NO_RESERVED_NODES
 ) -> list[str]:
-    """Say what keeps a job from starting on the nodes that are there, even if nothing else ran; nothing if it can."""
+    """Return the reasons why a job could not start even if the cluster were idle. The list is empty if it could."""
     diagnosis = _diagnose(job, diagnoses, reserved)
     needed = job.spec.gang.nodes if job.spec.gang is not None else 1
     return describe_causes(job, diagnosis) if diagnosis.able < needed else []
 
 
 def _excluded(job: Job, diagnosis: Diagnosis) -> tuple[tuple[str, int], ...]:
-    """Return the constraints that exclude nodes, without the one for unfit nodes, which are listed by name."""
+    """Return the constraints that exclude nodes, except the one for unfit nodes, which are listed by name."""
     unfit = {describe_missing(each) for each in exclude_unfit_nodes(job)}
     return tuple(sorted(pair for pair in diagnosis.excluded.items() if pair[0] not in unfit))
 
@@ -199,7 +208,7 @@ def _placed(job: Job, index: int) -> PlacedTask:
 
 
 def _describe_placement(job: Job, view: ClusterView, describe_unavailable: Callable[[str], str]) -> str:
-    """Say where the tasks are of a job none of whose tasks waits, and whether they are really there."""
+    """Describe where the tasks of a fully placed job are, and which of those nodes are not responding."""
     if job.finished:
         return f"the job has finished: {job.state.value}{_describe_first_failure(job)}"
     live = list(islice(job.live, TASKS_SHOWN))
@@ -213,7 +222,7 @@ def _describe_placement(job: Job, view: ClusterView, describe_unavailable: Calla
 
 
 def _home_fault(view: ClusterView) -> list[str]:
-    """Say of the job's own home that others can't be asked from there."""
+    """Return a reason if clock skew prevents this home from contacting other nodes."""
     me = view.get(view.me)
     off = me is not None and me.report is not None and me.report.clock_off_s
     return [f"its home node, {view.me}, cannot contact other nodes{_fault_suffix(view, view.me)}"] if off else []
@@ -225,20 +234,20 @@ def _fault_suffix(view: ClusterView, name: str) -> str:
 
 
 def _describe_frozen(job: Job) -> str:
-    """Say how many tasks are frozen for higher tiers, and for which job one of them is."""
+    """Describe how many tasks are frozen by preemption, with the cause for one of them."""
     frozen = [each for each in job.conditions.values() if each.frozen_for is not None]
     return f"; {len(frozen)} of them cannot run now: {describe_condition(frozen[0])}" if frozen else ""
 
 
 def _describe_first_failure(job: Job) -> str:
-    """Name the first task that did not succeed, and why."""
+    """Describe the first task that failed or was lost."""
     bad = ((index, record) for index, record in job.unpacked.items() if record.state in (State.FAILED, State.LOST))
     index, record = next(bad, (0, None))
     return f"; task {index} on {record.node}: {record.reason}" if record is not None else ""
 
 
 def describe_causes(job: Job, diagnosis: Diagnosis) -> list[str]:
-    """Say what keeps nodes from taking a task, and what else keeps one from being placed."""
+    """List the reasons why nodes cannot accept a task, and any other reasons why it is not placed."""
     causes = [each.describe(diagnosis.nodes) for each in diagnosis.exhausted()]
     causes += [describe_excluded(count, text) for text, count in _excluded(job, diagnosis)]
     causes += map(str, diagnosis.disabled())
@@ -285,7 +294,7 @@ def _position(position: int, waiting: int, leader: str) -> list[str]:
 
 
 def describe_condition(condition: Condition) -> str:
-    """Return what users should know of it, in words; mostly nothing."""
+    """Describe a task's condition for users. The result is usually empty."""
     if condition.frozen_for is not None:
         since = format_time(condition.frozen_for.since_unix_s)
         cause = f"for job {condition.frozen_for.job} by preemption"
@@ -298,7 +307,7 @@ def describe_condition(condition: Condition) -> str:
 
 
 def describe_freezes(totals: FreezeTotals | None) -> str:
-    """Return in words how often and how long something was frozen; nothing where it never was."""
+    """Describe the number and total duration of a task's freezes, or return "" if there were none."""
     if totals is None:
         return ""
     return f"frozen by preemption {totals.times} time{'s' * (totals.times != 1)}, for {totals.sum_s:.0f} s in total"

@@ -1,7 +1,7 @@
-"""The fast path: while nobody waits a home places its jobs at once, by its own view of the cluster.
+"""The fast path: while no job is waiting, a home places its jobs immediately, using its own cluster view.
 
-Optimistic, as in Omega (Schwarzkopf and others, EuroSys 2013): nodes decide, and what one refuses goes to the leader.
-May not know: how an attempt is written down and asked for (`task_actions.py`).
+This is optimistic concurrency, as in Omega (Schwarzkopf et al., EuroSys 2013). The executing node has the final
+decision, and a task that it refuses goes to the queue leader. `task_actions.py` records and requests the attempts.
 """
 
 from __future__ import annotations
@@ -39,17 +39,19 @@ class FastPath(HomeComponent):
         self._contended_until_s = -inf
 
     def is_open(self, now: float) -> bool:
-        """Whether to place by our own view: no job waits, and the view was not out of date a moment ago."""
+        """Return whether the home may place tasks itself: no job is waiting, and no node has refused a task
+        recently.
+        """
         return now >= self._contended_until_s and not self._queue_client.has_waiting_jobs()
 
     def refused(self, now: float) -> None:
-        """A node refused a task that fitted by our own view: the leader places tasks until newer reports must have
+        """Close the fast path after a refusal, which shows that the view is stale, until newer reports should have
         arrived.
         """
         self._contended_until_s = now + max(CONTENDED_S, busy_interval_s(self._config, self._view.alive_count))
 
     def place(self, fx: Effects, job: Job) -> None:
-        """Ask nodes for as many of the job's tasks as find a place by our own view."""
+        """Request as many of a job's tasks as fit according to the local view."""
         count = min(job.placeable, BATCH_MAX)
         if not count or self._quotas.demands(job):  # Only the leader knows how much of a quota is left.
             return
@@ -70,7 +72,7 @@ class FastPath(HomeComponent):
             all_slots -= slots
 
     def place_at(self, fx: Effects, job: Job, node: str) -> None:
-        """Ask one node for a task, unless there are others to be asked first."""
+        """Request one task on a specific node, unless the job must go through the queue."""
         independent = not job.spec.placement.depends_on_siblings and not self._quotas.demands(job)
         if independent and job.placeable and not job.queue_status.wanted and self.is_open(fx.now):
             self._task_actions.request_attempt(fx, job, node, f"placed on {node} by its home node")
@@ -78,14 +80,14 @@ class FastPath(HomeComponent):
     def _explain_choice(
         self, job: Job, required: tuple[Constraint, ...], placements: Mapping[str, int], images: tuple[bytes, ...]
     ) -> str:
-        """Explain the choice of the node of a single task, and which were the next best."""
+        """Explain the choice of node for a single task, and name the next best nodes."""
         others = self._view.runners_up(job.spec.request, required, job.id, images, placements)
         return chosen_by_policy(self._config.policy, others, required)
 
     def _place_evenly(
         self, fx: Effects, job: Job, required: tuple[Constraint, ...], count: int, images: tuple[bytes, ...]
     ) -> None:
-        """One by one: where a task may go depends on where the job's others are."""
+        """Place tasks one at a time, because each placement depends on where the job's other tasks are."""
         topology_spread = TopologySpread(job, self._view)
         for _ in range(count):
             placements = self._view.place(

@@ -1,15 +1,16 @@
-"""Starts gangs: all members get a reservation before any of them starts, and they end together.
+"""Start and stop the members of a gang together.
 
-A gang is placed by two-phase commit, with the home as the coordinator and the only one that needs to remember. Each
-member's attempt is written, then every node is asked to reserve capacity for a moment. When all have agreed, all are
-asked to start. So two gangs that each have half of what they need never wait for each other.
+A gang is placed by two-phase commit. The home is the coordinator and the only participant with durable state. It
+records an attempt for each member, and then requests a short capacity reservation from every node. When all nodes have
+agreed, it requests the start of all members. The reservations expire, so two gangs that each hold half of their nodes
+cannot deadlock.
 
-A node that refuses is replaced by another one from this node's view, up to twice. After that, or when the reservations
-are nearly over, everything is given back and the gang waits at the leader again. Where nodes are slow, the next
-reservations last longer.
+A node that refuses is replaced with another node from the local view, at most twice. After that, or when the
+reservations are about to expire, the placement is aborted and the gang returns to the leader's queue. After a timeout,
+the next reservations last longer.
 
-When a member fails, the others are stopped. When one is lost, all go back into the queue, as long as none has ended.
-Owns which gangs are being placed; the tasks' records are the job's.
+If a member fails, the other members are stopped. If a member is lost, the whole gang is requeued, provided that no
+member has finished yet.
 """
 
 from __future__ import annotations
@@ -36,17 +37,22 @@ from scheduler.placement.requirements import requirements
 REPLACEMENTS_MAX = 2
 NO_RESULTS: Mapping[int, Result | None] = {}
 AGREEMENT_SHARE = 0.5
-"""All have to agree within this share of the nodes' reservations; the rest is for lost messages that ask to start."""
+"""All nodes must agree within this fraction of the reservation time.
+
+The rest allows for resending lost start requests.
+"""
 
 
 @dataclass(slots=True)
 class _GangPlacement:
-    """A gang on its way: `nodes` by position, `missing` the members that have not agreed (or, then, started) yet."""
+    """The state of a gang's two-phase commit."""
 
     leader: str
     options: AdmitOptions
     nodes: list[str]
+    """The gang's nodes in rank order."""
     missing: dict[int, None]
+    """The members that are not yet reserved or, in the second phase, not yet admitted."""
     refused_by: dict[str, None] = field(default_factory=dict)
     replacements: int = 0
     starting: bool = False
@@ -59,10 +65,10 @@ class Gangs(HomeComponent):
         self._timeouts: dict[int, int] = {}
         self._timers.handle(gang_timeout=self.on_gang_timeout)
 
-    # --- beginning
+    # --- Placement
 
     def place_now(self, fx: Effects, job: Job) -> None:
-        """The fast path: nobody waits, so place by our own view."""
+        """Place a gang on the fast path, using the local view."""
         gang = _gang(job)
         nodes = self._choose(job, gang.nodes, ())
         if len(nodes) == gang.nodes:
@@ -81,20 +87,20 @@ class Gangs(HomeComponent):
         gang = _gang(job)
         reserve_s = self._config.reserve_s * min(2 ** self._timeouts.get(job.id, 0), GANG_RESERVE_FACTOR_MAX)
         options = options._replace(reserve_s=reserve_s)
-        nodes = sorted(nodes, key=_natural_sort_key)  # as people list them: the first one has rank 0
+        nodes = sorted(nodes, key=_natural_sort_key)  # Natural order, so that the first node has rank 0.
         self._placements[job.id] = _GangPlacement(leader, options, nodes, dict.fromkeys(range(gang.size)))
         self._timers.set(("gang_timeout", job.id), fx.now + AGREEMENT_SHARE * reserve_s)
         for node in nodes:
             for _ in range(gang.tasks_per_node):
                 self._task_actions.request_attempt(fx, job, node, f"placed on {node} {placed_by}", options)
 
-    # --- what nodes answer
+    # --- Responses from nodes
 
     def reserved(self, fx: Effects, job: Job, id_: AllocationId, node: str) -> None:
-        """A node has reserved capacity for a member; when all have, all start."""
+        """Handle a node's reservation for a member. Start the gang once all members are reserved."""
         state = self._placements.get(job.id)
         if state is None or state.starting:
-            # A late answer to the first question: it must not silence the second.
+            # A late response to the reservation request must not acknowledge the start request.
             return
         self._attempts.on_response(node, id_)
         state.missing.pop(id_.index, None)
@@ -102,7 +108,7 @@ class Gangs(HomeComponent):
             self._start(fx, job, state)
 
     def admitted(self, job: Job, index: int) -> None:
-        """A node took a member for good."""
+        """Handle the admission of a member. The placement is complete once all members are admitted."""
         state = self._placements.get(job.id)
         if state is not None and state.starting:
             state.missing.pop(index, None)
@@ -111,17 +117,17 @@ class Gangs(HomeComponent):
                 self._timeouts.pop(job.id, None)
 
     def refused(self, fx: Effects, job: Job, indices: Sequence[int], reason: str) -> None:
-        """A node did not take members: find it a substitute, or give all back."""
+        """Handle a node's refusal of some members, by substituting another node or aborting the placement."""
         state = self._placements.get(job.id)
         gang = _gang(job)
         if state is None or state.starting:
-            # Others may have started, and even ended, already.
+            # Other members may already have started, or even finished.
             self.lost(fx, job, indices[0], reason, may_restart(job, indices))
             return
         positions = sorted({index // gang.tasks_per_node for index in indices})
         substitutes: list[str] = []
         state.refused_by.update(dict.fromkeys(state.nodes[position] for position in positions))
-        if state.replacements < REPLACEMENTS_MAX and not job.pending_reasons:  # It may have been held meanwhile.
+        if state.replacements < REPLACEMENTS_MAX and not job.pending_reasons:  # The job may have been held since.
             substitutes = self._choose(job, len(positions), (*state.nodes, *state.refused_by))
         if len(substitutes) < len(positions):
             self._abort_placement(fx, job, reason)
@@ -153,7 +159,7 @@ class Gangs(HomeComponent):
             self._attempts.send_admit_request(fx, AllocationId(job.id, index, record.attempt), record.node, options)
 
     def on_gang_timeout(self, fx: Effects, job_id: int) -> None:
-        """The nodes' reservations are nearly over, and not all have agreed."""
+        """Abort a placement whose nodes have not all agreed shortly before the reservations expire."""
         state, job = self._placements.get(job_id), self._jobs.get(job_id)
         if state is not None and job is not None and not state.starting:
             self._timeouts[job.id] = min(self._timeouts.get(job.id, 0) + 1, GANG_RESERVE_FACTOR_MAX)
@@ -161,14 +167,14 @@ class Gangs(HomeComponent):
             self._abort_placement(fx, job, f"timed out waiting for {', '.join(silent[:3])}")
 
     def _abort_placement(self, fx: Effects, job: Job, reason: str) -> None:
-        """Release all, and wait at the leader again."""
+        """Release all reservations and return the gang to the leader's queue."""
         job.refusals += 1
         self._requeue_all(fx, job, reason, self._task_actions.retry_pause_s(job))
 
-    # --- ends
+    # --- Exits
 
     def ended(self, fx: Effects, job: Job, index: int, result: Result, may_retry: bool) -> None:
-        """A member's newest attempt ended by itself, or could not be run."""
+        """Handle the exit or setup failure of a member's latest attempt."""
         if result.success:
             self._task_actions.advance(fx, job, index, Step.SUCCEED, result=result)
             if job.spec.has_leader:
@@ -183,9 +189,9 @@ class Gangs(HomeComponent):
     def lost(
         self, fx: Effects, job: Job, index: int, reason: str, may_retry: bool, result: Result | None = None
     ) -> None:
-        """A member is lost with its node, or had to leave it; an end that is known to all can't be taken back."""
+        """Handle a member that was lost or evicted. The gang can be requeued only if no member has finished."""
         if index not in job.live:
-            return  # Another member of the same node was lost just before, and took this one along.
+            return  # Already stopped when another member on its node was lost.
         if may_retry and not job.has_finished_task:
             self._requeue_all(fx, job, reason, 0.0, {index: result})
         else:
@@ -199,7 +205,10 @@ class Gangs(HomeComponent):
     def _requeue_all(
         self, fx: Effects, job: Job, reason: str, pause_s: float, results: Mapping[int, Result | None] = NO_RESULTS
     ) -> None:
-        """Stop every live member; all wait for the next attempt together. `results`: of those that have ended."""
+        """Stop all live members and requeue them together.
+
+        `results` has the results of the members that have exited.
+        """
         state = self._placements.get(job.id)
         if state is not None and state.options.epoch and state.leader:
             fx.send(state.leader, DirectiveDeclined(state.options.epoch, state.options.directive_id, 1))
@@ -212,7 +221,7 @@ class Gangs(HomeComponent):
             self._task_actions.retry_later(fx, job, index, pause_s)
 
     def _release_others(self, fx: Effects, job: Job, ended: int) -> None:
-        """The script has ended, so the members that only reserved room for it may end."""
+        """Stop the members that only reserved capacity for the script, after the script has succeeded."""
         self.forget(job)
         for index in list(job.live):
             self._stop(job, index)
@@ -227,14 +236,14 @@ class Gangs(HomeComponent):
             self._timers.cancel(("retry", (job.id, index)))
             self._task_actions.advance(fx, job, index, Step.CANCEL, reason=reason)
 
-    # --- inside
+    # --- Helpers
 
     def _stop(self, job: Job, index: int) -> None:
         record = job.tasks[index]
         self._attempts.stop(record.node, AllocationId(job.id, index, record.attempt))
 
     def _choose(self, job: Job, count: int, exclude: Iterable[str]) -> list[str]:
-        """Choose up to `count` nodes from our own view, for a share of the gang each."""
+        """Choose up to `count` nodes from the local view, each with capacity for `tasks_per_node` members."""
         amount = job.spec.request * _gang(job).tasks_per_node
         constraints, taken = (*requirements(job.spec), *exclude_unfit_nodes(job)), frozenset(exclude)
         candidates = [

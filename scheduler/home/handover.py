@@ -1,12 +1,18 @@
-"""Moves services off drained or reserved nodes without a gap: the old attempt runs on until the next one is up.
+"""Move a service off a draining or reserved node without downtime, by starting the next attempt before stopping the old
+one.
 
-The next attempt is made as usual and becomes the current one. The old one is outdated, as if its node had been away,
-but its home stops it a little later. So the ledger needs no record of handovers, and other parts need not know of two
-attempts. A home that restarts meanwhile stops the old one, which only costs a gap.
+The next attempt is created as usual and becomes the current one. The old attempt is then outdated, as if its node had
+been unreachable, but the home delays stopping it. The ledger therefore needs no record of handovers, and other
+components never see two live attempts. If the home restarts during a handover, it stops the old attempt, which only
+causes a short gap.
 
-Some jobs are stopped first: those marked single, of which two attempts may never run; those with licences, which may be
-the last ones; gangs, which start together; instances of services that write to volumes; and jobs for which no other
-node has capacity.
+These jobs are stopped before they move:
+
+- `single` jobs, whose attempts must never overlap.
+- Jobs with licences, because no spare licence may be available.
+- Gangs, whose members start together.
+- Service instances that write to volumes.
+- Jobs for which no other node has capacity.
 """
 
 from __future__ import annotations
@@ -27,7 +33,7 @@ Key = tuple[int, int]
 
 
 class Handovers(HomeComponent):
-    """The outdated attempts of one home that may run on, by task."""
+    """Tracks the outdated attempts that may keep running until their replacements are ready."""
 
     def __init__(self, actions: TaskActions, fast_path: FastPath) -> None:
         super().__init__(actions)
@@ -37,7 +43,10 @@ class Handovers(HomeComponent):
         self._timers.handle(handover=self.on_timer)
 
     def begin(self, fx: Effects, job: Job, index: int, within_s: float, cause: str) -> bool:
-        """Make the next attempt of a task before its present one is stopped, if that may be; return whether it may."""
+        """Start a task's next attempt before stopping the current one, if the job allows that.
+
+        Return whether it does.
+        """
         record, within_s = job.tasks[index], min(within_s, self._config.handover_s)
         if within_s <= 0 or (job.id, index) in self._old or not self._can_overlap(job, index):
             return False
@@ -46,7 +55,7 @@ class Handovers(HomeComponent):
             return False
         node, id_, endpoint = record.node, AllocationId(job.id, index, record.attempt), job.endpoints.get(index)
         reason = f"{cause}; attempt {record.attempt} keeps running there until the next one is ready"
-        # Marked as leaving, so that it does not count as a try.
+        # Mark the attempt as leaving, so that it does not count toward `attempts_max`.
         job.put(index, msgspec.structs.replace(record, leaving=reason))
         self._old[job.id, index] = node, id_
         self._timers.set(("handover", (job.id, index)), fx.now + within_s)
@@ -54,7 +63,7 @@ class Handovers(HomeComponent):
         self._task_actions.retry_later(fx, job, index, 0.0)
         if endpoint is not None:
             job.endpoints[index] = endpoint
-        # Not where our own view finds best: it may not know yet that the node takes nothing more.
+        # Name the target explicitly, because the local view may not show yet that the old node is draining.
         self._fast_path.place_at(fx, job, targets[0])
         return True
 
@@ -62,7 +71,7 @@ class Handovers(HomeComponent):
         return self._old.get((id_.job, id_.index)) == (node, id_)
 
     def task_changed(self, job: Job, index: int) -> None:
-        """A task's newest attempt runs, has ended, or is well: the old one may not be needed any more."""
+        """Stop the old attempt if the task's latest attempt is running and healthy, or the task has finished."""
         if (job.id, index) not in self._old:
             return
         record = job.task(index)
@@ -80,7 +89,7 @@ class Handovers(HomeComponent):
             self._attempts.stop(*old)
 
     def finish_all(self, job: Job) -> None:
-        """Its owner wants nothing of it to run on."""
+        """Stop all old attempts of a job."""
         for key in [key for key in self._old if key[0] == job.id]:
             self.finish(key)
 
@@ -89,7 +98,10 @@ class Handovers(HomeComponent):
             self.finish((id_.job, id_.index))
 
     def on_timer(self, fx: Effects, key: Key) -> None:
-        """The handover took too long: end it, and forget the address of a task that does not run yet."""
+        """Stop the old attempt after a handover timed out.
+
+        Clear the task's endpoint if its replacement is not running yet.
+        """
         job = self._jobs.get(key[0])
         if job is not None and phase_of(job.task(key[1])) is not Phase.RUNNING:
             job.endpoints.pop(key[1], None)

@@ -1,6 +1,6 @@
-"""Lists ended tasks that their home still remembers, page by page, for accounting and for replays.
+"""List the finished tasks that a home still stores, page by page, for accounting and replays.
 
-Pure reading. A task has one line, of its last attempt; what earlier attempts used is in the counters (usage.py).
+Each task has one row, for its last attempt. The usage of earlier attempts is only in the counters of usage.py.
 """
 
 from __future__ import annotations
@@ -18,8 +18,7 @@ NEVER_RAN = Result()
 
 
 class EndedTask(msgspec.Struct, frozen=True, kw_only=True):
-    """What a task asked for and what became of it; times are 0 where it never ran. `gang`: of so many tasks, or 0;
-    `nodes`: that gang's, or 1. `gpus`: the task's, of all types."""
+    """The request and result of a finished task. The times are 0 if the task never ran."""
 
     job: int
     index: int
@@ -38,15 +37,21 @@ class EndedTask(msgspec.Struct, frozen=True, kw_only=True):
     cpu_milli: int
     memory_bytes: int
     gang: int
+    """The number of tasks in the task's gang, or 0 if it is not in a gang."""
     cpu_ns: int
     memory_peak_bytes: int
     partition: str = ""
     nodes: int = 0
+    """The number of nodes of the gang, or 1."""
     gpus: int = 0
+    """The task's number of GPUs of all types."""
 
 
 class EndedPage(msgspec.Struct, frozen=True):
-    """Ended tasks by job and index; `next` is after which (job, index) the following page begins, None at the end."""
+    """A page of finished tasks, sorted by job and index.
+
+    `next` is the (job, index) cursor, or None on the last page.
+    """
 
     node: str
     tasks: tuple[EndedTask, ...]
@@ -56,7 +61,10 @@ class EndedPage(msgspec.Struct, frozen=True):
 def ended_tasks(
     jobs: Mapping[int, Job], owner: str | None, after: tuple[int, int], count: int
 ) -> tuple[tuple[EndedTask, ...], tuple[int, int] | None]:
-    """Return at most `count` tasks after that (job, index), of one owner or of all, and where the next page begins."""
+    """Return at most `count` finished tasks after the cursor (job, index), and the next cursor.
+
+    `owner` is an optional filter.
+    """
     tasks: list[EndedTask] = []
     for job_id in sorted(job_id for job_id, job in jobs.items() if job.tasks and job_id >= after[0]):
         job = jobs[job_id]

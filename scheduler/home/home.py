@@ -1,13 +1,15 @@
-"""The home: takes jobs, finds places for their tasks or has them queued at the leader, and keeps their only record.
+"""The home role: accept jobs, get their tasks placed, and own their records.
 
-Owns the jobs submitted to this node: no other node writes them. A job and its first attempts are durable before any
-node is asked, so a crash can't forget an attempt. Attempts are numbered from 1, and numbers are never reused. Only the
-result of a task's newest attempt counts, while that is live. While no job waits, a new one is placed at once
-(`fast_path.py`). Tasks that find no place or are refused go to the leader. Does not know what other homes do, nor how a
-container runs.
+While no job is waiting, the home places a new job itself (`fast_path.py`). Tasks that do not fit, or that a node
+refuses, go to the queue leader. The home maintains these invariants:
 
-`intake.py` handles submissions, `node_responses.py` the answers of nodes. All parts change tasks through
-`task_actions.py`.
+- Only the home writes the records of the jobs that were submitted to it.
+- An attempt is durable before any node receives a request for it, so a crash cannot lose an attempt.
+- Attempts are numbered from 1, and the numbers are never reused.
+- Only the result of a task's latest attempt counts, and only while that attempt is live.
+
+`intake.py` handles submissions, and `node_responses.py` handles the responses of nodes. All components change tasks
+through `task_actions.py`.
 """
 
 from __future__ import annotations
@@ -111,17 +113,19 @@ class Home(Component):
         self._timers.handle(unfit_nodes=self.on_unfit_nodes_timer, singletons=self.on_singletons_timer)
         self._timers.handle(charges=self.send_charges, lease_expiry=self.on_lease_expired)
 
-    # --- what the rest of this node asks
+    # --- Interface for the other components
 
     def job(self, job_id: int) -> Job:
-        """Return a job of this home; raises UnknownJob."""
+        """Return one of this home's jobs. Raises UnknownJob."""
         job = self._jobs.get(job_id)
         if job is None:
             raise UnknownJob(f"Job {job_id} was not found on this node.")
         return job
 
     def restore(self, fx: Effects, rows: Rows, unix_s: float) -> None:
-        """Take over what the ledger remembers, ask the nodes what became of it, drop rows of dropped jobs."""
+        """Load the jobs from the ledger, resynchronize live attempts with their nodes, and delete the task rows of
+        dropped jobs.
+        """
         self.known_homes.restore(fx, rows)
         self._timers.set(("charges", None), fx.now + self._config.usage_interval_s)
         self.intake.restore(fx, rows, unix_s)
@@ -151,7 +155,7 @@ class Home(Component):
             self._task_actions.start_grace_if_unreachable(fx, record.node)
 
     def on_begin_timeline(self, fx: Effects, event: BeginTimeline) -> None:
-        """The ledger may not know all that it gave out: neither ids, nor attempts of the jobs that it has."""
+        """Start a new timeline. If the ledger is incomplete, guard against attempts that it may have lost."""
         self.job_ids.begin_timeline(fx, event)
         if event.first == 1:
             return
@@ -173,12 +177,18 @@ class Home(Component):
                 self._on_reviewed(fx, self.eligibility.review(fx, job))
 
     def _may_run(self, job_id: int, now: float) -> bool:
-        """Whether a job of a lost ledger may have tasks that run: their nodes end them after a while."""
+        """Return whether a job from a lost ledger may still have running tasks.
+
+        Nodes stop them after a grace period.
+        """
         lost_s = self.job_ids.lost_s(job_id, self._job_policy.wall.unix_s(now))
         return lost_s is not None and lost_s < self._config.orphan_grace_s
 
     def _assume_admitted(self, fx: Effects, job: Job) -> None:
-        """Attempts that were only asked for, by the ledger, may have run since, and must not start a second time."""
+        """Mark requested attempts as admitted.
+
+        They may have run since the ledger was written, and must not start twice.
+        """
         for index in job.live:
             if phase_of(job.tasks[index]) is Phase.REQUESTED:
                 record = msgspec.structs.replace(job.tasks[index], admitted=True)
@@ -186,14 +196,17 @@ class Home(Component):
                 put_task(fx, job.id, index, record)
 
     def _repair_gang(self, fx: Effects, job: Job) -> None:
-        """Complete a gang that lost some rows: its tasks start together, and not again once one has ended."""
+        """Repair a gang that lost some of its rows.
+
+        It is requeued as a whole, or cancelled if a member has finished.
+        """
         reason = "part of the job's record was lost from the ledger"
         if job.waiting and job.has_finished_task:
             self._cancel(fx, job, reason)
         elif job.waiting and job.live:
             self.gangs.lost(fx, job, next(iter(job.live)), reason, may_restart(job, ()))
 
-    # --- what users ask
+    # --- User requests
 
     def on_settings(self, fx: Effects) -> None:
         self._review_unfinished(fx)
@@ -205,14 +218,14 @@ class Home(Component):
         self.requeues.stop_suspended(fx)
 
     def _review_unfinished(self, fx: Effects) -> None:
-        """What the cluster's settings say of jobs has changed."""
+        """Re-evaluate all unfinished jobs after a change of the cluster's settings or reservations."""
         for job in self._jobs.values():
             if not job.finished:
                 self._on_reviewed(fx, self.eligibility.review(fx, job))
                 self.queue_client.resend(job)
 
     def on_hold_job(self, fx: Effects, event: HoldJob) -> None:
-        """Keep a job from starting anything more; what runs goes on."""
+        """Prevent a job from starting more tasks. Running tasks continue."""
         job = self.job(event.job_id)
         self._on_reviewed(fx, self.eligibility.hold(fx, job, event))
         holder = "an operator" if event.operator else "its owner"
@@ -224,7 +237,7 @@ class Home(Component):
         notify_job(fx, job, NoticeKind.JOB_RELEASED, "released", by=event.by, tasks=event.tasks)
 
     def on_lease_request(self, fx: Effects, node: str, request: LeaseRequest) -> None:
-        """May single attempts run on?"""
+        """Renew the leases of a node's current `single` attempts."""
         jobs = self._jobs
         self.leases.on_lease_request(
             fx, node, request, lambda id_: id_.job in jobs and jobs[id_.job].is_current(id_, node)
@@ -245,28 +258,28 @@ class Home(Component):
             self._on_reviewed(fx, self.eligibility.review(fx, self._jobs[job_id]))
 
     def _on_reviewed(self, fx: Effects, job: Job) -> None:
-        """What keeps a job from starting may have changed: if nothing does, it may be placed at once."""
+        """Handle a change of a job's pending reasons. If the job is now eligible, try the fast path."""
         self._changed[job.id] = None
         fx.job_changed(job.id)
         if job.placeable and not job.queue_status.wanted and self._fast_path.is_open(fx.now):
             self._fast_path.place(fx, job)
 
     def on_cancel_job(self, fx: Effects, event: CancelJob) -> None:
-        """End everything of a job that has not ended, or some of its tasks; untouched ones cost nothing."""
+        """Cancel all or some of a job's unfinished tasks. Tasks that were never attempted need no individual work."""
         job = self.job(event.job_id)
         chosen = job.select_positions(event.tasks)
         check_range_count(union_ranges(job.record.cancelled_tasks, chosen))
         self._cancel(fx, job, "cancelled", chosen, event.by)
 
     def on_withdraw_jobs(self, fx: Effects, event: WithdrawJobs) -> None:
-        """End jobs that were taken in vain; their key is free for another try."""
+        """Cancel jobs whose submission failed, and free their idempotency keys for a retry."""
         for job_id in event.job_ids:
             job = self.job(job_id)
             self.intake.free_key(job)
             self._cancel(fx, job, "the submission could not be written to the ledger")
 
     def _cancel(self, fx: Effects, job: Job, reason: str, chosen: Ranges = (), by: str = "") -> None:
-        """Only for the `chosen` places, if any are given."""
+        """Cancel a job, or only the tasks at the `chosen` positions."""
         if job.finished:
             return
         job.cancel(reason, self._wall.unix_s(fx.now), chosen)
@@ -286,7 +299,7 @@ class Home(Component):
             self._task_actions.advance(fx, job, index, Step.CANCEL, reason=reason)
 
     def _cancel_impossible(self, fx: Effects) -> None:
-        """Cancel what can never start, or the tasks of it that can't."""
+        """Cancel the jobs and tasks whose dependencies can never be satisfied."""
         for job_id, reason in self.eligibility.pop_cancellations():
             job = self._jobs[job_id]
             if not job.waits_per_task or job.pending_reasons:
@@ -295,7 +308,7 @@ class Home(Component):
                 self._cancel(fx, job, reason, job.never_released)
 
     def on_update_job(self, fx: Effects, event: UpdateJob) -> int:
-        """Change limits of what runs, and of the job; returns the change's revision. Raises before anything changed."""
+        """Start an update of a job's limits and return its revision. If this raises, nothing has changed."""
         job = self.job(event.job_id)
         validate(event.spec)
         self.eligibility.check_change(job, event.spec)
@@ -310,12 +323,12 @@ class Home(Component):
         return revision
 
     def _replace_spec(self, fx: Effects, job: Job, spec: JobSpec) -> None:
-        """Take another spec for what comes; what waits is queued anew with it."""
+        """Replace the spec for future attempts, and queue the waiting tasks again with it."""
         self.queue_client.remove(job.id)
         job.queue_status.wanted = -1
         self._on_reviewed(fx, self.eligibility.replace_spec(fx, job, spec))
 
-    # --- what the leader orders
+    # --- Directives from the leader
 
     def on_place_tasks(self, fx: Effects, leader: str, directive: PlaceTasks) -> None:
         count = self.queue_client.accept_directive(fx, leader, directive)
@@ -337,7 +350,7 @@ class Home(Component):
             self.gangs.place_as_directed(fx, job, leader, directive)
             self.queue_client.directive_done(job)
 
-    # --- members and timers
+    # --- Membership and timers
 
     def on_up(self, fx: Effects, node: str) -> None:
         self.known_homes.on_up(fx, node, self._view.number_of(node))
@@ -351,28 +364,28 @@ class Home(Component):
         self.eligibility.singletons.on_up(node)
 
     def on_down(self, fx: Effects, node: str) -> None:
-        """Only the agent is gone: its containers may run, so nothing is moved."""
+        """Handle a node whose agent is down. Its containers may still be running, so no task is rescheduled."""
         self.leases.reinstate(self.attempts.on_node(node))
         self._timers.cancel(("node_grace", node))
 
     def on_node_unreachable(self, fx: Effects, node: str, grace_s: float) -> None:
-        """The host is unreachable or has left: after the grace period its tasks go elsewhere."""
+        """Start the grace period of a node that failed or left. Its tasks are rescheduled when the period expires."""
         self._timers.set(("node_grace", node), fx.now + grace_s)
 
     def on_forgotten(self, fx: Effects, node: str) -> None:
-        """The node is forgotten: attempts still bound to it are lost now."""
+        """Handle a node that gossip has dropped. Attempts that are still bound to it are lost immediately."""
         self.known_homes.on_forgotten(fx, node)
         self._timers.cancel(("node_grace", node))
         self.on_node_grace_expired(fx, node)
         self.attempts.on_forgotten(node)
 
     def on_home_changed(self, fx: Effects, node: str) -> None:
-        """A home came or went: what waits for its jobs says so."""
+        """Refresh the pending reasons of the jobs that depend on jobs of a home whose availability changed."""
         for job_id in self.eligibility.job_watches.waiting_for(self._view.number_of(node)):
             self.eligibility.review(fx, self._jobs[job_id])
 
     def on_node_grace_expired(self, fx: Effects, node: str) -> None:
-        """The grace period is over: fence what runs there and try elsewhere."""
+        """Fence and reschedule the attempts on a node whose grace period has expired."""
         if self._view.alive(node):
             return
         self.attempts.on_lost(node)
@@ -381,7 +394,7 @@ class Home(Component):
             self._restarts.attempt_lost(fx, self._jobs[id_.job], id_.index, f"node {node} failed")
 
     def on_response_timeout(self, fx: Effects, node: str) -> None:
-        """A node does not answer: others are asked, unless the job may not be started twice."""
+        """Retry overdue admission requests on other nodes, unless the job must not be started twice."""
         for id_ in self.attempts.overdue_requests(fx, node):
             job = self._jobs[id_.job]
             if job.is_current(id_, node) and job.spec.on_lost is not OnLost.FAIL:
@@ -389,14 +402,17 @@ class Home(Component):
                 self.attempts.stop(node, id_)
 
     def on_unfit_nodes_timer(self, fx: Effects, job_id: int) -> None:
-        """Nodes that could not run a job's tasks may be asked again."""
+        """Allow nodes that failed to run a job's tasks again, once their backoff has expired."""
         job = self._jobs.get(job_id)
         if job is not None and not job.finished:
             self._unfit_nodes.on_timer(fx, job)
             self._changed[job_id] = None
 
     def describe_unavailable(self, job: Job, node: str, now: float) -> str:
-        """Say what keeps a node from answering, and what becomes of a job's tasks there; "" while it does."""
+        """Describe why a node is unavailable and what will happen to a job's tasks on it.
+
+        Return "" if it is available.
+        """
         status = UNAVAILABLE_REASONS.get(self._view.membership(node))
         if status is None:
             return ""
@@ -407,7 +423,7 @@ class Home(Component):
         return f"{status}; its tasks {consequence}{f' in {max(0.0, due_s - now):.0f} s' if now < inf else ''}"
 
     def on_lease_expired(self, fx: Effects, id_: AllocationId) -> None:
-        """The last lease that a lost attempt may have had has passed."""
+        """Resume the handling of a lost attempt after its last possible lease has expired."""
         job = self._jobs.get(id_.job)
         if job is not None and id_.index in job.live and job.tasks[id_.index].attempt == id_.attempt:
             self._restarts.attempt_lost(fx, job, id_.index, job.tasks[id_.index].reason)
@@ -420,7 +436,7 @@ class Home(Component):
             self._changed[job_id] = None
 
     def send_charges(self, fx: Effects) -> None:
-        """Send recent use to the leader, if it can be reached, and again after a while."""
+        """Send the recent usage to the leader, if it is reachable, and schedule the next report."""
         if self._view.alive(self._view.leader):
             settings = self._job_policy.settings
             charged = partial(charged_account, settings)
@@ -428,7 +444,7 @@ class Home(Component):
         self._timers.set(("charges", None), fx.now + self._config.usage_interval_s)
 
     def flush(self, fx: Effects) -> None:
-        """At the end of an event: update the queue, file what ended, send what is new."""
+        """Finish an event: update the queue, retire finished jobs and send pending messages."""
         self.queue_client.follow_leader()
         self._cancel_impossible(fx)
         changed = list(self._changed)
@@ -454,23 +470,23 @@ class Home(Component):
         self.quotas.flush(fx)
         self.queue_client.flush(fx)
 
-    # --- placing
+    # --- Placement
 
     def _allowed(self, fx: Effects, job: Job, leader: str, directive: PlaceTasks, count: int) -> int:
-        """Return how many of the tasks ordered the job's own rules allow there, and decline the others."""
+        """Return how many tasks of a directive the job's placement rules allow on the node, and decline the rest."""
         if not job.spec.placement.depends_on_siblings:
             return count
         allowed = TopologySpread(job, self._view).allowed_on(directive.node, count)
         if allowed < count:
             self.queue_client.decline(fx, leader, directive, count - allowed)
             if not allowed:
-                # The leader did not know the result of its earlier order, and must not repeat this one at once for
-                # ever.
+                # The leader had not seen the effect of its previous directive. Back off, or it would repeat this one in
+                # a tight loop.
                 job.refusals += 1
                 self._task_actions.retry_later(fx, job, job.next_index(), self._task_actions.retry_pause_s(job))
         return allowed
 
-    # --- ends
+    # --- Retention
 
     def _drop(self, fx: Effects, job_id: int) -> None:
         job = self._jobs.remove(job_id)
@@ -483,5 +499,5 @@ class Home(Component):
 
 
 def _cancellation_text(reason: str, by: str) -> str:
-    """Name the user who cancelled, or else the reason."""
+    """Return the text of a cancellation event, which names the user or else the reason."""
     return f"cancelled by {by}" if by else format_notice_text("cancelled", reason.removeprefix("cancelled"))

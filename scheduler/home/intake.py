@@ -1,6 +1,6 @@
-"""Validates submissions and takes them in. A refused job has changed nothing.
+"""Validate and accept job submissions, and track their idempotency keys.
 
-Owns the keys that clients give to their submissions. While nobody waits a job is placed at once.
+A rejected submission changes nothing. While no job is waiting, an accepted job is placed immediately.
 """
 
 from __future__ import annotations
@@ -30,16 +30,19 @@ from scheduler.settings.shared import Component, Shared
 
 
 class IdempotencyKeys:
-    """Jobs of one home by (owner, key): a repeated submission gets the first one's id.
+    """An index of jobs by (owner, idempotency key), so that a repeated submission returns the first job's ID.
 
-    A key is kept with its job, so it is durable with it, and bounded by what a home remembers of jobs.
+    A key is stored in its job's record. It is therefore durable, and expires when the job is dropped from the history.
     """
 
     def __init__(self) -> None:
         self._jobs: dict[tuple[str, str], Job] = {}
 
     def find(self, event: SubmitJob) -> int | None:
-        """Return the id of an earlier submission of this key; NotPossible when that was of something else."""
+        """Return the ID of an earlier submission with this key.
+
+        Raises OperationNotAllowed if that was a different job.
+        """
         job = self._jobs.get((event.owner, event.key)) if event.key else None
         if job is None:
             return None
@@ -62,7 +65,7 @@ class IdempotencyKeys:
 
 
 class Intake(Component):
-    """For one home: adds new jobs to its `jobs`, and to `changed`, which is reviewed at the end of the event."""
+    """Adds new jobs to the home's `jobs`, and to `changed`, which the home processes at the end of the event."""
 
     def __init__(
         self,
@@ -85,9 +88,9 @@ class Intake(Component):
         self._valid: JobSpec | None = None
         self.backlog = Backlog(shared.config)
         self._size = 0
-        """The size of the spec that was checked last, in bytes."""
+        """The encoded size of the most recently validated spec, in bytes."""
         self._script_bytes = 0
-        """The bytes of all large scripts, including those of ended jobs."""
+        """The total size of all large scripts, including those of finished jobs."""
 
     def restore(self, fx: Effects, rows: Rows, unix_s: float) -> None:
         self._job_ids.restore(rows)
@@ -96,18 +99,18 @@ class Intake(Component):
             self._register(job, len(rows[JOBS][str(record.id)]))
 
     def forget(self, fx: Effects, job: Job) -> None:
-        """A job is dropped; its id is never given again."""
+        """Release the key and the script quota of a dropped job, and ensure that its ID is never reused."""
         self.idempotency_keys.forget(job)
         self._script_bytes -= _large_script_size(job.spec)
         self._job_ids.save_sequence(fx)
 
     def free_key(self, job: Job) -> None:
-        """Let the key that a job's client gave it name another one."""
+        """Release a job's idempotency key for another submission."""
         self.idempotency_keys.forget(job)
         job.record = msgspec.structs.replace(job.record, key="")
 
     def on_submit_job(self, fx: Effects, event: SubmitJob) -> int:
-        """Take a job and place what can be placed at once; returns its id. Raises before anything changed."""
+        """Accept a job, place the tasks that fit now, and return the job ID. If this raises, nothing has changed."""
         validate_submission = self.check(event)
         return (
             validate_submission
@@ -129,7 +132,7 @@ class Intake(Component):
         return spec
 
     def on_submit_jobs(self, fx: Effects, events: Sequence[SubmitJob]) -> list[int]:
-        """Take jobs of one owner, all or none, each as if it came by itself; returns their ids."""
+        """Accept all jobs of a bulk submission or none, and return their IDs. The jobs must have the same owner."""
         return [
             each if isinstance(each, int) else self._accept(fx, event, each)
             for event, each in zip(events, self.check_all(events), strict=True)
@@ -154,7 +157,7 @@ class Intake(Component):
         return taken
 
     def validate_submission(self, event: SubmitJob) -> JobSpec:
-        """Return the spec as it is to be queued, or raise why it can't be taken."""
+        """Validate a submission and return the spec as it will be queued. Raises InvalidSpec or Overloaded."""
         self._size = validate(event.spec, self._valid)
         self._valid = event.spec if event.spec.script is None else None
         self._check_script_quota(event.spec)
@@ -185,13 +188,13 @@ class Intake(Component):
         self._changed[job.id] = None
         if fast:
             self._fast_path.place(fx, job)
-            # A job without a place is queued at once, so that the next one of the same list can't overtake it.
+            # Queue an unplaced job immediately, so that the next job of the same bulk submission cannot overtake it.
             self._queue_client.update(job)
         fx.job_changed(job.id)
         return job.id
 
     def _with_ids(self, fx: Effects, array: ArrayRange, unix_s: float) -> ArrayRange:
-        """Give the elements of the newest job ids of their own."""
+        """Reserve job IDs for the elements of the array that was just accepted."""
         has_ids = self._job_ids.reserve_element_ids(len(array) - 1, unix_s)
         if has_ids:
             self._job_ids.save_sequence(fx)
@@ -205,6 +208,6 @@ class Intake(Component):
 
 
 def _large_script_size(spec: JobSpec) -> int:
-    """How many characters it has, if that is worth counting."""
+    """Return the length of a job's script if it is large, or else 0."""
     size = len(spec.script.text) if spec.script is not None else 0
     return size if size > SENT_BYTES_MAX else 0

@@ -1,9 +1,10 @@
-"""Gives out the ids of a home's jobs, each only once ever, and knows which ids its ledger gave out.
+"""Issue a home's job IDs, each at most once, and track which IDs the current ledger has issued.
 
-Others may keep something of an id that this ledger never gave out: another ledger of the same home did, which was lost
-or replaced (`scheduler/model/timeline.py`). That is left as it is, because that ledger may return. Nodes end tasks that
-no home claims (`scheduler/executor/orphans.py`). Without a timeline, as in the first release, every id counts as this
-ledger's.
+Other nodes may hold state for an ID that an earlier, lost ledger of the same home issued (see
+`scheduler/model/timeline.py`). The home leaves that state alone, because the earlier ledger may be recovered. Nodes
+eventually stop tasks that no home claims (see `scheduler/executor/orphans.py`).
+
+A ledger from the first release has no timeline, and treats every ID with its node number as its own.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ _decoder = msgspec.json.Decoder(Timelines)
 
 
 def last_sequence(rows: Rows, number: int = 0) -> int:
-    """Return the highest sequence that a ledger knows to be given out under a number; 0: the one its home had last."""
+    """Return the highest sequence number that a ledger records for a node number. 0 selects the home's latest
+    number.
+    """
     timelines, newest = stored_timelines(rows), last_number(rows)
     number = number or newest
     newest_id = max((job for job in map(int, rows.get(JOBS, ())) if home_number(job) == number), default=0)
@@ -40,24 +43,27 @@ def last_sequence(rows: Rows, number: int = 0) -> int:
 
 
 def stored_timelines(rows: Rows) -> Timelines:
-    """Return the timelines that a ledger knows, newest first."""
+    """Return the timelines that a ledger records, newest first."""
     stored = rows.get(META, {}).get(TIMELINES)
     return _decoder.decode(stored) if stored else ()
 
 
 def last_number(rows: Rows) -> int:
-    """Return the number under which a ledger's home gave out ids last; 0 if it never did."""
+    """Return the node number with which a ledger last issued IDs, or 0 if it never issued any."""
     newest = (each.number for each in stored_timelines(rows)[:1])
     return next(filter(None, chain(newest, map(home_number, map(int, rows.get(JOBS, ()))))), 0)
 
 
 class JobIds:
-    """The ids of one home. `timelines`: those that its ledger knows, newest first."""
+    """The job ID allocator of one home. `timelines` lists the ledger's timelines, newest first."""
 
     def __init__(self, number: int) -> None:
         self._number = number
         self._last_number = number
-        """The number whose ids are counted: the former one, until a timeline begins with this home's new number."""
+        """The node number that the sequence belongs to.
+
+        After renumbering, this is the old number until a new timeline starts.
+        """
         self._sequence = 0
         self.timelines: tuple[Timeline, ...] = ()
 
@@ -67,15 +73,15 @@ class JobIds:
         self.timelines = stored_timelines(rows)
 
     def allocate(self) -> int:
-        """Return an id that nobody had before."""
+        """Return a new, unique job ID."""
         self._sequence += 1
         return make_job_id(self._sequence, self._number)
 
     def reserve_element_ids(self, count: int, unix_s: float) -> bool:
-        """Take the ids that follow the last one, for an array's elements; False if they can't have ids.
+        """Reserve the next `count` IDs for the elements of an array. Return False if that is not safe.
 
-        A timeline that begins later must not give them out again, and an array may have more than the time has: that
-        is so for a minute after a home lost its ledger, and where the clock is not set.
+        A later timeline must never issue these IDs again, so they must not exceed the time-based sequence number. That
+        can happen for about a minute after the home lost its ledger, or if the clock is not set.
         """
         if self._sequence + count > sequence_at(unix_s, self._number):
             return False
@@ -83,17 +89,18 @@ class JobIds:
         return True
 
     def save_sequence(self, fx: Effects) -> None:
-        """Store how far ids are given out, if the jobs' rows don't show it: when a job is dropped, or an array has many
-        ids.
+        """Store the current sequence number.
+
+        This is needed when the job rows no longer imply it: after a job is dropped or element IDs are reserved.
         """
         put_meta_number(fx, "sequence", self._sequence)
 
     def timeline_of(self, job_id: int) -> str:
-        """Return the timeline that gave out an id of this ledger, for nodes that keep something of the job."""
+        """Return the timeline that issued one of this ledger's job IDs, for the nodes that store state for the job."""
         return timeline_of(self.timelines, job_id) or ""
 
     def has_issued(self, job_id: int) -> bool:
-        """Whether this ledger gave out this id, or can't tell."""
+        """Return whether this ledger issued a job ID, or may have done so."""
         if not self.timelines:
             return home_number(job_id) == self._number
         sequence, number = split_job_id(job_id)
@@ -101,19 +108,19 @@ class JobIds:
         return issued and timeline_of(self.timelines, job_id) is not None
 
     def lost_s(self, job_id: int, unix_s: float) -> float | None:
-        """Return for how long the ledger of this id has been lost; None if it is not, or nobody gave it out."""
+        """Return how long ago the ledger that issued this ID was lost, or None if the ID is not from a lost ledger."""
         if not self.timelines or self.has_issued(job_id) or self.timelines[0].first == 1:
             return None
         first = self.timelines[0].first
         return unix_s - unix_s_of(first, self._number) if split_job_id(job_id)[0] < first else None
 
     def begin_timeline(self, fx: Effects, event: BeginTimeline) -> None:
-        """Go on above all ids that others of this home's ledgers may have given out."""
+        """Start a timeline above all IDs that any other ledger of this home may have issued."""
         last = self._sequence
         earlier = [
             each if each.last else msgspec.structs.replace(each, last=last)
             for each in self.timelines or (Timeline("", number=self._last_number),)
-            if each.last or each.first <= last  # one that gave out nothing is as if it had never been
+            if each.last or each.first <= last  # Drop timelines that issued no ID.
         ]
         if event.first > 1:
             self._sequence = max(event.first - 1, last if self._last_number == self._number else 0)

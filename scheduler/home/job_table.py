@@ -1,4 +1,4 @@
-"""A home's jobs by id, and its arrays by the ids of their elements, which are job ids as well (`model/job_id.py`)."""
+"""An index of a home's jobs by ID, which also resolves the IDs of array elements (see `model/job_id.py`)."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from scheduler.model.job_id import home_number, sequence_distance
 
 
 class JobTable(dict[int, Job]):
-    """All parts of a home read it. Only `add` and `remove` change it."""
+    """The jobs of one home, by ID. All components read the table, but only `add` and `remove` may change it."""
 
     def __init__(self) -> None:
         super().__init__()
         self._arrays: defaultdict[int, list[int]] = defaultdict(list)
-        """Ids of arrays whose elements have ids, in order, by the home's number that they end in."""
+        """The sorted IDs of the arrays whose elements have IDs, by node number."""
 
     def add(self, job: Job) -> None:
         if _has_elements(job):
@@ -30,7 +30,7 @@ class JobTable(dict[int, Job]):
         return job
 
     def resolve(self, id_: int) -> tuple[Job, int | None] | None:
-        """Return the job with this id and None, or the array that has an element with it, and the element's index."""
+        """Resolve an ID to (job, None), or to (array, index) for an array element. Return None if the ID is unknown."""
         if (job := self.get(id_)) is not None:
             return job, None
         ids = self._arrays.get(home_number(id_), [])

@@ -1,9 +1,10 @@
-"""Watches jobs of other homes for dependencies, and sends other homes the status of jobs here.
+"""Exchange the status of jobs between homes, for dependencies.
 
-The asking home repeats its question while the answer may still change, so the other one may lose track of it, by a
-restart or a lost message, without harm. Changes are also pushed, so that no job waits for the next question. Only a
-job's owner learns anything of it: each owner here has questions and answers of their own. Owns these on both sides.
-`dependencies.py` interprets the facts.
+The watching home repeats its request for as long as the status can change. The other home may therefore forget the
+watch, after a restart or a lost message, without harm. It also pushes changes, so that a dependent job does not have to
+wait for the next poll.
+
+Only a job's owner may see its status, so watches are keyed by (job, owner). `dependencies.py` evaluates the status.
 """
 
 from __future__ import annotations
@@ -25,22 +26,20 @@ STATUS_DELAY_S = 0.02
 STATUS_DELAY_PER_TASK_S = 1e-5
 NOTHING_YET = -1
 WatchKey = tuple[int, str]
-"""A job, and the owner of those that wait for it."""
+"""A watched job's ID, and the owner of the jobs that depend on it."""
 
 
 @dataclass(slots=True)
 class _WatchedJob:
-    """A job of this home that others wait for: their homes (True: wanting it task by task), and what was sent last.
-
-    Each home with the id that it asks for, which may be that of an array's element.
-    """
+    """The watchers of a local job, and the status that they last received."""
 
     homes: dict[tuple[str, int], bool] = field(default_factory=dict)
+    """Maps (home, requested ID) to whether that home needs per-task status. The ID can be that of an array element."""
     sent: tuple[bool, int, int] = (False, 0, 0)
 
 
 class JobWatches(Component):
-    """Both sides; `jobs` are the home's, read only here."""
+    """Implements both sides of the watch protocol. This class only reads `jobs`."""
 
     def __init__(self, shared: Shared, jobs: JobTable) -> None:
         super().__init__(shared)
@@ -50,21 +49,21 @@ class JobWatches(Component):
         self._progress: dict[WatchKey, JobProgress] = {}
         self._open: dict[WatchKey, int] = {}
         self.may_run: Callable[[int, float], bool] = lambda _job, _now: False
-        """Whether a job that is not known here may run all the same: of a ledger that was lost."""
+        """Returns whether an unknown job may be running anyway, because it belongs to a lost ledger."""
         self._timers.handle(job_watches=self.on_watches_timer, watched_job=self.on_watched_job_timer)
 
-    # --- the asking side
+    # --- The watching side
 
     def progress(self, job_id: int, owner: str) -> JobProgress | None:
-        """Return what is known of a job that some job of this owner here depends on."""
+        """Return the known status of a job that one of this owner's local jobs depends on."""
         return self._progress.get((job_id, owner))
 
     def is_final(self, job_id: int, owner: str) -> bool:
-        """Whether all is known of a job that this owner ever will be told."""
+        """Return whether the status of a watched job is complete and can no longer change."""
         return (job_id, owner) in self._progress and (job_id, owner) not in self._open
 
     def watch(self, fx: Effects, job_id: int, dependent: int, *, task_by_task: bool) -> None:
-        """Ask for the status of `job_id`, for `dependent`."""
+        """Start watching `job_id` on behalf of the local job `dependent`."""
         key = job_id, self._jobs[dependent].record.owner
         self._dependents.setdefault(key, {})[dependent] = task_by_task
         self._open[key] = NOTHING_YET
@@ -75,7 +74,7 @@ class JobWatches(Component):
         self._timers.set_if_unset(("job_watches", None), fx.now + self._config.follow_interval_s)
 
     def unwatch(self, job_id: int, owner: str, dependent: int) -> None:
-        """The dependent does not care any more."""
+        """Stop watching `job_id` on behalf of `dependent`."""
         key = job_id, owner
         dependents = self._dependents.get(key, {})
         dependents.pop(dependent, None)
@@ -85,10 +84,10 @@ class JobWatches(Component):
             self._open.pop(key, None)
 
     def on_watched_job_status(self, fx: Effects, sender: str, status: WatchedJobStatus) -> list[int]:
-        """Take in facts from the job's own home; return the jobs here that wait for it."""
+        """Merge a status from the watched job's home, and return the local jobs that depend on that job."""
         if self._view.home_of(status.job) != sender:
             return []
-        # Earlier releases don't say whose question they answer.
+        # Earlier releases do not name the owner of the request.
         owners = (
             [status.owner] if status.owner else [owner for job_id, owner in self._dependents if job_id == status.job]
         )
@@ -109,7 +108,7 @@ class JobWatches(Component):
         return list(self._dependents[key])
 
     def on_watches_timer(self, fx: Effects) -> None:
-        """Ask again about jobs whose status may still change, some at a time, the longest not asked first."""
+        """Poll a batch of the watched jobs whose status can still change, least recently polled first."""
         due = list(islice(self._open, self._config.window))
         for key in due:
             self._open[key] = self._open.pop(key)
@@ -118,12 +117,15 @@ class JobWatches(Component):
             self._timers.set(("job_watches", None), fx.now + self._config.follow_interval_s)
 
     def waiting_for(self, number: int) -> list[int]:
-        """Return the jobs here that wait for news of jobs with this home's number."""
+        """Return the local jobs that are waiting for the status of jobs with this node number."""
         watched = [key for key in self._open if home_number(key[0]) == number]
         return list({dependent: None for key in watched for dependent in self._dependents[key]})
 
     def on_up(self, fx: Effects, node: str) -> None:
-        """A home is back. Its jobs may have changed, and it has forgotten which homes watch them."""
+        """Renew the watches at a home that has returned.
+
+        Its jobs may have changed, and it may have forgotten its watchers.
+        """
         self._poll(fx, [key for key in self._open if self._view.home_of(key[0]) == node])
 
     def _poll(self, fx: Effects, keys: list[WatchKey]) -> None:
@@ -133,10 +135,10 @@ class JobWatches(Component):
                 task_by_task = any(self._dependents[key].values())
                 fx.send(home, WatchJob(*key, task_by_task, self._open[key]))
 
-    # --- the watched side
+    # --- The watched side
 
     def on_watch_job(self, fx: Effects, home: str, watch: WatchJob) -> None:
-        """Answer now, and again when it changes. Another owner's job looks like one that does not exist."""
+        """Send a job's status now, and again when it changes. Another owner's job is reported as unknown."""
         resolved = self._resolve_for_owner(watch.job, watch.owner)
         if resolved is None:
             if not self.may_run(watch.job, fx.now):
@@ -149,7 +151,9 @@ class JobWatches(Component):
         self._send(fx, watch.job, resolved, home, watch.task_by_task, watch.past)
 
     def job_changed(self, fx: Effects, job: Job) -> None:
-        """A job of this home changed: send its status to the homes that watch it, at once if it ended."""
+        """Send a changed job's status to its watchers, immediately if the job has finished and otherwise after a short
+        delay.
+        """
         watched = self._watched.get(job.id)
         if watched is None or (watched.sent == self._status_fingerprint(job) and not job.finished):
             return
@@ -187,7 +191,7 @@ class JobWatches(Component):
         task_by_task: bool,
         past: int = NOTHING_YET,
     ) -> None:
-        """One page: an asker that wants the next one names the last index it has."""
+        """Send one page of a job's status. The watcher requests the next page by passing its last index as `past`."""
         job, progress = resolved[0], _progress(*resolved, fx.now)
         ago_s = -1.0 if progress.begun_s is None else max(0.0, fx.now - progress.begun_s)
         ranges: Ranges = succeeded_ranges(job, past) if task_by_task else ()

@@ -1,8 +1,8 @@
-"""A job in its home's memory: its record, the tasks ever attempted, and counters.
+"""The home's in-memory state of a job: its record, its attempted tasks and its counters.
 
-Owns which task is tried next and what the job's state is. An array is one of these: tasks that were never attempted
-exist only as ranges (`untried.py`), so a waiting array of a million costs what one job costs, and nothing here walks
-over all tasks of a job for one task's event.
+`Job` derives the job's state and selects the next task to attempt. An array is one `Job`. Tasks that were never
+attempted exist only as ranges (see `untried.py`), so a pending array of a million tasks costs as much as a single job.
+No event for one task iterates over all tasks of the job.
 """
 
 from __future__ import annotations
@@ -38,15 +38,15 @@ from scheduler.model.task_range import RangeId
 
 UNATTEMPTED = TaskRecord()
 QUOTED_TASKS_MAX = 100
-"""How many failed tasks of a job keep the last lines of their output."""
+"""The number of failed tasks per job that retain the last lines of their output."""
 
 
 TASK_RANGES_MAX = 5_000
-"""The most ranges of a job's tasks that users have cancelled or held one by one."""
+"""The maximum number of separate ranges of individually cancelled or held tasks per job."""
 
 
 def check_range_count(chosen: Ranges) -> Ranges:
-    """Return ranges that a job's record can keep; NotPossible where there are too many."""
+    """Return `chosen` unchanged. Raises OperationNotAllowed if it has too many ranges for a job's record."""
     if len(chosen) > TASK_RANGES_MAX:
         raise OperationNotAllowed(
             f"Cannot track more than {TASK_RANGES_MAX:,} separate ranges of tasks for one job. "
@@ -56,7 +56,9 @@ def check_range_count(chosen: Ranges) -> Ranges:
 
 
 class QueueStatus(msgspec.Struct, gc=False):
-    """What was last sent to the leader of this job and answered, and the newest of its orders that was carried out."""
+    """A job's queue state: the latest report to the leader, its response, and the latest directive that was
+    executed.
+    """
 
     version: int = 0
     wanted: int = 0
@@ -70,7 +72,10 @@ class QueueStatus(msgspec.Struct, gc=False):
 
 @dataclass(slots=True)
 class UnfitNode:
-    """A node that could not run a task of the job: why, and until when others are asked, for the `times`-th time."""
+    """A node that failed to run a task of the job and is avoided until `until_s`.
+
+    `times` counts its earlier exclusions.
+    """
 
     why: str
     until_s: float
@@ -79,7 +84,7 @@ class UnfitNode:
 
 
 def _failures(index: int, record: TaskRecord) -> Iterator[Failure]:
-    """Yield which attempts of a task went wrong, as its record has it; those that were told to end did not."""
+    """Yield the failed attempts in a task's record. An attempt that was stopped on request is not a failure."""
     for each in record.previous:
         if each.result is not None and not each.result.stopped:
             yield Failure(index, each.attempt, each.node, each.reason, each.result.ended_unix_s, each.result)
@@ -90,15 +95,15 @@ def _failures(index: int, record: TaskRecord) -> Iterator[Failure]:
 
 @dataclass(slots=True)
 class Job:
-    """One job of this home. `since_s`: waiting since, on this node's monotonic clock; `begun_s`: since when every task
-    has begun. While there are `pending_reasons` none of its tasks asks for a place. `waits_per_task`: its tasks wait,
-    one by one, for those of another job. `last_failure`: of all its tasks' attempts, the last that went wrong.
-    `indices` are those of its tasks, in order; a task's place among them is what ranges of tasks are made of.
-    `resumed`: its live tasks whose attempts are older than this agent. `ranges`: of untouched tasks, bound to nodes.
+    """One of this home's jobs.
+
+    A task's *index* is the number that users see. Its *position* is its offset in `indices`. Sets of tasks are stored
+    as ranges of positions.
     """
 
     record: JobRecord
     since_s: float
+    """The time since which the job has been waiting, on this node's monotonic clock."""
     tasks: dict[int, TaskRecord] | PackedRecords = field(default_factory=dict)
     live: dict[int, None] = field(default_factory=dict)
     endpoints: dict[int, Endpoint] = field(default_factory=dict)
@@ -110,11 +115,17 @@ class Job:
     unfit: dict[str, UnfitNode] = field(default_factory=dict)
     refusals: int = 0
     pending_reasons: tuple[PendingReason, ...] = ()
+    """While this is not empty, none of the job's tasks can be placed."""
     begun_s: float | None = None
+    """The time since which all tasks have started."""
     waits_per_task: bool = False
+    """Whether each task waits for the corresponding task of another job."""
     resumed: set[int] = field(default_factory=set)
+    """The live tasks whose attempts were created before the agent's latest start."""
     last_failure: Failure | None = None
+    """The most recent failed attempt of any task."""
     ranges: dict[RangeId, BoundRange] = field(default_factory=dict)
+    """The ranges of unattempted tasks that are bound to nodes."""
     range_sizer: RangeSizer = field(default_factory=RangeSizer)
     _failures: int = 0
     indices: Sequence[int] = field(init=False)
@@ -134,7 +145,9 @@ class Job:
             self.tasks = PackedRecords(self.indices)
 
     def replace_spec(self, spec: JobSpec) -> None:
-        """Take another spec. Only while none of its tasks was attempted may it have others, or another aftercorr."""
+        """Replace the spec. The gang size or the aftercorr dependency may change only before any task has been
+        attempted.
+        """
         former, record = self.spec, msgspec.structs.replace(self.record, spec=spec)
         after = spec.queueing.after
         met = tuple(after.index(each) for at in record.met if (each := former.queueing.after[at]) in after)
@@ -153,16 +166,16 @@ class Job:
         return self.record.spec
 
     def task(self, index: int) -> TaskRecord:
-        """Return a task's record, an empty one for a task that was never attempted."""
+        """Return a task's record, which is empty if the task was never attempted."""
         return self.tasks.get(index, UNATTEMPTED)
 
     @property
     def unpacked(self) -> Mapping[int, TaskRecord]:
-        """The records that are quick to walk through: all but some that have succeeded."""
+        """The uncompressed task records, which are fast to iterate. Only records of succeeded tasks can be missing."""
         return self.tasks.others if isinstance(self.tasks, PackedRecords) else self.tasks
 
     def succeeded(self) -> Iterator[int]:
-        """Yield the indices of the tasks that have, in any order."""
+        """Yield the indices of the succeeded tasks, in any order."""
         yield from (index for index, record in self.unpacked.items() if record.state is State.SUCCEEDED)
         yield from self.tasks.packed() if isinstance(self.tasks, PackedRecords) else ()
 
@@ -187,7 +200,7 @@ class Job:
             self.range_sizer.add(record.result.run_s)
 
     def set_started(self, index: int, unix_s: float) -> None:
-        """Remember since when a live task runs, by its node's wall clock."""
+        """Record the start time of a live task, according to its node's wall clock."""
         self.started_unix_s[index] = unix_s
         self._note_start(unix_s)
 
@@ -196,7 +209,7 @@ class Job:
             self.first_start_unix_s = min(self.first_start_unix_s or unix_s, unix_s)
 
     def set_condition(self, index: int, condition: Condition) -> bool:
-        """Remember what a live task is doing; return whether that is new."""
+        """Record the condition of a live task, and return whether it changed."""
         changed = self.conditions.get(index, NO_CONDITION) != condition
         if condition == NO_CONDITION:
             self.conditions.pop(index, None)
@@ -205,31 +218,31 @@ class Job:
         return changed
 
     def is_current(self, id_: AllocationId, node: str) -> bool:
-        """Whether this is the task's newest attempt, still live, on that node."""
+        """Return whether `id_` is its task's latest attempt and is live on `node`."""
         record = self.tasks.get(id_.index)
         return record is not None and record.attempt == id_.attempt and record.node == node and phase_of(record) in LIVE
 
     def note_failure(self, index: int, reason: str, unix_s: float, result: Result | None = None) -> None:
-        """Remember a task's newest failure, to explain what went wrong."""
+        """Record a failure as the job's most recent one, for explanations."""
         record = self.tasks[index]
         self.last_failure = Failure(index, record.attempt, record.node, reason, unix_s, result)
         self._failures += 1
 
     @property
     def quotes_failures(self) -> bool:
-        """Whether the next failure's last words may be kept with its task."""
+        """Whether the last output lines of the next failure may be stored with its task."""
         return self._failures <= QUOTED_TASKS_MAX or len(self.indices) <= QUOTED_TASKS_MAX
 
-    # --- which tasks wait
+    # --- Waiting tasks
 
     @property
     def untouched(self) -> int:
-        """How many tasks were never attempted, and were not cancelled one by one."""
+        """The number of tasks that were never attempted, excluding individually cancelled ones."""
         return len(self.indices) - len(self.tasks) - self._cancelled_untried
 
     @property
     def unattempted_ranges(self) -> tuple[Ranges, Ranges]:
-        """The places of the untouched tasks: of those that are not held, and of those that are."""
+        """The positions of the unattempted tasks, as (not held, held)."""
         bound = subtract_ranges(self._bound, self.record.cancelled_tasks)
         return union_ranges(subtract_ranges(self._untried.all_positions, self._untried.held), bound), self._untried.held
 
@@ -242,12 +255,12 @@ class Job:
 
     @property
     def slots(self) -> int:
-        """How many of its tasks may be running: the live ones, and those in the slots of its ranges."""
+        """The number of tasks that may be running: the live tasks plus the slots of the bound ranges."""
         return len(self.live) + sum(each.slots for each in self.ranges.values()) if self.ranges else len(self.live)
 
     @property
     def open_count(self) -> int:
-        """How many untouched tasks nothing of their own keeps back."""
+        """The number of unattempted tasks that are not held, locked by a dependency or bound in a range."""
         return self._untried.open_count
 
     @property
@@ -256,7 +269,7 @@ class Job:
 
     @property
     def placeable(self) -> int:
-        """How many tasks could be placed now, as far as the job itself is concerned. A gang waits as one, and whole."""
+        """The number of tasks that the job's own rules allow to be placed now. A complete waiting gang counts as 1."""
         record = self.record
         if record.cancelled or self.pending_reasons:
             return 0
@@ -268,16 +281,19 @@ class Job:
 
     @property
     def waiting(self) -> int:
-        """How many tasks have no place, whatever keeps them from asking for one."""
+        """The number of unplaced tasks, regardless of why they are waiting."""
         return 0 if self.record.cancelled else self.untouched + self._counts[Phase.WAITING]
 
     @property
     def held_waiting(self) -> int:
-        """How many waiting tasks are held one by one."""
+        """The number of waiting tasks that are individually held."""
         return 0 if self.record.cancelled else size(self._untried.held) + len(self._held_retries)
 
     def select_positions(self, tasks: Ranges) -> Ranges:
-        """Return the places of the tasks with these indices, () for a whole job; NotPossible for some of a gang."""
+        """Return the positions of the tasks with these indices, or () if they are the whole job.
+
+        Raises OperationNotAllowed if they are only a part of a gang.
+        """
         chosen = self.find_positions(tasks)
         if size(chosen) == len(self.indices):
             return ()
@@ -288,7 +304,7 @@ class Job:
         return chosen
 
     def find_positions(self, tasks: Ranges) -> Ranges:
-        """Return the places of the tasks with these indices; UnknownJob where there are none."""
+        """Return the positions of the tasks with these indices. Raises UnknownJob if none of them exists."""
         chosen = positions_in(self.indices, tasks)
         if tasks and not chosen:
             first, last = self.indices[0], self.indices[-1]
@@ -298,43 +314,43 @@ class Job:
         return chosen
 
     def is_among(self, index: int, chosen: Ranges) -> bool:
-        """Whether a task's place is among these; () stands for all."""
+        """Return whether a task's position is in `chosen`. An empty `chosen` matches all tasks."""
         return not chosen or ranges_contain(chosen, self.indices.index(index))
 
     def live_among(self, chosen: Ranges) -> list[int]:
-        """Return the live tasks that are at these places; of () all."""
+        """Return the live tasks at the `chosen` positions, or all live tasks if `chosen` is empty."""
         return [index for index in self.live if self.is_among(index, chosen)]
 
     def release_tasks(self, indices: Ranges) -> None:
-        """Let those of these tasks start that wait one by one."""
+        """Unlock the tasks with these indices, whose corresponding tasks have succeeded."""
         self.released_ranges = union_ranges(self.released_ranges, indices)
         self._untried.unlock(positions_in(self.indices, indices), self.record.holds)
 
     @property
     def never_released(self) -> Ranges:
-        """The places of the untouched tasks whose corresponding ones have not succeeded."""
+        """The positions of the unattempted tasks whose corresponding tasks have not succeeded."""
         return self._untried.locked
 
     def next_index(self) -> int:
-        """Take the next task to try: one that was tried before, else the first untouched one."""
+        """Remove and return the index of the next task to attempt. Retries come before unattempted tasks."""
         return heapq.heappop(self._retries) if self._retries else self.indices[self._untried.take()]
 
     def take_open(self, count: int) -> Ranges:
-        """Take the places of the first untouched tasks, for a range."""
+        """Remove and return the positions of the first `count` open tasks, for a range."""
         return self._untried.take_many(count)
 
     def return_unstarted(self, indices: Iterable[int]) -> None:
-        """These tasks of a range were never begun."""
+        """Return the unstarted tasks of a range to the pool of unattempted tasks."""
         self._untried.add(subtract_ranges(self._positions_of(indices), self.record.cancelled_tasks), self.record.holds)
 
     def uncancel(self, index: int) -> None:
-        """A task of a range was cancelled as untouched, and had begun: it gets a record of its own."""
+        """Remove a task from `cancelled_tasks`, because it had already started in a range and gets its own record."""
         cancelled = subtract_ranges(self.record.cancelled_tasks, self._positions_of((index,)))
         self.record = msgspec.structs.replace(self.record, cancelled_tasks=cancelled)
         self._cancelled_untried = size(cancelled)
 
     def retry_now(self, index: int) -> None:
-        """Let a task wait for another attempt, or for its release."""
+        """Make a task ready for another attempt. A held task waits for its release first."""
         self._delayed.pop(index, None)
         if self.record.holds and self.is_among(index, self.record.holds):
             self._held_retries[index] = None
@@ -342,14 +358,14 @@ class Job:
             heapq.heappush(self._retries, index)
 
     def retry_later(self, index: int) -> None:
-        """Keep a task back until `retry_now`."""
+        """Delay a task until `retry_now` is called for it."""
         self._delayed[index] = None
 
     def is_delayed(self, index: int) -> bool:
         return index in self._delayed
 
     def apply_holds(self) -> None:
-        """The record's holds of single tasks have changed."""
+        """Update the waiting tasks after a change of the record's per-task holds."""
         self._untried.apply_holds(self.record.holds)
         waiting = [*self._retries, *self._held_retries]
         self._retries, self._held_retries = [], {}
@@ -357,7 +373,7 @@ class Job:
             self.retry_now(index)
 
     def clear_waiting(self, chosen: Ranges = ()) -> list[int]:
-        """Take tasks that were tried before and wait for another attempt out of the queue; return them."""
+        """Remove and return the tasks at the `chosen` positions that are waiting for a retry."""
         waiting = [*self._retries, *self._held_retries, *self._delayed]
         cleared = [index for index in waiting if self.is_among(index, chosen)]
         removed = set(cleared)
@@ -367,7 +383,7 @@ class Job:
         return cleared
 
     def resume(self) -> None:
-        """After a restart: find the waiting tasks from the records."""
+        """Rebuild the waiting tasks from the records after a restart."""
         tried = ((position, position) for position in map(self.indices.index, self.tasks))
         self._untried.remove(union_ranges(tried, self.record.cancelled_tasks, self._bound))
         self._cancelled_untried = size(self.record.cancelled_tasks)
@@ -379,7 +395,7 @@ class Job:
         failures = (failure for index, record in self.tasks.items() for failure in _failures(index, record))
         self.last_failure = max(failures, key=lambda each: each.unix_s, default=None)
 
-    # --- what users see
+    # --- User-visible state
 
     @property
     def state(self) -> State:
@@ -388,7 +404,7 @@ class Job:
             return State.RUNNING if all_started else State.PENDING
         if self.record.cancelled and self.untouched:
             return State.CANCELLED
-        # These were cancelled one by one, or with their gang: the results of the others tell more.
+        # Tasks that were cancelled individually or with their gang matter less than failures of other tasks.
         precedence = (State.FAILED, State.LOST, State.CANCELLED)
         counts = self.counts()
         if self.record.cancelled:
@@ -405,7 +421,7 @@ class Job:
 
     @property
     def all_started(self) -> bool:
-        """Whether no task is left that has not begun."""
+        """Whether all tasks have started."""
         waiting = self._counts[Phase.WAITING] + self._counts[Phase.REQUESTED] + self._counts[Phase.ADMITTED]
         return self.finished or (self.untouched == 0 and waiting == 0)
 
@@ -415,7 +431,7 @@ class Job:
         return unattempted == 0 and sum(self._counts[phase] for phase in FINAL) == len(self.tasks)
 
     def counts(self) -> dict[State, int]:
-        """Return how many tasks are in each state, untouched ones included."""
+        """Return the number of tasks in each state, including unattempted tasks."""
         counts = dict.fromkeys(State, 0)
         for phase, count in self._counts.items():
             counts[
@@ -426,17 +442,20 @@ class Job:
         return counts
 
     def is_cancelled(self, index: int) -> bool:
-        """Whether a task that was never attempted is not to be."""
+        """Return whether an unattempted task has been cancelled."""
         cancelled = self.record.cancelled_tasks
         return self.record.cancelled or (bool(cancelled) and self.is_among(index, cancelled))
 
     @property
     def ended_unix_s(self) -> float:
-        """When its last task ended, or was cancelled before it ran; 0 if neither is known."""
+        """The time when the last task finished or was cancelled, or 0 if unknown."""
         return max(self.last_end_unix_s, self.record.cancelled_unix_s)
 
     def cancel(self, reason: str, unix_s: float, chosen: Ranges = ()) -> None:
-        """Mark the job cancelled, or the untouched tasks at these places, for which nothing else has to be done."""
+        """Mark the whole job, or the unattempted tasks at the `chosen` positions, as cancelled.
+
+        The caller stops live tasks.
+        """
         if not chosen:
             self.record = msgspec.structs.replace(
                 self.record, cancelled=True, why_cancelled=reason, cancelled_unix_s=unix_s

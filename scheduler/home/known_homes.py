@@ -1,7 +1,8 @@
-"""Remembers which node has or had which number, also across restarts, so that jobs of an absent home are still known.
+"""Durably record which node has, or last had, each node number.
 
-Owns a row of the ledger for each number that was ever heard of. A node that gossip has forgotten keeps its row until
-another takes the number, but is not expected any more. May not know the jobs.
+This lets a node identify the home of a job while that home is unreachable, even after a restart. The ledger has one row
+per number. A node that gossip has dropped keeps its row until another node takes the number, but is no longer expected
+to return.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from scheduler.placement.node import Membership
 from scheduler.settings.shared import Component, Shared
 
 EXPECTED_S = 7 * 86_400.0
-"""How long after a restart a node is expected that has not been heard of."""
+"""How long after a restart a previously known node is still expected to return."""
 UNAVAILABLE_REASONS = {
     Membership.UNHEARD: "has not been seen since this node's agent started",
     Membership.DOWN: "has no running agent",
@@ -25,7 +26,7 @@ UNAVAILABLE_REASONS = {
 
 
 class KnownHome(msgspec.Struct, frozen=True, array_like=True):
-    """A row: `gone` once gossip has forgotten the node."""
+    """The ledger row of a node number. `gone` is true once gossip has dropped the node."""
 
     node: str
     gone: bool = False
@@ -42,7 +43,7 @@ class KnownHomes(Component):
         self._numbers: dict[str, int] = {}
 
     def restore(self, fx: Effects, rows: Rows) -> None:
-        """Expect the nodes that were there before the restart."""
+        """Load the node numbers, and register the nodes that were members before the restart as expected."""
         for key, value in rows.get(META, {}).items():
             if key.startswith(HOME):
                 number, home = int(key.removeprefix(HOME)), _decode(value)
@@ -52,17 +53,20 @@ class KnownHomes(Component):
         self._timers.set(("expected_homes", None), fx.now + EXPECTED_S)
 
     def name_of(self, number: int) -> str:
-        """Return the node that has this number, or had it last; "" if it was never heard of."""
+        """Return the node that has, or last had, this number. Return "" if the number is unknown."""
         home = self._homes.get(number)
         return home.node if home is not None else ""
 
     def describe_job_home(self, job_id: int) -> str:
-        """Say why the home of a job can't be asked; "" if it can. No job has a home that nobody ever heard of."""
+        """Return the reason why a job's home is unavailable, or "" if it is available.
+
+        If no node ever had the ID's node number, the job does not exist.
+        """
         name = self.name_of(home_number(job_id))
         return self.describe_home(name) if name else "there is no such job"
 
     def describe_home(self, name: str) -> str:
-        """Say why a home can't be asked; "" if it can."""
+        """Return the reason why the named home is unavailable, or "" if it is available."""
         if name == self._me:
             return ""
         status, home = UNAVAILABLE_REASONS.get(self._view.membership(name)), self._view.get(name)
@@ -84,7 +88,7 @@ class KnownHomes(Component):
             self._put(fx, number, KnownHome(node, gone=True))
 
     def unseen_nodes(self) -> list[str]:
-        """Return the nodes that were expected in vain."""
+        """Return the expected nodes that have not been seen since the restart."""
         return [node.name for node in self._view.nodes() if node.membership is Membership.UNHEARD]
 
     def _put(self, fx: Effects, number: int, home: KnownHome) -> None:

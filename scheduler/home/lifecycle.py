@@ -1,7 +1,7 @@
-"""The life of a task at its home, as one table: (phase, step) -> phase. Anything not listed raises.
+"""The lifecycle of a task at its home, as a transition table from (phase, step) to phase.
 
-A task's users see `State`; inside, `pending` has three phases: waiting for a place, asked for at a node, and admitted
-there but not yet started. A step that the table does not list raises IllegalTransition and changes nothing.
+Users see only `State`. Internally, `pending` has three phases: waiting for placement, requested from a node, and
+admitted but not started. A step that is not in the table raises IllegalTransition and changes nothing.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from scheduler.model.task import ATTEMPT_HISTORY_MAX, PreviousAttempt, Result, T
 
 
 class Phase(enum.StrEnum):
-    """Where a task is, finer than the states that users see."""
+    """The internal phase of a task, which is more detailed than its user-visible `State`."""
 
     WAITING = "waiting"
     REQUESTED = "requested"
@@ -29,14 +29,14 @@ class Phase(enum.StrEnum):
 
 
 class Step(enum.StrEnum):
-    REQUEST = "request"  # a new attempt is written, then asked for
-    ADMIT = "admit"  # the node took the attempt
-    REFUSE = "refuse"  # the node refused it
-    START = "start"  # its container runs
+    REQUEST = "request"  # A new attempt is recorded and requested.
+    ADMIT = "admit"  # The node admitted the attempt.
+    REFUSE = "refuse"  # The node refused the attempt.
+    START = "start"  # The container is running.
     SUCCEED = "succeed"
     FAIL = "fail"
-    RETRY = "retry"  # the attempt is over without counting; another one will follow
-    LOSE = "lose"  # the attempt is lost and no other follows
+    RETRY = "retry"  # The attempt is over, and another one follows.
+    LOSE = "lose"  # The attempt was lost, and none follows.
     CANCEL = "cancel"
 
 
@@ -50,7 +50,7 @@ _FINISHING_STEPS = {
 
 TRANSITIONS: dict[Phase, dict[Step, Phase]] = {
     Phase.WAITING: {Step.REQUEST: Phase.REQUESTED, Step.CANCEL: Phase.CANCELLED},
-    # Messages may overtake each other: a start or an end can arrive before the admission.
+    # Messages can be reordered, so a start or an exit can arrive before the admission.
     Phase.REQUESTED: {
         Step.ADMIT: Phase.ADMITTED,
         Step.REFUSE: Phase.WAITING,
@@ -89,9 +89,9 @@ def advance(
     reason: str = "",
     result: Result | None = None,
 ) -> TaskRecord:
-    """Return the record after a step; raises IllegalTransition when the table has no such step.
+    """Return a task's record after a step. Raises IllegalTransition if the step is not allowed.
 
-    `node` and `boot_epoch` belong to ASK, `result` to the end of an attempt.
+    `node` and `boot_epoch` apply to REQUEST, and `result` applies to the steps that finish an attempt.
     """
     phase = TRANSITIONS[phase_of(record)].get(step)
     if phase is None:
@@ -114,7 +114,10 @@ def advance(
 
 
 def _extend_history(record: TaskRecord, reason: str, result: Result | None) -> tuple[PreviousAttempt, ...]:
-    """Return the previous attempts with this one; those that never ran would only take the others' places."""
+    """Return the attempt history including the current attempt.
+
+    Attempts that never ran are omitted, to leave room for others.
+    """
     if phase_of(record) is Phase.REQUESTED if result is None else result.unfit and not result.started_unix_s:
         return record.previous
     attempt = PreviousAttempt(record.attempt, record.node, reason, result)
@@ -122,9 +125,10 @@ def _extend_history(record: TaskRecord, reason: str, result: Result | None) -> t
 
 
 def with_late_result(record: TaskRecord, attempt: int, node: str, result: Result) -> TaskRecord:
-    """Return the record with the end of an attempt that was cancelled, or replaced, before it had ended.
+    """Return the record with the result of an attempt that was cancelled or replaced before it exited.
 
-    It decides nothing any more; the same record where it has no place for it.
+    The result is informational and does not change the task's state. If the record has no entry for the attempt, it is
+    returned unchanged.
     """
     if record.state is State.CANCELLED and record.result is None and (record.attempt, record.node) == (attempt, node):
         return msgspec.structs.replace(record, result=result)

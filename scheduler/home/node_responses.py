@@ -1,7 +1,8 @@
-"""Handles what nodes answer about this home's attempts: taken, refused, started, ended, or not there.
+"""Handle the nodes' responses about this home's attempts: admitted, refused, started, exited or gone.
 
-An answer counts only for a task's newest attempt, while that is live. A node that has an older one is asked to stop it.
-`restart_policy.py` decides what follows from an end, `gangs.py` does for gangs.
+A response counts only for a task's latest attempt, and only while that attempt is live. A node that has an outdated
+attempt receives a stop request. `restart_policy.py` decides the next step after an exit, and `gangs.py` does so for
+gangs.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class NodeResponses(HomeComponent):
         self._ranges = ranges
 
     def on_admitted(self, fx: Effects, node: str, response: Admitted) -> None:
-        """The node took these attempts; outdated ones are stopped."""
+        """Record that a node admitted attempts, and stop those that are outdated."""
         job = self._jobs.get(response.job)
         for index, attempt in response.tasks:
             id_ = AllocationId(response.job, index, attempt)
@@ -73,7 +74,7 @@ class NodeResponses(HomeComponent):
                 self._gangs.reserved(fx, job, id_, node)
 
     def on_refused(self, fx: Effects, node: str, response: Refused) -> None:
-        """The node did not take these attempts: they wait again, at the leader."""
+        """Return refused attempts to the leader's queue."""
         job = self._jobs.get(response.job)
         amounts = f": requested {response.need}, free {response.free}" if response.need or response.free else ""
         reason = f"{node} refused: {response.cause}{amounts}"
@@ -101,7 +102,10 @@ class NodeResponses(HomeComponent):
     def on_started(
         self, fx: Effects, node: str, id_: AllocationId, endpoint: Endpoint = NO_ENDPOINT, unix_s: float = 0.0
     ) -> None:
-        """The container runs; since when, and where it is reached, no ledger has: its node sends it again."""
+        """Record that a container is running.
+
+        Its start time and endpoint are not in the ledger, so the node resends them.
+        """
         self._ranges.on_allocation_reported(fx, node, id_)
         job = self._jobs.get(id_.job)
         if job is None or not job.is_current(id_, node):
@@ -118,7 +122,7 @@ class NodeResponses(HomeComponent):
             self._handovers.task_changed(job, id_.index)
 
     def on_condition_changed(self, fx: Effects, node: str, id_: AllocationId, condition: Condition) -> None:
-        """What a task is doing now, which is only shown to users."""
+        """Record a task's condition and publish the change."""
         job = self._jobs.get(id_.job)
         if job is None or not job.is_current(id_, node):
             return
@@ -129,7 +133,7 @@ class NodeResponses(HomeComponent):
             self._handovers.task_changed(job, id_.index)
 
     def on_ended(self, fx: Effects, node: str, ended: Ended) -> None:
-        """Take the result if it is the newest attempt's; let the node forget it, unless the job is another ledger's."""
+        """Record the result of a current attempt, and acknowledge it unless the job belongs to another ledger."""
         id_, result = ended.id, ended.result
         if not self._task_actions.has_issued(id_.job):
             return
@@ -145,7 +149,7 @@ class NodeResponses(HomeComponent):
         fx.send(node, EndedAck((id_,)))
 
     def on_gone(self, fx: Effects, node: str, gone: Gone) -> None:
-        """The node does not have these: what it had admitted is lost."""
+        """Handle attempts that a node does not have. Those that it had admitted are lost."""
         for id_ in gone.ids:
             self._attempts.stopped(node, id_)
             job = self._jobs.get(id_.job)
@@ -153,7 +157,7 @@ class NodeResponses(HomeComponent):
                 self._restarts.attempt_lost(fx, job, id_.index, f"node {node} no longer has the task")
 
     def on_allocation_status(self, fx: Effects, node: str, status: AllocationStatus) -> None:
-        """What a node has of ours: the outdated is stopped, the rest is brought up to date."""
+        """Reconcile a node's allocations with the records: stop the outdated ones and update the rest."""
         endpoints = status.endpoints or (NO_ENDPOINT,) * len(status.ids)
         conditions = status.conditions or (NO_CONDITION,) * len(status.ids)
         start_times = status.started_unix_s or (0.0,) * len(status.ids)

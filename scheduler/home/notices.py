@@ -1,7 +1,7 @@
-"""Writes the events of a home's jobs: one for each step of a task that people would ask about.
+"""Create the user-visible events for a home's jobs and tasks.
 
-Pure functions from what changed to the notice, or to none. A step that a restarted home only repeats, because no ledger
-records it, makes no event (`Job.resumed`).
+Some steps are not recorded in the ledger, so a restarted home repeats them. Repeated steps create no event (see
+`Job.resumed`).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def notify_submitted(fx: Effects, job: Job) -> None:
 
 
 def notify_step(fx: Effects, job: Job, index: int, old: TaskRecord, step: Step, result: Result | None) -> None:
-    """Tell what a step has made of a task; `old` is its record before."""
+    """Publish the event for a task's lifecycle step, if users need one. `old` is the record before the step."""
     new = job.tasks[index]
     if step is Step.REQUEST or step is Step.REFUSE:
         return
@@ -76,7 +76,7 @@ def notify_step(fx: Effects, job: Job, index: int, old: TaskRecord, step: Step, 
 
 
 def notify_condition(fx: Effects, job: Job, index: int, old: Condition, new: Condition) -> None:
-    """Tell that a task got well or unwell, was frozen or goes on."""
+    """Publish the events for a change in a task's health, or for a freeze or thaw."""
     if index in job.resumed and old == NO_CONDITION:
         return
     if new.health is not old.health:

@@ -1,7 +1,8 @@
-"""The home's side of the queue: reports waiting jobs to the leader, anew to each one, and takes its orders.
+"""The home's side of the queue protocol: report waiting jobs to the leader and accept its placement directives.
 
-Owns what was sent to the leader of each job, and whether it was answered. The leader's memory is soft, so this is the
-truth about what waits here. Also knows, by gossip, whether anybody waits anywhere: then new jobs must not slip past.
+The leader has only soft state, so this module is the source of truth for the home's waiting jobs, and it resends them
+to every new leader. It also tracks through gossip whether any job is waiting in the cluster. If one is, new jobs must
+not bypass the queue.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ Request = tuple[Resources, tuple[Constraint, ...]]
 
 
 class QueueClient(Component):
-    """Waiting jobs of this home; of the home's `jobs` only `queue_status` is written here."""
+    """Tracks this home's waiting jobs. It writes only the `queue_status` of each job."""
 
     def __init__(self, shared: Shared, jobs: Mapping[int, Job], quotas: QuotaReporter) -> None:
         super().__init__(shared)
@@ -46,18 +47,18 @@ class QueueClient(Component):
         self._synced_epoch = 0
         self._epoch = 0
         self.waiting = 0
-        """How many jobs wait in the whole cluster, by the leader's last message."""
+        """The number of waiting jobs in the cluster, according to the leader's latest message."""
         self._pending_jobs = self._retransmitter("pending_jobs", self._send_pending, QUICK_RETRY_S)
 
     def has_waiting_jobs(self) -> bool:
-        """Whether any job waits that could start. Its cost does not grow with the number of jobs."""
+        """Return whether any feasible job is waiting. The cost does not grow with the number of jobs."""
         if self._capacity_version != self._view.capacity_version:
             self._capacity_version = self._view.capacity_version
             self._feasible = sum(count for request, count in self._requests.items() if self._view.is_feasible(*request))
         return self.waiting > 0 or self._feasible > 0
 
     def update(self, job: Job) -> None:
-        """Send the leader the job's status if the number of this job's tasks that wait has changed."""
+        """Report a job to the leader if its number of placeable tasks has changed."""
         wanted = job.placeable
         if not wanted:
             self._dequeue(job.id)
@@ -67,7 +68,11 @@ class QueueClient(Component):
             self._send(job)
 
     def _enqueue(self, job: Job) -> None:
-        """A job with a quota may wait although there is capacity. Only the leader knows whether it holds others up."""
+        """Count a job as waiting.
+
+        A job with a quota is not counted as feasible. It may wait despite free capacity, and only the leader can
+        determine whether it blocks other jobs.
+        """
         request = self._queued[job.id] = (
             None if self._quotas.demands(job) else (job.spec.request, requirements(job.spec))
         )
@@ -76,7 +81,7 @@ class QueueClient(Component):
             self._feasible += self._view.is_feasible(*request)
 
     def resend(self, job: Job) -> None:
-        """Send a job to the leader anew, whose request may have changed although its number of tasks has not."""
+        """Report a queued job again, because its request may have changed although its task count has not."""
         if job.id in self._queued:
             self._send(job)
 
@@ -84,10 +89,10 @@ class QueueClient(Component):
         self._dequeue(job_id)
         self._pending_jobs.acknowledge(self._leader, job_id)
 
-    # --- what the leader sends
+    # --- Messages from the leader
 
     def accept_directive(self, fx: Effects, leader: str, directive: PlaceTasks | PlaceGang) -> int:
-        """Return how many tasks to place by this order: none if it is old, or came before."""
+        """Return the number of tasks to place for a directive. An outdated or duplicate directive places none."""
         if directive.epoch < self._epoch:
             return 0
         self._epoch = directive.epoch
@@ -113,19 +118,19 @@ class QueueClient(Component):
         if (directive.epoch, directive.directive_id) <= (job.queue_status.epoch, job.queue_status.directive_id):
             return 0
         job.queue_status.epoch, job.queue_status.directive_id = directive.epoch, directive.directive_id
-        outdated = isinstance(directive, PlaceGang) != (job.spec.gang is not None)  # the job was changed meanwhile
+        outdated = isinstance(directive, PlaceGang) != (job.spec.gang is not None)  # The job was updated since.
         count = 0 if outdated else min(directive.count, job.placeable)
         if count < directive.count:
-            # The leader does not know what we sent last, nor is that on its way: send it anew.
+            # The leader's state of the job is stale and no update is in flight, so report the job again.
             self.decline(fx, leader, directive, directive.count - count)
             self._send(job)
-        # If we lead ourselves: our own claim, made with the attempt, takes the place of the order's.
+        # If this node is the leader, the attempt's own claim replaces the directive's claim.
         for node in directive.nodes:
             self._view.release(claim_key(directive.epoch, directive.directive_id, node))
         return count
 
     def directive_done(self, job: Job) -> None:
-        """The order's attempts are made; what the leader receives next of this job reflects it."""
+        """Report a job after a directive's attempts were created, which acknowledges the directive."""
         self._send(job)
 
     def on_pending_job_status(self, fx: Effects, leader: str, status: PendingJobStatus) -> None:
@@ -149,7 +154,7 @@ class QueueClient(Component):
         fx.send(leader, SyncDone(epoch))
 
     def on_leader_status(self, leader: str, status: LeaderStatus) -> None:
-        """Gossip of a leader: how many wait; if its SyncRequest was lost, this makes up for it."""
+        """Handle the leader's gossiped status. This also triggers the resync if the leader's `SyncRequest` was lost."""
         if status.epoch < self._epoch:
             return
         self._epoch, self.waiting = status.epoch, status.waiting
@@ -157,14 +162,14 @@ class QueueClient(Component):
             self._synced_epoch = status.epoch
             self._send_all()
 
-    # --- members and timers
+    # --- Membership and timers
 
     def on_up(self, node: str) -> None:
-        """A node is back; if it leads, what it did not answer is sent again."""
+        """Resend the unacknowledged reports to a node that has returned, if it is the leader."""
         self._pending_jobs.resend_all(node)
 
     def follow_leader(self) -> None:
-        """If another node leads now, send it everything."""
+        """Report all waiting jobs again if the leader has changed."""
         if self._leader != self._view.leader:
             self._pending_jobs.forget(self._leader)
             self._quotas.on_leader_changed(self._leader)
@@ -174,7 +179,7 @@ class QueueClient(Component):
     def flush(self, fx: Effects) -> None:
         self._pending_jobs.flush(fx)
 
-    # --- inside
+    # --- Helpers
 
     def _send(self, job: Job) -> None:
         job.queue_status.version += 1
@@ -191,17 +196,20 @@ class QueueClient(Component):
             self._requests[request] -= 1
             if not self._requests[request]:
                 del self._requests[request]
-            # If the cluster's shape has changed since then, all jobs are counted anew anyway.
+            # If the cluster's capacity has changed in the meantime, all jobs are recounted anyway.
             self._feasible -= self._view.is_feasible(*request)
 
     @staticmethod
     def decline(fx: Effects, leader: str, directive: PlaceTasks | PlaceGang, count: int) -> None:
-        """So many tasks of an order have no use for it."""
+        """Notify the leader that `count` placements of a directive are not needed."""
         if count:
             fx.send(leader, DirectiveDeclined(directive.epoch, directive.directive_id, count))
 
     def _dynamic_constraints(self, job: Job) -> tuple[Constraint, ...]:
-        """Rules on where the job's own tasks are: as they are now, so the leader gets them anew after each step."""
+        """Return the constraints that depend on the job's current tasks and unfit nodes.
+
+        They are recomputed for every report.
+        """
         spread = TopologySpread(job, self._view).constraints() if job.spec.placement.depends_on_siblings else ()
         return (*spread, *exclude_unfit_nodes(job))
 

@@ -1,4 +1,4 @@
-"""Reports to the leader what live attempts use of quotas, with every change."""
+"""Report the quota usage of a home's live attempts to the queue leader whenever it changes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from scheduler.settings.shared import Component, Shared
 
 
 class QuotaReporter(Component):
-    """Sends the leader what the live attempts of one home use."""
+    """Sums the quota usage of one home's live attempts and sends it to the leader."""
 
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
@@ -29,7 +29,7 @@ class QuotaReporter(Component):
         return quota_demands(self._settings, job.record.owner, job.spec)
 
     def update_job(self, job: Job) -> None:
-        """A job changed, or the settings did: bring its quota usage up to date."""
+        """Update a job's quota usage after a change of the job or of the settings."""
         live = job.slots
         used = quota_demands(self._settings, job.record.owner, job.spec, live) if live else ()
         old = self._demands.get(job.id, ())
@@ -45,17 +45,17 @@ class QuotaReporter(Component):
             self._demands.pop(job.id, None)
 
     def resend_all(self) -> None:
-        """A new leader is to know all."""
+        """Send the usage of all quotas again."""
         for name in self._sums:
             self._usage.send(self._view.leader, name)
 
     def on_leader_changed(self, old_leader: str) -> None:
-        """Another node leads now."""
+        """Switch to a new leader."""
         self._usage.forget(old_leader)
         self.resend_all()
 
     def send_now(self, fx: Effects, leader: str, names: Iterable[str]) -> None:
-        """Send the usage of these quotas, before messages about jobs that use them."""
+        """Send the usage of these quotas immediately, ahead of messages about the jobs that use them."""
         self._send_pending(fx, leader, list(names))
 
     def on_quota_usage_ack(self, leader: str, quota: str, version: int) -> None:
@@ -63,7 +63,7 @@ class QuotaReporter(Component):
             self._usage.acknowledge(leader, quota)
 
     def on_up(self, node: str) -> None:
-        """A node is back; if it leads, what it did not answer is sent again."""
+        """Resend the unacknowledged reports to a node that has returned, if it is the leader."""
         self._usage.resend_all(node)
 
     def flush(self, fx: Effects) -> None:

@@ -1,7 +1,7 @@
-"""Ends attempts so that their tasks can run elsewhere or later: requeued, evicted or preempted.
+"""Stop attempts so that their tasks can be rescheduled, after a requeue, an eviction or a preemption.
 
-What is moved is stopped first, and marked in the ledger: when its end arrives, it is queued again and has cost no
-try. What becomes of it then is for `restart_policy.py`.
+The attempt is marked as leaving in the ledger and then stopped. When its result arrives, `restart_policy.py` queues the
+task again. The attempt does not count toward `attempts_max`.
 """
 
 from __future__ import annotations
@@ -33,10 +33,12 @@ class Requeues(HomeComponent):
         super().__init__(actions)
         self._handovers = handovers
         self.replaced: Callable[[Effects, int], bool] = lambda _fx, _job: False
-        """Whether a service or site replaces this job by another one before it ends."""
+        """Returns whether a service or site replaces this job with another one before stopping it."""
 
     def on_requeue_job(self, fx: Effects, job: Job, event: RequeueJob) -> None:
-        """Stop what runs, and queue it again at the owner's request, even if the job is not rerun after losses."""
+        """Stop a job's live tasks and queue them again at the owner's request, regardless of the job's `on_lost`
+        policy.
+        """
         indices = job.live_among(job.select_positions(event.tasks))
         if not indices:
             state = "finished" if job.finished else "no running tasks" + " among those selected" * bool(event.tasks)
@@ -47,7 +49,10 @@ class Requeues(HomeComponent):
             self.requeue(fx, job, index, "requeued by its owner", again=True)
 
     def requeue(self, fx: Effects, job: Job, index: int, reason: str, *, again: bool) -> None:
-        """Have a live attempt stopped; another follows its end (if not `again`: as the job says of losses)."""
+        """Stop a live attempt so that the task is rescheduled.
+
+        Unless `again` is true, the job's `on_lost` policy applies.
+        """
         record = job.tasks[index]
         if not record.leaving:
             job.put(index, msgspec.structs.replace(record, leaving=reason, again=again, reason=reason))
@@ -74,7 +79,7 @@ class Requeues(HomeComponent):
                 self.requeue(fx, job, id_.index, reason, again=job.spec.kind is JobKind.SERVICE)
 
     def move_service(self, fx: Effects, job: Job, index: int, reason: str) -> bool:
-        """Move a service's task to another node, without a gap if possible; return False if no node has room."""
+        """Move a service's task to another node, without downtime if possible. Return False if no node has capacity."""
         if self.replaced(fx, job.id):
             return True
         if not self._handovers.find_other_nodes(fx, job, job.tasks[index].node):
@@ -84,7 +89,9 @@ class Requeues(HomeComponent):
         return True
 
     def on_preempt_tasks(self, fx: Effects, node: str, item: PreemptTasks) -> None:
-        """Preempt for a job of a higher tier what may be, a gang as a whole, as often as is allowed."""
+        """Preempt the requested attempts, each together with the rest of its gang, and decline those that cannot be
+        preempted.
+        """
         declined: dict[bool, list[AllocationId]] = {}
         for id_ in item.ids:
             job = self._jobs.get(id_.job)
@@ -103,12 +110,15 @@ class Requeues(HomeComponent):
             fx.send(node, PreemptDeclined(tuple(ids), permanently))
 
     def _is_at_preemption_limit(self, job: Job, members: list[int]) -> bool:
-        """Whether any of these had to leave as often as is allowed."""
+        """Return whether any of these tasks has reached the maximum number of preemptions."""
         return any(job.tasks[index].preempted >= self._settings.preemption.times_max for index in members)
 
     @staticmethod
     def _is_partial_gang(job: Job, members: list[int]) -> bool:
-        """A gang that is not running whole could not begin anew, or is about to."""
+        """Return whether the job is a gang that is not fully running.
+
+        Such a gang cannot restart, or is about to anyway.
+        """
         running = all(phase_of(job.tasks[index]) is Phase.RUNNING for index in members)
         return job.spec.gang is not None and (job.has_finished_task or not running)
 

@@ -1,7 +1,7 @@
-"""Handles the begin and end of node reservations: services leave reserved nodes, and waiting jobs are reviewed.
+"""React to the start and end of node reservations by moving services away and re-evaluating waiting jobs.
 
-Owns when this home looks: at each beginning and end, and again while a service could not leave. Nothing is stopped for
-a reservation that has no place elsewhere, and batch tasks run on to their end.
+The home checks at every start and end of a reservation, and repeats the check while a service cannot move. A service is
+never stopped for a reservation unless another node has capacity for it. Batch tasks run to completion.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.model.job import JobKind
 
 RECHECK_S = 60.0
-"""The wall clock may be set meanwhile."""
+"""The maximum interval between checks, because the wall clock may be adjusted."""
 RETRY_S = 10.0
-"""After a service had no place elsewhere."""
+"""The retry interval while a service has no other node to move to."""
 TIMER = ("reservations", None)
 
 
 class ReservedNodes(HomeComponent):
-    """For one home. `review_jobs` looks at all waiting jobs anew."""
+    """Enforces node reservations for one home. `review_jobs` re-evaluates all waiting jobs."""
 
     def __init__(self, actions: TaskActions, requeues: Requeues, review_jobs: Callable[[Effects], None]) -> None:
         super().__init__(actions)
@@ -32,7 +32,7 @@ class ReservedNodes(HomeComponent):
         self._timers.handle(reservations=self.reconcile)
 
     def reconcile(self, fx: Effects) -> None:
-        """Time has passed, or the cluster's settings changed."""
+        """Apply the active reservations. This runs on a timer and whenever the settings change."""
         active, next_change_s = self._job_policy.reservations(fx.now)
         if self._active != active.keys():
             self._active = frozenset(active)
@@ -45,7 +45,7 @@ class ReservedNodes(HomeComponent):
             self._timers.cancel(TIMER)
 
     def _evict_services(self, fx: Effects, node: str) -> bool:
-        """Move services off nodes that are reserved now; return whether all could move."""
+        """Move this home's services off a reserved node, and return whether all of them could move."""
         stranded = 0
         for id_ in self._attempts.on_node(node):
             job = self._jobs[id_.job]

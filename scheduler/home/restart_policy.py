@@ -1,8 +1,8 @@
-"""Decides whether a task runs again after its attempt ended, could not run, or was lost with its node.
+"""Decide whether a task runs again after its attempt exited, failed to start or was lost with its node.
 
-The rules of restarts, retries and losses, one place for all: `ended_as` says what happened, and the table what follows
-from it for a job of its kind. Owns no task: the home changes them (`task_actions.py`), gangs end as a whole
-(`gangs.py`).
+All rules for restarts and retries are in one table. `classify_exit` determines the outcome of the attempt, and
+`RESTART_RULES` maps that outcome and the kind of job to the next step. `task_actions.py` applies the step to the task,
+and `gangs.py` applies it to a whole gang.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from scheduler.model.job import JobKind, JobSpec, OnLost
 from scheduler.model.task import AllocationId, Result, TaskRecord
 
 STABLE_S = 60.0
-"""A service that ran this long starts its waits anew."""
+"""The run time after which a service's restart backoff is reset."""
 
 
 class AttemptOutcome(enum.StrEnum):
-    """What happened to an attempt, in the manual's words."""
+    """The outcome of an attempt. The values are the row headings of the table in the manual."""
 
     LEFT = "stopped to be rescheduled"
     UNFIT = "its node had a temporary fault"
@@ -38,7 +38,7 @@ class AttemptOutcome(enum.StrEnum):
 
 
 class NextStep(enum.StrEnum):
-    """What follows for the task, in the manual's words."""
+    """The next step for a task. The values are the cells of the table in the manual."""
 
     ON_LOST = "follows `--on-lost`"
     OTHER_NODE = "retried on another node without counting as an attempt"
@@ -50,7 +50,7 @@ class NextStep(enum.StrEnum):
 
 
 class WorkloadKind(enum.StrEnum):
-    """What kind of job the task is of; a service's `--restart` says whether it goes on after such an end."""
+    """The kind of job that a task belongs to. Services are split by whether `--restart` covers this exit."""
 
     BATCH = "batch task"
     GANG = "gang member"
@@ -70,11 +70,11 @@ _ROWS: dict[AttemptOutcome, tuple[NextStep, NextStep, NextStep, NextStep]] = {
 RESTART_RULES = {
     (outcome, work): row[column] for outcome, row in _ROWS.items() for column, work in enumerate(WorkloadKind)
 }
-"""What follows from an end, by the kind of work."""
+"""The next step for each combination of attempt outcome and kind of job."""
 
 
 def classify_exit(record: TaskRecord, on_lost: OnLost, result: Result) -> AttemptOutcome:
-    # Programs that end in order when they are asked to stop return 0, too, and have not done their work.
+    # A program that shuts down cleanly on request also exits with 0, although its work is not done.
     if record.leaving and (result.stopped or not result.success):
         return AttemptOutcome.LEFT
     if result.unfit and not (result.started_unix_s and on_lost is OnLost.FAIL):
@@ -104,7 +104,7 @@ class RestartPolicy(HomeComponent):
         self._unfit_nodes = unfit_nodes
 
     def attempt_ended(self, fx: Effects, job: Job, index: int, result: Result) -> None:
-        """The newest attempt ended by itself (or could not be run), or was ended to run again elsewhere or later."""
+        """Handle the exit of a task's latest attempt, including a setup failure or a stop for rescheduling."""
         record = job.tasks[index]
         outcome = classify_exit(record, job.spec.on_lost, result)
         if outcome not in (AttemptOutcome.LEFT, AttemptOutcome.UNFIT) and (
@@ -129,7 +129,7 @@ class RestartPolicy(HomeComponent):
                 self._task_actions.advance(fx, job, index, Step.FAIL, reason=result.describe(), result=result)
 
     def node_unfit(self, fx: Effects, job: Job, index: int, reason: str, result: Result | None = None) -> None:
-        """The node could not run it, through no fault of the job's: that is no try, and others are asked."""
+        """Retry a task elsewhere after a fault of its node. The attempt does not count toward `attempts_max`."""
         self._unfit_nodes.exclude(fx, job, job.tasks[index].node, reason)
         again = job.spec.gang is None or may_restart(job, (index,))
         for each in list(job.live) if job.spec.gang is not None else (index,):
@@ -137,19 +137,20 @@ class RestartPolicy(HomeComponent):
         self.attempt_lost(fx, job, index, reason, result)
 
     def node_reserved(self, fx: Effects, job: Job, node: str, reason: str) -> None:
-        """The node says that it is reserved for others, which this home did not know: other nodes are asked.
+        """Avoid a node that refused a task because of a reservation that this home did not account for.
 
-        Nodes of earlier releases refuse services and jobs without a time limit as soon as a reservation is made.
+        Nodes of earlier releases refuse services, and jobs without a time limit, as soon as a reservation is created.
         """
         self._unfit_nodes.exclude(fx, job, node, reason)
 
     def attempt_lost(self, fx: Effects, job: Job, index: int, reason: str, result: Result | None = None) -> None:
-        """The newest attempt is lost with its node (or has ended without counting, with this result).
+        """Handle the loss of a task's latest attempt, by retrying the task or marking it as lost according to
+        `on_lost`.
 
-        What follows is a new one, or the end, as the job says.
+        With `result`, the attempt has exited but does not count as having completed.
         """
         if result is None:
-            # It went wrong unless it had to leave anyway, or was taken along with its gang just before.
+            # This is a failure, unless the attempt was being rescheduled anyway or was just stopped with its gang.
             if index in job.live and not job.tasks[index].leaving:
                 job.note_failure(index, reason, self._wall.unix_s(fx.now))
             if self.may_still_run(fx, job, index, reason):
@@ -163,8 +164,9 @@ class RestartPolicy(HomeComponent):
             self._task_actions.advance(fx, job, index, Step.LOSE, reason=reason, result=result)
 
     def may_have_run(self, fx: Effects, job: Job, index: int, reason: str) -> bool:
-        """A node refuses an attempt, and can't tell whether it ran there; return whether another one must not follow
-        now. What this home was answered before it restarted no ledger has.
+        """Handle a refusal that leaves open whether the attempt ran. Return whether the task must not be retried now.
+
+        The ledger does not record admissions, so a home that has restarted cannot rule out that the attempt ran.
         """
         if job.spec.on_lost is OnLost.FAIL and index in job.resumed:
             self.attempt_lost(fx, job, index, reason)
@@ -172,7 +174,10 @@ class RestartPolicy(HomeComponent):
         return self.may_still_run(fx, job, index, reason)
 
     def may_still_run(self, fx: Effects, job: Job, index: int, reason: str) -> bool:
-        """Whether the lost attempt of a single job may still run: then the next one waits until it surely does not."""
+        """Return whether the lost attempt of a `single` job may still be running.
+
+        If so, the retry waits for its lease to expire.
+        """
         if job.spec.on_lost is not OnLost.SINGLE:
             return False
         record = job.tasks[index]
@@ -192,7 +197,7 @@ class RestartPolicy(HomeComponent):
     def _restart_after_backoff(self, fx: Effects, job: Job, index: int, result: Result, stable: bool) -> None:
         tries = 0 if stable else min(job.tasks[index].tries, 30)
         pause_s = job.spec.life.restart_delay_s(tries, self._config.restart_s, self._config.restart_max_s)
-        if result.error is not None and result.exit_code is None:  # it may be for the node: others go first
+        if result.error is not None and result.exit_code is None:  # The node may be at fault, so prefer others.
             self._unfit_nodes.exclude(fx, job, job.tasks[index].node, result.describe(), pause_s)
         self._task_actions.advance(fx, job, index, Step.RETRY, reason=result.describe(), result=result)
         self._task_actions.retry_later(fx, job, index, pause_s)

@@ -1,10 +1,10 @@
-"""Drops ended jobs after a while, so that memory and disk have a bound.
+"""Drop the oldest finished jobs to bound memory and disk usage.
 
-The owner with the most ended jobs loses the oldest ones first, so thousands of jobs of one user don't push out others'.
+The owner with the most finished jobs loses jobs first, so that one user's thousands of jobs do not push out the history
+of others.
 
-Owns the order in which jobs ended and the rows still to be deleted. A job's own row goes first, its tasks' rows follow
-some at a time: a crash in between leaves tasks without a job, which the next start removes, and never a job that looks
-as if some of its tasks had never been tried.
+A job's row is deleted first, and its task rows follow in batches. A crash in between leaves task rows without a job,
+which the next start removes. It never leaves a job whose tasks wrongly appear to be unattempted.
 """
 
 from __future__ import annotations
@@ -22,18 +22,20 @@ from scheduler.model.options import OPTIONS
 from scheduler.settings.shared import Component, Shared
 
 ENDED_TASKS_MAX = 1_000_000
-"""Ended tasks kept with their jobs: bounds memory and disk."""
+"""The maximum total number of tasks in the retained finished jobs."""
 
 SWEEP_ROWS = 1000
 SWEEP_PAUSE_S = 0.01
 
 
 NEWER_FIELDS = tuple(option.field.partition(".") for option in OPTIONS if option.after_first_release)
-"""Fields of parts that keep the first release from opening a ledger: the part, a dot, the field."""
+"""The spec fields that prevent the first release from opening a ledger, as (part, ".", field)."""
 
 
 def strip_newer_fields(spec: JobSpec) -> JobSpec:
-    """Return an ended job's spec in a form that every release can read, for operators who go back to an older one."""
+    """Return a finished job's spec without the fields that older releases cannot read, so that a downgrade stays
+    possible.
+    """
     for part, _, field in NEWER_FIELDS:
         value = getattr(spec, part)
         if getattr(value, field) != (default := getattr(type(value)(), field)):
@@ -42,19 +44,19 @@ def strip_newer_fields(spec: JobSpec) -> JobSpec:
 
 
 class JobRetention(Component):
-    """Ended jobs, oldest end first."""
+    """Tracks finished jobs in the order in which they finished, and selects the ones to drop."""
 
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
         self._ended: dict[str, OrderedDict[int, int]] = {}
-        """How many tasks each has, by owner and job."""
+        """The number of tasks of each finished job, by owner and job."""
         self._tasks_of: Counter[str] = Counter()
         self._jobs = self._tasks = 0
         self._dropped: deque[tuple[int, Iterator[int]]] = deque()
         self._timers.handle(sweep=self.on_sweep_timer)
 
     def add(self, job: Job) -> list[int]:
-        """Take in a job that has ended; return the jobs that are to be dropped for it, oldest first."""
+        """Register a finished job, and return the jobs that must be dropped as a result, oldest first."""
         owner = job.record.owner
         owner_jobs = self._ended.setdefault(owner, OrderedDict())
         if job.id in owner_jobs:
@@ -77,8 +79,9 @@ class JobRetention(Component):
             del self._ended[owner], self._tasks_of[owner]
 
     def _largest_owner(self, owner: str) -> str:
-        """Return the owner with the most ended jobs. Usually it is the owner of the newest one, which saves comparing
-        all.
+        """Return the owner who should lose a job: the one with the most tasks or jobs, whichever limit is exceeded.
+
+        `owner` is checked first, which usually avoids comparing all owners.
         """
         if self._tasks > ENDED_TASKS_MAX:
             return max(self._ended, key=lambda each: self._tasks_of[each])
@@ -87,7 +90,7 @@ class JobRetention(Component):
         return max(self._ended, key=lambda each: len(self._ended[each]))
 
     def drop(self, fx: Effects, job: Job) -> None:
-        """Delete a job's row now, and its tasks' rows soon."""
+        """Delete a job's row now, and schedule the deletion of its task rows."""
         fx.delete(JOBS, str(job.id))
         self._dropped.append((job.id, iter(job.tasks)))
         self._timers.set_if_unset(("sweep", None), fx.now)

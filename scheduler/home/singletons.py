@@ -1,10 +1,12 @@
-"""Runs one job at a time of those with the same owner and name, over all homes (Slurm's `--dependency=singleton`).
+"""Run at most one job per owner and name at a time, across all homes (Slurm's `--dependency=singleton`).
 
-A job waits for every unfinished job of its owner and name that came before it, or that has been let go already. The
-jobs of a home wait in a line, and only the first one asks the other homes. A question also announces its job, so of two
-that ask at once the later one waits (Ricart and Agrawala, CACM 1981, ordered by submission). A home that named a job to
-wait for is asked again until that has ended. Homes out of reach are not waited for, so one job may run on each side of
-a partition. Nothing is stored: after a restart the homes are asked anew.
+A singleton waits for every unfinished job with the same owner and name that was submitted earlier or has already been
+cleared to start. Each home queues its singletons, and only the head of a queue queries the other homes. A query also
+announces its job, so if two homes query concurrently, the later job waits (Ricart and Agrawala, CACM 1981, ordered by
+submission time). A home that reported a blocking job is polled until that job has finished.
+
+Unreachable homes are not waited for, so one job can run on each side of a network partition. The state is not durable.
+After a restart, the homes are queried again.
 """
 
 from __future__ import annotations
@@ -25,8 +27,9 @@ SubmissionOrder = tuple[float, int]
 
 
 class Singletons(Component):
-    """This home's jobs by owner and name: those that wait in line, and the others, which are waited for; and what other
-    homes answered the first in line."""
+    """Tracks this home's jobs by owner and name: the queued singletons, the jobs that can block them, and the responses
+    of other homes.
+    """
 
     def __init__(self, shared: Shared, jobs: Mapping[int, Job]) -> None:
         super().__init__(shared)
@@ -52,14 +55,14 @@ class Singletons(Component):
             self._timers.set_if_unset(("singletons", None), fx.now + self._config.follow_interval_s)
 
     def leave(self, fx: Effects, job: Job) -> None:
-        """A job has ended: the next of its name may be looked at."""
+        """Remove a finished job, and re-evaluate the next job with the same name."""
         name, names = _name(job), self._names.get(_name(job), {})
         names.pop(job.id, None)
         queue = self._queues.get(name)
         if queue is not None:
             position = queue.bisect_left(_submission_order(job))
             self._dequeue(name, job)
-            # The next job in line named this one as the job it waits for.
+            # The next job in the queue has this job as its pending reason.
             for order in {*queue[position : position + 1], *queue[:1]}:
                 self._timers.set(("eligibility", order[1]), fx.now)
             self._query_homes(fx, name)
@@ -68,7 +71,7 @@ class Singletons(Component):
             self._names.pop(name, None)
 
     def pending_reasons(self, job: Job) -> Iterator[PendingReason]:
-        """Yield what keeps a singleton waiting; nothing lets it go for good."""
+        """Yield the reason why a singleton must wait. If there is none, the job is permanently cleared to start."""
         name, order = _name(job), _submission_order(job)
         queue = self._queues.get(name, ())
         if order not in queue:
@@ -90,7 +93,9 @@ class Singletons(Component):
             self._dequeue(name, job)
 
     def on_singleton_query(self, fx: Effects, home: str, query: SingletonQuery) -> list[Job]:
-        """Answer; return the job here that has to wait for the asking one: the first in line, and so all behind it."""
+        """Respond to another home's query, and return the head of the local queue if it must wait for the querying
+        job.
+        """
         name, order = (query.owner, query.name), (query.submitted_unix_s, query.job)
         fx.send(home, SingletonResponse(query.job, self._find_blocker(name, order, query.job)))
         queue = self._queues.get(name)
@@ -103,19 +108,22 @@ class Singletons(Component):
         responses = self._responses.get(response.job)
         if responses is None:
             return None
-        if responses.get(home) and not response.rival:  # others may have begun some while it waited for that one
+        if responses.get(home) and not response.rival:  # Other homes may have started jobs meanwhile.
             responses.clear()
             self._query_homes(fx, _name(self._jobs[response.job]))
         responses[home] = response.rival
         return self._jobs[response.job]
 
     def on_up(self, home: str) -> None:
-        """A home is back: it may have begun jobs meanwhile."""
+        """Discard the responses of a home that has returned, because it may have started jobs in the meantime."""
         for responses in self._responses.values():
             responses.pop(home, None)
 
     def on_timer(self, fx: Effects) -> list[Job]:
-        """Ask again for the first ones in line, some at a time; return them, as homes may be out of reach by now."""
+        """Repeat the queries for a batch of queue heads.
+
+        Return those jobs for re-evaluation, because homes may have become unreachable.
+        """
         names = list(islice(self._queues, self._config.window))
         for name in names:
             self._queues[name] = self._queues.pop(name)
@@ -132,7 +140,7 @@ class Singletons(Component):
             del self._queues[name]
 
     def _find_blocker(self, name: SingletonKey, order: SubmissionOrder, job_id: int) -> int:
-        """Return an unfinished job of this name that the one of this order has to wait for, 0 if there is none."""
+        """Return a local unfinished job that blocks the job with this name and sort key, or 0 if there is none."""
         queue = self._queues.get(name)
         if queue and queue[0] < order:
             return int(queue[0][1])
@@ -143,8 +151,9 @@ class Singletons(Component):
         return 0
 
     def _query_homes(self, fx: Effects, name: SingletonKey) -> None:
-        """Ask the homes that did not answer or named a rival, for the first job in line, unless it waits for one of
-        this home.
+        """Query the homes that have not responded, or that reported a blocking job, for the head of a queue.
+
+        Nothing is sent while a local job blocks the head.
         """
         queue = self._queues.get(name)
         if not queue or self._find_blocker(name, queue[0], queue[0][1]):

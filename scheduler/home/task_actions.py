@@ -1,6 +1,7 @@
-"""The actions of a home on a single task: the one interface through which its parts change tasks.
+"""The single interface through which a home's components change tasks.
 
-The parts decide what happens, and when. Here it is written down, counted and told.
+The components decide what happens to a task. This module records the change in the ledger, updates the counters and
+publishes the events.
 """
 
 from __future__ import annotations
@@ -38,7 +39,10 @@ COUNTED = {
 
 
 class TaskActions(Component):
-    """Each is durable with the event that brought it about. `changed`: jobs to review at the end of the event."""
+    """Applies changes to tasks. Each change is committed with the event that caused it.
+
+    `changed` collects the jobs that the home processes at the end of the event.
+    """
 
     def __init__(
         self,
@@ -57,14 +61,14 @@ class TaskActions(Component):
         self._leases = leases
         self._usage = usage
         self.on_final: Callable[[Job, int], None] = lambda _job, _index: None
-        """Told of each task that has ended for good."""
+        """Called for each task that reaches a final state."""
         self.may_keep_running: Callable[[str, AllocationId], bool] = lambda _node, _id: False
-        """Whether an outdated attempt may run on for now."""
+        """Returns whether an outdated attempt may keep running for now."""
 
     def request_attempt(
         self, fx: Effects, job: Job, node: str, reason: str, options: AdmitOptions = DEFAULT_OPTIONS
     ) -> AllocationId:
-        """Write the next attempt of the job's next task, then ask the node."""
+        """Record a new attempt for the job's next task, and request its admission on `node`."""
         index = job.next_index()
         self.advance(fx, job, index, Step.REQUEST, node=node, reason=reason)
         id_ = AllocationId(job.id, index, job.tasks[index].attempt)
@@ -73,7 +77,7 @@ class TaskActions(Component):
         return id_
 
     def ran_in_range(self, fx: Effects, job: Job, index: int, node: str, reason: str, result: Result | None) -> None:
-        """A task of a range has begun: it runs from now on, as far as records go. Without `result` it really does."""
+        """Record that a task of a range has started. `result` is None if the task is still running."""
         id_ = AllocationId(job.id, index, FIRST_ATTEMPT)
         if job.is_cancelled(index):
             job.uncancel(index)
@@ -88,7 +92,7 @@ class TaskActions(Component):
             self.attempts.track(fx, id_, node)
 
     def may_have_run_in_range(self, fx: Effects, job: Job, index: int, node: str, reason: str) -> None:
-        """Nobody can tell whether a task of a range has begun: its next attempt is not its first."""
+        """Use up the first attempt of a range's task that may have started, and queue the task for a retry."""
         self.advance(fx, job, index, Step.REQUEST, node=node)
         self.advance(fx, job, index, Step.REFUSE, reason=reason)
         put_task(fx, job.id, index, job.tasks[index])
@@ -102,7 +106,10 @@ class TaskActions(Component):
         return self._job_ids.has_issued(job_id)
 
     def start_grace_if_unreachable(self, fx: Effects, node: str) -> None:
-        """A node that is away already when something is bound to it (after a restart, or by a leader that sees it)."""
+        """Start the grace period of a node that is already unreachable when an attempt is bound to it.
+
+        This happens after a restart, or if the leader can reach the node but this home cannot.
+        """
         membership = self._view.membership(node)
         if membership in (Membership.FAILED, Membership.LEFT, Membership.UNHEARD):
             left = membership is Membership.LEFT
@@ -120,15 +127,16 @@ class TaskActions(Component):
         reason: str = "",
         result: Result | None = None,
     ) -> None:
-        """Take a task one step along the table; write what must not be forgotten."""
+        """Apply a lifecycle step to a task, and write the record if the step must be durable."""
         old = job.task(index)
         boot_epoch = self._view.boot_epoch(node)
         new = advance(old, step, node=node, boot_epoch=boot_epoch, reason=reason, result=result)
         if step in COUNTED:
             fx.count(COUNTED[step])
         job.put(index, new)
-        # A member of a gang is given back without its node's answer: it may have run, and its end may still come. And
-        # what must not run twice is known not to have run.
+        # Most refusals need not be durable, with two exceptions. A gang member is withdrawn without its node's
+        # response, so it may have run and its result may still arrive. For a task that must not run twice, the refusal
+        # proves that it did not run.
         durable_refusal = job.spec.gang is not None or job.spec.on_lost is not OnLost.REQUEUE
         if step not in (Step.ADMIT, Step.START, Step.REFUSE) or (step is Step.REFUSE and durable_refusal):
             put_task(fx, job.id, index, new)
@@ -146,7 +154,7 @@ class TaskActions(Component):
         self.mark_changed(fx, job)
 
     def add_late_result(self, fx: Effects, job: Job, id_: AllocationId, node: str, result: Result) -> None:
-        """An attempt has ended that was cancelled or replaced before: its times and its use are kept."""
+        """Record the times and usage of an attempt that exited after it was cancelled or replaced."""
         old = job.task(id_.index)
         new = with_late_result(old, id_.attempt, node, result)
         if new is not old:
@@ -156,12 +164,12 @@ class TaskActions(Component):
             fx.job_changed(job.id)
 
     def stop_outdated(self, fx: Effects, node: str, id_: AllocationId) -> None:
-        """A node has an attempt that no longer counts."""
+        """Stop an attempt that is no longer current, unless it belongs to another ledger or is being handed over."""
         if self._job_ids.has_issued(id_.job) and not self.may_keep_running(node, id_):
             fx.send(node, Stop(id_, "the attempt is outdated"))
 
     def retry_later(self, fx: Effects, job: Job, index: int, pause_s: float) -> None:
-        """Let a task wait for its next attempt, now or after a pause."""
+        """Queue a task for its next attempt, immediately or after `pause_s`."""
         if pause_s > 0:
             job.retry_later(index)
             self._timers.set(("retry", (job.id, index)), fx.now + pause_s)
@@ -169,13 +177,13 @@ class TaskActions(Component):
             job.retry_now(index)
 
     def retry_pause_s(self, job: Job) -> float:
-        """A job that is refused again and again is tried more slowly: some view of the cluster must be wrong."""
+        """Return the backoff after a refusal. Repeated refusals indicate a wrong cluster view, so the backoff grows."""
         excess = job.refusals - REFUSALS_BEFORE_BACKOFF
         return min(self._config.retry_s * 2 ** min(excess, 30) / 10, self._config.retry_max_s) if excess > 0 else 0.0
 
 
 class HomeComponent(Component):
-    """The base of the home's parts that change tasks. The home's `jobs` are only read by them."""
+    """Base class of the home's components that change tasks. They do so through `TaskActions`, and only read `jobs`."""
 
     def __init__(self, actions: TaskActions) -> None:
         super().__init__(actions.shared)

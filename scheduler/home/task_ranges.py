@@ -1,8 +1,8 @@
-"""Binds ranges of an array's short tasks to nodes, and takes in what became of them (`model/task_range.py`).
+"""Bind ranges of short array tasks to nodes, and process their results (see `model/task_range.py`).
 
-A range is one row of the ledger, written before its node is asked. Its tasks stay untouched, as users see them, until
-the node tells that one has begun: from then on that one is a task like any other. Owns when a range is worth it, how
-long it is, and when it is taken back.
+A range is one ledger row, which is written before the node receives the request. Its tasks count as unattempted until
+the node reports that one has started. From then on, that task is a regular task. This module decides when a range is
+worthwhile, how long it is, and when to shorten it.
 """
 
 from __future__ import annotations
@@ -43,15 +43,18 @@ from scheduler.model.task_range import (
 )
 
 SHORT_S = LONG_RUNNING_S / 2
-"""Tasks that usually run for longer would mostly leave their ranges."""
+"""The maximum average run time for ranges. Longer tasks would mostly leave their ranges."""
 RECLAIM_S = 0.2
-"""The end of a range is taken back for idle nodes if its own node would need longer than this for it."""
+"""The tail of a range is reclaimed for idle nodes if its own node would need longer than this for it."""
 CHECK_S = 2.0
-"""How often a node is asked whether it still has a range."""
+"""The interval at which the home checks that a node still has a range."""
 
 
 class RangeRecord(msgspec.Struct, frozen=True, array_like=True):
-    """The row of META for a range. `indices`: of its tasks, less those given back; some may have rows by now."""
+    """A range's row in the meta table.
+
+    `indices` excludes returned tasks, but can include tasks that have their own rows by now.
+    """
 
     id: RangeId
     node: str
@@ -70,7 +73,9 @@ class HomeRanges(HomeComponent):
         self._timers.handle(range_check=self.on_check_timer)
 
     def restore(self, fx: Effects, rows: Rows) -> None:
-        """Take back what is left of the former agent's ranges: it may have been about to, for a hold or a cancel."""
+        """Load the previous agent's ranges and recall their unstarted tasks, because a hold or cancellation may have
+        been pending.
+        """
         for key, row in rows.get(META, {}).items():
             if not key.startswith(RANGE):
                 continue
@@ -85,14 +90,16 @@ class HomeRanges(HomeComponent):
             bound.reason = f"placed on {record.node}"
             self._track(fx, job, bound)
 
-    # --- binding
+    # --- Binding
 
     def fill(
         self, fx: Effects, job: Job, node: str, slots: int, all_slots: int, reason: str, options: AdmitOptions
     ) -> None:
-        """A node has room for so many of a job's tasks: bind a range to it where that pays, else ask for them singly.
+        """Fill `slots` free slots of a node with a job's tasks, as a range if that is worthwhile and otherwise
+        individually.
 
-        `all_slots`: the room of all nodes that may be about to get some, this one's included.
+        `all_slots` is the total number of slots, on this and other nodes, that may be about to receive tasks of the
+        job.
         """
         length = _range_length(job, slots, all_slots) if slots and self._should_use_range(job, node) else 0
         if not length:
@@ -128,11 +135,14 @@ class HomeRanges(HomeComponent):
         self._task_actions.start_grace_if_unreachable(fx, bound.node)
         self._task_actions.mark_changed(fx, job)
 
-    # --- what nodes say
+    # --- Responses from nodes
 
     def on_status(self, fx: Effects, node: str, status: RangeStatus) -> None:
-        """Take what became of tasks, and let the node forget it. That of another ledger's job, too, or it would be in
-        the way of all that follows: should that ledger return, its tasks bear a second run."""
+        """Process and acknowledge a range's progress.
+
+        Progress for another ledger's job is acknowledged too, because it would block all later reports. If that ledger
+        is recovered, its tasks tolerate running twice.
+        """
         progress = status.progress
         if indices := progress.indices():
             fx.send(node, RangeAck(progress.id, indices))
@@ -162,19 +172,20 @@ class HomeRanges(HomeComponent):
         if bound is None or bound.node != node:
             return
         job = self._jobs[response.id.job]
-        # No former agent can have got a range that was bound since the present one started.
+        # An earlier agent cannot have received a range that was bound after the current agent started.
         is_newer = bound.request is not None and fx.now - bound.bound_s < response.up_s
         if response.cause in MAY_HAVE_RUN and not (response.cause == NODE_RESTARTED and is_newer):
             self._on_range_lost(fx, bound, f"{node} refused: {response.cause}")
             return
-        job.range_sizer.run_s = max(
-            job.range_sizer.run_s, SHORT_S
-        )  # single tasks come next: their refusals are told, and paced
+        job.range_sizer.run_s = max(job.range_sizer.run_s, SHORT_S)  # Use single tasks next, whose refusals back off.
         self._return_unstarted(fx, job, bound, tuple(bound.left))
         self._settle(fx, job, bound)
 
     def on_allocation_reported(self, fx: Effects, node: str, id_: AllocationId) -> None:
-        """A node speaks of an allocation. It may be a task that lasts, of which the word is still on its way."""
+        """Handle a node's report about an allocation.
+
+        The report can arrive before the message that announces a long-running task of a range.
+        """
         job = self._jobs.get(id_.job)
         if job is None or id_.attempt != FIRST_ATTEMPT:
             return
@@ -195,7 +206,10 @@ class HomeRanges(HomeComponent):
             self._write(fx, bound)
 
     def _retry_unknown(self, fx: Effects, job: Job, bound: BoundRange, indices: Iterable[int], reason: str) -> None:
-        """These may have run: their first attempts are used up, at the cost of no try."""
+        """Retry tasks that may have run.
+
+        This uses up their first attempt number, but does not count toward `attempts_max`.
+        """
         for index in sorted(bound.left.intersection(indices)):
             if not job.is_cancelled(index):
                 bound.left.remove(index)
@@ -208,7 +222,7 @@ class HomeRanges(HomeComponent):
         self._settle(fx, job, bound)
 
     def _settle(self, fx: Effects, job: Job, bound: BoundRange) -> None:
-        """After a change: forget a range of which nothing is left, and let the next ones learn from it."""
+        """Finish a change to a range. If it has no unreported tasks, drop it and adjust the size of later ranges."""
         self._task_actions.mark_changed(fx, job)
         if bound.left:
             return
@@ -218,15 +232,17 @@ class HomeRanges(HomeComponent):
             self._reclaim_tail(fx.now, max(job.ranges.values(), key=lambda each: each.remaining_s(fx.now)))
 
     def _reclaim_tail(self, now: float, busy: BoundRange) -> None:
-        """Slots are free and nothing waits for them: they get half of what another range has not begun."""
+        """Reclaim half of a busy range's unstarted tasks for slots that have become idle."""
         spare = (busy.keep - busy.started - busy.slots) // 2
         if spare > 0 and busy.remaining_s(now) > RECLAIM_S:
             self._shorten(busy, busy.keep - spare)
 
-    # --- jobs, members and timers
+    # --- Jobs, membership and timers
 
     def review(self, job: Job) -> None:
-        """A job has changed: its ranges go on only if it is as it was when they were bound."""
+        """Stop a job's ranges from starting more tasks if the job's record has changed or the job is no longer
+        eligible.
+        """
         for bound in job.ranges.values():
             if bound.record is not job.record or job.pending_reasons:
                 self._shorten(bound, 0)
@@ -243,7 +259,10 @@ class HomeRanges(HomeComponent):
             self._on_range_lost(fx, bound, f"node {node} failed")
 
     def on_check_timer(self, fx: Effects, id_: RangeId) -> None:
-        """Ask its node again. One that owes an answer for too long gets no more of the job's ranges."""
+        """Check a range with its node.
+
+        A node that does not respond in time loses the range and gets no more ranges of this job.
+        """
         bound = self._bound[id_]
         if not self._attempts.owes_response(bound.node, bound.request is not None):
             bound.last_contact_s = fx.now
@@ -257,7 +276,7 @@ class HomeRanges(HomeComponent):
     def flush(self, fx: Effects) -> None:
         self._requests.flush(fx)
 
-    # --- inside
+    # --- Helpers
 
     def _shorten(self, bound: BoundRange, keep: int) -> None:
         if keep < bound.keep:
@@ -286,14 +305,17 @@ class HomeRanges(HomeComponent):
 
 
 def _range_length(job: Job, slots: int, all_slots: int) -> int:
-    """Return how many tasks a range gets: its share of the open ones; none where these may be long and all fit."""
+    """Return the number of tasks for a new range, which is the node's share of the open tasks.
+
+    Return 0 if all of them fit into the slots and may be long-running.
+    """
     share = max(-(-job.open_count * slots // all_slots), PER_SLOT_MIN * slots if job.range_sizer.known else 0)
     length = min(share, slots * job.range_sizer.per_slot, job.open_count, RANGE_TASKS_MAX)
     return length if length > slots or (length == slots and job.range_sizer.known) else 0
 
 
 def _mark_started(bound: BoundRange, index: int) -> bool:
-    """Take a task that has begun out of its range; False if that was known."""
+    """Remove a started task from its range. Return False if it had already been removed."""
     if index not in bound.left:
         return False
     bound.left.remove(index)

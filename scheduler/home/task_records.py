@@ -1,6 +1,6 @@
-"""The records of a large array's tasks, with those that have succeeded compressed, neighbours together.
+"""Store the task records of a large array, compressing those of succeeded tasks in blocks.
 
-Nothing changes such a record any more, and few are ever read again.
+The record of a succeeded task never changes, and is rarely read.
 """
 
 from __future__ import annotations
@@ -18,11 +18,13 @@ from scheduler.model.job import State
 from scheduler.model.task import Result, TaskRecord
 
 PACKED_TASKS_MIN = 1000
-"""Tasks of an array; for fewer it saves nothing worth the time."""
+"""The minimum array size for compression. For smaller arrays, the saving is not worth the time."""
 BLOCK_TASKS = 256
 LOOSE_PER_MISSING = 4
-"""A block is compressed anew when it has got so many records for each that it lacks: four times at most, in whichever
-order its tasks end, and also if a few of them fail."""
+"""A block is recompressed when it has this many uncompressed records per missing record.
+
+Each block is therefore compressed at most four times, in any order of completion, and even if a few of its tasks fail.
+"""
 
 _RESULT = [each.name for each in fields(TaskRecord)].index("result")
 _RESULT_TYPES: Any = tuple[tuple(each.type for each in fields(Result))]  # type: ignore[misc]
@@ -33,16 +35,19 @@ _decode_block = msgspec.msgpack.Decoder(dict[int, bytes]).decode
 
 
 class PackedRecords(Mapping[int, TaskRecord]):
-    """By index. `indices`: of all the array's tasks. `others`: the records that are not packed."""
+    """A mapping from task index to record that compresses the records of succeeded tasks.
+
+    `indices` lists all tasks of the array. `others` holds the records that are not packed.
+    """
 
     def __init__(self, indices: Sequence[int]) -> None:
         self.others: dict[int, TaskRecord] = {}
         self._indices = indices
         self._is_packed = bytearray()
-        """By place, up to the last block that has any."""
+        """One flag per position, up to the end of the last block with a packed record."""
         self._blocks: dict[int, bytes] = {}
         self._loose: dict[int, dict[int, bytes]] = {}
-        """What is still to be compressed, by block and place in it."""
+        """The encoded records that are not compressed yet, by block and offset."""
         self._count = 0
 
     def __setitem__(self, index: int, record: TaskRecord) -> None:
@@ -86,7 +91,7 @@ class PackedRecords(Mapping[int, TaskRecord]):
         return len(self.others) + self._count
 
     def packed(self) -> Iterator[int]:
-        """Yield the indices of those that are packed, in order."""
+        """Yield the indices of the packed records in order."""
         return compress(self._indices, self._is_packed)
 
     def _has_packed(self, index: int) -> bool:
@@ -96,5 +101,5 @@ class PackedRecords(Mapping[int, TaskRecord]):
 
 @lru_cache(maxsize=4)
 def _decompress(block: bytes) -> Mapping[int, bytes]:
-    """Lists of tasks go through a block in order, so the last few stay open."""
+    """Decompress a block. Task lists read blocks sequentially, so the last few are cached."""
     return _decode_block(zlib.decompress(block))

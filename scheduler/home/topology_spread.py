@@ -1,7 +1,8 @@
-"""Counts where a job's own tasks run, for rules such as at most two on a node, or equally many in each rack.
+"""Count a job's live tasks by node and by label value, for the `per_node` and `spread` rules.
 
-A job's home knows all its live tasks, so its answer is exact, however old its view of the nodes is. The leader gets
-the rules as constraints and may see too late what it ordered; then the home declines what would break one.
+The home has all live tasks of its jobs on record, so the counts are exact even if its cluster view is stale. The leader
+receives the rules as constraints, and may not yet see the effect of its own directives. The home declines any directive
+that would violate a rule.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from scheduler.placement.requirements import requirements
 
 
 class TopologySpread:
-    """A job's live tasks, by node and by the value of the label they are to be spread over."""
+    """The counts of a job's live tasks, by node and by the value of the spread label."""
 
     def __init__(self, job: Job, view: ClusterView) -> None:
         self._view = view
@@ -46,7 +47,7 @@ class TopologySpread:
         return known.labels.get(self._label, "") if known is not None else ""
 
     def constraints(self) -> tuple[Constraint, ...]:
-        """Return what the next task's node must be, besides the spec's own requirements."""
+        """Return the constraints for the next task's node, in addition to the spec's requirements."""
         if not self._label:
             return self._sibling_constraints
         minimum = min(self._by_value.values(), default=0)
@@ -55,7 +56,7 @@ class TopologySpread:
         return (*self._sibling_constraints, Constraint(self._label, Operator.EVEN, values, soft))
 
     def allowed_on(self, node: str, count: int) -> int:
-        """Return how many of `count` more tasks the hard rules allow on a node."""
+        """Return how many of `count` additional tasks the mandatory rules allow on a node."""
         placement = self._placement
         if placement.per_node:
             count = min(count, placement.per_node - self._by_node[node])

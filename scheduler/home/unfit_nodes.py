@@ -1,7 +1,7 @@
-"""Avoids nodes for a while that could not run a job's tasks, through no fault of the job.
+"""Temporarily avoid unfit nodes, which failed to run a job's tasks through no fault of the job.
 
-Owns, for each job, which nodes these are, why, and when each may be asked again: after a pause that doubles. Soft: a
-home that restarts asks them anew. Does not know what becomes of the attempt (`restart_policy.py`).
+Exclusions are per job and use exponential backoff. They are not durable, so a restarted home tries all nodes again.
+`restart_policy.py` decides what happens to the failed attempt.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ from scheduler.model.config import SchedulerConfig
 from scheduler.model.job import Constraint, Operator
 
 EXCLUDED_MAX = 64
-"""The most nodes that are excluded, as their names are sent with the job. Of more, the newest ones count."""
+"""The maximum number of excluded nodes per job, because their names are sent with the job.
+
+The most recent ones are retained.
+"""
 DESCRIBED_MAX = 3
 
 
@@ -26,7 +29,10 @@ class UnfitNodes:
     timers: Timers
 
     def exclude(self, fx: Effects, job: Job, node: str, reason: str, next_try_s: float | None = None) -> None:
-        """Ask other nodes for this job's tasks for a while: until after the next try, where that has its own pause."""
+        """Exclude a node for this job's tasks for a while.
+
+        With `next_try_s`, the exclusion lasts until after that retry.
+        """
         former = job.unfit.pop(node, None)
         times = former.times + 1 if former is not None else 0
         pause_s = min(self.config.restart_s * 2 ** min(times, 30), self.config.retry_max_s)
@@ -35,7 +41,7 @@ class UnfitNodes:
         job.unfit[node] = UnfitNode(reason, fx.now + pause_s, times)
         while len(job.unfit) > EXCLUDED_MAX:
             del job.unfit[next(iter(job.unfit))]
-        job.queue_status.wanted = -1  # the leader is to hear of it
+        job.queue_status.wanted = -1  # Forces a new report to the leader.
         self._set_timer(job)
 
     def on_timer(self, fx: Effects, job: Job) -> None:
@@ -51,7 +57,7 @@ class UnfitNodes:
 
 
 def exclude_unfit_nodes(job: Job) -> tuple[Constraint, ...]:
-    """Return the constraint that excludes nodes which recently could not run this job's tasks."""
+    """Return the constraint that excludes the nodes which recently failed to run this job's tasks."""
     if not job.unfit:
         return ()
     excluded = tuple(sorted(name for name, each in job.unfit.items() if each.excluded))
@@ -59,7 +65,7 @@ def exclude_unfit_nodes(job: Job) -> tuple[Constraint, ...]:
 
 
 def describe_unfit(job: Job, now: float) -> list[str]:
-    """Say which nodes could not run it, why, and when they are asked again."""
+    """Describe which nodes failed to run a job, why, and when they will be retried."""
     excluded = [(name, each) for name, each in job.unfit.items() if each.excluded]
     descriptions = [
         f"{name} could not run the task: {each.why}"

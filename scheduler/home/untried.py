@@ -1,7 +1,7 @@
-"""The tasks of a job that were never tried, as ranges of their places among the job's tasks.
+"""Track the tasks of a job that were never attempted, as ranges of positions.
 
-Each is open (it may be tried), held back by a hold, or locked: it waits for the task of the same index of another job.
-Owns which one is tried next. Does not know indices, nor what becomes of a task once it was taken.
+Each task is open (it can be attempted), held, or locked (it waits for the corresponding task of another job). Open
+tasks are handed out in order.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from scheduler.model.ranges import Ranges, intersect_ranges, size, subtract_rang
 
 
 class UntriedTasks:
-    """The untried tasks of one job. In the beginning all are open, or all locked."""
+    """The unattempted tasks of one job. Initially they are all open, or all locked."""
 
     def __init__(self, count: int, *, locked: bool) -> None:
         everything: Ranges = ((0, count - 1),)
@@ -26,7 +26,7 @@ class UntriedTasks:
         return union_ranges(self._open, self.held, self.locked)
 
     def take(self) -> int:
-        """Take the first that is open: it is to be tried."""
+        """Remove and return the first open position."""
         first, last = self._open.popleft()
         if first < last:
             self._open.appendleft((first + 1, last))
@@ -34,7 +34,7 @@ class UntriedTasks:
         return first
 
     def take_many(self, count: int) -> Ranges:
-        """Take the first that are open; there must be so many."""
+        """Remove and return the first `count` open positions. At least that many must be open."""
         taken = []
         self.open_count -= count
         while count:
@@ -47,21 +47,21 @@ class UntriedTasks:
         return tuple(taken)
 
     def add(self, positions: Ranges, holds: Ranges) -> None:
-        """Have these wait again that were taken, as open ones unless they are held."""
+        """Put positions back. They become open unless they are in `holds`."""
         self._split_by_holds(union_ranges(self._open, self.held, positions), holds)
 
     def unlock(self, positions: Ranges, holds: Ranges) -> None:
-        """Unlock these tasks, except those that are held."""
+        """Unlock tasks. They become open unless they are in `holds`."""
         unlocked = intersect_ranges(self.locked, positions)
         self.locked = subtract_ranges(self.locked, unlocked)
         self.add(unlocked, holds)
 
     def apply_holds(self, holds: Ranges) -> None:
-        """Hold back what `holds` has, and nothing else."""
+        """Hold exactly the unlocked tasks that are in `holds`."""
         self._split_by_holds(union_ranges(self._open, self.held), holds)
 
     def remove(self, positions: Ranges) -> None:
-        """These are not to be tried any more, or were before."""
+        """Remove tasks that were cancelled or have already been attempted."""
         self.locked, self.held = subtract_ranges(self.locked, positions), subtract_ranges(self.held, positions)
         self._set_open(subtract_ranges(tuple(self._open), positions))
 

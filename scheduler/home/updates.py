@@ -1,11 +1,14 @@
-"""Changes a live job's limits: its home asks the nodes that run it, and each node decides by its own capacity.
+"""Update the limits of a live job. The home sends the update to the job's nodes, and each node checks its own capacity.
 
-Owns what is under way, one change a job. A node reserves the larger of the old and the new request while its runtime
-works, so that neither way can fail for lack of capacity. The job's spec changes when all its live tasks took the
-change; when one refuses, those that took it are asked to go back. A home that ends in the middle forgets the change:
-some tasks may have it then, and asking again is harmless.
+A job has at most one update in progress. While its runtime applies the update, a node reserves the larger of the old
+and the new request, so that neither the update nor a rollback can fail for lack of capacity. The job's spec changes
+once all live tasks have accepted the update. If one task refuses, the others are rolled back.
 
-As in Slurm, only operators may lengthen the time limit of what runs: the starts of others were planned by it.
+An update in progress is not durable. After a restart of the home, some tasks may have the new limits, and repeating the
+update is safe.
+
+As in Slurm, only operators may extend the time limit of running tasks, because the start times of other jobs were
+planned around it.
 """
 
 from __future__ import annotations
@@ -38,9 +41,7 @@ REVISIONS_PER_BOOT = 1_000_000
 
 
 class UpdateStatus(msgspec.Struct, frozen=True):
-    """How a change went, once `done`: `refusals` is empty, or has the nodes that refused and their reasons. Then
-    nothing was changed.
-    """
+    """The status of an update. Once it is `done`, a non-empty `refusals` gives the reasons why it was rolled back."""
 
     revision: int
     done: bool = False
@@ -50,7 +51,10 @@ class UpdateStatus(msgspec.Struct, frozen=True):
 
 @dataclass(slots=True)
 class _PendingUpdate:
-    """One change of a job: `spec` is what the waiting ones are asked to take; its time limit only if `timed`."""
+    """An update in progress.
+
+    The `waiting` attempts must apply `spec`, including its time limit only if `timed` is true.
+    """
 
     revision: int
     spec: JobSpec
@@ -64,7 +68,7 @@ class _PendingUpdate:
 
 
 class JobUpdates(Component):
-    """The home's part. `commit` makes a spec the job's own, durably."""
+    """The home's side of job updates. `commit` durably replaces a job's spec."""
 
     def __init__(
         self, shared: Shared, jobs: Mapping[int, Job], commit: Callable[[Effects, Job, JobSpec], None]
@@ -78,8 +82,10 @@ class JobUpdates(Component):
         self._timers.handle(job_updates=self.on_timer)
 
     def on_update_job(self, fx: Effects, job: Job, event: UpdateJob) -> int:
-        """Ask the nodes, or change the job at once where nothing of it runs; return the change's revision. Raises
-        NotPossible or ForOperators, with nothing changed."""
+        """Start an update and return its revision. A job without running tasks is updated immediately.
+
+        Raises OperationNotAllowed or OperatorRequired without changing anything.
+        """
         self._check(job, event.spec)
         queue_only = event.spec != job.spec and _is_queue_only_change(job.spec, event.spec)
         if event.tasks and (queue_only or event.spec.queueing != job.spec.queueing):
@@ -155,13 +161,13 @@ class JobUpdates(Component):
         return {AllocationId(job.id, each, job.tasks[each].attempt): job.tasks[each].node for each in indices}
 
     def status(self, job_id: int) -> UpdateStatus:
-        """Return how the job's last change goes or went; raises NotPossible where there was none."""
+        """Return the status of a job's latest update. Raises OperationNotAllowed if there is none."""
         if job_id not in self._outcomes:
             raise OperationNotAllowed(f"No update of job {job_id} was found.")
         return self._outcomes[job_id]
 
     def on_tasks_updated(self, fx: Effects, node: str, response: TasksUpdated) -> None:
-        """A node took the change for these tasks, or refused it."""
+        """Record that a node applied or refused an update for some tasks."""
         update = self._in_progress.get(response.job)
         if update is None or response.revision != update.revision:
             return
@@ -181,7 +187,7 @@ class JobUpdates(Component):
         self._settle(fx, response.job, update)
 
     def on_timer(self, fx: Effects, job_id: int) -> None:
-        """Ask again those that did not answer; in the end, count that as a refusal."""
+        """Resend the update to the nodes that have not responded. After the deadline, treat them as having refused."""
         update, job = self._in_progress.get(job_id), self._jobs.get(job_id)
         if update is None:
             return
@@ -190,7 +196,7 @@ class JobUpdates(Component):
                 del update.waiting[id_]
             elif fx.now >= update.deadline_s:
                 del update.waiting[id_]
-                update.applied[id_] = node  # it may have, so it is asked to go back
+                update.applied[id_] = node  # It may have applied it, so roll it back.
                 note = " may keep the new limits" if update.rolling_back else ""
                 update.refusals.append(f"task {id_.index} on {node}{note}: no response")
         self._send_pending(fx, job_id, update)
@@ -209,7 +215,7 @@ class JobUpdates(Component):
             self._timers.set(("job_updates", job_id), fx.now + REPEAT_S)
 
     def _settle(self, fx: Effects, job_id: int, update: _PendingUpdate) -> None:
-        """When all have answered: keep the change, or have it undone."""
+        """Commit or roll back an update once all nodes have responded."""
         if update.waiting:
             return
         job = self._jobs.get(job_id)
@@ -247,9 +253,12 @@ def is_longer(limit_s: float | None, other_s: float | None) -> bool:
 
 
 def _time_limit_overrides(job: Job, update: _PendingUpdate) -> tuple[tuple[int, int, float | None], ...]:
-    """Return those that differ from the job's after a change; also of tasks that began while their nodes were asked."""
+    """Return the per-attempt time limits that differ from the job's after an update.
+
+    This includes attempts that started while the update was in progress.
+    """
     limits = {(index, attempt): limit_s for index, attempt, limit_s in job.record.own_time_limits}
-    for index in job.live:  # these last, so that it is ended ones that are forgotten
+    for index in job.live:  # Move live attempts last, so that finished ones are dropped first.
         id_ = index, job.tasks[index].attempt
         limits[id_] = limits.pop(id_, job.spec.time_limit_s)
     limits |= {(id_.index, id_.attempt): update.spec.time_limit_s for id_ in update.applied}
@@ -258,11 +267,11 @@ def _time_limit_overrides(job: Job, update: _PendingUpdate) -> tuple[tuple[int, 
 
 
 def _layout(spec: JobSpec) -> tuple[object, ...]:
-    """What says which tasks a job has, and which of them wait by themselves."""
+    """Return the parts of a spec that determine its set of tasks and their per-task dependency."""
     return spec.gang, spec.script and spec.script.tasks, spec.queueing.corresponding
 
 
 def _is_queue_only_change(former: JobSpec, spec: JobSpec) -> bool:
-    """Whether only fields differ that concern the queue and not the nodes."""
+    """Return whether two specs differ only in fields that affect queueing and not the running tasks."""
     queue_fields = {name: getattr(former, name) for name in ("priority", "array", "queueing", "constraints", "script")}
     return msgspec.structs.replace(spec, **queue_fields) == former

@@ -1,11 +1,12 @@
-"""Counts each user's CPU and memory use by day, and charges it to fair shares. The counters only grow.
+"""Count each user's CPU and memory usage per day, for accounting and fair share.
 
-A home counts each attempt of its own jobs once, when it ends, in the same change of the ledger as that end: so the
-counters add up over restarts, and those of several homes are merged by adding. What is charged for fair shares is what
-a task keeps others from, all of a node that it has for itself: the greater of its cores and its memory at
-MEMORY_PER_CORE_BYTES a core, in core seconds; it is decayed when it is read (half of it is forgotten in each
-half-life), the counters are not. Days are those of UTC by the home's wall clock; an attempt counts on the day it ends.
-Knows no ranks and no leader.
+A home counts each attempt of its jobs once, in the same ledger commit that records the attempt's exit. The counters
+therefore only grow, survive restarts, and can be summed across homes. An attempt counts on the UTC day on which it
+finishes, according to the home's wall clock.
+
+The fair-share charge is the capacity that a task denies to others, in core seconds. It is the greater of the task's
+cores and its memory at `MEMORY_PER_CORE_BYTES` per core. An exclusive task is charged for the whole node. Charges decay
+with a half-life when they are read, and the stored counters do not.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ _JOB = "job"
 
 
 class UsageTotals(msgspec.Struct, frozen=True, array_like=True):
-    """Sums over attempts that ended. Times are in milliseconds: of running, of reserved cores, of charge, of CPU."""
+    """Usage totals of finished attempts.
+
+    The `_ms` fields are run time, reserved core time, charged core time and CPU time.
+    """
 
     attempts: int = 0
     succeeded: int = 0
@@ -45,7 +49,7 @@ class UsageTotals(msgspec.Struct, frozen=True, array_like=True):
 
 
 class UsageRow(msgspec.Struct, frozen=True):
-    """What an account's user used on a day (days since 1970)."""
+    """The usage of one user of an account on one day. `day` counts from 1970-01-01."""
 
     day: int
     account: str
@@ -54,7 +58,7 @@ class UsageRow(msgspec.Struct, frozen=True):
 
 
 class JobUsage(msgspec.Struct, frozen=True):
-    """What a job used in all, for as long as its home remembers it."""
+    """The total usage of a job. It is available for as long as the home retains the job."""
 
     job: int
     name: str
@@ -75,7 +79,7 @@ class UsageCounters:
         self.changes = 0
 
     def restore(self, fx: Effects, rows: Rows, jobs: Mapping[int, Job]) -> None:
-        """Take over what the ledger remembers. Of a repaired one some jobs may be lost, and their counters not."""
+        """Load the counters from the ledger. Delete those of unknown jobs, which a repaired ledger may have lost."""
         for key, used in read_table(rows, USAGE, UsageTotals).items():
             first, _, rest = key.partition("/")
             if first == _JOB and int(rest) not in jobs:
@@ -87,11 +91,11 @@ class UsageCounters:
                 self._days[int(first), account, user] = used
 
     def on_started(self, id_: AllocationId, now: float) -> None:
-        """An attempt runs, as far as its home knows since now."""
+        """Record the time at which the home first saw an attempt running."""
         self._since.setdefault(id_, now)
 
     def ended(self, fx: Effects, job: Job, id_: AllocationId, result: Result | None) -> None:
-        """An attempt is over. One that never ran only adds to the number of attempts."""
+        """Count a finished attempt. An attempt that never ran adds only to the number of attempts."""
         since_s = self._since.pop(id_, None)
         run_s = result.run_s if result is not None else 0.0
         if not run_s and since_s is not None:
@@ -99,11 +103,11 @@ class UsageCounters:
         self._count(fx, job, _attempt_usage(job.spec, run_s, result))
 
     def ended_late(self, fx: Effects, job: Job, result: Result) -> None:
-        """What an attempt that was counted already had used of processors."""
+        """Add the CPU time from the late result of an attempt that was already counted."""
         self._count(fx, job, UsageTotals(cpu_ms=result.cpu_ns // 1_000_000))
 
     def drop(self, fx: Effects, job_id: int) -> None:
-        """The job is forgotten; its days are not."""
+        """Delete the totals of a dropped job. The daily totals remain."""
         if self._jobs.pop(job_id, None) is not None:
             fx.delete(USAGE, f"{_JOB}/{job_id}")
 
@@ -118,8 +122,9 @@ class UsageCounters:
     def charges_s(
         self, now: float, half_life_s: float, charged: Callable[[str, str], str] = lambda _user, account: account
     ) -> dict[tuple[str, str], float]:
-        """Return the decayed charge, in core seconds, by (account, user); `charged`: the account whose share a user's
-        job of this one uses.
+        """Return the decayed charges in core seconds, by (account, user).
+
+        `charged` maps a user and a job's account to the account whose share the job uses.
         """
         today = self._clock.unix_s(now)
         charges: dict[tuple[str, str], float] = {}
@@ -131,7 +136,7 @@ class UsageCounters:
         return charges
 
     def send_charges(self, fx: Effects, leader: str, half_life_s: float, charged: Callable[[str, str], str]) -> None:
-        """Send the leader the largest charges, as many as a message takes."""
+        """Send the leader the largest charges, as many as fit into one item."""
         charges = sorted(self.charges_s(fx.now, half_life_s, charged).items(), key=lambda each: -each[1])[:BATCH_MAX]
         if charges:
             fx.send(leader, UsageCharges(tuple((*key, charge_s) for key, charge_s in charges)))
@@ -170,7 +175,10 @@ def _attempt_usage(spec: JobSpec, run_s: float, result: Result | None) -> UsageT
 
 
 def _occupied_resources(spec: JobSpec, result: Result | None) -> tuple[int, int]:
-    """Return the cores and the memory that a task kept from others: all of a node that it had to itself."""
+    """Return the millicores and memory that a task denied to others.
+
+    For an exclusive task, this is its share of the whole node.
+    """
     if result is None or result.whole_node is None:
         return spec.request.cpu_milli, spec.request.memory_bytes
     members = spec.gang.tasks_per_node if spec.gang is not None else 1

@@ -1,6 +1,6 @@
-"""Holds and releases jobs, or single tasks of arrays, on their users' request.
+"""Compute the changes to a job's record when a user holds or releases the job or some of its array tasks.
 
-An operator's hold can't be undone by the owner, whatever else is held. Pure functions from a record to its new fields.
+An owner can never release an operator's hold. The functions are pure and return the new field values.
 """
 
 from __future__ import annotations
@@ -13,11 +13,14 @@ from scheduler.model.ranges import Ranges, intersect_ranges, subtract_ranges, un
 
 OWNER, OPERATOR = "owner", "operator"
 RESTORED = "restored"
-"""A single job whose home's ledger came from another machine, which may still run it: nobody here can know."""
+"""The hold on a `single` job whose ledger was restored from another host, which may still be running the job."""
 
 
 def fields_after_hold(job: Job, chosen: Ranges, *, operator: bool) -> dict[str, Any]:
-    """Return the fields after a hold of these places (() for the whole job); NotPossible."""
+    """Return the record fields after holding the `chosen` positions, or the whole job if `chosen` is empty.
+
+    Raises OperationNotAllowed if the job has finished.
+    """
     record = job.record
     if job.finished:
         raise OperationNotAllowed(f"Cannot hold job {job.id}: it has finished.")
@@ -28,7 +31,10 @@ def fields_after_hold(job: Job, chosen: Ranges, *, operator: bool) -> dict[str, 
 
 
 def fields_after_release(job: Job, chosen: Ranges, *, operator: bool) -> dict[str, Any]:
-    """Return the fields after a release; of a job that is held as a whole the others stay held. NotPossible."""
+    """Return the record fields after a release. If the whole job was held, the tasks that are not `chosen` stay held.
+
+    Raises OperationNotAllowed if a regular user tries to release an operator's hold.
+    """
     record = job.record
     everything: Ranges = ((0, len(job.indices) - 1),)
     part = chosen or everything

@@ -1,4 +1,4 @@
-"""The output of the scheduler: changes of the ledger, actions for the node to carry out, and their container."""
+"""The scheduler's output: ledger changes, actions for the driver to execute, and the `Outcome` that holds both."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from scheduler.model.task import Allocation, AllocationId
 from scheduler.model.task_range import RangeId, TaskRange
 from scheduler.model.timeline import Timeline
 
-# --- changes of the ledger
+# --- Ledger changes
 
 
 class Put(msgspec.Struct, frozen=True, gc=False):
-    """Store a row. Keys are text; the machine owns the encoding of the value."""
+    """Store a row in the ledger. The state machine defines the encoding of the value."""
 
     table: str
     key: str
@@ -24,7 +24,7 @@ class Put(msgspec.Struct, frozen=True, gc=False):
 
 
 class Delete(msgspec.Struct, frozen=True, gc=False):
-    """Remove a row, if it is there."""
+    """Delete a row from the ledger, if the row exists."""
 
     table: str
     key: str
@@ -32,87 +32,102 @@ class Delete(msgspec.Struct, frozen=True, gc=False):
 
 Change = Put | Delete
 
-# --- actions
+# --- Actions
 
 
 class Action(msgspec.Struct, frozen=True, gc=False):
-    """The base of everything that a node is to carry out."""
+    """Base class of the side effects that the driver executes for the state machine."""
 
 
 class Send(Action, frozen=True, gc=False):
-    """Give a message to a node's scheduling machine (`Received` there); `to` may be this node itself."""
+    """Send a message to the scheduler of node `to`, which can be the local node.
+
+    The message arrives there as a `MessagesReceived` event.
+    """
 
     to: str
     message: bytes
 
 
 class StartContainer(Action, frozen=True, gc=False):
-    """Set up and start; answer with ContainerStarted, then ContainerEnded. Idempotent by id.
+    """Set up and start a container. This action is idempotent per allocation ID.
 
-    With `lease_until_s`, on this node's monotonic clock, only before then, and stopped then unless renewed.
+    The driver responds with `ContainerStarted`, and later with `ContainerEnded`.
     """
 
     allocation: Allocation
     lease_until_s: float | None = None
+    """The lease expiry on this node's monotonic clock.
+
+    The container may start only before this time, and is stopped at this time unless the lease is renewed.
+    """
 
 
 class RenewLease(Action, frozen=True, gc=False):
-    """Let the container run until this moment of this node's monotonic clock."""
+    """Extend a container's lease to `until_s` on this node's monotonic clock."""
 
     id: AllocationId
     until_s: float
 
 
 class UpdateContainer(Action, frozen=True, gc=False):
-    """Give a running container its changed allocation's limits; answer with ContainerUpdated."""
+    """Apply the limits of an updated allocation to its running container.
+
+    The driver responds with `ContainerUpdated`.
+    """
 
     allocation: Allocation
     revision: int
 
 
 class FreezeContainer(Action, frozen=True, gc=False):
-    """Have a container stand still for a job of a higher tier; answer with ContainerFrozen once the kernel says so.
+    """Freeze a container in favor of a higher-tier job.
 
-    `again`: a former agent may have done it, so that one which stands does so for that job.
+    The driver responds with `ContainerFrozen` after the kernel confirms the freeze.
     """
 
     id: AllocationId
     job: int
     recovering: bool = False
+    """Whether a previous agent process may already have frozen the container.
+
+    If so, a container that is already frozen counts as frozen for `job`.
+    """
 
 
 class ThawContainer(Action, frozen=True, gc=False):
-    """Let it go on, however often that has to be tried; answer with ContainerThawed."""
+    """Thaw a container, retrying until that succeeds. The driver responds with `ContainerThawed`."""
 
     id: AllocationId
 
 
 class CapMemory(Action, frozen=True, gc=False):
-    """Let a container have no more memory than this for now, whatever its limit; 0: as its limit says.
-
-    `firm`: it is killed when it wants more. Else it may first be slowed down.
-    """
+    """Temporarily cap a container's memory, regardless of its limit. A size of 0 removes the cap."""
 
     id: AllocationId
     size_bytes: int
     hard: bool
+    """Whether the container is killed when it exceeds the cap. Otherwise it may be throttled first."""
 
 
 class SwapOut(Action, frozen=True, gc=False):
-    """Move the memory of these frozen containers to swap, one after the other."""
+    """Move the memory of frozen containers to swap, one container at a time."""
 
     ids: tuple[AllocationId, ...]
 
 
 class SetCpuWeight(Action, frozen=True, gc=False):
-    """Reduce a container's CPU weight to so many thousandths of its usual one."""
+    """Reduce a container's CPU weight to `permille` thousandths of its normal weight."""
 
     id: AllocationId
     permille: int
 
 
 class StopContainer(Action, frozen=True, gc=False):
-    """End the container (signal, grace, kill); answer with ContainerEnded, also when there is none."""
+    """Stop a container: send the stop signal, wait for the grace period, then kill it.
+
+    The driver responds with `ContainerEnded`, even if the container does not exist.
+    """
 
     id: AllocationId
     grace_s: float
@@ -120,64 +135,72 @@ class StopContainer(Action, frozen=True, gc=False):
 
 
 class RemoveContainer(Action, frozen=True, gc=False):
-    """Remove what is left of an ended container; its kept output stays for as long as the shell's bound allows."""
+    """Clean up an exited container. Its stored output remains for as long as the driver's retention limit allows."""
 
     id: AllocationId
 
 
 class StartRange(Action, frozen=True, gc=False):
-    """Work off a range; answer with RangeProgressed until it has no slots, and each task was told of."""
+    """Run the tasks of a range.
+
+    The driver responds with `RangeProgressed` events until the range has no slots left and every task has been
+    reported.
+    """
 
     range: TaskRange
 
 
 class ShortenRange(Action, frozen=True, gc=False):
-    """Begin none of a range's tasks but the first `keep`."""
+    """Limit a range to its first `keep` tasks. The remaining tasks are not started."""
 
     id: RangeId
     keep: int
 
 
 class RemoveRange(Action, frozen=True, gc=False):
-    """Remove what the workers of a range that is over wrote down."""
+    """Delete the files that the workers of a finished range wrote."""
 
     id: RangeId
 
 
 class OrphansChanged(Action, frozen=True, gc=False):
-    """The home of these tasks began anew without knowing them, so that they end in `grace_s`; or (None) knows them
-    again.
+    """Log that allocations became orphans, or are no longer orphans.
 
-    For the log.
+    An allocation is an orphan if its home started a new timeline without a record of the job.
     """
 
     home: str
     ids: tuple[AllocationId, ...]
     grace_s: float | None
+    """The time until the orphans are stopped, or None if the home has recovered their records."""
 
 
 class TimelinesChanged(Action, frozen=True, gc=False):
-    """This home answers for these timelines from now on: tell all nodes."""
+    """Announce to all nodes the timelines that this home is now responsible for."""
 
     timelines: tuple[Timeline, ...]
 
 
 class Publish(Action, frozen=True, gc=False):
-    """Gossip this under the node's name (`Heard` elsewhere). `load`: only how full the node or its queue is."""
+    """Publish a value by gossip under this node's name. Other nodes receive it as `GossipReceived`."""
 
     key: str
     value: bytes
     load: bool = False
+    """Whether the value only updates the load of the node or of its queue."""
 
 
 class JobChanged(Action, frozen=True, gc=False):
-    """A job of this home changed: wake the callers that wait for it."""
+    """Wake the callers that are waiting for a change to one of this home's jobs."""
 
     job_id: int
 
 
 class ProbeSite(Action, frozen=True, gc=False):
-    """Try until a site's container answers there, or `ready_s` is over; tell by SiteReady or SiteUnready."""
+    """Probe a site's container until it responds or `ready_s` has elapsed.
+
+    The driver responds with `SiteReady` or `SiteUnready`.
+    """
 
     key: str
     id: AllocationId
@@ -188,7 +211,7 @@ class ProbeSite(Action, frozen=True, gc=False):
 
 
 class FreezeSiteTask(Action, frozen=True, gc=False):
-    """Freeze the container of a site's task on that node; answer with SiteTaskFrozen."""
+    """Freeze the container of a site's task on `node`. The driver responds with `SiteTaskFrozen`."""
 
     key: str
     id: AllocationId
@@ -196,7 +219,7 @@ class FreezeSiteTask(Action, frozen=True, gc=False):
 
 
 class ThawSiteTask(Action, frozen=True, gc=False):
-    """Let it go on; answer with SiteTaskThawed, also when it was not frozen."""
+    """Thaw the container of a site's task. The driver responds with `SiteTaskThawed`, even if it was not frozen."""
 
     key: str
     id: AllocationId
@@ -204,36 +227,39 @@ class ThawSiteTask(Action, frozen=True, gc=False):
 
 
 class SiteChanged(Action, frozen=True, gc=False):
-    """A site kept here changed: wake the callers that wait for it, and tell the doors that know it.
-
-    `everywhere`: it is new, gone or has other hosts, which doors that never heard of it must know, too.
-    """
+    """Wake the callers that are waiting for a locally controlled site, and notify the gateways that have cached it."""
 
     key: str
     everywhere: bool = False
+    """Whether to notify all gateways, because the site is new, was removed or has different host names."""
 
 
 class MoveSite(Action, frozen=True, gc=False):
-    """A sleeping site should be kept by another node: tell it (EnsureSite without `wake`), then RemoveSite here."""
+    """Transfer a sleeping site to another controller node.
+
+    The driver sends that node `EnsureSite` without `wake`, and then posts `RemoveSite` locally.
+    """
 
     site: Site
     controller: str
 
 
 class ServiceChanged(Action, frozen=True, gc=False):
-    """A service or its instances changed: wake the callers that wait for it, and route requests accordingly."""
+    """Wake the callers that are waiting for a service, and update its routing, after it or its instances changed."""
 
     key: str
 
 
 @dataclass(slots=True)
 class Outcome:
-    """First make `changes` durable, then carry out `actions`, in order. `answer`: what the event's sender is told.
+    """The result of handling one event.
 
-    `notices`: the events to publish, once the changes are durable.
+    The driver must make `changes` durable before it executes `actions` in order.
     """
 
     changes: list[Change] = field(default_factory=list)
     actions: list[Action] = field(default_factory=list)
     answer: object = None
+    """The response to the sender of the event."""
     notices: list[Notice] = field(default_factory=list)
+    """User-visible events to publish after the changes are durable."""

@@ -1,4 +1,4 @@
-"""Writes the items of `messages.py` as messages between nodes, and reads them; each message has a bound."""
+"""Encode the items of `messages.py` into size-limited messages between nodes, and decode them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from scheduler.model.errors import BadMessage
 from scheduler.model.messages import Admit, BindRange, Item
 
 MESSAGE_BYTES_MAX = 1_048_576
-"""The largest message between nodes."""
+"""The maximum size of a message between nodes."""
 ITEMS_MAX = 4096
 
 _encoder = msgspec.msgpack.Encoder()
@@ -22,7 +22,10 @@ _decoder = msgspec.msgpack.Decoder(Annotated[tuple[_any_item, ...], msgspec.Meta
 
 
 def encode(items: Iterable[Item], size_max: int = MESSAGE_BYTES_MAX) -> Iterator[bytes]:
-    """Yield messages that hold all items in order, none above `size_max` bytes unless a single item is."""
+    """Yield messages that together contain all items, in order.
+
+    A message exceeds `size_max` bytes only if it consists of a single item that does.
+    """
     if isinstance(items, list) and 0 < len(items) <= ITEMS_MAX:
         message = _encoder.encode(items)
         if len(message) <= size_max or len(items) == 1:
@@ -42,7 +45,7 @@ def encode(items: Iterable[Item], size_max: int = MESSAGE_BYTES_MAX) -> Iterator
 
 
 def decode(message: bytes, size_max: int = MESSAGE_BYTES_MAX) -> tuple[Item, ...]:
-    """Return a message's items; raises BadMessage for anything else."""
+    """Return the items of a message. Raises BadMessage if the message is too large or malformed."""
     if len(message) > size_max:
         raise BadMessage(f"The message has {len(message)} bytes, but the limit is {size_max}.")
     try:
@@ -53,7 +56,7 @@ def decode(message: bytes, size_max: int = MESSAGE_BYTES_MAX) -> tuple[Item, ...
 
 
 def drop_admit_requests(message: bytes, jobs: Set[int]) -> bytes | None:
-    """Return a message without its orders to start tasks of these jobs; None where nothing else is in it."""
+    """Remove from a message the requests to start tasks of `jobs`. Return None if no items remain."""
     requests = ((item, item.request if isinstance(item, BindRange) else item) for item in decode(message, len(message)))
     items = [item for item, request in requests if not (isinstance(request, Admit) and request.job in jobs)]
     return next(encode(items, 2 * len(message)), None)

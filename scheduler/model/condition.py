@@ -1,6 +1,7 @@
-"""The condition of a running task, such as frozen, beside its state. Its node tells it, and no ledger keeps it.
+"""The transient condition of a task, such as its health or whether it is frozen.
 
-A node tells it when it changes, and again with all that it holds; what gets lost is made good by that.
+The condition supplements the task's state and is not stored in the ledger. The executing node reports it on every
+change, and again in each full `AllocationStatus` report. A lost update is therefore repaired by the next full report.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ Text = Annotated[str, msgspec.Meta(max_length=TEXT_MAX)]
 
 
 class HealthState(enum.StrEnum):
-    """How a task is, by its checks; NONE where it has none."""
+    """The health of a task according to its checks. NONE means that the task has no health check."""
 
     NONE = ""
     STARTING = "starting"
@@ -25,42 +26,43 @@ class HealthState(enum.StrEnum):
 
 
 NODE_PRESSURE = 0
-"""No job: a node froze it for itself, being short of what it had promised."""
+"""The `FrozenFor.job` value of a task that its node froze because the node ran out of overcommitted resources."""
 
 
 class FrozenFor(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The job of a higher tier that has the CPU of a task that stands still (or OWN_NEED), and since when."""
+    """The higher-tier job that a task was frozen for (or `NODE_PRESSURE`), and the time of the freeze."""
 
     job: int
     since_unix_s: float = 0.0
 
 
 class FreezeTotals(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """How often an attempt was frozen for higher tiers, and for how long in all, without a present freeze."""
+    """The number and total duration of an attempt's completed freezes for higher-tier jobs."""
 
     times: int = 0
     sum_s: float = 0.0
 
 
 class Condition(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """`doing`: what its node is doing for it before it runs. `why`: what its last check that failed said.
-
-    `frozen_for`: by preemption, where it was not its owner who froze it; `stood`: what is over of that, None: nothing.
-    `of_image`: its health is that by its image's own check.
-    """
+    """The transient status of a task, as reported by its node."""
 
     activity: Text = ""
+    """The setup step that the node is performing before the task runs."""
     health: HealthState = HealthState.NONE
     why: Text = ""
+    """The output of the last failed health check."""
     frozen: bool = False
     frozen_for: FrozenFor | None = None
+    """Set if the task was frozen by preemption rather than by its owner."""
     freeze_totals: FreezeTotals | None = None
+    """The totals of completed freezes by preemption, or None if there were none."""
     uses_image_check: bool = False
+    """Whether `health` comes from the image's built-in health check."""
 
 
 NO_CONDITION = Condition()
 
 
 def shorten_text(text: str) -> str:
-    """Return a text as short as a condition takes it, its end kept: errors come last."""
+    """Truncate a text to `TEXT_MAX` characters. The end is preserved, because errors usually come last."""
     return text if len(text) <= TEXT_MAX else f"...{text[3 - TEXT_MAX :]}"

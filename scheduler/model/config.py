@@ -1,6 +1,6 @@
-"""The settings of one node's scheduling machine: each with meaning, trade-off and default.
+"""The configuration of one node's scheduler, with the meaning, trade-off and default of each setting.
 
-Relations between settings are checked at construction, so a machine never runs with a combination that can't work.
+Constraints between settings are checked on construction, so the scheduler never runs with an invalid combination.
 """
 
 from __future__ import annotations
@@ -12,124 +12,171 @@ from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobKind, JobSpec
 
 PLACEMENT_POLICIES = ("best-fit", "spread", "balance", "dot-product", "cosine", "norm", "residue")
-"""What `placement/score.py` has a policy for."""
+"""The names of the placement policies that `placement/score.py` implements."""
 QUICK_RETRY_S = 0.05
-"""First wait for an answer about what the queue moves by: waiting jobs, orders, room that came free. For a node that
-takes longer to answer it grows, up to retry_s."""
+"""The initial retry timeout of messages that the queue's progress depends on: pending jobs, placement directives and
+freed capacity. For a node that responds more slowly, the timeout grows up to `retry_s`.
+"""
 SETTLE_S = 1.0
-"""A new leader waits at most this long for the homes' waiting jobs."""
+"""The maximum time that a new queue leader waits for the homes to send their pending jobs."""
 CONTENDED_S = 2.0
-"""After a refusal a home leaves placing to the leader for this long: others place faster than gossip tells."""
+"""How long a home leaves placement to the leader after a refusal.
+
+A refusal shows that other homes are placing tasks faster than gossip reports it.
+"""
 SITE_LINGER_S = 5.0
-"""A container runs on this long after another took its place, at least: requests under way may end."""
+"""The minimum time that a site's replaced container keeps running, so that requests in flight can finish."""
 SITE_USE_REPEAT_S = 30.0
-"""Doors tell of their open connections again after this long, or twice that at most."""
+"""The interval at which gateways repeat their reports of open connections.
+
+The actual gap can be up to twice as long.
+"""
 RESULT_RETENTION_S = 7 * 86_400.0
-"""A result its home does not take is forgotten after this; a restart counts anew."""
+"""How long a node stores a result that the home has not acknowledged. An agent restart resets this period."""
 
 
 @dataclass(frozen=True, slots=True)
 class SchedulerConfig:
-    """What operators set (node/base/config/sections.py), and paces that simulations of large clusters set, too.
+    """Scheduler settings: those that operators configure (node/base/config/sections.py), and timings that simulations
+    of large clusters also adjust.
 
-    Construction raises InvalidSpec, naming the field.
+    The constructor raises InvalidSpec with the name of the invalid field.
     """
 
     policy: str = "best-fit"
-    """Best-fit packs tasks on few nodes; spread gives each the emptiest one; scheduling.md has more."""
+    """The placement policy. "best-fit" packs tasks onto few nodes, and "spread" picks the emptiest node.
+
+    See scheduling.md for the others.
+    """
     near_equal_permille: int = 5
-    """Scores closer than this are drawn among by the job's seed: more avoids clashes, less packs tighter."""
+    """Nodes whose scores differ by less than this count as tied, and the job's seed picks one.
+
+    A higher value avoids placement conflicts, and a lower value packs more tightly.
+    """
     cpu_ratio_permille: int = 1000
-    """Permitted commitment of this node's CPU, per 1000 allocatable."""
+    """The CPU that this node may commit, in thousandths of its allocatable CPU."""
     memory_ratio_permille: int = 1000
-    """Permitted commitment of this node's memory, per 1000 allocatable; above 1000 risks OOM kills."""
+    """The memory that this node may commit, in thousandths of its allocatable memory.
+
+    Values above 1000 risk OOM kills.
+    """
     learn_cpu: bool = False
-    """Permit as much CPU as its tasks' use allows, and not by cpu_ratio_permille."""
+    """Whether to learn the CPU overcommit ratio from task usage instead of using `cpu_ratio_permille`."""
     learn_memory: bool = False
-    """The same for memory, more carefully."""
+    """Whether to learn the memory overcommit ratio from task usage. The estimate is more conservative than for CPU."""
     overcommit_risk: float = 0.001
-    """Accepted share of time in which more CPU is wanted than there is; more permits more."""
+    """The acceptable fraction of time in which CPU demand exceeds capacity. A higher value permits more overcommit."""
     cpu_ratio_permille_max: int = 16_000
-    """The most CPU that is permitted by what is learnt."""
+    """The upper bound of the learned CPU ratio."""
     memory_ratio_permille_max: int = 1000
-    """The most memory that is permitted by what is learnt where neither limits nor swap could catch it."""
+    """The upper bound of the learned memory ratio when neither limits nor swap could absorb excess demand."""
     learning_step_s: float = 300.0
-    """How long tasks' use is taken together before something is learnt of it; 288 steps are a day."""
+    """The interval over which task usage is aggregated for one learning step. 288 steps count as one day."""
     report_interval_s: float = 10.0
-    """A report is gossiped at least this often: less is fresher, more is quieter."""
+    """The maximum interval between two gossiped reports.
+
+    A lower value gives fresher data at the cost of more traffic.
+    """
     reports_per_second: float = 32.0
-    """All nodes together gossip so many reports a second at most, beside what others must know at once: more shows
-    larger clusters fresher, and costs every node."""
+    """The cluster-wide rate limit of gossiped reports, not counting urgent ones.
+
+    A higher value gives fresher data in large clusters, but adds load to every node.
+    """
     retry_s: float = 1.0
-    """First wait for an answer before a message is repeated; far above a round trip."""
+    """The initial timeout before an unacknowledged message is resent. It should be far above the round-trip time."""
     retry_max_s: float = 30.0
-    """The wait doubles up to this."""
+    """The upper bound of the retry timeout, which doubles with each retry."""
     window: int = 1000
-    """Most unanswered entries of one kind towards one peer."""
+    """The maximum number of unacknowledged entries of one kind per peer."""
     lost_grace_s: float = 30.0
-    """A task starts elsewhere when its node has failed, or has not been heard of since this node's start, for this
-    long: less is faster, more runs fewer tasks twice."""
+    """How long to wait before rescheduling the tasks of a node that has failed, or has not been seen since this node
+    started. A lower value recovers faster, and a higher value runs fewer tasks twice.
+    """
     left_grace_s: float = 600.0
-    """The same for a node that said goodbye: its agent may be back soon."""
+    """Like `lost_grace_s`, but for a node that left gracefully and whose agent may return soon."""
     orphan_grace_s: float = 86_400.0
-    """A task whose home lost its ledger runs on for so long, in case that ledger returns; then it is ended."""
+    """How long a task keeps running after its home lost its ledger, in case the ledger is recovered."""
     holding_interval_s: float = 10.0
-    """How often a node tells homes what it holds of them: bounds how long an outdated one runs."""
+    """The interval at which a node reports its allocations to their homes.
+
+    It bounds how long an outdated attempt runs.
+    """
     census_interval_s: float = 60.0
-    """How often a home asks nodes for what it believes them to hold."""
+    """The interval at which a home verifies that nodes still have the allocations that it has on record."""
     follow_interval_s: float = 5.0
-    """How often a home asks another for a job its own jobs depend on; changes are pushed besides."""
+    """The interval at which a home polls another home for a dependency's status.
+
+    Changes are also pushed immediately.
+    """
     settings_interval_s: float = 10.0
-    """How often a node whose settings differ is told again; changes are told at once besides."""
+    """The interval at which settings are resent to a node whose copy differs. Changes are also pushed immediately."""
     usage_interval_s: float = 30.0
-    """How often homes tell the leader what was used: bounds how old fair shares are."""
+    """The interval at which homes report usage to the leader. It bounds the staleness of fair shares."""
     lease_s: float = 60.0
-    """A single job runs this long without its home: less restarts it sooner elsewhere, more bears longer cuts."""
+    """How long a `single` job runs without contact with its home.
+
+    A lower value restarts it elsewhere sooner, and a higher value tolerates longer network partitions.
+    """
     containers_max: int = 1_000
-    """For so many this node has addresses."""
+    """The maximum number of containers on this node, as limited by its address pool."""
     sites_max: int = 10_000
-    """Most sites this node keeps, asleep ones included."""
+    """The maximum number of sites that this node controls, including sleeping sites."""
     sites_per_owner_max: int = 1000
-    """Most sites of one user."""
+    """The maximum number of sites per user."""
     sites_up_per_owner_max: int = 1000
-    """Most sites of one user that this node keeps up at once."""
+    """The maximum number of sites per user that this node keeps running at the same time."""
     site_drain_s: float = 600.0
-    """A site's former container runs on this long at most while it has requests."""
+    """The maximum time that a site's replaced container keeps running while it still has open requests."""
     queue_policy: str = "easy"
-    """Fcfs: the first that finds no room holds up all behind it; easy: it gets a reservation and others may slip past
-    without delaying it (backfilling); conservative: the first reservations_max all get one."""
+    """The queue policy.
+
+    - "fcfs": The first job that does not fit blocks all jobs behind it.
+    - "easy": The first job that does not fit gets a reservation. Later jobs may start if they do not delay it
+      (backfill).
+    - "conservative": The first `reservations_max` jobs all get a reservation.
+    """
     estimate_s: float = 3600.0
-    """A job without a time limit is planned as if it ran this long: less lets more of them slip past, and delays the
-    one they slip past when they run longer."""
+    """The run time assumed for a job without a time limit.
+
+    A lower value backfills more such jobs, but they delay the reserved job if they run longer.
+    """
     reservations_max: int = 20
-    """Most waiting jobs that get a reservation with queue_policy conservative: bounds one pass's time."""
+    """The maximum number of reservations under the conservative queue policy.
+
+    It bounds the duration of a scheduling pass.
+    """
     gather_s: float = 0.12
-    """While a gang is ending, the leader waits so long for the word of all its nodes before it places; four times as
-    long where most have told by then."""
+    """How long the leader delays placement until all nodes of a finishing gang have reported.
+
+    The delay is four times as long if a majority has reported by then.
+    """
     hold_ttl_s: float = 10.0
-    """A hold on a node ends after this unless the leader renews it, at a third of this."""
+    """The time after which a capacity hold on a node expires. The leader renews holds at a third of this interval."""
     reserve_s: float = 1.0
-    """A node keeps room for a member of a gang this long while the home gathers the others."""
+    """How long a node reserves capacity for a gang member while the home collects the other reservations."""
     go_timeout_s: float = 2.0
-    """An order to a home without any effect is given up after this and its space offered again."""
+    """The time after which a placement directive without any effect is abandoned and its capacity is offered again."""
     order_batch: int = 1000
-    """Most tasks the leader places in one pass: bounds one pass's time."""
+    """The maximum number of tasks that the leader places in one scheduling pass. It bounds the duration of the pass."""
     leader_publish_s: float = 1.0
-    """The number waiting is gossiped at most this often."""
+    """The minimum interval between two gossip updates of the queue length."""
     restart_s: float = 1.0
-    """First wait before a service or a failed set-up is tried again."""
+    """The initial backoff before a service is restarted or a failed setup is retried."""
     restart_max_s: float = 300.0
-    """That wait doubles up to this."""
+    """The upper bound of the restart backoff, which doubles with each retry."""
     handover_s: float = 300.0
-    """A drained node's service runs on this long at most while it starts elsewhere (0: it stops first)."""
+    """The maximum time that a service keeps running on a draining node while its replacement starts.
+
+    With 0, the service is stopped first.
+    """
     history_jobs: int = 10_000
-    """Finished jobs kept; the oldest are dropped first."""
+    """The number of finished jobs to retain. The oldest jobs are dropped first."""
     jobs_max: int = 1_000_000
-    """Unfinished jobs this home takes; more are refused."""
+    """The maximum number of unfinished jobs at this home. Further submissions are refused."""
     jobs_bytes_max: int = 1 << 30
-    """What these may take in its ledger, in all."""
+    """The maximum total size of the unfinished jobs in this home's ledger."""
     scripts_bytes_max: int = 1 << 30
-    """All large scripts of this home's jobs together; more are refused."""
+    """The maximum total size of the large scripts of this home's jobs. Further submissions are refused."""
 
     def __post_init__(self) -> None:
         if self.queue_policy not in ("fcfs", "easy", "conservative"):
@@ -148,11 +195,11 @@ def _require_at_least(name: str, value: float, bound_name: str, bound: float) ->
 
 
 GANG_RESERVE_FACTOR_MAX = 8
-"""How many times longer than usual a home with slow nodes may ask for reservations."""
+"""The maximum factor by which a home extends gang reservations when nodes respond slowly."""
 
 
 def expected_run_s(spec: JobSpec, config: SchedulerConfig) -> float:
-    """Return the task's time limit, the configured estimate where it has none, infinity for a service."""
+    """Return a task's expected run time: its time limit, else the configured estimate. A service runs forever."""
     if spec.kind is JobKind.SERVICE:
         return inf
     return spec.time_limit_s if spec.time_limit_s is not None else config.estimate_s

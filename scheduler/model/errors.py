@@ -1,17 +1,17 @@
-"""The scheduler's errors, by whose fault they are: the caller's, a peer's, or a bug of ours.
+"""The scheduler's exceptions, caused by the caller, by a peer or by a bug.
 
-A machine that raises one of these has changed nothing.
+If the state machine raises one of these exceptions, its state is unchanged.
 """
 
 from __future__ import annotations
 
 
 class SchedulerError(Exception):
-    """The root of the scheduler's errors; its text is fit for a user's eyes."""
+    """Base class of the scheduler's exceptions. The message is suitable for users."""
 
 
 class InvalidSpec(SchedulerError):
-    """The caller's fault: names the field, the value and what would be right."""
+    """The caller passed an invalid value. `expected` explains the valid values in complete sentences."""
 
     def __init__(self, field: str, value: object, expected: str) -> None:
         super().__init__(f"{field}: {value!r} is not valid. {expected}")
@@ -21,44 +21,44 @@ class InvalidSpec(SchedulerError):
 
 
 class Overloaded(SchedulerError):
-    """The caller's fault, for now: a bound is reached. The text names the bound and what would help."""
+    """A limit has been reached, for now. The message names the limit and a remedy."""
 
 
 class OwnerOverloaded(Overloaded):
-    """One owner has too much here, and others not: trying again later is right, once some of it has ended."""
+    """A per-user limit has been reached. The user can retry after some of their work has finished."""
 
 
 class UnknownJob(SchedulerError):
-    """The caller's fault: no such job at this home."""
+    """The job does not exist at this home."""
 
 
 class UnknownSite(SchedulerError):
-    """The caller's fault: no such site at this node."""
+    """The site does not exist on this node."""
 
 
 class UnknownService(SchedulerError):
-    """The caller's fault: the user has no such service."""
+    """The user has no service with this name."""
 
 
 class UnknownSchedule(SchedulerError):
-    """The caller's fault: the user has no such schedule."""
+    """The user has no schedule with this name."""
 
 
 class OperationNotAllowed(SchedulerError):
-    """The caller's fault: what is asked for can't be done to this thing in its state, or not by this caller."""
+    """The operation is not allowed in the object's current state, or not for this caller."""
 
 
 class OperatorRequired(SchedulerError):
-    """The caller's fault: only operators may do that."""
+    """The operation requires operator privileges."""
 
 
 class ForeignJob(SchedulerError):
-    """The caller's fault: the job's home is another node."""
+    """The job's home is another node."""
 
 
 class IllegalTransition(SchedulerError):
-    """Our bug or a stale actor: the lifecycle table has no such step."""
+    """The lifecycle table has no such transition. This indicates a bug or a stale actor."""
 
 
 class BadMessage(SchedulerError):
-    """The peer's fault: bytes that are no message of this protocol."""
+    """A peer sent bytes that are not a valid scheduler message."""

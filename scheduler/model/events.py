@@ -1,9 +1,13 @@
-"""What goes into one node's scheduling machine, and what comes out.
+"""The input events of a node's scheduler.
 
-The whole of a node's deciding (home, queue leader, executing node) is one machine with one mutating entry,
-`Scheduler.handle(now, event) -> Outcome`. `now` is the node's own monotonic clock in seconds. The caller first makes
-`changes` durable, all at once, and only then carries out `actions`: so nothing is promised or asked for that a crash
-could forget. Every send may be lost, doubled or late; the machine repeats what matters.
+All scheduling decisions of a node (as home, queue leader and executing node) are made by one state machine with one
+mutating entry point, `Scheduler.handle(now, event) -> Outcome`. `now` is the node's monotonic clock in seconds.
+
+The caller must commit the outcome's `changes` atomically before it executes the `actions`. This guarantees that the
+node never acknowledges or requests anything that it could forget in a crash. Any message may be lost, duplicated or
+delayed, and the state machine retransmits the important ones.
+
+In events that have a `by` field, it is the name of the requesting user and appears in the event log.
 """
 
 from __future__ import annotations
@@ -25,33 +29,34 @@ from scheduler.model.timeline import Timeline
 
 
 class Event(msgspec.Struct, frozen=True, gc=False):
-    """The base of everything that a machine is told."""
+    """Base class of the state machine's inputs."""
 
 
 class ContainerEvent(Event, frozen=True, gc=False):
-    """What the runtime, or who watches a container, tells of it."""
+    """Base class of the events about a container, from the runtime or from a monitor."""
 
 
 class ServiceEvent(Event, frozen=True, gc=False):
-    """What owners ask of their services."""
+    """Base class of the requests that owners make about their services."""
 
 
 class SubmitJob(Event, frozen=True, gc=False):
-    """A client's job; `Outcome.answer` is its id. Raises InvalidSpec and changes nothing when it can't be taken.
-
-    `key`: the client's own name for this submission; the owner's second one of the same key gets the first one's id.
-    """
+    """Submit a job. The response is the job ID. Raises InvalidSpec if the job is invalid."""
 
     owner: str
     spec: JobSpec
     unix_s: float
     key: str = ""
+    """An idempotency key chosen by the client.
+
+    A repeated submission with the same owner and key returns the ID of the first.
+    """
 
 
 class SubmitJobs(Event, frozen=True, gc=False):
-    """A client's list of jobs: all are taken, or none. `Outcome.answer` has their ids, in order.
+    """Submit several jobs atomically. The response is their IDs, in order.
 
-    An InvalidSpec names the job, too: its field begins with the place in the list, as in `[3].cpu`.
+    The field of an InvalidSpec starts with the job's position in the list, as in `[3].cpu`.
     """
 
     jobs: tuple[SubmitJob, ...]
@@ -59,34 +64,33 @@ class SubmitJobs(Event, frozen=True, gc=False):
 
 
 class WithdrawJobs(Event, frozen=True, gc=False):
-    """Their submission can't be written now, and their client is told that they were not taken: they never run."""
+    """Withdraw jobs whose submission could not be committed. The client receives an error, and the jobs never run."""
 
     job_ids: tuple[int, ...]
 
 
 class CancelJob(Event, frozen=True, gc=False):
-    """End all tasks of a job of this home that have not ended. `tasks`: only those of these indices, () for all.
-
-    `by`: the user, here and below, for events.
-    """
+    """Cancel the unfinished tasks of one of this home's jobs."""
 
     job_id: int
     unix_s: float
     tasks: Ranges = ()
+    """The indices of the tasks to cancel. Empty means all tasks."""
     by: str = ""
 
 
 class HoldJob(Event, frozen=True, gc=False):
-    """Keep a job of this home from starting anything more; what runs goes on. `operator`: the owner can't undo it."""
+    """Prevent a job from starting more tasks. Running tasks continue."""
 
     job_id: int
     operator: bool = False
+    """Whether this is an operator's hold, which the owner cannot release."""
     tasks: Ranges = ()
     by: str = ""
 
 
 class ReleaseJob(Event, frozen=True, gc=False):
-    """Undo a hold; NotPossible for an operator's hold, unless an operator releases it."""
+    """Release a hold. Raises OperationNotAllowed if a regular user tries to release an operator's hold."""
 
     job_id: int
     operator: bool = False
@@ -95,7 +99,7 @@ class ReleaseJob(Event, frozen=True, gc=False):
 
 
 class RequeueJob(Event, frozen=True, gc=False):
-    """Stop what runs of a job of this home and line it up again; NotPossible when nothing runs."""
+    """Stop a job's running tasks and queue them again. Raises OperationNotAllowed if no task is running."""
 
     job_id: int
     tasks: Ranges = ()
@@ -103,7 +107,10 @@ class RequeueJob(Event, frozen=True, gc=False):
 
 
 class Drain(Event, frozen=True, gc=False):
-    """An operator: take nothing new, send services away now and batch tasks after `deadline_s` (None: let them end)."""
+    """Drain this node: accept no new tasks, evict services now, and evict batch tasks after `deadline_s`.
+
+    If `deadline_s` is None, batch tasks run to completion.
+    """
 
     deadline_s: float | None
     unix_s: float
@@ -112,13 +119,16 @@ class Drain(Event, frozen=True, gc=False):
 
 
 class StopOrphans(Event, frozen=True, gc=False):
-    """A user: end what runs here of a job that its home no longer knows; answers how many tasks that are."""
+    """Stop the local tasks of a job that its home has no record of. The response is the number of tasks."""
 
     job: int
 
 
 class SetSetting(Event, frozen=True, gc=False):
-    """An operator: set (or, without a value, remove) one of the cluster's settings, `KIND/NAME`; InvalidSpec."""
+    """Set the cluster setting `KIND/NAME`, or remove it if `value` is None.
+
+    Raises InvalidSpec for an invalid setting.
+    """
 
     name: str
     value: AnySetting | None
@@ -127,7 +137,7 @@ class SetSetting(Event, frozen=True, gc=False):
 
 
 class VolumesMoved(Event, frozen=True, gc=False):
-    """The shell: on which nodes users' own volumes lie now, by OWNER/NAME; "" for one that is gone."""
+    """The locations of user volumes changed. `nodes` maps OWNER/NAME to a node, or to "" for a deleted volume."""
 
     nodes: dict[str, str]
 
@@ -139,19 +149,19 @@ class SuspensionsChanged(Event, frozen=True, gc=False):
 
 
 class BeginTimeline(Event, frozen=True, gc=False):
-    """The shell: this home's ledger may not know all ids that were given out, so new ones begin at `first`.
-
-    `first` 1: it knows them all, and the timeline that it is in gets its name. `elsewhere`: the ledger comes from
-    another machine, whose agent may still live where nobody here can reach it.
-    """
+    """Start a new timeline, because this home's ledger may be missing job IDs that were already issued."""
 
     id: str
     first: int = 1
+    """The first sequence number of the timeline. 1 means that no IDs are missing, and the event only names the current
+    timeline.
+    """
     from_other_host: bool = False
+    """Whether the ledger comes from another host, whose agent may be unreachable but still running."""
 
 
 class MemberUp(Event, frozen=True, gc=False):
-    """Gossip: this node is alive (again); its home answers for these timelines."""
+    """Gossip reports that a node is alive, and which timelines its home is responsible for."""
 
     node: str
     number: int
@@ -160,31 +170,34 @@ class MemberUp(Event, frozen=True, gc=False):
 
 
 class MemberDown(Event, frozen=True, gc=False):
-    """Gossip: the node's agent is gone, its host answers; containers may run, nothing is rescheduled."""
+    """Gossip reports that a node's agent is down but its host responds.
+
+    The node's containers may still be running, so no tasks are rescheduled.
+    """
 
     node: str
 
 
 class MemberFailed(Event, frozen=True, gc=False):
-    """Gossip: the node's host is unreachable; after a grace period its tasks start elsewhere."""
+    """Gossip reports that a node's host is unreachable. Its tasks are rescheduled after a grace period."""
 
     node: str
 
 
 class MemberLeft(Event, frozen=True, gc=False):
-    """Gossip: the node said goodbye; its containers may run on."""
+    """Gossip reports that a node left gracefully. Its containers may still be running."""
 
     node: str
 
 
 class MemberForgotten(Event, frozen=True, gc=False):
-    """Gossip: the node was away for so long that nobody remembers it."""
+    """Gossip dropped a node from the member list because it was unreachable for too long."""
 
     node: str
 
 
 class GossipReceived(Event, frozen=True, gc=False):
-    """Gossip: something another node published (`Publish` of the same key)."""
+    """Gossip delivered a value that another node published with `Publish`."""
 
     node: str
     key: str
@@ -192,22 +205,20 @@ class GossipReceived(Event, frozen=True, gc=False):
 
 
 class MessagesReceived(Event, frozen=True, gc=False):
-    """A message of another node's (or our own) scheduling machine, and `more` that came with it, in order.
-
-    BadMessage if any of them can't be read.
-    """
+    """Messages arrived from a scheduler, possibly the local one. Raises BadMessage if any of them is malformed."""
 
     sender: str
     message: bytes
     more: tuple[bytes, ...] = ()
+    """Further messages that arrived together with `message`, in order."""
 
 
 CPU_BOUND_MILLI = 900
-"""A task that runs or waits for a core for this share of the time (in thousandths) always has more work to do."""
+"""A task that runs or waits for a core for at least this fraction of the time, in thousandths, is CPU-bound."""
 
 
 class TaskUse(msgspec.Struct, frozen=True, gc=False):
-    """What a container used of CPU since the last sample, and waited for it; its memory but what can be taken back."""
+    """A container's CPU usage and CPU wait since the last sample, and its non-reclaimable memory."""
 
     id: AllocationId
     cpu_milli: float
@@ -216,57 +227,59 @@ class TaskUse(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def wanted_milli(self) -> float:
-        """What the task would have used without waiting. A task that is idle now and then got all it wanted, only
-        later.
+        """The CPU that the task would have used without contention.
+
+        Wait time counts only for a CPU-bound task. A task that is sometimes idle received all the CPU that it needed,
+        only later.
         """
         total = self.cpu_milli + self.waited_milli
         return total if total >= CPU_BOUND_MILLI else self.cpu_milli
 
 
 class ResourcesMeasured(Event, frozen=True, gc=False):
-    """This node's own capacity and use, sampled by the shell.
-
-    `trouble`: why it can take nothing new just now, in words that go with a node's name; `unix_s`: its wall clock.
-    `swap_bytes`: how much could be written out; `pressure`: as `Outlook` has it; `tasks`: what runs, in samples that
-    tell of it.
-    """
+    """A sample of this node's capacity and usage, taken by the driver."""
 
     capacity: Resources
     allocatable: Resources
     used: Resources
     labels: tuple[tuple[str, str], ...] = ()
     fault: str = ""
+    """The reason why the node cannot accept new tasks, as a phrase to be shown with the node's name."""
     unix_s: float = 0.0
+    """The node's wall-clock time."""
     swap_bytes: int = 0
+    """The amount of memory that could be swapped out."""
     pressure: tuple[int, ...] = ()
+    """Pressure stall information, in the format of `Outlook.pressure`."""
     tasks: tuple[TaskUse, ...] | None = None
+    """The usage of each running task, or None if this sample does not include it."""
 
 
 class MemoryMeasured(Event, frozen=True, gc=False):
-    """The shell: how much memory tasks may still take, and what those have that the machine wants guarded.
-
-    `stalled`: the share of the last seconds in which everything waited for memory. `swapping`: a SwapOut is under way.
-    """
+    """A sample of the memory still available to tasks, and of the memory usage of the monitored tasks."""
 
     free_bytes: int
     tasks: tuple[tuple[AllocationId, int], ...]
     stalled: float = 0.0
+    """The fraction of the last few seconds in which all processes were stalled on memory."""
     swap_free_bytes: int = 0
     swapping: bool = False
+    """Whether a `SwapOut` action is in progress."""
 
 
 class DiskMeasured(Event, frozen=True, gc=False):
-    """The shell: little is free on the disk that containers write to, less than `least`; and what each container has
-    there, those that are being removed too. In bytes, or `of_files` in files."""
+    """The free space on the disk that containers write to has fallen below `minimum`."""
 
     free: int
     minimum: int
     tasks: tuple[tuple[AllocationId, int], ...]
+    """The disk usage of each container, including containers that are being removed."""
     counts_files: bool = False
+    """Whether the amounts count files instead of bytes."""
 
 
 class ContainerStarted(ContainerEvent, frozen=True, gc=False):
-    """The runtime: the container's process runs, and since when; after the agent's restart that is a while ago."""
+    """A container's process is running. After an agent restart, `started_unix_s` can be well in the past."""
 
     id: AllocationId
     started_unix_s: float
@@ -274,34 +287,35 @@ class ContainerStarted(ContainerEvent, frozen=True, gc=False):
 
 
 class ContainerCondition(ContainerEvent, frozen=True, gc=False):
-    """The shell: what a container that has not ended is doing. An unhealthy one is ended, where its job says so."""
+    """The condition of a live container changed. An unhealthy container is stopped if its job requests that."""
 
     id: AllocationId
     condition: Condition
 
 
 class ContainerEnded(ContainerEvent, frozen=True, gc=False):
-    """The runtime: the container ended, or never started (`result.error`). Also what recovery found."""
+    """A container exited, or failed to start (`result.error`). Recovery also reports exits with this event."""
 
     id: AllocationId
     result: Result
 
 
 class RangeProgressed(ContainerEvent, frozen=True, gc=False):
-    """The runtime: more became of a range's tasks. After a restart: all that became of those of a former agent's."""
+    """The runtime reports new results of a range's tasks.
+
+    After an agent restart, the event contains all results of a range that the previous agent started.
+    """
 
     home: str
     progress: RangeProgress
 
 
 class UpdateJob(Event, frozen=True, gc=False):
-    """Give a job's running tasks (or those of these indices) the limits of this spec, and with all of them the job.
+    """Apply the limits of `spec` to a job's running tasks.
 
-    `Outcome.answer` is the revision; JobChanged follows when `Scheduler.amendment` says that it is done. Raises
-    InvalidSpec, UnknownJob, NotPossible or ForOperators with nothing changed.
-
-    `timed`: the time limit was named, so also tasks that have one of their own get it. An `operator` may give running
-    tasks more time, and any job more than its partition allows.
+    If `tasks` selects all tasks, the job itself is updated too. The response is the revision number. `JobChanged`
+    follows when the update is complete. Raises InvalidSpec, UnknownJob, OperationNotAllowed or OperatorRequired without
+    changing anything.
     """
 
     job_id: int
@@ -309,11 +323,19 @@ class UpdateJob(Event, frozen=True, gc=False):
     tasks: Ranges = ()
     by: str = ""
     sets_time_limit: bool = False
+    """Whether the request sets the time limit. If so, it also overrides the limits of individual tasks."""
     operator: bool = False
+    """Whether the caller is an operator.
+
+    Operators may extend the time limit of running tasks, and exceed the partition's maximum.
+    """
 
 
 class ContainerUpdated(ContainerEvent, frozen=True, gc=False):
-    """The runtime: a container's limits are those of this revision of its spec, or, with `why`, the former ones."""
+    """The runtime applied this revision of a container's limits.
+
+    If `reason` is set, it failed and the old limits remain.
+    """
 
     id: AllocationId
     revision: int
@@ -321,32 +343,35 @@ class ContainerUpdated(ContainerEvent, frozen=True, gc=False):
 
 
 class ContainerFrozen(ContainerEvent, frozen=True, gc=False):
-    """The runtime: nothing of what FreezeContainer named runs any more; or, with `why`, it goes on as before."""
+    """A `FreezeContainer` action completed. If `reason` is set, it failed and the container is still running."""
 
     id: AllocationId
     reason: str = ""
 
 
 class ContainerThawed(ContainerEvent, frozen=True, gc=False):
-    """The runtime: what ThawContainer named goes on."""
+    """A `ThawContainer` action completed."""
 
     id: AllocationId
 
 
 class ContainerEvents(Event, frozen=True, gc=False):
-    """What containers of this node did at about the same time, in order: one look at what follows is enough."""
+    """An ordered batch of container events. Their consequences are evaluated once for the whole batch."""
 
     events: tuple[ContainerEvent, ...]
 
 
 class HomeHeldUntil(Event, frozen=True, gc=False):
-    """The shell: before this moment nobody else can be this home; told again and again as it moves on."""
+    """No other node can take over this home before `until_s`.
+
+    The driver repeats this event as the deadline advances.
+    """
 
     until_s: float
 
 
 class SetAccepting(Event, frozen=True, gc=False):
-    """An operator: whether this node takes new allocations (cordon), and why it does not."""
+    """Cordon or uncordon this node. `reason` explains a cordon."""
 
     accepting: bool
     by: str = ""
@@ -355,41 +380,46 @@ class SetAccepting(Event, frozen=True, gc=False):
 
 
 class EnsureSite(Event, frozen=True, gc=False):
-    """A door: a request asks for this site (`wake`), or only defines it. `Outcome.answer` is its SiteView.
+    """Define a site and, with `wake`, wake it for a request. A gateway sends this event.
 
-    `lacking`: why it is to stay what it was, though something else is wished for.
-
-    Raises NotPossible (another owner's site), Overloaded, InvalidSpec with nothing changed.
+    The response is a `SiteView`. Raises OperationNotAllowed (for another owner's site), Overloaded or InvalidSpec
+    without changing anything.
     """
 
     site: Site
     wake: bool = True
     stale_reason: str = ""
+    """The reason why the site keeps its previous definition although a different one was requested."""
 
 
 class SiteUsed(Event, frozen=True, gc=False):
-    """A door: the number of open connections to a site. The last one was used `age_s` ago, the site is busy for
-    `busy_s`. `jobs`: whose containers they lead to. `unseen`: a front end was told the address, and has its own.
-    """
+    """A gateway reports the number of open connections to a site."""
 
     key: str
     gateway: str
     open: int
     age_s: float = 0.0
+    """The time since a connection was last used."""
     busy_s: float = 0.0
+    """How long the site continues to count as busy."""
     jobs: tuple[int, ...] = ()
+    """The jobs whose containers the connections lead to."""
     unseen: bool = False
+    """Whether a reverse proxy received the site's address and has connections that the gateway cannot see."""
 
 
 class SiteReady(Event, frozen=True, gc=False):
-    """The shell: the container that ProbeSite named answers."""
+    """The container of a `ProbeSite` action responded."""
 
     key: str
     id: AllocationId
 
 
 class SiteUnready(Event, frozen=True, gc=False):
-    """The shell: the container that ProbeSite named did not answer in time; or a door (no `id`): it does no more."""
+    """The container of a `ProbeSite` action did not respond in time.
+
+    A gateway sends this event without an `id` when a site stops responding.
+    """
 
     key: str
     reason: str
@@ -397,34 +427,44 @@ class SiteUnready(Event, frozen=True, gc=False):
 
 
 class SleepSite(Event, frozen=True, gc=False):
-    """Its owner: end the site's container now; UnknownSite, NotPossible for one that is always on."""
+    """Stop a site's container at the owner's request.
+
+    Raises UnknownSite, or OperationNotAllowed if the site is always on.
+    """
 
     key: str
 
 
 class RestartSite(Event, frozen=True, gc=False):
-    """Its owner wants another container for a site, which runs this. `Outcome.answer` is its SiteView; UnknownSite."""
+    """Replace a site's container with one that runs `spec`. The response is a `SiteView`. Raises UnknownSite."""
 
     key: str
     spec: JobSpec
 
 
 class RemoteSitesReported(Event, frozen=True, gc=False):
-    """Another node tells what it keeps; of two keepers of a site one gives up. `Outcome.answer`: what both keep."""
+    """Another node reports the sites that it controls. If both nodes control a site, one of them yields.
+
+    The response lists the sites that both nodes control.
+    """
 
     node: str
     sites: tuple[ControlledSite, ...]
 
 
 class RemoveSite(Event, frozen=True, gc=False):
-    """Forget a site and end its container; UnknownSite. `moved`: another node keeps it from now on."""
+    """Remove a site and stop its container. Raises UnknownSite."""
 
     key: str
     moved: bool = False
+    """Whether another node controls the site from now on."""
 
 
 class SiteTaskFrozen(Event, frozen=True, gc=False):
-    """The shell: FreezeSiteTask was carried out, or can't be. `use`: what it had, if its node says so."""
+    """A `FreezeSiteTask` action completed or failed.
+
+    `use` is the container's resource usage, if its node reported it.
+    """
 
     key: str
     job: int
@@ -433,40 +473,46 @@ class SiteTaskFrozen(Event, frozen=True, gc=False):
 
 
 class SiteTaskThawed(Event, frozen=True, gc=False):
-    """The shell: ThawSiteTask was carried out."""
+    """A `ThawSiteTask` action completed."""
 
     key: str
     job: int
 
 
 class WakeSiteTask(Event, frozen=True, gc=False):
-    """The shell: a site's container is to go on here. `Outcome.answer`: whether there is room; if not, it ends."""
+    """Request capacity to thaw a site's container on this node.
+
+    The response is whether the capacity is available. If it is not, the container is stopped.
+    """
 
     id: AllocationId
 
 
 class DeployService(ServiceEvent, frozen=True, gc=False):
-    """Its owner: have a service run this. `Outcome.answer` is its ServiceView; with `plan` nothing is changed.
+    """Create or update a service. The response is a `ServiceView`.
 
-    `replicas`, `at_once`: None leaves them as they are. `again`: new instances also where it runs just that. Raises
-    InvalidSpec, NotPossible, Overloaded with nothing changed.
+    Raises InvalidSpec, OperationNotAllowed or Overloaded without changing anything.
     """
 
     owner: str
     name: str
     spec: JobSpec
     replicas: int | None
+    """The number of instances, or None to leave it unchanged."""
     at_once: int | None
+    """The number of instances to replace at a time, or None to leave it unchanged."""
     unix_s: float
     plan: bool = False
+    """Whether this is a dry run."""
     by: str = ""
     force_restart: bool = False
+    """Whether to replace the instances even if the spec is unchanged."""
     operator: bool = False
     """Whether the request comes from an operator, who may see other users' services."""
 
 
 class ScaleService(ServiceEvent, frozen=True, gc=False):
-    """Its owner: another number of instances. Answered like DeployService; UnknownService."""
+    """Change the number of a service's instances. The response is a `ServiceView`. Raises UnknownService."""
 
     key: str
     replicas: int
@@ -474,7 +520,10 @@ class ScaleService(ServiceEvent, frozen=True, gc=False):
 
 
 class RollBackService(ServiceEvent, frozen=True, gc=False):
-    """Its owner: back to the version before (0), or to this one. Answered like DeployService; UnknownService."""
+    """Roll a service back to `version`, or to the previous version if it is 0.
+
+    The response is a `ServiceView`. Raises UnknownService.
+    """
 
     key: str
     version: int = 0
@@ -489,27 +538,26 @@ class PinServiceAddress(Event, frozen=True, gc=False):
 
 
 class RemoveService(ServiceEvent, frozen=True, gc=False):
-    """Its owner: end all instances and forget the service; UnknownService."""
+    """Stop all instances of a service and remove it. Raises UnknownService."""
 
     key: str
     by: str = ""
 
 
 class SetSchedule(Event, frozen=True, gc=False):
-    """Its owner: have a job run at these times. `Outcome.answer` is its ScheduleView. InvalidSpec, Overloaded.
-
-    `new`: NotPossible if there is one of its name. `test`: nothing is changed.
-    """
+    """Create or update a schedule. The response is a `ScheduleView`. Raises InvalidSpec or Overloaded."""
 
     schedule: Schedule
     unix_s: float
     new: bool = False
+    """Whether to raise OperationNotAllowed if the schedule already exists."""
     test: bool = False
+    """Whether this is a dry run."""
     by: str = ""
 
 
 class ScheduleStep(enum.StrEnum):
-    """What an owner wants of a schedule."""
+    """An operation that an owner can perform on a schedule."""
 
     PAUSE = "pause"
     RESUME = "resume"
@@ -518,7 +566,10 @@ class ScheduleStep(enum.StrEnum):
 
 
 class ControlSchedule(Event, frozen=True, gc=False):
-    """Its owner wants this of a schedule. Answered like SetSchedule; UnknownSchedule, NotPossible."""
+    """Pause, resume, run or remove a schedule.
+
+    The response is a `ScheduleView`. Raises UnknownSchedule or OperationNotAllowed.
+    """
 
     key: str
     step: ScheduleStep
@@ -528,4 +579,4 @@ class ControlSchedule(Event, frozen=True, gc=False):
 
 
 class Timer(Event, frozen=True, gc=False):
-    """The time `Scheduler.next_timer()` named has come (or any later time)."""
+    """The deadline that `Scheduler.next_timer()` returned has passed."""

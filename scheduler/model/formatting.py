@@ -1,4 +1,4 @@
-"""Pieces of the texts that people read: sizes, spans of time, long lists, and the word that somebody probably meant."""
+"""Formatting helpers for user-facing text: sizes, durations, abbreviated lists and spelling suggestions."""
 
 from __future__ import annotations
 
@@ -6,28 +6,31 @@ from collections.abc import Iterable, Sequence
 from itertools import islice
 
 CANDIDATES_MAX = 1_000
-"""Comparing with more would keep a node busy for a typing error."""
+"""The maximum number of candidates for a suggestion. It bounds the CPU time that a typo can cost."""
 
 PREEMPTED_ON = "preempted on"
 """The prefix of a preempted task's reason. The Slurm commands recognize preemption by it."""
 
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:
-    """Return `; did you mean NAME?` for the known word that is most like this one, "" if none is like it."""
-    import difflib  # only needed after a typing mistake
+    """Return "; did you mean NAME?" for the known word closest to `word`, or "" if none is close."""
+    import difflib  # Only needed after a typo.
 
     close = difflib.get_close_matches(word, list(islice(known, CANDIDATES_MAX)), n=1)
     return f"; did you mean {close[0]}?" if close else ""
 
 
 def abbreviate_list(names: Sequence[str], count: int) -> str:
-    """Return the first `count` names, and say how many are left out: `n1, n2 and 7 more`."""
+    """Join the first `count` names and add the number of omitted names, as in `n1, n2 and 7 more`."""
     more = f" and {len(names) - count} more" if len(names) > count else ""
     return ", ".join(names[:count]) + more
 
 
 def format_size(size_bytes: int) -> str:
-    """Return a size with one decimal at most: `64M`, `1.5G`; for reading, not for parsing back."""
+    """Format a size with at most one decimal, such as `64M` or `1.5G`.
+
+    The result is rounded, so do not parse it back.
+    """
     size = float(size_bytes)
     for unit in ("", "K", "M", "G", "T"):
         if abs(size) < 1024:
@@ -37,7 +40,7 @@ def format_size(size_bytes: int) -> str:
 
 
 def format_duration(seconds: float) -> str:
-    """Return a time in its two largest units: `500ms`, `12.3s`, `5m`, `1h30m`, `2d4h`."""
+    """Format a duration in its two largest units, such as `500ms`, `12.3s`, `5m`, `1h30m` or `2d4h`."""
     if seconds < 1:
         return f"{round(seconds * 1000)}ms"
     if seconds < 60:

@@ -1,4 +1,4 @@
-"""The keys that a node publishes by gossip, and how news of members become events for the scheduler."""
+"""The values that a scheduler publishes by gossip, and the conversion of gossip updates into scheduler events."""
 
 from __future__ import annotations
 
@@ -21,14 +21,18 @@ from scheduler.model.resources import Resources
 
 
 class LeaderStatus(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """What the queue leader gossips of itself (key "leader")."""
+    """The status that the queue leader publishes under the key "leader"."""
 
     epoch: int
     waiting: int
 
 
 class Load(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """How full a node is by now (key "load"). All else is as in its whole report `since`, or in a newer one."""
+    """A node's current load, published under the key "load".
+
+    A load is a delta. All other fields are as in the node's full report with the sequence number `since`, or in a newer
+    one.
+    """
 
     boot_epoch: int
     since: int
@@ -42,12 +46,12 @@ class Load(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 LOAD_FIELDS = Load.__struct_fields__[2:]
-"""What it has as a report has it."""
+"""The fields that `Load` shares with `Report`."""
 Labels = tuple[tuple[str, str], ...]
 
 
 class OverflowLabels(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """Labels that a node's reports of this boot have no room for (key "labels")."""
+    """The labels that do not fit into a node's reports during this boot, published under the key "labels"."""
 
     boot_epoch: int
     labels: Labels
@@ -56,11 +60,11 @@ class OverflowLabels(msgspec.Struct, frozen=True, gc=False, array_like=True):
 _decoders = {kind: msgspec.msgpack.Decoder(kind) for kind in (LeaderStatus, Load, OverflowLabels, Report)}
 G = TypeVar("G", LeaderStatus, Load, OverflowLabels, Report)
 SCHEDULER_KEYS = frozenset({"report", "labels", "load", "leader", "images", "schedules", "services", "settings", "use"})
-"""The keys whose values are passed to the scheduler of every other node, in simulations too."""
+"""The keys whose values are delivered to the scheduler of every other node, including in simulations."""
 LOAD_KEY = "load"
 REPORT_KEY = "report"
 LABELS_KEY = "labels"
-REPORT_BYTES_MAX = 1_000  # with its name it has to fit into what gossip takes as one entry
+REPORT_BYTES_MAX = 1_000  # Must fit into one gossip entry, with the node name.
 
 
 _EVENTS_BY_STATE: dict[str, type[MemberDown | MemberFailed | MemberLeft | MemberForgotten]] = {
@@ -72,12 +76,12 @@ _EVENTS_BY_STATE: dict[str, type[MemberDown | MemberFailed | MemberLeft | Member
 
 
 def to_member_event(name: str, state: str, up_event: MemberUp | None) -> Event | None:
-    """Return what a member's new state means, by gossip's own name for it; `life`: what is known of one that is up."""
+    """Return the event for a member's new gossip state. `up_event` is returned if the member is alive."""
     return _EVENTS_BY_STATE[state](name) if state in _EVENTS_BY_STATE else up_event
 
 
 def to_gossip_event(name: str, key: str, value: bytes | None) -> GossipReceived | None:
-    """Return what a member has published, if the machine is to know it."""
+    """Return the event for a value that a member published, or None if the scheduler does not need it."""
     return GossipReceived(name, key, value) if key in SCHEDULER_KEYS and value is not None else None
 
 
@@ -86,7 +90,7 @@ def encode_gossip(value: LeaderStatus | Load | Report | OverflowLabels) -> bytes
 
 
 def decode_gossip(value: bytes, kind: type[G]) -> G:
-    """Decode what a node has published; raises BadMessage."""
+    """Decode a value that a node published. Raises BadMessage if it is too large or malformed."""
     if kind is Report and len(value) > REPORT_BYTES_MAX:
         raise BadMessage(f"The report has {len(value)} bytes, but the limit is {REPORT_BYTES_MAX}.")
     try:
@@ -96,19 +100,19 @@ def decode_gossip(value: bytes, kind: type[G]) -> G:
 
 
 def with_labels(report: Report, overflow: OverflowLabels | None) -> Report:
-    """Return a report with the labels that were told beside it."""
+    """Return the report merged with the labels that the node published separately."""
     if overflow is None or overflow.boot_epoch != report.boot_epoch or not overflow.labels:
         return report
     return msgspec.structs.replace(report, labels=tuple(sorted({*report.labels, *overflow.labels})))
 
 
 def load_of(report: Report, since: int) -> Load:
-    """Return what has changed since that report, which was gossiped as a whole."""
+    """Return the report's load as a delta against the full report with the sequence number `since`."""
     return Load(report.boot_epoch, since, *(getattr(report, name) for name in LOAD_FIELDS))
 
 
 def with_load(report: Report | None, load: Load) -> Report | None:
-    """Return the report that a load makes of the one that is known; None if it is none's, or an older one's."""
+    """Apply a load to the stored report. Return None if the load is stale or is not based on that report."""
     if report is None or report.boot_epoch != load.boot_epoch or not load.since <= report.sequence < load.sequence:
         return None
     changed = {name: getattr(load, name) for name in LOAD_FIELDS}

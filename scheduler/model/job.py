@@ -1,10 +1,10 @@
-"""The basic types of scheduling: resources, specs, tasks, allocations, reports.
+"""Job specs, job records and the types that they are built from.
 
-Immutable values only, so they can be shared freely. They are msgspec structs, so that one definition serves memory,
-ledger and wire. Resources are integers (millicores, bytes), so admission never drifts by rounding.
+All values are immutable and can be shared freely. They are msgspec structs, so one definition serves memory, the ledger
+and the wire. Resource amounts are integers (millicores, bytes), so admission has no rounding drift.
 
-Like all values of this folder they are made of what was there before them, so none can be part of a cycle: `gc=False`
-spares Python's collector looking for one, which took most of a second with a hundred thousand jobs in memory.
+An immutable value can only refer to older values, so the types in this package cannot form reference cycles. `gc=False`
+exempts them from cycle detection, which takes most of a second with 100,000 jobs in memory.
 """
 
 from __future__ import annotations
@@ -34,22 +34,22 @@ MAX_TASKS_PER_JOB = 1_000_000
 
 
 class JobKind(enum.StrEnum):
-    """What happens when a task's process ends: the job's end, or a restart."""
+    """Whether a task finishes (batch) or is restarted (service) when its process exits."""
 
     BATCH = "batch"
     SERVICE = "service"
 
 
 class OnLost(enum.StrEnum):
-    """What the loss of a node means for the tasks on it."""
+    """The action to take when a task's node fails."""
 
     REQUEUE = "requeue"
     FAIL = "fail"
-    SINGLE = "single"  # as requeue, but only once the lost attempt has surely been stopped by its lease
+    SINGLE = "single"  # Requeue after the lost attempt's lease has expired.
 
 
 class State(enum.StrEnum):
-    """Where a job or a task is; the last four are final."""
+    """The state of a job or task. All states except PENDING and RUNNING are final."""
 
     PENDING = "pending"
     RUNNING = "running"
@@ -64,8 +64,10 @@ class State(enum.StrEnum):
 
 
 class Operator(enum.StrEnum):
-    """How a constraint compares a node's label with its values. Those from `has` on are implied by what a spec asks:
-    the label, a list parted by commas, has the value; the value is within the label's number, where there is one.
+    """The comparison between a node's label and the values of a constraint.
+
+    HAS and the operators after it are derived from the job spec. HAS requires that the label, a comma-separated list,
+    contains the value. WITHIN requires that the value does not exceed the label's number, if the node has that label.
     """
 
     IN = "in"
@@ -74,47 +76,45 @@ class Operator(enum.StrEnum):
     ABSENT = "absent"
     HAS = "has"
     WITHIN = "within"
-    EVEN = "even"  # the value is one of those with the fewest tasks of the job
-    NEAR = "near"  # a task with that tag runs there
-    AT_MOST = "at-most"  # no more tasks with that tag run there
+    EVEN = "even"  # The label value has the fewest tasks of the job.
+    NEAR = "near"  # A task with this tag runs on the node.
+    AT_MOST = "at-most"  # Limits the tasks with this tag on the node.
 
     @property
     def depends_on_tasks(self) -> bool:
-        """Whether what it says of a node changes with what runs, so that it is no property of the node."""
+        """Whether the result depends on the running tasks rather than on a fixed property of the node."""
         return self in (Operator.EVEN, Operator.NEAR, Operator.AT_MOST)
 
 
 class Constraint(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A condition on one label of a node; a `soft` one is left when no node meets it.
-
-    `others`: a node that meets one of these will do as well. Earlier releases don't read them: they keep to the first.
-    """
+    """A condition on one label of a node."""
 
     label: str
     operator: Operator = Operator.EXISTS
     values: tuple[str, ...] = ()
     soft: bool = False
+    """Whether the constraint is dropped if no node satisfies it."""
     others: tuple[Constraint, ...] = ()
+    """Alternative conditions, any of which also satisfies the constraint. Earlier releases ignore them."""
 
     @property
     def alternatives(self) -> tuple[Constraint, ...]:
-        """Conditions on one label each, of which one has to be met."""
+        """The single-label conditions of which at least one must be satisfied."""
         return (msgspec.structs.replace(self, others=()), *self.others) if self.others else (self,)
 
 
 class ArrayRange(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """Task indices first, first+step, ... up to last; at most `throttle` of them run at once (0: no limit).
-
-    `listed`: of those from first to last only these, as ranges in order; empty: all. `elements_have_ids`: its home has
-    given each a job id (`job_id.py`); those of earlier releases did not.
-    """
+    """The task indices of a job array: `first`, `first + step` and so on, up to `last`."""
 
     first: int = 0
     last: int = 0
     step: int = 1
     throttle: int = 0
+    """The maximum number of tasks that run at the same time. 0 means no limit."""
     listed: Ranges = ()
+    """If not empty, the array has only these indices, given as ascending ranges."""
     elements_have_ids: bool = False
+    """Whether the home assigned a job ID to each element (see `job_id.py`). Earlier releases did not."""
 
     def __len__(self) -> int:
         return size(self.listed) if self.listed else (self.last - self.first) // self.step + 1
@@ -127,9 +127,7 @@ class ArrayRange(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class JobParts(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, kw_only=True):
-    """What users say of a job in the form in which it is kept. `reuse`: tasks that come to one node may run there one
-    after the other in one container.
-    """
+    """The job fields that are stored in the same form in which users submit them."""
 
     image: str = ""
     kind: JobKind = JobKind.BATCH
@@ -150,79 +148,84 @@ class JobParts(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, kw_onl
     placement: Placement = Placement()
     script: Script | None = None
     reuse: bool = False
+    """Whether tasks on the same node may run one after another in one container."""
     notify: Notify = Notify()
 
 
 class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
-    """What a user submits. `request` is packed, `limit` is enforced (0 in a dimension: no limit beyond the request).
-
-    `image` is what the user wrote, `image_digest` what the home resolved it to when the job was taken, so that every
-    attempt runs the same bytes. Both may be a stack of images, topmost first, parted by ";". Without `argv` the image's
-    own command runs, and its entrypoint gets `arguments`. `attached`: a client reads the whole output of its tasks.
-    `user`: the account that it runs as on the nodes' hosts; None: none of theirs. `service`: the one that it is an
-    instance of; no user says so.
-    """
+    """The specification of a job."""
 
     name: str
     argv: tuple[str, ...]
+    """The command. If it is empty, the image's default command runs."""
     request: Resources
+    """The resources that the scheduler reserves for each task."""
     limit: Resources = Resources()
+    """The resources that are enforced. 0 in a dimension means no limit beyond the request."""
     image_digest: str = ""
+    """The digest that the home resolved `image` to at submission, so that every attempt runs the same bytes.
+
+    Both fields can hold a stack of images, topmost first, separated by ";".
+    """
     env: tuple[tuple[str, str], ...] = ()
     array: ArrayRange | None = None
     constraints: tuple[Constraint, ...] = ()
     attached: bool = False
+    """Whether a client reads the complete output of the tasks."""
     user: HostUser | None = None
+    """The host account that the tasks run as, or None if they use no host account."""
     service: ServiceMember | None = None
+    """The service that this job is an instance of. Users cannot set this field."""
     arguments: tuple[str, ...] = ()
+    """The arguments for the image's entrypoint, used if `argv` is empty."""
 
     @property
     def words(self) -> tuple[str, ...]:
-        """What its owner said to run: a command, or what the image's own gets."""
+        """The command as submitted: `argv`, or the arguments for the image's entrypoint."""
         return self.argv or self.arguments
 
     @property
     def is_batch_script(self) -> bool:
-        """Whether it runs a script that came with it, as those of `sbatch` do."""
+        """Whether the job runs a script that was submitted with it, as with `sbatch`."""
         return self.script is not None and self.script.has_text
 
     @property
     def has_leader(self) -> bool:
-        """Whether it is a gang whose script runs only in the first task, while the others reserve room for it."""
+        """Whether the job is a gang whose script runs only in the first task, while the other tasks reserve
+        capacity.
+        """
         return self.gang is not None and self.is_batch_script
 
     @property
     def has_init(self) -> bool:
-        """Whether an init is process 1 of its containers, and not its command. Commands written for a host rely on
-        default signal handling, and on an init that reaps orphans."""
+        """Whether an init process, rather than the command, is PID 1 of the job's containers.
+
+        Commands written for a host rely on default signal handling, and on an init process that reaps orphans.
+        """
         return self.life.init or self.reuse or self.gang is not None or self.user is not None or self.is_batch_script
 
     @property
     def shares_containers(self) -> bool:
-        """Whether its tasks may follow each other in the containers of a node.
+        """Whether several tasks may run one after another in the same container.
 
-        Elements of a batch script's array do so unasked where they have the node's own files and network: there one
-        leaves nothing for the next.
+        The elements of a batch script's array do so automatically if they use the host's file system and network,
+        because a task then leaves no state in the container.
         """
         elements = self.is_batch_script and self.array is not None
         return self.reuse or (elements and self.image == HOST_IMAGE and self.network == HOST_NETWORK)
 
     def indices(self) -> Sequence[int]:
-        """Return the task indices of this job; a plain job has the single task 0, a gang one for each rank."""
+        """Return the job's task indices. A plain job has only task 0, and a gang has one task per rank."""
         if self.gang is not None:
             return range(self.gang.size)
         return self.array.indices() if self.array else range(1)
 
 
 class JobRecord(msgspec.Struct, frozen=True, gc=False):
-    """What the home keeps of a job beside its tasks' records.
+    """The home's durable record of a job. Each task has a separate record.
 
-    `held`: the hold that keeps it from starting (`home/user_holds.py`). `met`: positions of its dependencies that are
-    met for good. `released`: ranges of indices that a corresponding task's success has freed, once that job has ended.
-    `cancelled_unix_s`: when it, or tasks of it, were cancelled last; 0 also of what earlier releases cancelled.
-    Of an array: `cancelled_tasks` that were never tried, and tasks held by the owner and by operators; as ranges of
-    their places among its tasks, so that a million cost one row. `own_time_limits`: of attempts that have another one
-    than the job, each with its task's index and its number.
+    `cancelled_tasks`, `owner_holds` and `operator_holds` are ranges of positions in the array, so that a million tasks
+    fit into one row.
     """
 
     id: int
@@ -231,15 +234,24 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
     submitted_unix_s: float
     cancelled: bool = False
     held: str = ""
+    """The hold that prevents the job from starting (see `home/user_holds.py`)."""
     met: tuple[int, ...] = ()
+    """The positions of the dependencies that are permanently satisfied."""
     released: Ranges = ()
+    """The indices whose corresponding task (`aftercorr`) succeeded. They are stored once the other job has finished."""
     why_cancelled: str = ""
     key: str = ""
     cancelled_tasks: Ranges = ()
+    """The array tasks that were cancelled before their first attempt."""
     owner_holds: Ranges = ()
     operator_holds: Ranges = ()
     cancelled_unix_s: float = 0.0
+    """The time when the job or some of its tasks were last cancelled.
+
+    It is 0 for jobs that an earlier release cancelled.
+    """
     own_time_limits: tuple[tuple[int, int, float | None], ...] = ()
+    """The (index, attempt, limit) of each attempt whose time limit differs from the job's."""
 
     def time_limit_of(self, index: int, attempt: int) -> float | None:
         overrides = (limit_s for *id_, limit_s in self.own_time_limits if id_ == [index, attempt])
@@ -247,12 +259,12 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def holds(self) -> Ranges:
-        """The places of all tasks that are held one by one."""
+        """The positions of all individually held tasks."""
         return union_ranges(self.owner_holds, self.operator_holds)
 
 
 class PendingReason(NamedTuple):
-    """Something that keeps a whole job from starting: a word for programs, and a line for people."""
+    """The reason why a whole job cannot start, as a machine-readable `kind` and a human-readable `text`."""
 
     kind: str
     text: str

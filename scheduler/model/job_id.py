@@ -1,19 +1,20 @@
-"""Makes job ids of the home's number and a sequence, so that any node sees from an id which home to ask.
+"""Encode a sequence number and the home's node number in a job ID, so that any node can find a job's home.
 
-Homes 1 to 999: `sequence` `NNN`. Homes above: `sequence` `NNNN` `000`, which no id of the others ends in; those from
-10,000 on write the last four digits of their number. So 12007 is the 12th job of home 7, 121234000 that of home 1234.
+For homes 1 to 999, the ID is the sequence number followed by the three digits of the node number. For higher numbers,
+it is the sequence number, the last four digits of the node number, and `000`. No ID of the first kind ends in `000`.
+For example, 12007 is the 12th job of home 7, and 121234000 is the 12th job of home 1234.
 
-Ids stay below 10^18, above which earlier releases have numbers for elements of arrays. Those of 54 bits and more end in
-000 and have at most 15 digits before that: readers that take numbers for floating-point ones give them back unchanged.
+IDs stay below 10^18, because earlier releases use larger numbers for array elements. IDs of 54 bits or more end in
+`000` and have at most 15 digits before that, so they survive a round trip through a floating-point number.
 
-The elements of an array have ids of the same kind, as in Slurm: its home gives out as many in a row, the last element
-has the array's own, and the others have those that follow it.
+As in Slurm, array elements have job IDs too. The home reserves one consecutive ID per element. The last element has the
+array's ID, and the other elements have the IDs that follow it.
 """
 
 from __future__ import annotations
 
 SHORT_NUMBER_MAX = 999
-"""The highest number that nodes of the first release know."""
+"""The highest node number that the first release supports."""
 NODE_NUMBER_MAX = 10_999
 _SHORT = SHORT_NUMBER_MAX + 1
 _LONG = NODE_NUMBER_MAX + 1 - _SHORT
@@ -38,7 +39,7 @@ def home_number(job_id: int) -> int:
 
 
 def element_id(array_id: int, position: int, count: int) -> int:
-    """Return the id of an array's element, the one at this place among `count`."""
+    """Return the job ID of the element at `position` in an array of `count` elements."""
     if position == count - 1:
         return array_id
     sequence, number = split_job_id(array_id)
@@ -46,5 +47,5 @@ def element_id(array_id: int, position: int, count: int) -> int:
 
 
 def sequence_distance(first: int, later: int) -> int:
-    """Return how many ids of a home a later one comes after the first."""
+    """Return the difference between the sequence numbers of two job IDs of the same home."""
     return split_job_id(later)[0] - split_job_id(first)[0]

@@ -1,4 +1,7 @@
-"""Warnings about jobs that more free capacity would not start: a line for people, with a code for programs."""
+"""Submission warnings, each with a message and a machine-readable code.
+
+Most warnings are about jobs that would not start even with more free capacity.
+"""
 
 from __future__ import annotations
 
@@ -6,36 +9,36 @@ import enum
 
 
 class WarningCode(enum.StrEnum):
-    """Why a job would wait, or what will not be done for it."""
+    """The reason why a job will wait, or why a part of its request is ignored."""
 
     NEVER_MET = "never-met"
-    """It depends on a job that does not exist, and would wait for ever."""
+    """The job depends on a job that does not exist, and will wait forever."""
     NOT_WAITED_FOR = "not-waited-for"
-    """It depends on a job that does not exist, and starts without waiting."""
+    """The job depends on a job that does not exist, and starts without waiting."""
     HOME_AWAY = "home-away"
-    """It depends on a job that only a node knows which is away."""
+    """The job depends on a job whose home is unreachable."""
     BEYOND_LIMIT = "beyond-limit"
-    """It asks for more than a quota or licence ever has."""
+    """The job requests more than the total of a quota or licence."""
     NO_SUCH_NODE = "no-such-node"
-    """No node could run it as the cluster is now."""
+    """No node in the current cluster can run the job."""
     RESERVED = "reserved"
-    """The nodes that could run it are reserved for others."""
+    """The nodes that could run the job are reserved for other users."""
     OPERATORS_ONLY = "operators-only"
-    """It asked for precedence that only operators can give, and was taken without it."""
+    """The job requested precedence that only operators can grant, and was accepted without it."""
     NOBODY_TOLD = "nobody-told"
-    """Its notifications can't be sent."""
+    """The job's notifications cannot be sent."""
     IMAGE_IGNORED = "image-ignored"
-    """It names an image, and may run on a node without containers."""
+    """The job specifies an image, but may run on a node that does not use containers."""
 
 
 class JobWarning(str):
-    """The line; `code` is "" where there is none."""
+    """A warning message with a `code` attribute, which is "" if no code applies."""
 
     __slots__ = ("code",)
     code: str
 
     def __new__(cls, text: str, code: str) -> JobWarning:
-        """Return a text like any other, which knows its code."""
+        """Create a string that also carries a warning code."""
         warning = super().__new__(cls, text)
         warning.code = code
         return warning

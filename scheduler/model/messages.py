@@ -1,8 +1,13 @@
-"""The messages between nodes' schedulers: tagged items, many in one message (`codec.py`).
+"""The protocol between the schedulers of different nodes.
 
-Every message is a batch of items in order; a report that belongs to an answer goes before it in the same batch. Bounded
-at decode: the lengths of lists are in the types. The sender's name comes from the sealed transport, never from
-the message, so nobody can speak for another node. Items are idempotent; each may be lost, doubled or late.
+A message is an ordered batch of tagged items (see `codec.py`). If a response comes with a node report, the report
+precedes it in the same batch. The types declare the maximum length of lists, and the decoder enforces it.
+
+The sender's name comes from the authenticated transport, never from the message, so a node cannot impersonate another.
+Any item may be lost, duplicated or delayed, so all items are idempotent.
+
+Each docstring starts with the direction of the item. "Node" is the executing node, and "leader" is the queue leader. A
+*directive* is the leader's instruction to place or preempt tasks, and is identified by (`epoch`, `directive_id`).
 """
 
 from __future__ import annotations
@@ -27,47 +32,53 @@ Ids = Annotated[tuple[AllocationId, ...], msgspec.Meta(max_length=BATCH_MAX)]
 Tasks = Annotated[tuple[tuple[int, int], ...], msgspec.Meta(max_length=BATCH_MAX)]
 Text = Annotated[str, msgspec.Meta(max_length=1000)]
 Draws = Annotated[tuple[tuple[str, Resources], ...], msgspec.Meta(max_length=32)]
-"""The quotas a job draws on, each with the amount of one task (or of a whole gang)."""
+"""The quotas that a job counts against, each with the amount for one task or for a whole gang."""
 Nodes = Annotated[tuple[str, ...], msgspec.Meta(max_length=BATCH_MAX)]
 RankKey = Annotated[tuple[float, ...], msgspec.Meta(max_length=16)]
-"""A rank on its way: numbers that sort as the leader sorts; () is worse than any."""
+"""The wire form of a rank: numbers that sort in the leader's queue order. The empty tuple ranks last."""
 
 
 class Item(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=True):
-    """The base of everything said."""
+    """Base class of all protocol items."""
 
 
 class Admit(Item, frozen=True, tag="admit"):
-    """Home to node: take these (index, attempt) of a job. `epoch` 0: by the home's own view, no leader's order.
-
-    `boot_epoch` is the node's when this attempt was first asked for: a node that restarted since and does not hold the
-    attempt refuses it, because it may have forgotten that it refused, ran or ended it. `reserve_s`: keep room for a
-    member of a gang for so long, start nothing; the same without it then starts. `gang_nodes` is Allocation's.
-    `timeline`: the one that gave out the job's id (scheduler/model/timeline.py).
-    """
+    """Home to node: admit the given (index, attempt) pairs of a job."""
 
     job: int
     owner: str
     spec: JobSpec
     tasks: Tasks
     boot_epoch: int
+    """The node's boot epoch when the attempt was first requested.
+
+    A node that has restarted since and does not have the attempt refuses it, because the node may have forgotten that
+    it refused, ran or stopped the attempt.
+    """
     epoch: int = 0
+    """The epoch of the leader's directive, or 0 if the home placed the tasks itself."""
     directive_id: int = 0
     rank: RankKey = ()
     reserve_s: float = 0.0
+    """If set, only reserve capacity for the gang members for this long.
+
+    The same request without `reserve_s` then starts them.
+    """
     gang_nodes: Nodes = ()
+    """See `Allocation.gang_nodes`."""
     timeline: Text = ""
+    """The timeline that issued the job ID (see scheduler/model/timeline.py)."""
 
 
 class Reserved(Item, frozen=True, tag="reserved"):
-    """Node to home: room for these members of a gang is kept for a moment."""
+    """Node to home: capacity for these gang members is briefly reserved."""
 
     job: int
     tasks: Tasks
 
 
 class Admitted(Item, frozen=True, tag="admitted"):
-    """Node to home: taken, durable, being started."""
+    """Node to home: these attempts are durably admitted and are starting."""
 
     job: int
     tasks: Tasks
@@ -75,11 +86,14 @@ class Admitted(Item, frozen=True, tag="admitted"):
 
 NODE_RESTARTED, ANSWERED_BEFORE = "the node restarted", "an attempt as new or newer was answered here"
 MAY_HAVE_RUN = (NODE_RESTARTED, ANSWERED_BEFORE)
-"""Causes of refusals that do not tell whether the attempt ever ran there: what its node knew of it is gone."""
+"""The refusal causes that leave open whether the attempt ran on the node, because the node no longer has its record."""
 
 
 class Refused(Item, frozen=True, tag="refused"):
-    """Node to home: not taken, and why: a dimension with amounts, or a cause without amounts."""
+    """Node to home: these attempts were refused.
+
+    `cause` is either a resource dimension, with the amounts in `need` and `free`, or a reason without amounts.
+    """
 
     job: int
     tasks: Tasks
@@ -89,7 +103,7 @@ class Refused(Item, frozen=True, tag="refused"):
 
 
 class Started(Item, frozen=True, tag="started"):
-    """Node to home: the container runs, since when, and where it is reached."""
+    """Node to home: the container is running, with its endpoint and start time."""
 
     id: AllocationId
     endpoint: Endpoint = NO_ENDPOINT
@@ -97,77 +111,77 @@ class Started(Item, frozen=True, tag="started"):
 
 
 class ConditionChanged(Item, frozen=True, tag="condition"):
-    """Node to home: what it is doing just now; said when it changes, and with all that I hold."""
+    """Node to home: the attempt's condition changed. `AllocationStatus` repeats the condition periodically."""
 
     id: AllocationId
     condition: Condition
 
 
 class Ended(Item, frozen=True, tag="ended"):
-    """Node to home: how it ended; repeated until taken."""
+    """Node to home: the attempt's result. It is retransmitted until `EndedAck` arrives."""
 
     id: AllocationId
     result: Result
 
 
 class EndedAck(Item, frozen=True, tag="taken"):
-    """Home to node: these ends are in the ledger (or no longer matter); forget them."""
+    """Home to node: these results are in the ledger or are obsolete, so the node can discard them."""
 
     ids: Ids
 
 
 class Stop(Item, frozen=True, tag="stop"):
-    """Home to node: end this attempt; answered by Ended, or by Gone."""
+    """Home to node: stop this attempt. The response is `Ended` or `Gone`."""
 
     id: AllocationId
     reason: Text
 
 
 class Reconcile(Item, frozen=True, tag="census"):
-    """Home to node: I believe that you hold these."""
+    """Home to node: confirm that these allocations, which the home has on record, exist on the node."""
 
     ids: Ids
 
 
 class Gone(Item, frozen=True, tag="gone"):
-    """Node to home: I don't hold these, and never will."""
+    """Node to home: these allocations do not exist on the node, and never will."""
 
     ids: Ids
 
 
 class AllocationStatus(Item, frozen=True, tag="holding"):
-    """Node to home: these of yours I hold and have not ended; `running` tells which run already.
-
-    `conditions`: left out when there is nothing to say of any.
-    """
+    """Node to home: the home's live allocations on the node."""
 
     ids: Ids
     running: Annotated[tuple[bool, ...], msgspec.Meta(max_length=BATCH_MAX)]
+    """For each allocation, whether its container has started."""
     endpoints: Annotated[tuple[Endpoint, ...], msgspec.Meta(max_length=BATCH_MAX)] = ()
     conditions: Annotated[tuple[Condition, ...], msgspec.Meta(max_length=BATCH_MAX)] = ()
+    """The condition of each allocation. Empty if none has a condition to report."""
     started_unix_s: Annotated[tuple[float, ...], msgspec.Meta(max_length=BATCH_MAX)] = ()
 
 
 class ReportUpdate(Item, frozen=True, tag="fresh"):
-    """Node to home and leader: my newest report, and the highest leader's epoch I have seen.
-
-    `push`: the leader is to say that it knows.
-    """
+    """Node to home or leader: the node's latest report, and the highest leader epoch that the node has seen."""
 
     report: Report
     epoch: int = 0
     push: bool = False
+    """Whether the leader must acknowledge the report."""
 
 
 class ReportAck(Item, frozen=True, tag="noted"):
-    """Leader to node: I know your report of this sequence, and what you said with it."""
+    """Leader to node: acknowledges the report with this sequence number, and the items sent with it."""
 
     boot_epoch: int
     sequence: int
 
 
 class DirectiveProcessed(Item, frozen=True, tag="settled"):
-    """Node to leader: I answered for this many tasks of this order; my report covers what I took."""
+    """Node to leader: the node admitted or refused `count` tasks of a directive.
+
+    Its report includes the admitted tasks.
+    """
 
     epoch: int
     directive_id: int
@@ -175,10 +189,10 @@ class DirectiveProcessed(Item, frozen=True, tag="settled"):
 
 
 class GangMemberEnded(Item, frozen=True, tag="parting"):
-    """Node to leader: a member of a gang of `members` ended here, and others elsewhere at this moment.
+    """Node to leader: a member of a gang exited, and the other members are probably exiting on their nodes too.
 
-    Sent with the report that shows the free capacity. A job placed before all members have reported could overtake the
-    first in the queue.
+    This item accompanies the report that shows the freed capacity. If the leader placed jobs before all members have
+    reported, a job could overtake the head of the queue.
     """
 
     job: int
@@ -187,80 +201,83 @@ class GangMemberEnded(Item, frozen=True, tag="parting"):
 
 
 class PendingJob(Item, frozen=True, tag="wait"):
-    """Home to leader: `wanted` tasks of this job wait for a place (0: none any more).
+    """Home to leader: a job has tasks that are waiting for placement.
 
-    `go_seen` is the leader's newest order for this job that `wanted` reflects. `since_s` and `clock_s` are on the
-    home's own monotonic clock, so only ages travel. Newer means a higher (boot_epoch, version). `estimate_s`: how long
-    a task is taken to run. A gang has `nodes` above 0: it waits as one (`wanted` is 1) for `per_node` tasks on each of
-    so many nodes, and `attempt` will be the number of its next attempt. `images`: what it needs of them, as nodes tell
-    what they have (`scheduler.placement.image_locality`). `draws`: the quotas of each of what is wanted; `owner` and
-    `account`: whose share it uses.
+    A higher (`boot_epoch`, `version`) supersedes a lower one. `since_s` and `clock_s` are on the home's monotonic
+    clock, so only their difference is meaningful to the leader. `owner` and `account` determine whose fair share is
+    charged.
     """
 
     job: int
     boot_epoch: int
     version: int
     wanted: int
+    """The number of waiting tasks. 0 removes the job from the queue. A gang counts as 1."""
     epoch: int
     last_directive_id: int
+    """The leader's latest directive for this job that `wanted` accounts for."""
     priority: int
     since_s: float
     clock_s: float
     request: Resources
     constraints: tuple[Constraint, ...] = ()
     estimate_s: float = inf
+    """The expected run time of one task."""
     nodes: int = 0
+    """For a gang, the number of nodes, each of which runs `per_node` tasks. Otherwise 0."""
     per_node: int = 1
     attempt: int = 0
+    """For a gang, the number of its next attempt."""
     images: tuple[bytes, ...] = ()
+    """The required images, in the form in which nodes advertise them (see `scheduler.placement.image_locality`)."""
     draws: Draws = ()
+    """The quota usage of each unit that `wanted` counts."""
     owner: Text = ""
     account: Text = ""
     tier: int = 0
 
 
 class PendingJobStatus(Item, frozen=True, tag="heard"):
-    """Leader to home: I know of this job's version; its position among `waiting` jobs (0: next, -1: not in it).
-
-    `quota`: the one that has no room for it. `making_room`: on how many nodes lower tiers are giving way to it.
-    `start_in_s`: when its reservation begins, below 0 without one.
-    """
+    """Leader to home: acknowledges a version of `PendingJob`, and reports the job's status in the queue."""
 
     job: int
     boot_epoch: int
     version: int
     position: int
+    """The position among the `waiting` jobs. 0 is the head of the queue, and -1 means that the job is not queued."""
     waiting: int
     quota: Text = ""
+    """The exhausted quota that blocks the job, if any."""
     preempting_nodes: int = 0
+    """The number of nodes on which lower-tier tasks are being preempted for the job."""
     start_in_s: float = -1.0
+    """The time until the job's reservation starts. Negative if the job has no reservation."""
 
 
 class SyncRequest(Item, frozen=True, tag="tell"):
-    """Leader to home: I lead with this epoch; tell me all that waits."""
+    """Leader to home: announces a leader epoch, and requests all pending jobs."""
 
     epoch: int
 
 
 class SyncDone(Item, frozen=True, tag="told"):
-    """Home to leader: you have heard all of it."""
+    """Home to leader: all pending jobs have been delivered."""
 
     epoch: int
 
 
 class PlaceTasks(Item, frozen=True, tag="go"):
-    """Leader to home: place `count` waiting tasks of this job on this node. `go` only grows within an epoch.
-
-    `why`: the reason for that node, to explain it to users.
-    """
+    """Leader to home: a directive to place `count` waiting tasks of a job on `node`."""
 
     epoch: int
     directive_id: int
+    """The number of the directive, which increases within an epoch."""
     job: int
     node: str
     count: int
     rank: RankKey = ()
     reason: Text = ""
+    """The reason for choosing the node, for display to users."""
 
     @property
     def nodes(self) -> tuple[str, ...]:
@@ -268,7 +285,7 @@ class PlaceTasks(Item, frozen=True, tag="go"):
 
 
 class PlaceGang(Item, frozen=True, tag="muster"):
-    """Leader to home: place this gang on these nodes, all of it or nothing. Numbered like `Go`."""
+    """Leader to home: a directive to place a whole gang on these nodes atomically. It is numbered like `PlaceTasks`."""
 
     epoch: int
     directive_id: int
@@ -279,30 +296,32 @@ class PlaceGang(Item, frozen=True, tag="muster"):
 
     @property
     def count(self) -> int:
-        """A gang waits as one."""
+        """Always 1, because a gang is queued as one unit."""
         return 1
 
 
 class HoldCapacity(Item, frozen=True, tag="hold"):
-    """Leader to node: keep this much for a waiting job from `shadow_in_s` from now on; nothing: no longer.
+    """Leader to node: hold capacity for a waiting job, starting `shadow_in_s` from now. An empty amount releases the
+    hold.
 
-    One for each node and job; a newer (epoch, sequence) takes the place of an older one. `owner` is the job's home,
-    `attempt` the attempt it is for (0: any). Jobs of a worse rank that are not the owner's, and may run past the shadow
-    time, leave the amount free.
+    There is one hold per node and job, and a higher (`epoch`, `sequence`) supersedes a lower one. Other jobs must leave
+    the amount free if they have a worse rank and may run past the shadow time.
     """
 
     epoch: int
     sequence: int
     owner: str
+    """The job's home."""
     job: int
     attempt: int
+    """The attempt that the hold is for. 0 means any attempt."""
     rank: RankKey
     shadow_in_s: float
     amount: Resources
 
 
 class HoldAck(Item, frozen=True, tag="hold noted"):
-    """Node to leader: I know your word of this sequence on a hold."""
+    """Node to leader: acknowledges the `HoldCapacity` with this sequence number."""
 
     epoch: int
     sequence: int
@@ -310,7 +329,7 @@ class HoldAck(Item, frozen=True, tag="hold noted"):
 
 
 class DirectiveDeclined(Item, frozen=True, tag="declined"):
-    """Home to leader: how many tasks of an order were not needed."""
+    """Home to leader: `count` placements of a directive were not needed."""
 
     epoch: int
     directive_id: int
@@ -318,38 +337,36 @@ class DirectiveDeclined(Item, frozen=True, tag="declined"):
 
 
 class WatchJob(Item, frozen=True, tag="follow"):
-    """Home to home: tell me how this job of that owner stands, and when it changes; repeated until it can't any more.
-
-    `task_by_task`: with the indices above `past` that have succeeded.
-    """
+    """Home to home: subscribe to the status of a job of `owner`. The request is repeated until the status is final."""
 
     job: int
     owner: Text
     task_by_task: bool = False
+    """Whether the response should list the succeeded task indices above `past`."""
     past: int = -1
 
 
 class WatchedJobStatus(Item, frozen=True, tag="news"):
-    """Home to home: facts about a job of mine; one not `known` is none, or another owner's.
-
-    `begun_ago_s`: for how long all its tasks have begun, -1 if they have not. `ranges`: (first, last) of the indices
-    above `past` that have succeeded, `more` of which follow when asked for. `owner`: whose question this answers; ""
-    from earlier releases.
-    """
+    """Home to home: the status of a watched job."""
 
     job: int
     known: bool
+    """False if the job does not exist or belongs to another owner."""
     begun_ago_s: float = -1.0
+    """The time since the last of the job's tasks started, or -1 if some have not started."""
     ended: bool = False
     succeeded: bool = False
     ranges: Tasks = ()
+    """The (first, last) ranges of succeeded task indices above `past`."""
     past: int = -1
     more: bool = False
+    """Whether another request would return more ranges."""
     owner: Text = ""
+    """The owner named in the request. Earlier releases send ""."""
 
 
 class SingletonQuery(Item, frozen=True, tag="rival?"):
-    """Home to home: have you an unfinished job of this owner and name that this one has to wait for?"""
+    """Home to home: look for an unfinished job with this owner and name that `job` must wait for."""
 
     job: int
     owner: Text
@@ -358,14 +375,17 @@ class SingletonQuery(Item, frozen=True, tag="rival?"):
 
 
 class SingletonResponse(Item, frozen=True, tag="rival"):
-    """Home to home: this one; 0 for none."""
+    """Home to home: the job that `job` must wait for, or 0 if there is none."""
 
     job: int
     rival: int
 
 
 class LeaseRequest(Item, frozen=True, tag="lease?"):
-    """Node to home: may these single attempts run on? Asked at `clock_s` on my monotonic clock, in this boot."""
+    """Node to home: renew the leases of these `single` attempts.
+
+    `clock_s` is the time of the request on the node's monotonic clock during `boot_epoch`.
+    """
 
     ids: Ids
     boot_epoch: int
@@ -373,7 +393,7 @@ class LeaseRequest(Item, frozen=True, tag="lease?"):
 
 
 class LeaseGrant(Item, frozen=True, tag="lease"):
-    """Home to node: these attempts may run, for `lease_s` from the time of the request."""
+    """Home to node: these attempts may run for `lease_s`, counted from the time of the request."""
 
     ids: Ids
     boot_epoch: int
@@ -382,16 +402,19 @@ class LeaseGrant(Item, frozen=True, tag="lease"):
 
 
 class Evict(Item, frozen=True, tag="evict"):
-    """Node to home: I am being drained, take these elsewhere, `within_s`; repeated until told to stop them."""
+    """Node to home: the node is draining, so move these attempts elsewhere within `within_s`.
+
+    The item is retransmitted until the home sends `Stop`.
+    """
 
     ids: Ids
     within_s: float = inf
 
 
 class Preempt(Item, frozen=True, tag="preempt"):
-    """Leader to node: preempt tasks below this tier until this much is free for a job that the node holds room for.
+    """Leader to node: preempt tasks below `tier` until `amount` is free for a job that has a hold on the node.
 
-    Numbered like `Go`; repeated until answered.
+    The directive is numbered like `PlaceTasks`, and is retransmitted until the node responds.
     """
 
     epoch: int
@@ -402,8 +425,10 @@ class Preempt(Item, frozen=True, tag="preempt"):
 
 
 class PreemptResponse(Item, frozen=True, tag="preempting"):
-    """Node to leader: tasks were asked to leave, with this grace; or there is not `enough`, so ask again after
-    `within_s`.
+    """Node to leader: the response to `Preempt`.
+
+    If `enough` is true, tasks are being preempted with the grace period `within_s`. Otherwise the leader should retry
+    after `within_s`.
     """
 
     epoch: int
@@ -414,7 +439,10 @@ class PreemptResponse(Item, frozen=True, tag="preempting"):
 
 
 class PreemptTasks(Item, frozen=True, tag="give way"):
-    """Node to home: have these leave for a job of this tier; repeated until told to stop or keep them."""
+    """Node to home: preempt these attempts for a job of `tier`.
+
+    The item is retransmitted until the home stops them or declines.
+    """
 
     job: int
     tier: int
@@ -422,14 +450,14 @@ class PreemptTasks(Item, frozen=True, tag="give way"):
 
 
 class PreemptDeclined(Item, frozen=True, tag="keeps"):
-    """Home to node: these don't give way now, or (`ever`) never again."""
+    """Home to node: these attempts cannot be preempted now or, with `permanently`, at any later time."""
 
     ids: Ids
     permanently: bool = False
 
 
 class UpdateTasks(Item, frozen=True, tag="amend"):
-    """Home to node: give these running tasks the limits of this spec; `revision` only grows."""
+    """Home to node: apply the limits of `spec` to these running tasks. `revision` only increases."""
 
     job: int
     revision: int
@@ -438,7 +466,7 @@ class UpdateTasks(Item, frozen=True, tag="amend"):
 
 
 class TasksUpdated(Item, frozen=True, tag="amended"):
-    """Node to home: done, or (with a cause) refused, and then the former limits hold."""
+    """Node to home: the update was applied. If `cause` is set, it was refused and the old limits remain."""
 
     job: int
     revision: int
@@ -449,15 +477,19 @@ class TasksUpdated(Item, frozen=True, tag="amended"):
 
 
 class SettingsSync(Item, frozen=True, tag="settings"):
-    """Node to node: entries of the cluster's settings as I have them, and the digest of all; `answer` with yours."""
+    """Node to node: entries of the sender's cluster settings, and the digest of all its entries."""
 
     entries: Annotated[tuple[SettingEntry, ...], msgspec.Meta(max_length=BATCH_MAX)]
     digest: bytes
     wants_reply: bool
+    """Whether the receiver should reply with its entries."""
 
 
 class QuotaUsage(Item, frozen=True, tag="tally"):
-    """Home to leader: what my live attempts draw on a quota. Newer means a higher (boot_epoch, version)."""
+    """Home to leader: the quota usage of the home's live attempts.
+
+    A higher (`boot_epoch`, `version`) supersedes a lower one.
+    """
 
     quota: Text
     boot_epoch: int
@@ -466,23 +498,26 @@ class QuotaUsage(Item, frozen=True, tag="tally"):
 
 
 class UsageCharges(Item, frozen=True, tag="spent"):
-    """Home to leader: (account, user, core seconds) of my jobs' recent use, decayed. Of too many, only the largest."""
+    """Home to leader: the decayed recent usage of the home's jobs, as (account, user, core seconds).
+
+    If there are too many entries, only the largest are sent.
+    """
 
     charges: Annotated[tuple[tuple[str, str, float], ...], msgspec.Meta(max_length=BATCH_MAX)]
 
 
 class QuotaUsageAck(Item, frozen=True, tag="tally!"):
-    """Leader to home: I know."""
+    """Leader to home: acknowledges `QuotaUsage`."""
 
     quota: Text
     version: int
 
 
-# Ranges: only sent to nodes whose labels tell of them, because earlier releases can't read these items.
+# Range items are sent only to nodes whose labels advertise support, because earlier releases cannot decode them.
 
 
 class BindRange(Item, frozen=True, tag="range"):
-    """Home to node: work off the tasks at these places of a job, so many at once. `order` names no tasks."""
+    """Home to node: run the tasks at `positions` of a job, `slots` at a time. `request` lists no tasks."""
 
     id: RangeId
     request: Admit
@@ -491,7 +526,10 @@ class BindRange(Item, frozen=True, tag="range"):
 
 
 class CheckRange(Item, frozen=True, tag="range?"):
-    """Home to node: have you this range? Begin no more than its first `keep` tasks. `boot_epoch` is as in Admit."""
+    """Home to node: report the status of a range, and start at most its first `keep` tasks.
+
+    `boot_epoch` is as in `Admit`.
+    """
 
     id: RangeId
     boot_epoch: int
@@ -499,51 +537,60 @@ class CheckRange(Item, frozen=True, tag="range?"):
 
 
 class RangeStatus(Item, frozen=True, tag="range is"):
-    """Node to home: I have it, and keep to so many tasks. What it says of tasks is repeated until taken."""
+    """Node to home: the range exists and is limited to `keep` tasks.
+
+    Task results are retransmitted until `RangeAck` arrives.
+    """
 
     progress: RangeProgress
     keep: int
 
 
 class RangeRefused(Item, frozen=True, tag="no range"):
-    """Node to home: I don't have it, and never will, for one of Refused's causes. `up_s`: since my agent started."""
+    """Node to home: the range does not exist on the node, and never will. `cause` is as in `Refused`."""
 
     id: RangeId
     cause: Text
     up_s: float
+    """The uptime of the node's agent."""
 
 
 class RangeAck(Item, frozen=True, tag="range!"):
-    """Home to node: what became of these tasks is in the ledger (or no longer matters)."""
+    """Home to node: the results of these tasks are in the ledger or are obsolete."""
 
     id: RangeId
     indices: Indices
 
 
-# Services: only sent to nodes that gossip about them, because earlier releases can't read these items.
+# Service items are sent only to nodes that gossip about services, because earlier releases cannot decode them.
 
 SERVICES_MAX = 5_000
-"""The most services in a cluster."""
+"""The maximum number of services in a cluster."""
 Versions = Annotated[tuple[tuple[str, int, int], ...], msgspec.Meta(max_length=SERVICES_MAX)]
 
 
 class ServiceVersions(Item, frozen=True, tag="services?"):
-    """Node to node: (key, version, author) of each service that I know; tell me newer ones, and `answer` with yours."""
+    """Node to node: the (key, version, author) of each service that the sender stores.
+
+    The receiver sends newer entries.
+    """
 
     known: Versions
     wants_reply: bool
+    """Whether the receiver should also reply with its own versions."""
 
 
 class ServiceUpdate(Item, frozen=True, tag="service"):
-    """Node to node: this is a service by now, or was one."""
+    """Node to node: the current definition of a service, or its tombstone."""
 
     entry: ServiceEntry
 
 
 class NodeInstances(Item, frozen=True, tag="instances"):
-    """Node to all: the containers of a service that I have, all of them. Newer means a higher (boot_epoch, sequence).
+    """Node to all nodes: the complete list of a service's instances on the sender.
 
-    Without a `service`: what I told before this life of mine, and not since, is no more.
+    A higher (`boot_epoch`, `sequence`) supersedes a lower one. An empty `service` invalidates all lists from the
+    sender's earlier boots that it has not sent again.
     """
 
     service: Text
@@ -553,7 +600,7 @@ class NodeInstances(Item, frozen=True, tag="instances"):
 
 
 class NodeInstancesAck(Item, frozen=True, tag="instances!"):
-    """I know."""
+    """Node to node: acknowledges `NodeInstances`."""
 
     service: Text
     boot_epoch: int
@@ -561,7 +608,7 @@ class NodeInstancesAck(Item, frozen=True, tag="instances!"):
 
 
 class StopInstance(Item, frozen=True, tag="stop instance"):
-    """Keeper to node: end this container of a service whose home may be away."""
+    """Service controller to node: stop an instance directly, because its home may be unreachable."""
 
     service: Text
     id: AllocationId
@@ -569,31 +616,36 @@ class StopInstance(Item, frozen=True, tag="stop instance"):
 
 
 SCHEDULES_MAX = 1_000
-"""The most schedules in a cluster."""
+"""The maximum number of schedules in a cluster."""
 
 
 class ScheduleVersions(Item, frozen=True, tag="schedules?"):
-    """As ServicesKnown; these messages, too, only go to nodes that gossip about schedules."""
+    """Node to node: like `ServiceVersions`, but for schedules.
+
+    Schedule items are sent only to nodes that gossip about schedules.
+    """
 
     known: Annotated[tuple[tuple[str, int, int], ...], msgspec.Meta(max_length=SCHEDULES_MAX)]
     wants_reply: bool
 
 
 class ScheduleUpdate(Item, frozen=True, tag="schedule"):
-    """As ServiceTold."""
+    """Node to node: the current definition of a schedule, or its tombstone."""
 
     entry: ScheduleEntry
 
 
 class VoteRequest(Item, frozen=True, tag="moment?"):
-    """Keeper to all: let me, and nobody else, start the run of a schedule for this moment."""
+    """Schedule controller to all nodes: request the exclusive right to start the run for a scheduled time."""
 
     schedule: Text
     unix_s: int
 
 
 class VoteResponse(Item, frozen=True, tag="moment"):
-    """The answer, with the unfinished runs of that schedule that this node knows best."""
+    """Node to schedule controller: the response to `VoteRequest`, with the schedule's unfinished runs that the node
+    tracks.
+    """
 
     schedule: Text
     unix_s: int
@@ -602,4 +654,4 @@ class VoteResponse(Item, frozen=True, tag="moment"):
 
 
 SLACK_S = 0.005
-"""A job may pass a shadow time by this much: what a message takes on its way must not decide."""
+"""The tolerance by which a job may overrun a shadow time, so that message latency does not affect the decision."""

@@ -1,7 +1,8 @@
-"""Node numbers: the part of a job id that names its home.
+"""Assign node numbers, which identify a job's home in the job ID.
 
-A node claims the smallest number that nobody holds when it first joins, gossips the claim and keeps it for good.
-Two nodes that claimed the same one at once settle it by boot epoch, before either takes jobs: the earlier keeps it.
+When a node first joins, it claims the smallest unused number, gossips the claim and keeps the number permanently. If
+two nodes claim the same number concurrently, the node with the earlier boot epoch wins. The conflict is resolved before
+either node accepts jobs.
 """
 
 from __future__ import annotations
@@ -14,14 +15,14 @@ from scheduler.model.job_id import NODE_NUMBER_MAX
 
 
 class NumbersExhausted(SchedulerError):
-    """The operator's fault: the cluster has as many nodes as there are numbers."""
+    """All node numbers are in use."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class NumberClaim:
-    """A node's claim to a number; of two for the same number the smaller (earlier boot, then name) holds.
+    """A node's claim to a number. Of two conflicting claims, the smaller one wins (earlier boot, then name).
 
-    `settled` claims were held before this boot and are never given up.
+    A settled claim dates from before the current boot and is never given up.
     """
 
     unsettled: bool
@@ -36,10 +37,12 @@ def choose_number(
     former: Sequence[int] = (),
     highest: int = NODE_NUMBER_MAX,
 ) -> int:
-    """Return the number this node may hold, given the claims it has heard: its own if it holds, else the smallest free.
+    """Return this node's claimed number if it wins against all known claims, or else the smallest free number.
 
-    `former`: numbers of nodes that are away, the longest silent one first. They may return, so theirs are taken only
-    when no other is left. `highest`: what all nodes know. Raises NumbersExhausted when all up to it are in use.
+    `former` lists the numbers of unreachable nodes, longest silent first. These nodes may return, so their numbers are
+    reused only if no other number is free. `highest` is the highest number that all nodes support.
+
+    Raises NumbersExhausted if all numbers up to `highest` are in use.
     """
     other_claims = [claim for name, claim in others.items() if name != local_claim.node]
     if local_claim.number and all(local_claim < claim for claim in other_claims if claim.number == local_claim.number):

@@ -1,7 +1,8 @@
-"""The events that users see: what happened to jobs, services and nodes.
+"""Notices: the user-visible events about jobs, services and nodes.
 
-A machine tells them with its outcome; they decide nothing, and losing one costs nothing but knowledge. What goes *into*
-a machine is in events.py. Texts are whole phrases that begin with what happened.
+The state machine returns notices in its `Outcome`. They are purely informational, so losing one does not affect
+scheduling. The text of a notice is a phrase that starts with the event itself. For the state machine's *input* events,
+see events.py.
 """
 
 from __future__ import annotations
@@ -15,54 +16,54 @@ from scheduler.model.ranges import Ranges
 
 
 class NoticeKind(enum.StrEnum):
-    """What a notice is about, and what happened to it."""
+    """The type of a notice, as `SUBJECT.EVENT`."""
 
     JOB_SUBMITTED = "job.submitted"
     JOB_CANCELLED = "job.cancelled"
     JOB_HELD = "job.held"
     JOB_RELEASED = "job.released"
     JOB_REQUEUED = "job.requeued"
-    JOB_CHANGED = "job.changed"  # its limits
-    TASK_PLACED = "task.placed"  # a node took it
+    JOB_CHANGED = "job.changed"  # Its limits changed.
+    TASK_PLACED = "task.placed"  # A node admitted the task.
     TASK_STARTED = "task.started"
     TASK_HEALTHY = "task.healthy"
     TASK_UNHEALTHY = "task.unhealthy"
     TASK_FROZEN = "task.frozen"
     TASK_THAWED = "task.thawed"
-    TASK_SQUEEZED = "task.squeezed"  # its node is short of something that it takes too much of
-    TASK_EASED = "task.eased"  # no longer
-    TASK_RESTARTED = "task.restarted"  # it ended, and another attempt follows
-    TASK_MOVED = "task.moved"  # it has to leave its node, and another attempt follows
-    TASK_LOST = "task.lost"  # its node is gone, and another attempt follows
+    TASK_SQUEEZED = "task.squeezed"  # Throttled to relieve its node.
+    TASK_EASED = "task.eased"  # No longer throttled.
+    TASK_RESTARTED = "task.restarted"  # Exited, and will be retried.
+    TASK_MOVED = "task.moved"  # Evicted, and will be retried.
+    TASK_LOST = "task.lost"  # Its node failed, and it will be retried.
     TASK_ENDED = "task.ended"
-    TASK_ORPHANED = "task.orphaned"  # its home began anew without knowing it
-    TASK_CLAIMED = "task.claimed"  # its home knows it again
+    TASK_ORPHANED = "task.orphaned"  # Its home lost the job's record.
+    TASK_CLAIMED = "task.claimed"  # Its home recovered the job's record.
     NODE_JOINED = "node.joined"
-    NODE_DOWN = "node.down"  # its agent is gone, its host answers
+    NODE_DOWN = "node.down"  # The agent is down, but the host responds.
     NODE_LOST = "node.lost"
     NODE_LEFT = "node.left"
     NODE_BACK = "node.back"
     NODE_CORDONED = "node.cordoned"
     NODE_UNCORDONED = "node.uncordoned"
     NODE_DRAINED = "node.drained"
-    NODE_UNFIT = "node.unfit"  # something keeps it from its work
+    NODE_UNFIT = "node.unfit"  # A fault prevents the node from working.
     NODE_FIT = "node.fit"
-    SERVICE_CHANGED = "service.changed"  # a user wants another version, or more or fewer instances
-    SERVICE_STEP = "service.step"  # of a rollout
-    SERVICE_HEALTHY = "service.healthy"  # a version runs with all its instances
-    SERVICE_FAILED = "service.failed"  # a version is given up
+    SERVICE_CHANGED = "service.changed"  # A new version or instance count was requested.
+    SERVICE_STEP = "service.step"  # A rollout made progress.
+    SERVICE_HEALTHY = "service.healthy"  # All instances of a version are healthy.
+    SERVICE_FAILED = "service.failed"  # The rollout of a version failed.
     SERVICE_REMOVED = "service.removed"
     SCHEDULE_CHANGED = "schedule.changed"
-    SCHEDULE_SKIPPED = "schedule.skipped"  # a moment without a run
-    SCHEDULE_MISSED = "schedule.missed"  # moments at which no node could start runs
+    SCHEDULE_SKIPPED = "schedule.skipped"  # A scheduled run was skipped.
+    SCHEDULE_MISSED = "schedule.missed"  # No node could start runs when they were due.
     SCHEDULE_REMOVED = "schedule.removed"
-    VOLUME_RENAMED = "volume.renamed"  # it is set aside: its name means another one now
+    VOLUME_RENAMED = "volume.renamed"  # Moved aside, as another volume has its name.
     VOLUME_MISSING = "volume.missing"  # its directory is absent from its node
     SETTING_CHANGED = "setting.changed"
     SETTING_REMOVED = "setting.removed"
     KEYS_CHANGED = "keys.changed"
-    EVENTS_LOST = "events.lost"  # a node's earlier ones: their file was damaged
-    TOKEN_USED = "token.used"  # noqa: S105 (no password) for the first time at a node
+    EVENTS_LOST = "events.lost"  # A node's event file was corrupt.
+    TOKEN_USED = "token.used"  # noqa: S105 (not a password) First use on a node.
     TOKEN_REVOKED = "token.revoked"  # noqa: S105
     REGISTRY_CHANGED = "registry.changed"
     REGISTRY_REMOVED = "registry.removed"
@@ -71,26 +72,27 @@ class NoticeKind(enum.StrEnum):
 
 
 class Notice(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
-    """One thing that happened. `tasks`: the indices of a job's tasks that it happened to.
-
-    `kind` is a NoticeKind, or what a later version has besides. `state`: the job's, where the job has ended with it.
-    `by`: the user who wanted it. `key`: where several nodes see the same thing, what tells that it is the same.
-    """
+    """One user-visible event."""
 
     kind: str
+    """A `NoticeKind`, or an unknown kind from a newer release."""
     text: str
     node: str = ""
     job: int = 0
     tasks: Ranges = ()
+    """The indices of the affected tasks."""
     attempt: int = 0
     exit_code: int | None = None
     state: str = ""
+    """The job's final state, if the job finished with this event."""
     owner: str = ""
     service: str = ""
     by: str = ""
+    """The user who caused the event."""
     key: str = ""
+    """A deduplication key for events that several nodes observe."""
 
 
 def format_notice_text(event: str, reason: str = "") -> str:
-    """Return what happened and why as a notice's text, within its bound."""
+    """Return the text of a notice as "event: reason", truncated to the maximum length."""
     return shorten_text(f"{event}: {reason}" if reason else event)

@@ -1,10 +1,13 @@
-"""The table of all options of a job, one row for each.
+"""The table of all job options.
 
-The command line, files of services, the API's errors, what is asked of a node, and the tables of docs/job.md and
-docs/http-api.md are made of these rows.
+This table is the single source for the command line, service files, API error messages, node requirements, and the
+tables in docs/job.md and docs/http-api.md.
 
-To add an option: a field in its struct (`scheduler/model/spec/`), a row here, and the code that carries it out.
-Commands start without msgspec, so this knows no struct; tests/node/cli/test_option_table.py holds the two together.
+To add an option, add a field to its struct in `scheduler/model/spec/`, a row to this table, and the code that
+implements it.
+
+The CLI starts without importing msgspec, so this module must not import the structs.
+tests/node/cli/test_option_table.py checks that the table and the structs match.
 """
 
 from __future__ import annotations
@@ -13,41 +16,52 @@ from typing import NamedTuple
 
 
 class Value(NamedTuple):
-    """How people write a value: the `form` has its reader in node/cli/options/forms.py; `shown` stands for it in the
-    help. `many`: the option may be given often.
-    """
+    """The command-line syntax of an option's value."""
 
     form: str = "text"
+    """The name of the value's parser in node/cli/options/forms.py."""
     shown: str = ""
+    """The placeholder for the value in the help."""
     low: int | None = None
     high: int | None = None
     choices: tuple[str, ...] = ()
     many: bool = False
+    """Whether the option can be repeated."""
 
 
 class Option(NamedTuple):
-    """`field`: its path in the body of POST /v1/jobs. `name`: the option of `fofoca submit`; several rows have one name
-    where one option says several fields, and it stands with the first of them. Without a name only the API has it.
+    """One row of the option table, which maps a command-line option to an API field.
 
-    `help` is a line for people at a terminal, `more` what only the manual adds, `default` what holds where the field's
-    own says nothing. `needs`: the label and the ability in it that a node must offer once the field is not at its
-    default, and `lack` what is said of a node without. `live`: `fofoca update` changes it. `later`: the first release
-    does not know it; `newest`: no release does yet. `compose`, `docker`, `slurm`: their word, where it means the same
-    in the same form.
+    `compose`, `docker` and `slurm` give the name of the equivalent option in those tools, if it has the same meaning
+    and syntax.
     """
 
     name: str
+    """The option of `fofoca submit`, or "" for an API-only field.
+
+    An option that sets several fields has one row per field, and the first row defines the option.
+    """
     field: str
+    """The path of the field in the body of POST /v1/jobs."""
     value: Value
     help: str
+    """The text for `--help`."""
     details: str = ""
+    """Additional text that the manual appends to `help`."""
     default: str = ""
+    """A description of the effective default, for a field whose default value is empty."""
     needs: tuple[str, str] | None = None
+    """The node label, and the feature listed in it, that a node must have if the field is not at its default."""
     missing_reason: str = ""
+    """The reason that is shown for a node without that feature."""
     live: bool = False
+    """Whether `fofoca update` can change the option."""
     after_first_release: bool = False
+    """Whether the option was added after the first release."""
     unreleased: bool = False
+    """Whether no release supports the option yet."""
     common: bool = False
+    """Whether the help lists the option first, among the common options."""
     short: str = ""
     compose: str = ""
     docker: str = ""
@@ -55,7 +69,7 @@ class Option(NamedTuple):
 
 
 def number(low: int | None = None, high: int | None = None, metavar: str = "") -> Value:
-    """Return a whole number within bounds."""
+    """Return the syntax of an integer with optional bounds."""
     return Value("number", metavar, low, high)
 
 
@@ -68,7 +82,7 @@ def text(metavar: str) -> Value:
 
 
 def many(metavar: str, form: str = "text") -> Value:
-    """Return a list of values, one each time that the option is given."""
+    """Return the syntax of a repeatable option, which adds one value each time it is given."""
     return Value(form, metavar, many=True)
 
 
@@ -77,7 +91,7 @@ CORES = Value("cores", "CORES")
 SIZE = Value("size", "SIZE")
 TIME = Value("time", "TIME")
 SAME_OPTION = Value("together")
-"""Said by the row of the same name above."""
+"""Marks a field that is set by the preceding row with the same option name."""
 API_ONLY = Value("none")
 
 
@@ -578,12 +592,12 @@ GROUPS = {
     "Notifications": NOTIFY,
     "Scripts": SCRIPT,
 }
-"""All rows, by what they are about: the headings of `fofoca submit --help`."""
+"""All rows grouped by topic. The keys are the headings of `fofoca submit --help`."""
 OPTIONS = tuple(option for group in GROUPS.values() for option in group)
 
 
 def option_for_field(field: str) -> str:
-    """Return the option that says a field of the API, or what it lies in; "" where none does."""
+    """Return the name of the option that sets an API field or its closest parent, or "" if there is none."""
     while field:
         for option in OPTIONS:
             if option.field == field and option.name:

@@ -1,4 +1,7 @@
-"""Sets of whole numbers as ascending ranges, for the tasks of arrays: a million neighbours take one entry."""
+"""Compact integer sets, stored as ascending ranges.
+
+They hold the task indices of arrays, where a million consecutive numbers take one entry.
+"""
 
 from __future__ import annotations
 
@@ -9,11 +12,11 @@ from math import inf
 from typing import overload
 
 Ranges = tuple[tuple[int, int], ...]
-"""(first, last) of every run, in order; no two overlap or touch."""
+"""Inclusive (first, last) pairs in ascending order. No two ranges overlap or are adjacent."""
 
 
 def union_ranges(*sets: Iterable[tuple[int, int]]) -> Ranges:
-    """Return the numbers that are in any of these ranges, whatever their order."""
+    """Return the union of the given ranges, which can be in any order."""
     merged: list[tuple[int, int]] = []
     for first, last in sorted(chain(*sets)):
         if merged and first <= merged[-1][1] + 1:
@@ -24,7 +27,7 @@ def union_ranges(*sets: Iterable[tuple[int, int]]) -> Ranges:
 
 
 def subtract_ranges(ranges: Ranges, others: Ranges) -> Ranges:
-    """Return the numbers of `ranges` that are not in `others`."""
+    """Return the numbers in `ranges` that are not in `others`."""
     remaining: list[tuple[int, int]] = []
     position = 0
     for start, last in ranges:
@@ -35,7 +38,7 @@ def subtract_ranges(ranges: Ranges, others: Ranges) -> Ranges:
                 remaining.append((first, low - 1))
             first = max(first, high + 1)
             if high > last:
-                break  # it may reach into the next
+                break  # It may also overlap the next range.
             position += 1
         if first <= last:
             remaining.append((first, last))
@@ -56,7 +59,7 @@ def ranges_contain(ranges: Ranges, number: int) -> bool:
 
 
 def index_ranges(indices: Iterable[int]) -> Iterator[tuple[int, int]]:
-    """Yield ascending indices as ranges (first, last) of neighbours."""
+    """Group ascending indices into (first, last) ranges of consecutive numbers."""
     first = last = -2
     for index in indices:
         if index != last + 1:
@@ -69,13 +72,13 @@ def index_ranges(indices: Iterable[int]) -> Iterator[tuple[int, int]]:
 
 
 def positions_in(numbers: Sequence[int], ranges: Iterable[tuple[int, int]]) -> Ranges:
-    """Return where in an ascending sequence the numbers of these ranges are."""
+    """Return the positions in the ascending sequence `numbers` whose values lie in `ranges`."""
     pairs = ((bisect_left(numbers, first), bisect_right(numbers, last) - 1) for first, last in ranges)
     return union_ranges(pair for pair in pairs if pair[0] <= pair[1])
 
 
 class RangeSequence(Sequence[int]):
-    """The numbers of ranges in order, as a `range` has those of one; it costs what its ranges cost."""
+    """A sequence view of the numbers in `Ranges`. Its memory use is proportional to the number of ranges."""
 
     def __init__(self, ranges: Ranges) -> None:
         self._ranges = ranges
@@ -104,7 +107,7 @@ class RangeSequence(Sequence[int]):
         return chain.from_iterable(range(first, last + 1) for first, last in self._ranges)
 
     def index(self, number: int, start: int = 0, stop: int | None = None) -> int:
-        """Return where a number is; ValueError where it isn't, between `start` and `stop` if they are given."""
+        """Return the position of a number. Raises ValueError if it is not present between `start` and `stop`."""
         if number in self:
             part = bisect_right(self._ranges, (number, inf)) - 1
             position = self._ends[part] - (self._ranges[part][1] - number) - 1

@@ -1,4 +1,4 @@
-"""A node's report: its capacity, what is free, and when more will be."""
+"""The node report, which describes a node's capacity, its free resources and its expected releases."""
 
 from __future__ import annotations
 
@@ -10,53 +10,51 @@ from scheduler.model.resources import Resources
 
 
 class ExpectedRelease(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """So much is expected to come free at that time, on the node's own clock, by the estimates."""
+    """Resources that are estimated to become free at `at_ms` on the node's clock."""
 
     at_ms: int
     amount: Resources
 
 
 class PreemptibleCapacity(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """What would be free on a node if all its tasks of this tier and lower ones were preempted."""
+    """The resources that would be free on a node if all tasks of this tier and below were preempted."""
 
     tier: int
     free: Resources
 
 
 class Outlook(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """What a node expects of its tasks: the most that they will want together, and how sure it is of that.
+    """A node's forecast of the combined peak demand of its tasks.
 
-    `learns_cpu`, `learns_memory`: it permits as much as that leaves, and not by a fixed ratio. `pressure`: of the last
-    ten seconds, in how many per cent something waited for CPU, memory and disk; empty where the kernel does not say.
+    `learns_cpu` and `learns_memory` are true if the node derives its overcommit ratio from this forecast instead of
+    using a fixed ratio.
     """
 
     peak: Resources
     confidence_permille: int = 0
+    """The confidence in `peak`, in thousandths."""
     learns_cpu: bool = False
     learns_memory: bool = False
     pressure: tuple[int, ...] = ()
+    """The percentage of the last ten seconds in which some process was stalled on CPU, memory and disk.
+
+    Empty if the kernel does not report it.
+    """
 
 
 TagsText = Annotated[str, msgspec.Meta(max_length=512)]
 FAULT_CHARS_MAX = 160
 REASON_CHARS_MAX = 100
 NO_REASON = ("", "", 0)
-"""Of an open node. Only this very value is left out of what is gossiped."""
+"""The `closed_for` value of a node that is not cordoned. Only this exact object is omitted from gossip."""
 FaultText = Annotated[str, msgspec.Meta(max_length=FAULT_CHARS_MAX)]
 
 
 class Report(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """What a node says of itself. Newer means a higher (boot_epoch, sequence), by whatever way it came.
+    """The state that a node publishes about itself.
 
-    Ratios are in permille of allocatable: 1500 permits committing one and a half times what is there. `ends` tells, in
-    order of time, when what is committed comes free; what never ends by itself is not in it. `clock_ms` is the node's
-    own clock when it said so, or says it again. `runs`: tags of what it runs, as far as there is room
-    (placement/affinity.py). `tiers`: what could give way to jobs of a higher one, lowest first; empty while none may.
-    `trouble`: what the node can't do just now, for people; if it can't do anything, it is not `accepting` either.
-    `unix_s`: its wall clock when it said so, 0 if it does not tell. `clock_off_s`: how far that is from most others',
-    if they refuse its calls for it; then it can't lead the queue.
-    `orphans`: how many tasks run here whose home began anew without knowing them, by home. `outlook`: what it expects
-    of its tasks; None: it did not say. `closed_for`: why an operator has it take nothing new, who that was and when.
+    A higher (`boot_epoch`, `sequence`) supersedes a lower one, regardless of how the report arrived. Ratios are in
+    thousandths of the allocatable amount, so 1500 permits committing 1.5 times that amount.
     """
 
     node: str
@@ -73,20 +71,39 @@ class Report(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     accepting: bool = True
     labels: tuple[tuple[str, str], ...] = ()
     ends: tuple[ExpectedRelease, ...] = ()
+    """The times at which committed resources become free, in order.
+
+    Tasks that never finish on their own are omitted.
+    """
     clock_ms: int = 0
+    """The node's clock when the report was sent or resent."""
     draining: bool = False
     runs: TagsText = ""
+    """The tags of the running tasks, as many as fit (see placement/affinity.py)."""
     tiers: tuple[PreemptibleCapacity, ...] = ()
+    """The preemptible capacity by tier, lowest first. Empty if no task can be preempted."""
     trouble: FaultText = ""
+    """A human-readable description of a current fault. If the fault prevents all work, `accepting` is false too."""
     unix_s: int = 0
+    """The node's wall-clock time when the report was made, or 0 if it is not reported."""
     clock_off_s: int = 0
+    """The node's clock skew relative to most other nodes, if they reject its calls because of it.
+
+    Such a node cannot be the queue leader.
+    """
     orphans: tuple[tuple[str, int], ...] = ()
+    """The number of orphaned tasks on the node, by home. A task is orphaned if its home lost the job's record."""
     outlook: Outlook | None = None
+    """The node's demand forecast, or None if it is not reported."""
     closed_for: tuple[str, str, int] = NO_REASON
+    """The reason, the operator and the time of a cordon."""
 
     @property
     def permitted(self) -> Resources:
-        """The most that may be committed: allocatable times the permitted ratio; extras are never overcommitted."""
+        """The maximum that can be committed: allocatable times the overcommit ratio.
+
+        Extra resources are never overcommitted.
+        """
         return Resources(
             self.allocatable.cpu_milli * self.cpu_ratio_permille // 1000,
             self.allocatable.memory_bytes * self.memory_ratio_permille // 1000,
@@ -95,7 +112,10 @@ class Report(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def largest(self) -> Resources:
-        """The most that it could take, were it empty. What is learnt to be permitted comes of the tasks that run."""
+        """The largest request that the node could admit if it were empty.
+
+        A learned overcommit ratio is ignored, because it depends on the tasks that are running.
+        """
         if self.outlook is None or not (self.outlook.learns_cpu or self.outlook.learns_memory):
             return self.permitted
         permitted, allocatable = self.permitted, self.allocatable

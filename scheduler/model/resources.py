@@ -1,4 +1,4 @@
-"""Amounts of CPU, memory and extras, and the names of the extras that are built in."""
+"""Resource amounts (CPU, memory and extra resources), and the names of the built-in extra resources."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ def format_amount(dimension: str, value: int) -> str:
 
 
 class Resources(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """An amount in every dimension: millicores, bytes, and named extras as sorted (name, count) pairs."""
+    """A resource vector: millicores, bytes, and extra resources as sorted (name, count) pairs."""
 
     cpu_milli: int = 0
     memory_bytes: int = 0
     extra: tuple[tuple[str, int], ...] = ()
 
     def items(self) -> Iterator[tuple[str, int]]:
-        """Yield (dimension, amount), cpu and memory first; the names are those users see."""
+        """Yield (dimension, amount) pairs, starting with cpu and memory. The dimension names are shown to users."""
         yield "cpu", self.cpu_milli
         yield "memory", self.memory_bytes
         yield from self.extra
 
     def get(self, dimension: str) -> int:
-        """Return the amount in one dimension, 0 where there is none."""
+        """Return the amount in one dimension, or 0 if the dimension is absent."""
         if dimension == "cpu":
             return self.cpu_milli
         if dimension == "memory":
@@ -74,9 +74,9 @@ class Resources(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 WHOLE_NODE = "whole-node"
-"""An extra resource of which an empty node has one, and others none: a job that asks for it gets a whole node."""
+"""The extra resource that exclusive jobs request. An empty node has one unit of it, and any other node has none."""
 EXCLUSIVE_CORES = "exclusive-cores"
-"""The extra resource that exclusively pinned cores are counted by."""
+"""The extra resource that counts exclusively pinned cores."""
 
 
 WHOLE = Resources(0, 0, ((WHOLE_NODE, 1),))

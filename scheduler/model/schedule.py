@@ -1,6 +1,6 @@
-"""The types of schedules: a job's spec, its times, and what became of its last runs.
+"""The data types of schedules (cron jobs): a job spec, its run times and the results of its recent runs.
 
-A schedule is the same on every node. What is said of times as text means is for scheduler/schedules/times.py.
+Schedules are replicated to every node. scheduler/schedules/times.py parses the time expressions.
 """
 
 from __future__ import annotations
@@ -13,44 +13,48 @@ from scheduler.model.job import JobSpec
 
 RUN_HISTORY_MAX = 10
 _SEPARATOR = "\t"
-"""No client's submission key has it, so that none is taken for a run's."""
+"""The separator in a run's submission key.
+
+Client keys cannot contain it, so they never collide with the key of a run.
+"""
 
 
 class Overlap(enum.StrEnum):
-    """What becomes of a run while an earlier one still goes."""
+    """The action to take when a run is due while an earlier run is unfinished."""
 
     SKIP = "skip"
-    QUEUE = "queue"  # it waits for that one; while one waits already, it is skipped
-    REPLACE = "replace"  # that one is cancelled
+    QUEUE = "queue"  # Wait for it. Skip if another run is already waiting.
+    REPLACE = "replace"  # Cancel the earlier run.
 
 
 class Missed(enum.StrEnum):
-    """What is made up for of the moments at which no node could start a run."""
+    """Which runs to catch up on after no node was able to start them on time."""
 
     LAST = "last"
     NONE = "none"
 
 
 class Run(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """What became of a moment: a `job`, whose `state` is told once it has ended, or (0) none, and why."""
+    """The outcome of one scheduled time."""
 
     unix_s: int
     job: int = 0
+    """The job that was started, or 0 if none was."""
     state: str = ""
+    """The job's final state, once it has finished."""
     why: str = ""
+    """The reason why no job was started."""
 
 
 class Schedule(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """`every` and `timezone` say when, `source` in which words that was asked elsewhere. `done`: the last moment that
-    was decided on; earlier ones never are again.
-
-    `born`: when it was made, or given other times, in seconds.
-    """
+    """A job that is submitted at the times given by `every` and `timezone`."""
 
     owner: str
     name: str
     born: int
+    """The Unix time in seconds at which the schedule was created or its times were last changed."""
     keeper: str
+    """The controller node, which starts the runs."""
     spec: JobSpec
     every: str
     timezone: str
@@ -58,18 +62,20 @@ class Schedule(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     missed: Missed = Missed.LAST
     paused: bool = False
     done: int = 0
+    """The latest scheduled time that has been processed. Earlier times are never processed again."""
     runs: tuple[Run, ...] = ()
     source: str = ""
+    """The original text of the schedule, if it was defined in another format."""
     paused_by_operator: bool = False
 
     @property
     def key(self) -> str:
-        """What it goes by in the cluster."""
+        """The cluster-wide identifier, OWNER/NAME."""
         return f"{self.owner}/{self.name}"
 
 
 class ScheduleEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A schedule as all nodes keep it, by its key; see scheduler/core/versioned_map.py."""
+    """A schedule's entry in the replicated map (see scheduler/core/versioned_map.py)."""
 
     name: str
     version: int
@@ -79,11 +85,13 @@ class ScheduleEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class ScheduleView(msgspec.Struct, frozen=True, gc=False):
-    """A schedule as users see it, with the next moment (0: none comes) and what it waits for now."""
+    """A schedule as it is shown to users."""
 
     schedule: Schedule
     next_unix_s: int
+    """The next scheduled time, or 0 if there is none."""
     doing: str = ""
+    """A description of the condition that the schedule is currently waiting for."""
 
 
 def run_key(name: str, unix_s: int, manual: int = 0) -> str:
@@ -96,7 +104,7 @@ def run_key(name: str, unix_s: int, manual: int = 0) -> str:
 
 
 def parse_run_key(submission_key: str) -> tuple[str, int]:
-    """Return the schedule's name and the moment of a run, by the key that it was submitted with; "" for other jobs."""
+    """Return the schedule name and scheduled time in a run's submission key, or ("", 0) for any other key."""
     prefix, _, rest = submission_key.partition(_SEPARATOR)
     name, _, unix_s = rest.partition(_SEPARATOR)
     return (name, int(unix_s)) if name and not prefix else ("", 0)

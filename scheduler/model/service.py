@@ -1,7 +1,7 @@
-"""The types of services: a name, versions of a job's spec, the number of instances, the keeper, and the instances.
+"""The data types of services: the definition, its versions and its instances.
 
-An instance is a job of one task (`JobSpec.service`). The definition is the same on every node and says nothing of them:
-those are known from the nodes that run them.
+An instance is a job with one task (see `JobSpec.service`). The definition is replicated to every node and does not list
+the instances. Each node reports the instances that it runs.
 """
 
 from __future__ import annotations
@@ -24,40 +24,44 @@ from scheduler.model.task import AllocationId
 REPLICAS_MAX = 1_000
 VERSION_HISTORY_MAX = 3
 INSTANCES_MAX = 1_000
-"""The most instances of one service on one node."""
+"""The maximum number of instances of one service on one node."""
 IMPLICIT_RULES = 2
-"""So many labels, and rules of a kind, are added to what a service says of its placement."""
+"""The number of labels, and of placement rules of each kind, that Fofoca adds to those of a service."""
 _NAME = re.compile(r"[a-z]([a-z0-9-]{0,61}[a-z0-9])?")
 _RESERVED_NAME = re.compile(r"job-?[0-9].*|task-[0-9].*|rank-[0-9].*")
-"""First words of tasks' own names."""
+"""Names that would collide with the DNS names of tasks."""
 
 
 class ServiceVersion(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """One version: what its instances run. In `spec` published ports are those of every node. `well`: it was once."""
+    """One version of a service."""
 
     number: int
     spec: JobSpec
+    """The spec that the instances run. Its published ports are opened on every node."""
     well: bool = False
+    """Whether the version has ever been healthy."""
 
 
 class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """A service. `version` is the one that should run (0: none, the first one failed); `proven` the last that was
-    healthy with all its instances; `failed` the last that was given up, and `why`.
-
-    `born`: when it was made, in milliseconds: one that is made anew under an old name is another.
-    """
+    """The replicated definition of a service."""
 
     owner: str
     name: str
     born: int
+    """The creation time in milliseconds. It distinguishes the service from an earlier one with the same name."""
     keeper: str
+    """The controller node, which starts and stops the instances."""
     versions: tuple[ServiceVersion, ...]
     version: int
+    """The desired version, or 0 if the first version failed."""
     proven: int = 0
+    """The latest version whose instances were all healthy."""
     replicas: int = 1
     at_once: int = 1
     failed: int = 0
+    """The latest version whose rollout failed."""
     why: str = ""
+    """The reason why that rollout failed."""
     address_step: int = 0
     """How many candidate addresses the service skipped because older services had them. Releases without this field
     ignore it."""
@@ -67,24 +71,24 @@ class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         return service_key(self.owner, self.name)
 
     def spec_of(self, number: int) -> JobSpec | None:
-        """Return what a version runs; None for one that is not kept."""
+        """Return the spec of a version, or None if the version is no longer stored."""
         return next((each.spec for each in self.versions if each.number == number), None)
 
     @property
     def previous(self) -> int:
-        """The version before the present one that ran something else, was well and is still kept; 0 without one."""
+        """The rollback target: the latest stored earlier version that was healthy and has a different spec, or 0."""
         spec = self.spec_of(self.version)
         others = (each for each in self.versions if each.well and each.number < self.version and each.spec != spec)
         return max((each.number for each in others), default=0)
 
     def with_proven_version(self, number: int) -> Service:
-        """Return the service with a version that was well, to be gone back to."""
+        """Return the service with a version marked as healthy, which makes that version a rollback target."""
         versions = tuple(replace(each, well=each.well or each.number == number) for each in self.versions)
         return replace(self, versions=versions, proven=number)
 
 
 class ServiceEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A service as all nodes keep it, by its key; see scheduler/core/versioned_map.py."""
+    """A service's entry in the replicated map (see scheduler/core/versioned_map.py)."""
 
     name: str
     version: int
@@ -94,7 +98,7 @@ class ServiceEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class InstanceState(enum.StrEnum):
-    """Whether a container of a service can take requests."""
+    """The readiness of a service instance to receive requests."""
 
     STARTING = "starting"
     READY = "ready"
@@ -102,25 +106,23 @@ class InstanceState(enum.StrEnum):
 
 
 class ServedPort(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """Where a published port of a service leads: `port` is that of every node, `own` that of the container.
+    """The route from a service's published port to one instance.
 
-    Other nodes reach it at `address` and the port `at`, but lead nobody there if it is `local`.
+    Other nodes reach the instance at `address` and `target_port`.
     """
 
     protocol: str
     port: int
+    """The port that is published on every node."""
     address: str
     target_port: int
     container_port: int
     local: bool = False
+    """Whether only the instance's own node forwards connections to it."""
 
 
 class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A container of a service as its node tells of it. `open`: tasks of other users may reach it, too.
-
-    `checked`: it is ready by a check of its health, and not just because it runs. `reported`: how it is by a check
-    that ends nothing; without any check STARTING, until its node has seen its command last for a moment.
-    """
+    """A service instance as reported by its node."""
 
     id: AllocationId
     home: str
@@ -130,21 +132,24 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     addresses: tuple[str, ...] = ()
     ports: tuple[ServedPort, ...] = ()
     open: bool = False
+    """Whether other users' tasks may connect to the instance."""
     why: str = ""
     checked: bool = False
+    """Whether the instance is ready because it passed a health check, rather than just because it is running."""
     reported: HealthState = HealthState.NONE
+    """The result of a report-only health check.
+
+    Without any check, it is STARTING until the command has run for a short time.
+    """
 
     @property
     def is_healthy(self) -> bool:
-        """Whether it takes requests, and its node has no doubt of it."""
+        """Whether the instance is ready and has completed its startup."""
         return self.state is InstanceState.READY and self.reported is not HealthState.STARTING
 
 
 class InstanceView(msgspec.Struct, frozen=True, gc=False):
-    """An instance as users see it: a task, and whether it serves. `action`: what a plan has for it.
-
-    `unhealthy`: it has failed its checks, and runs on.
-    """
+    """A service instance as it is shown to users."""
 
     job: int
     index: int
@@ -155,11 +160,13 @@ class InstanceView(msgspec.Struct, frozen=True, gc=False):
     addresses: tuple[str, ...] = ()
     why: str = ""
     action: str = ""
+    """In a dry run, the planned action for the instance."""
     unhealthy: bool = False
+    """Whether the instance failed its health checks but keeps running."""
 
 
 class ServiceState(enum.StrEnum):
-    """How a service is; FAILED: its first version was never well."""
+    """The overall state of a service. FAILED means that its first version never became healthy."""
 
     HEALTHY = "healthy"
     UPDATING = "updating"
@@ -168,21 +175,21 @@ class ServiceState(enum.StrEnum):
 
 
 class ServiceView(msgspec.Struct, frozen=True, gc=False):
-    """A service as users see it. `doing`: what its keeper does now, and what it waits for.
-
-    `starts`: of a plan, how many instances it would start besides; `changes`: the fields that it would change.
-    `warnings`: of what was just deployed, what its owner may not have meant.
-    """
+    """A service as it is shown to users."""
 
     service: Service
     state: ServiceState
     instances: tuple[InstanceView, ...]
     leaving: int = 0
     doing: str = ""
+    """The controller's current step, and the condition that it is waiting for."""
     revision: int = 0
     starts: int = 0
+    """In a dry run, the number of additional instances that would start."""
     changes: tuple[str, ...] = ()
+    """In a dry run, the fields that would change."""
     warnings: tuple[str, ...] = ()
+    """Warnings about possibly unintended parts of the deployed spec."""
 
 
 Instances = Annotated[tuple[Instance, ...], msgspec.Meta(max_length=INSTANCES_MAX)]
@@ -197,7 +204,7 @@ def is_service_name(name: str) -> bool:
 
 
 def check_service(name: str, spec: JobSpec, replicas: int, at_once: int) -> None:
-    """Raise InvalidSpec for the first thing that no service can have; the spec itself is checked like any job's."""
+    """Raise InvalidSpec for the first value that a service cannot have. The spec is also validated like any job's."""
     valid = is_service_name(name)
     require(
         valid,

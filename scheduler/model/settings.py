@@ -1,10 +1,11 @@
-"""Settings for the whole cluster: partitions, accounts, users, licences, reservations, weights of ranks.
+"""Cluster-wide settings: partitions, accounts, users, licences, reservations, rank weights and preemption.
 
-One map of named entries, the same on every node: each entry is written as a whole, with a version above any seen, and
-the highest (version, author) wins wherever two meet (a last-writer-wins map, Shapiro et al. 2011). Two operators who
-change different entries on both sides of a partition lose nothing; of two who change the same one, the later version
-stays. A removed entry stays for a while as one without a value, so that an older copy can't bring it back.
-Pure values; scheduler/core/versioned_map.py merges them.
+The settings form a last-writer-wins map (Shapiro et al. 2011) that is replicated to every node. Each entry is written
+as a whole, with a version above any that the writer has seen, and the highest (version, author) wins a merge.
+Concurrent changes to different entries all survive a network partition. Of concurrent changes to the same entry, the
+later version wins. A removed entry remains as a tombstone for some time, so that an older copy cannot restore it.
+
+This module defines only the values. scheduler/core/versioned_map.py merges them.
 """
 
 from __future__ import annotations
@@ -27,11 +28,14 @@ _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,62}|\*")
 
 
 class Setting(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
-    """The base of what can be set."""
+    """Base class of all cluster settings."""
 
 
 class Partition(Setting, frozen=True, tag="partition"):
-    """Nodes by their labels, with limits and defaults for the jobs that name it (or, of the default one, name none)."""
+    """A group of nodes selected by labels, with limits and defaults for its jobs.
+
+    The default partition applies to jobs that do not specify a partition.
+    """
 
     constraints: tuple[Constraint, ...] = ()
     time_limit_max_s: float | None = None
@@ -45,7 +49,9 @@ class Partition(Setting, frozen=True, tag="partition"):
 
 
 class Account(Setting, frozen=True, tag="account"):
-    """Its users (empty: everyone), its share, and what all its jobs together may take (0: no limit)."""
+    """An account, with its users (empty for everyone), its fair share and limits on the total of its jobs (0 for no
+    limit).
+    """
 
     users: tuple[str, ...] = ()
     shares: int = 1
@@ -56,7 +62,7 @@ class Account(Setting, frozen=True, tag="account"):
 
 
 class User(Setting, frozen=True, tag="user"):
-    """A user's account where a job names none, share, and limits as an account's; the user `*` is everybody else."""
+    """A user's default account, fair share and limits (0 for no limit). The user `*` applies to all other users."""
 
     account: str = ""
     shares: int = 1
@@ -67,13 +73,16 @@ class User(Setting, frozen=True, tag="user"):
 
 
 class Licence(Setting, frozen=True, tag="licence"):
-    """How many of it the whole cluster may use at once."""
+    """A licence, of which the whole cluster can use `count` units at a time."""
 
     count: int
 
 
 class Reservation(Setting, frozen=True, tag="reservation"):
-    """Nodes for some users or accounts, for a time. Jobs that would run into it don't start there before it."""
+    """Nodes that are reserved for some users or accounts during a time window.
+
+    Other jobs do not start on these nodes if they would run into the window.
+    """
 
     nodes: tuple[str, ...]
     start_unix_s: float
@@ -83,7 +92,9 @@ class Reservation(Setting, frozen=True, tag="reservation"):
 
 
 class Ranking(Setting, frozen=True, tag="ranking"):
-    """How the parts of a rank weigh, each in seconds of waiting, and how fast what was used is forgotten."""
+    """The weights of priority and fair share in a job's rank, in seconds of waiting time, and the half-life of past
+    usage.
+    """
 
     priority_s: float = 3600.0
     share_s: float = 86_400.0
@@ -91,7 +102,7 @@ class Ranking(Setting, frozen=True, tag="ranking"):
 
 
 class PreemptMode(enum.StrEnum):
-    """What becomes of tasks that stand in the way of a higher tier."""
+    """The action to take on tasks that block a higher-tier job."""
 
     OFF = "off"
     REQUEUE = "requeue"
@@ -99,16 +110,19 @@ class PreemptMode(enum.StrEnum):
 
 
 class Preemption(Setting, frozen=True, tag="preemption"):
-    """Whether running tasks give way to waiting jobs of a higher tier, after how long, and how often each at most.
-
-    `patience_s`: none has to for what comes free so soon by itself. It should be longer than most tasks' grace, so that
-    a new leader waits for what the last one had stopped.
-    """
+    """The policy for preempting running tasks in favor of waiting jobs of a higher tier."""
 
     mode: PreemptMode = PreemptMode.OFF
     run_min_s: float = 60.0
+    """The minimum run time before a task can be preempted."""
     patience_s: float = 10.0
+    """No task is preempted for capacity that will become free within this time anyway.
+
+    It should exceed the stop grace period of most tasks, so that a new leader waits for the tasks that its predecessor
+    preempted.
+    """
     times_max: int = 3
+    """The maximum number of times that one task can be preempted."""
 
 
 AnySetting = Partition | Account | User | Licence | Reservation | Ranking | Preemption
@@ -121,13 +135,14 @@ NO_PREEMPTION = Preemption()
 
 
 class SettingEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """One entry, `KIND/NAME`. Without a value it was removed. It may be forgotten after `forget_unix_s`, if not 0."""
+    """The entry `KIND/NAME` of the settings map. An entry without a value is a tombstone."""
 
     name: str
     version: int
     author: int
     value: AnySetting | None
     forget_unix_s: float = 0.0
+    """The time after which the entry can be discarded, or 0 for never."""
 
 
 LIMIT = (0, 1 << 60, "Use a positive number, or 0 for no limit.")
@@ -142,11 +157,11 @@ BOUNDS: dict[str, tuple[float, float, str]] = {
     "priority_s": SECONDS, "share_s": SECONDS, "half_life_s": (60, 1e9, "Use at least 60 seconds."),
     "run_min_s": SECONDS, "patience_s": SECONDS, "times_max": (0, 1_000_000, "Use a number from 0 to 1000000."),
 }  # fmt: skip
-"""By field, of whichever kinds have it."""
+"""The (minimum, maximum, error hint) of each numeric field, for every kind of setting that has the field."""
 
 
 def check_setting(name: str, value: AnySetting | None) -> None:
-    """Raise InvalidSpec for the first thing that makes no sense."""
+    """Raise InvalidSpec for the first invalid part of a setting's name or value."""
     kind, _, short_name = name.partition("/")
     require(kind in KINDS, "kind", kind, f"Use one of: {', '.join(KINDS)}.")
     require(
@@ -200,7 +215,10 @@ def _check_names(users: tuple[str, ...], accounts: tuple[str, ...]) -> None:
 
 
 def limits_as_resources(value: Account | User | Licence) -> Resources:
-    """Return what may be used at once, as an amount in which 0 is no limit; tasks and licences are extras."""
+    """Return a setting's concurrency limits as resources, where 0 means no limit.
+
+    Tasks and licences are extra resources.
+    """
     if isinstance(value, Licence):
         return Resources(0, 0, ((TASKS, value.count),))
     extra = ((TASKS, value.tasks_max),) if value.tasks_max else ()

@@ -1,7 +1,7 @@
-"""The types of sites, and the phases of a site's life as one table.
+"""The data types of sites, and the transition table of a site's lifecycle.
 
-A site is a job of one task that the request door may start, freeze, thaw and stop. Its key names one backend; several
-instances of one application are several sites that share hosts.
+A site is a single-task job that the gateway starts, freezes, thaws and stops on demand. Its key identifies one backend.
+Several instances of one application are separate sites that share host names.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from scheduler.model.job import JobSpec
 from scheduler.model.resources import Resources
 
 REQUESTED_HOSTS_MAX = 20
-"""Of the hosts that a site was asked for by without their being declared, the last ones count."""
+"""The number of undeclared host names that a site remembers from requests. The most recent ones are retained."""
 HOST_VARIABLE = "FOFOCA_SITE_HOST"
 PORT_VARIABLE = "FOFOCA_SITE_PORT"
 APPLICATION_VARIABLE = "FOFOCA_SITE_APPLICATION"
 WILDCARD = "*."
-"""Begins a host name that stands for all names with one more label, as in certificates."""
+"""The prefix of a wildcard host name. As in certificates, it matches exactly one label."""
 
 
 class SitePhase(enum.StrEnum):
-    """Where a site is."""
+    """The phase of a site's lifecycle."""
 
     ASLEEP = "asleep"
     STARTING = "starting"
@@ -38,7 +38,7 @@ class SitePhase(enum.StrEnum):
 
 
 class SiteStep(enum.StrEnum):
-    """What can happen to it."""
+    """A transition between the phases of a site."""
 
     START = "start"
     READY = "ready"
@@ -81,7 +81,7 @@ TRANSITIONS: MappingProxyType[tuple[SitePhase, SiteStep], SitePhase] = MappingPr
 
 
 def next_phase(phase: SitePhase, step: SiteStep) -> SitePhase:
-    """Return the phase after a step; raises IllegalTransition where the table has none."""
+    """Return the phase after a step. Raises IllegalTransition if the step is not allowed in this phase."""
     after = TRANSITIONS.get((phase, step))
     if after is None:
         raise IllegalTransition(f"The step {step.value!r} is not allowed for a site that is {phase.value}.")
@@ -93,50 +93,57 @@ def is_site_job(spec: JobSpec) -> bool:
 
 
 class Site(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """One backend. `idle_s` without use freezes it, `frozen_s` more stop it; `always_on`: neither ever happens.
+    """The definition of one scale-to-zero backend.
 
-    `spec` is a service of one task that listens on `port`; `weight` is its share among instances with the same hosts.
-    `hosts` are those it answers for: the `declared` ones, and those it was asked for by besides. Its container is told
-    of `realhost`, else of the first. `since`: when each of them was declared (scheduler/sites/hosts.py).
-    It is awake once the port takes a connection and, if there is a `ready_path`, a GET of it is answered with less than
-    500; a container that does not within `ready_s` of its start is given up.
-    `cron` is run every `cron_s`, also while it sleeps.
+    A site is awake once its port accepts a connection and, if `ready_path` is set, a GET request for that path returns
+    a status below 500.
     """
 
     key: str
     owner: str
     spec: JobSpec
+    """A single-task service job that listens on `port`."""
     port: int
     hosts: tuple[str, ...] = ()
+    """The host names that the site serves: the `declared` names, and others that requests have used."""
     application: str = ""
     idle_s: float = 300.0
+    """The idle time after which the container is frozen."""
     frozen_s: float = 900.0
+    """The time after which a frozen container is stopped."""
     weight: int = 1
+    """The site's share of the traffic among sites with the same host names."""
     always_on: bool = False
+    """Whether the container is never frozen or stopped for being idle."""
     ready_s: float = 30.0
+    """The time after which a container that has not become ready counts as failed."""
     ready_path: str = ""
     declared: tuple[str, ...] = ()
     realhost: str = ""
+    """The host name that is passed to the container. It defaults to the first host name."""
     since: tuple[float, ...] = ()
+    """The time at which each host name was declared (see scheduler/sites/hosts.py)."""
     cron: tuple[str, ...] = ()
+    """A command that runs every `cron_s` seconds, even while the site is asleep."""
     cron_s: float = 0.0
 
     @property
     def container(self) -> JobSpec:
-        """What is to run: the spec, told its host and what it is."""
+        """The spec to run, with the host name and application added to its environment."""
         host = self.realhost or next((host for host in self.hosts if host[0] != "*"), "")
         site_env = ((HOST_VARIABLE, host), (APPLICATION_VARIABLE, self.application))
         return msgspec.structs.replace(self.spec, env=(*self.spec.env, *site_env))
 
     def with_container_of(self, previous: Site) -> Site:
-        """Return this wish with the container of an earlier one."""
+        """Return this definition with the container settings of an earlier definition."""
         same = {name: getattr(previous, name) for name in ("spec", "port", "application", "ready_path", "ready_s")}
         return msgspec.structs.replace(self, **same)
 
     def with_known_hosts(self, previous: Site) -> Site:
-        """Return this wish with the hosts that an earlier one was asked for by, if both declare the same.
+        """Return this definition with the requested host names of an earlier one, if both declare the same names.
 
-        Visitors come by several names (www or not), each request says but one, and none is to unsay another.
+        Visitors use several names, such as with and without www. Each request carries only one name, which must not
+        replace the others.
         """
         if self.declared != previous.declared:
             return self
@@ -145,41 +152,39 @@ class Site(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
 
 class SiteUse(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """What a container had when it was frozen: memory that can't be taken back at once, and CPU since its start."""
+    """A container's usage when it was frozen: its non-reclaimable memory, and its CPU time since it started."""
 
     memory_bytes: int
     cpu_ns: int
 
 
 class SiteRecord(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """The row of the ledger: the site, its job (0: none), and whether its container was last ordered to freeze.
+    """A site's row in the ledger.
 
-    `next_job` is to take the place of `job`; `retired` are to end soon. `runs` and `next_runs` stand for what both are,
-    0 for what `site` says. `needs`: CPU and memory that it had when it was last frozen. `cron_job`: the last that did
-    its work by the clock.
+    `runs` and `next_runs` identify the definitions that `job` and `next_job` run. 0 stands for the definition in
+    `site`.
     """
 
     site: Site
     job: int = 0
+    """The site's current job, or 0 if it has none."""
     frozen: bool = False
+    """Whether the last command to the container was to freeze."""
     next_job: int = 0
+    """The job that will replace `job`."""
     retired: tuple[int, ...] = ()
+    """Replaced jobs that will be stopped soon."""
     woken_unix_s: float = 0.0
     runs: int = 0
     next_runs: int = 0
     needs: Resources | None = None
+    """The CPU and memory usage when the site was last frozen."""
     cron_job: int = 0
+    """The latest job that ran the site's cron command."""
 
 
 class SiteView(msgspec.Struct, frozen=True, gc=False):
-    """A site as the door sees it: where to go when awake, else why not and when to ask again (seconds; 0: soon).
-
-    `fingerprint` tells one wish for it from another; of two views by one keeper that of the higher `revision` is newer.
-    `application` is what its container was started as, `next_application` what the next one will be if that differs.
-    `hopeless`: its container fits on no node, however empty, so waiting is no use. `failing`: its container ended by
-    itself again and again before it answered; it is tried on, but nobody is to wait for that. `awake_for_s`: since when
-    it answers; 0 if its keeper is of a release that does not say.
-    """
+    """The status of a site as the gateway sees it: the address if it is awake, or else the reason and a retry delay."""
 
     key: str
     owner: str
@@ -187,6 +192,7 @@ class SiteView(msgspec.Struct, frozen=True, gc=False):
     keeper: str
     hosts: tuple[str, ...] = ()
     application: str = ""
+    """The application that the current container was started with."""
     port: int = 0
     job: int = 0
     node: str = ""
@@ -194,24 +200,34 @@ class SiteView(msgspec.Struct, frozen=True, gc=False):
     weight: int = 1
     reason: str = ""
     retry_s: float = 0.0
+    """The time to wait before retrying. 0 means soon."""
     idle_for_s: float = 0.0
     open: int = 0
     fingerprint: int = 0
+    """A hash that distinguishes different definitions of the site."""
     revision: int = 0
+    """Of two views from the same controller, the one with the higher revision is newer."""
     hopeless: bool = False
+    """Whether the container would not fit even on an empty node, so that waiting is pointless."""
     failing: bool = False
+    """Whether the container repeatedly exited before it became ready.
+
+    It is still retried, but requests should not wait for it.
+    """
     next_application: str = ""
+    """The application of the next container, if it differs from `application`."""
     awake_for_s: float = 0.0
+    """The time since the site became ready, or 0 if the controller's release does not report it."""
     since: tuple[float, ...] = ()
 
     @property
     def settled(self) -> bool:
-        """Whether there is nothing to wait for: it answers, or will not soon."""
+        """Whether a request should stop waiting, because the site is ready or will not become ready soon."""
         return self.phase in (SitePhase.AWAKE, SitePhase.BROKEN) or self.hopeless or self.failing
 
 
 class ControlledSite(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A site as two keepers compare it."""
+    """The summary of a site that two controllers compare to decide which of them keeps it."""
 
     key: str
     up: bool

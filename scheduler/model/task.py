@@ -1,4 +1,4 @@
-"""Attempts of a task: ids, allocations, records, results, and where a task is reached."""
+"""The data types of tasks and their attempts: IDs, allocations, endpoints, results and records."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from scheduler.model.job import JobSpec, OnLost, State
 
 
 class AllocationId(msgspec.Struct, frozen=True, gc=False, array_like=True, order=True):
-    """One attempt of one task; as text `JOB.INDEX.ATTEMPT`, which also names its container."""
+    """Identifies one attempt of one task. The text form, `JOB.INDEX.ATTEMPT`, is also the container's name."""
 
     job: int
     index: int
@@ -20,43 +20,43 @@ class AllocationId(msgspec.Struct, frozen=True, gc=False, array_like=True, order
 
     @classmethod
     def parse(cls, text: str) -> AllocationId:
-        """Read the text form; ValueError for anything else."""
+        """Parse `JOB.INDEX.ATTEMPT`. Raises ValueError if the text is malformed."""
         job, index, attempt = text.split(".")
         return cls(int(job), int(index), int(attempt))
 
 
 class Allocation(msgspec.Struct, frozen=True, gc=False):
-    """One attempt bound to a node, with all that the node needs to run it without asking again.
-
-    `gang_nodes`: where the whole gang is, in the order of its ranks; empty for a task that is in none. `timeline`: the
-    one of its home that gave out the job's id; empty where the home did not say.
-    """
+    """An attempt that is bound to a node, with all the data that the node needs to run it."""
 
     id: AllocationId
     home: str
     owner: str
     spec: JobSpec
     gang_nodes: tuple[str, ...] = ()
+    """The nodes of the gang in rank order. Empty if the task is not part of a gang."""
     timeline: str = ""
+    """The timeline that issued the job ID. Empty if the home did not report it."""
 
     @property
     def single(self) -> bool:
-        """Whether this may never run beside another attempt of its task."""
+        """Whether this attempt must never run at the same time as another attempt of the task."""
         return self.spec.on_lost is OnLost.SINGLE
 
 
 class Endpoint(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """Where a running task is reached: its addresses, and what it publishes as (protocol, its node's port, its own).
-
-    `host`: its node's address, where the task's own ones mean nothing to other nodes.
-    """
+    """The network location of a running task."""
 
     addresses: tuple[str, ...] = ()
     ports: tuple[tuple[str, int, int], ...] = ()
+    """The published ports, as (protocol, host port, task port)."""
     host: str = ""
+    """The node's address. It is set if other nodes cannot route to the task's own addresses."""
 
     def routes_to(self, protocol: str, port: int) -> tuple[tuple[str, int], ...]:
-        """Return where any node reaches a port: at the task's node where it is published, else at its own addresses."""
+        """Return the (address, port) pairs at which any node can reach a port of the task.
+
+        A published port is reached through the task's node. Other ports are reached at the task's own addresses.
+        """
         if self.host:
             published = [
                 host_port for kind, host_port, task_port in self.ports if (kind, task_port) == (protocol, port)
@@ -70,52 +70,55 @@ NO_ENDPOINT = Endpoint()
 
 
 class Result(msgspec.Struct, frozen=True, gc=False):
-    """How an attempt ended, as its node measured it. `error` is set when it never ran, in an operator's words.
-
-    `unhealthy`: why its node ended it, where its checks were the reason. `stopped`: its node had been told to end it.
-    `stood`: how often and how long it stood still for higher tiers; None: never. `written`: bytes of stdout and
-    stderr, whether or not its node keeps them all; None: not counted. `unfit`: it never ran, or did not end by itself,
-    because its node lacked something for now (`error` says what): no fault of the job's, and another node may have it.
-    `last_lines`: the end of what it wrote, if it failed. `whole_node`: the cores (in thousandths) and the memory of the
-    node that it had for itself, whatever it asked for.
-    """
+    """The result of an attempt, as measured by its node."""
 
     exit_code: int | None = None
     signal: int | None = None
     oom_killed: bool = False
     timed_out: bool = False
     error: str | None = None
+    """The reason why the attempt never ran, worded for operators."""
     memory_peak_bytes: int = 0
     cpu_ns: int = 0
     started_unix_s: float = 0.0
     ended_unix_s: float = 0.0
     unhealthy: str = ""
+    """The reason why the node stopped the attempt, if it failed its health checks."""
     stopped: bool = False
+    """Whether the node had received a request to stop the attempt."""
     stood: FreezeTotals | None = None
+    """The number and duration of freezes for higher-tier jobs, or None if there were none."""
     written: tuple[int, int] | None = None
+    """The bytes written to stdout and stderr, including any that the node discarded. None if they were not counted."""
     unfit: bool = False
+    """Whether a temporary fault of the node, described in `error`, prevented or interrupted the attempt.
+
+    The job is not at fault and can run on another node.
+    """
     last_lines: str = ""
+    """The end of the output, if the attempt failed."""
     whole_node: tuple[int, int] | None = None
+    """For an exclusive task, the millicores and memory of the whole node, regardless of the request."""
 
     @property
     def success(self) -> bool:
-        """Whether the process ended by itself with code 0."""
+        """Whether the process exited on its own with code 0."""
         return self.exit_code == 0 and not (self.timed_out or self.oom_killed or self.error or self.unhealthy)
 
     @property
     def failed(self) -> bool:
-        """Whether it went wrong, and not because its node was told to end it."""
+        """Whether the attempt failed for a reason other than a request to stop it."""
         not_requested = not self.stopped or self.timed_out or self.oom_killed or bool(self.unhealthy)
         return not_requested and not self.success
 
     @property
     def lost(self) -> bool:
-        """Whether it ran and nobody saw how it ended: that is its host's fault, and not the job's."""
+        """Whether the attempt ran but its exit was not observed. This is a fault of the host, not of the job."""
         return self.exit_code is None and self.started_unix_s > 0 and not self.unhealthy
 
     @property
     def run_s(self) -> float:
-        """How long the attempt ran, 0 when it did not."""
+        """The attempt's run time, or 0 if it never ran."""
         return max(0.0, self.ended_unix_s - self.started_unix_s) if self.started_unix_s else 0.0
 
     def describe(self) -> str:
@@ -133,11 +136,11 @@ class Result(msgspec.Struct, frozen=True, gc=False):
 
 
 ATTEMPT_HISTORY_MAX = 5
-"""How many ended attempts of a task are kept: their results by its home, their output by the node."""
+"""The number of finished attempts per task for which the home retains the result and the node retains the output."""
 
 
 class PreviousAttempt(msgspec.Struct, frozen=True, gc=False):
-    """An attempt that was followed by another. `result`: None where its end was not seen, or not yet."""
+    """An attempt that was superseded by a later one. `result` is None if its exit has not been observed."""
 
     attempt: int
     node: str
@@ -146,7 +149,10 @@ class PreviousAttempt(msgspec.Struct, frozen=True, gc=False):
 
 
 class Failure(msgspec.Struct, frozen=True, gc=False):
-    """An attempt that went wrong: `unix_s` says when (0: not known), `result` is None where it was lost."""
+    """A failed attempt. `unix_s` is the time of the failure, or 0 if unknown.
+
+    `result` is None if the attempt was lost.
+    """
 
     index: int
     attempt: int
@@ -157,24 +163,31 @@ class Failure(msgspec.Struct, frozen=True, gc=False):
 
 
 class TaskRecord(msgspec.Struct, frozen=True, gc=False):
-    """What the home knows of one task. A task without a record is pending and was never attempted.
-
-    `attempt` is the newest one; `node` is set while it is asked for or held there, and kept when it ended there;
-    `boot_epoch` is that node's when the attempt was first asked for: a node that restarted since must not start it.
-    `tries` counts the attempts that a node took and that ended or got lost; a refused attempt is no try, nor is one
-    that its home stopped to have it run elsewhere or later (`leaving` says why; `again`: whatever the job's on_lost;
-    `preempted`: how often it had to give way to a higher tier). `previous`: the last attempts before this one.
-    """
+    """The home's durable record of a task. A task without a record is pending and has never been attempted."""
 
     state: State = State.PENDING
     attempt: int = 0
+    """The number of the latest attempt."""
     node: str = ""
+    """The node on which the attempt is requested or running, or on which it finished."""
     admitted: bool = False
     reason: str = ""
     result: Result | None = None
     tries: int = 0
+    """The number of admitted attempts that exited or were lost.
+
+    Refused attempts do not count, nor do attempts that the home stopped in order to reschedule them.
+    """
     boot_epoch: int = 0
+    """The node's boot epoch when the attempt was first requested.
+
+    A node that has restarted since must not start the attempt.
+    """
     leaving: str = ""
+    """The reason why the home is stopping the attempt in order to reschedule it."""
     again: bool = False
+    """Whether the task is requeued regardless of the job's `on_lost` policy."""
     preempted: int = 0
+    """The number of times that the task was preempted by a higher-tier job."""
     previous: tuple[PreviousAttempt, ...] = ()
+    """The most recent earlier attempts."""

@@ -1,9 +1,11 @@
-"""Ranges: many short tasks of an array that one node gets at once, and works off in so many slots.
+"""Ranges: batches of short array tasks that one node receives at once and runs in a fixed number of slots.
 
-To ask for, admit, tell and write a task takes agents longer than many a command runs. A range is admitted once, and its
-node starts one task after the other without asking. Two bounds keep all else as it is for single tasks: a task that
-lasts becomes an allocation of its own, and a range begins tasks only for a moment. Then its slots go back to the queue,
-and its untouched tasks to their home.
+Requesting, admitting, reporting and recording a task takes longer than many commands run. A range is admitted once, and
+the node then starts its tasks one after another without contacting the home.
+
+Two limits preserve the behavior of individually scheduled tasks. First, a long-running task leaves the range and
+becomes a regular allocation. Second, a range starts tasks only for a short time. After that, its slots return to the
+queue and its unstarted tasks return to the home.
 """
 
 from __future__ import annotations
@@ -19,24 +21,26 @@ from scheduler.model.spec.placement import Placement
 from scheduler.model.task import Allocation, AllocationId, Result
 
 RANGE_S = 1.0
-"""For how long a range begins tasks: so much later at most than without ranges does a better-ranked job get a slot."""
+"""How long a range starts new tasks. This is the maximum extra delay that a range can cause for a better-ranked job."""
 LONG_RUNNING_S = 0.5
-"""A task that has run for so long leaves its range with its slot, and is an allocation like any other."""
+"""The run time after which a task leaves its range, takes its slot along and becomes a regular allocation."""
 RANGE_TASKS_MAX = 1000
 ARRAY_TASKS_MIN = 50
-"""Smaller arrays are over before a range would pay."""
+"""The minimum array size for ranges. Smaller arrays finish before a range would pay off."""
 FIRST_ATTEMPT = 1
-"""Only tasks that were never tried are in ranges."""
+"""Ranges contain only tasks that have never been attempted."""
 
 RANGES, RANGES_FOR_ALL, RANGES_FOR_REUSE = "ranges", "all", "kept"
-"""The label of nodes that work off ranges: of all arrays (plain processes), or of those that share containers."""
+"""The label of nodes that support ranges, and its values: for all arrays (plain processes), or only for arrays that
+reuse containers.
+"""
 
 Indices = Annotated[tuple[int, ...], msgspec.Meta(max_length=RANGE_TASKS_MAX)]
 _NO_PLACEMENT_RULES = Placement()
 
 
 class RangeId(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The `number`-th range that a job's home bound in one life of its agent."""
+    """Identifies a range by its job, the home's boot epoch and a counter within that boot."""
 
     job: int
     boot_epoch: int
@@ -47,13 +51,14 @@ class RangeId(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class TaskRange(msgspec.Struct, frozen=True, gc=False):
-    """All that a node needs to work one off. `places`: of its tasks among the job's, which begin in this order."""
+    """A range, with all the data that a node needs to run it."""
 
     id: RangeId
     home: str
     owner: str
     spec: JobSpec
     places: Ranges
+    """The positions of the range's tasks within the job. The tasks start in this order."""
     slots: int
     timeline: str = ""
 
@@ -61,36 +66,36 @@ class TaskRange(msgspec.Struct, frozen=True, gc=False):
         return list(map(self.spec.indices().__getitem__, RangeSequence(self.places)))
 
     def allocation(self, index: int) -> Allocation:
-        """Return what one of its tasks would be if it had come alone."""
+        """Return the allocation that one of the range's tasks would have if it had been scheduled individually."""
         id_ = AllocationId(self.id.job, index, FIRST_ATTEMPT)
         return Allocation(id_, self.home, self.owner, self.spec, timeline=self.timeline)
 
 
 class RangeProgress(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """What became of some tasks of a range, by their indices. Each task is in one of these lists, once.
-
-    `slots`: how many the range still has; with none it is over. `lasting`: allocations of their own by now.
-    `untouched`: never begun, nor will they be. `unknown`: they may have run, and nobody can tell. `cause`: why this
-    node can't run this job's tasks in ranges.
-    """
+    """A progress report for some tasks of a range, by index. Each task appears in only one list, once."""
 
     id: RangeId
     slots: int
+    """The number of slots that the range still has. With 0, the range is finished."""
     ended: Annotated[tuple[tuple[int, Result], ...], msgspec.Meta(max_length=RANGE_TASKS_MAX)] = ()
     long_running: Indices = ()
+    """Long-running tasks that have become regular allocations."""
     untouched: Indices = ()
+    """Tasks that the range has not started and will not start."""
     unknown: Indices = ()
+    """Tasks that may or may not have run."""
     cause: Annotated[str, msgspec.Meta(max_length=1000)] = ""
+    """The reason why this node cannot run the job's tasks in ranges."""
 
     def indices(self) -> tuple[int, ...]:
         return (*(index for index, _ in self.ended), *self.long_running, *self.untouched, *self.unknown)
 
 
 def can_use_ranges(spec: JobSpec) -> bool:
-    """Whether a job's tasks may begin before their home and their node's guards know of it.
+    """Return whether a job's tasks may start before the home and the node's monitors are aware of them.
 
-    So they must bear a second run, need nothing that is handed out or watched task by task, and be unable to take more
-    memory than their slots have.
+    Such tasks must tolerate running twice, must need no per-task resource assignment or monitoring, and must be unable
+    to use more memory than their slots have.
     """
     if spec.array is None or len(spec.array) < ARRAY_TASKS_MIN or spec.kind is not JobKind.BATCH:
         return False

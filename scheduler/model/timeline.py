@@ -1,10 +1,14 @@
-"""Timelines: the ranges of job ids that one ledger of a home gave out, so that no id is given out twice.
+"""Timelines, which guarantee that a home never issues the same job ID twice.
 
-A home's first timeline begins with the sequence 1. Another one begins whenever its ledger may not know every id that
-was given out before: it was lost, restored, copied, or is older than what others know. It begins at a number made of
-the time, which no earlier one has reached, so nobody has to be asked. Whatever others keep for a home (allocations,
-results, output) belongs to the timeline that gave out the job's id; a home answers for the timelines that its ledger
-knows. After PostgreSQL's timelines, which tell the histories of a restored database apart.
+A timeline is a span of job IDs issued by one ledger. A home's first timeline starts at sequence number 1. A new
+timeline starts whenever the ledger may be missing IDs that were already issued: it was lost, restored or copied, or
+other nodes have seen a newer state. The new timeline starts at a sequence number derived from the current time. No
+earlier timeline can have reached that number, so no coordination is needed.
+
+Everything that other nodes store for a home (allocations, results, output) belongs to the timeline that issued the job
+ID. A home is responsible only for the timelines that its ledger records.
+
+The design follows PostgreSQL's timelines, which distinguish the histories of a restored database.
 """
 
 from __future__ import annotations
@@ -19,68 +23,74 @@ from scheduler.model.errors import SchedulerError
 from scheduler.model.job_id import SHORT_NUMBER_MAX, split_job_id
 
 ZERO_UNIX_S = 1_767_225_600
-"""2026-01-01: sequences are counted from here. No clock that is right shows less."""
+"""2026-01-01, the epoch of time-based sequence numbers. A clock that shows an earlier time is wrong."""
 TIMELINES_MAX = 16
 
 
 class SequenceRate(NamedTuple):
-    """How fast sequences made of the time grow, and how far: more than a home gives out between two that it begins."""
+    """The growth rate and upper bound of time-based sequence numbers.
+
+    The rate must exceed the average rate at which a home issues IDs between the starts of two timelines.
+    """
 
     per_s: int
     highest: int
 
 
 SHORT_IDS = SequenceRate(16_384, (1 << 53) // 1000)
-"""Until 2043; JSON's readers take any number up to there."""
+"""For homes up to 999. These IDs last until 2043 and stay within the integers that any JSON parser reads exactly."""
 LONG_IDS = SequenceRate(128, 10**11)
-"""Of homes above 999, until 2050: their ids have less room (`job_id.py`), and such clusters more homes."""
+"""For homes above 999, whose IDs have fewer digits for the sequence number (see `job_id.py`).
+
+Such clusters have more homes to share the load. These IDs last until 2050.
+"""
 
 
 class ClockUnset(SchedulerError):
-    """The operator's fault: a new timeline needs the time, and the host's clock is wrong by years."""
+    """A new timeline cannot start, because the host's clock is wrong by years."""
 
 
 class Timeline(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """One of a home's. `last` is the last sequence that the home's ledger knows of it, 0 while it goes on.
-
-    `number`: what its ids end in; 0 is the home's present number.
-    """
+    """One timeline of a home."""
 
     id: str
     first: int = 1
     last: int = 0
+    """The last sequence number that the ledger records for the timeline, or 0 for the current timeline."""
     number: int = 0
+    """The node number in the timeline's job IDs. 0 means the home's current number."""
 
     def covers(self, job_id: int) -> bool:
-        """Whether this can be the id of a job of its."""
+        """Return whether this timeline could have issued the job ID."""
         sequence, number = split_job_id(job_id)
         return self.number in (0, number) and self.first <= sequence and (not self.last or sequence <= self.last)
 
 
 Timelines = Annotated[tuple[Timeline, ...], msgspec.Meta(max_length=TIMELINES_MAX)]
-"""Those that a home's ledger knows, newest first; () is a home that says nothing of them, of the first release."""
+"""The timelines that a home's ledger records, newest first. Homes of the first release report none."""
 
 
 def timeline_of(timelines: Sequence[Timeline], job_id: int) -> str | None:
-    """Return which of them gave out a job's id; None: none of them. Empty where nothing is known."""
+    """Return the ID of the timeline that issued a job ID, None if none did, or "" if `timelines` is empty."""
     if not timelines:
         return ""
     return next((each.id for each in timelines if each.covers(job_id)), None)
 
 
 def is_responsible_for(timelines: Sequence[Timeline], timeline: str, job_id: int) -> bool:
-    """Whether a home with these timelines is the one that gave out this id in that timeline ("": not known)."""
+    """Return whether a home with `timelines` issued the job ID in `timeline`. An empty `timeline` means unknown."""
     issuing = timeline_of(timelines, job_id)
     return issuing is not None and (not issuing or not timeline or issuing == timeline)
 
 
 class HomeIndex:
-    """Which home a job's id belongs to, as far as the homes say.
+    """Maps job IDs to homes, based on the timelines that the homes announce.
 
-    Two may have had the same number, while each thought the other gone for good. Their ids differ all the same: of the
-    timelines with that number, the one that began last before the id is the one that gave it out. Two may even say that
-    they have the same timeline: a host has another name now, or its directory was copied. Then the id belongs to the
-    home that knows it, and if both do, to the one that started last.
+    Two homes can have had the same node number if each considered the other permanently lost. Their job IDs still
+    differ. Among the timelines with that number, an ID belongs to the one that started last before the ID.
+
+    Two homes can even announce the same timeline, if a host was renamed or its data directory was copied. The ID then
+    belongs to the home whose ledger covers it. If both do, it belongs to the home that booted last.
     """
 
     def __init__(self) -> None:
@@ -89,7 +99,7 @@ class HomeIndex:
         self._boot_epochs: dict[str, int] = {}
 
     def set(self, name: str, number: int, timelines: Sequence[Timeline], boot_epoch: int = 0) -> None:
-        """Learn or change a home. One without timelines is of the first release, and began with sequence 1."""
+        """Add or update a home. A home without timelines runs the first release and started at sequence number 1."""
         self.remove(name)
         by_number: dict[int, tuple[Timeline, ...]] = {}
         for each in timelines or (Timeline(""),):
@@ -105,7 +115,7 @@ class HomeIndex:
         self._boot_epochs.pop(name, None)
 
     def home_of(self, job_id: int) -> str | None:
-        """Return the home that gave out an id, or would know that nobody did; None if no home has its number."""
+        """Return the home that is authoritative for a job ID, or None if no home has the ID's node number."""
         sequence, number = split_job_id(job_id)
         homes = self._timelines.get(number)
         if not homes:
@@ -125,21 +135,23 @@ def _rate_for(number: int) -> SequenceRate:
 
 
 def unix_s_of(sequence: int, number: int) -> float:
-    """Return when a sequence was made of the time, for a home of this number."""
+    """Return the Unix time that corresponds to a time-based sequence number of the home with this node number."""
     return ZERO_UNIX_S + sequence / _rate_for(number).per_s
 
 
 def sequence_at(unix_s: float, number: int) -> int:
-    """Return the sequence that is made of a moment, for a home of this number: no later timeline begins below it."""
+    """Return the sequence number that corresponds to a Unix time. No timeline that starts later has a lower one."""
     return int((unix_s - ZERO_UNIX_S) * _rate_for(number).per_s)
 
 
 def first_sequence(unix_s: float, number: int, last: int = 0, jitter: float = 0.0) -> int:
-    """Return where a timeline that isn't a home's first begins, for one of this number; ClockUnset.
+    """Return the first sequence number of a new timeline, other than a home's first.
 
-    `last`: the highest sequence of that number that the ledger knows of. If the clock shows less, one of the two was
-    wrong, and what was given out above `last` is not known: then it begins some way above, as far as `chance` (0 to 1)
-    says.
+    `last` is the highest sequence number that the ledger records for this node number. If the clock gives a lower
+    number, the clock is or was wrong, and IDs above `last` may have been issued. The timeline then starts above `last`,
+    at an offset that `jitter` (0 to 1) selects.
+
+    Raises ClockUnset if the clock is wrong by years.
     """
     rate, first = _rate_for(number), sequence_at(unix_s, number)
     if not 0 < first < rate.highest:
@@ -152,29 +164,32 @@ def first_sequence(unix_s: float, number: int, last: int = 0, jitter: float = 0.
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StartEvidence:
-    """What is found when a home's agent starts. Texts say what was seen, for the operator; empty is nothing."""
+    """The evidence, gathered at agent startup, on whether the ledger contains all issued job IDs.
+
+    A text field describes an observation for the operator, and is empty if nothing was observed.
+    """
 
     empty: bool
-    """Its ledger has nothing, not even this node's number."""
+    """The ledger has no rows, not even this node's number."""
     never_started: bool = False
-    """It is known from the node's creation that this is its very first start."""
+    """The record of the node's creation shows that this is its first start."""
     lacks_commits: str = ""
-    """The ledger says itself that it may lack some: it was restored or repaired."""
+    """The ledger is marked as possibly missing commits, because it was restored or repaired."""
     renumbered: bool = False
-    """This node has another number than before, which may have been another node's."""
+    """The node's number has changed, and the new number may have belonged to another node."""
     behind: bool = False
-    """A file beside the ledger knows of a newer job than the ledger does."""
+    """A file next to the ledger records a newer job than the ledger does."""
     copied: str = ""
-    """The files are not those that the last agent wrote."""
+    """The ledger's files are not the ones that the previous agent wrote."""
     left_behind: str = ""
-    """What an earlier ledger's agent left on this host."""
+    """The agent of an earlier ledger left traces on this host."""
     seen_by_peers: str = ""
-    """What other nodes know of an earlier start that this ledger does not know."""
+    """Other nodes have seen an earlier start that this ledger does not record."""
     peers_unavailable: bool = False
-    """There are other nodes, and none of them could tell."""
+    """The cluster has other nodes, but none of them could be queried."""
 
     def new_timeline_reason(self) -> str:
-        """Return why ids may have been given out that this ledger doesn't know; empty when it knows all."""
+        """Return the reason why the ledger may be missing issued job IDs, or "" if it is complete."""
         if self.lacks_commits:
             return self.lacks_commits
         if self.seen_by_peers:

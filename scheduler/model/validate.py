@@ -1,7 +1,7 @@
-"""Validates a job's spec, with the same result for submission, dry runs and admission.
+"""Validate job specs, with the same rules for submission, dry runs and admission.
 
-Raises InvalidSpec, naming the field, its value and what would be right. Whether it fits anywhere is no question here:
-more memory than any node has is accepted, waits, and is explained.
+Validation raises InvalidSpec with the field, its value and the valid values. It does not check whether the job fits on
+any node. A job that requests more memory than any node has is accepted, and stays pending with that reason.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ from scheduler.model.spec.part import require as _require
 
 MEMORY_BYTES_MIN = 1 << 20
 SPEC_BYTES_MAX = 65_536
-"""The most bytes of an encoded spec, which is sent with every admission. A message between nodes holds many."""
+"""The maximum size of an encoded spec.
+
+The spec is sent with every admission request, and one message holds many requests.
+"""
 AMOUNT_MAX = 1 << 60
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 NAME_EXPECTED = "1 to 63 letters, digits, '.', '_' or '-', starting with a letter or digit"
@@ -43,10 +46,10 @@ _LABEL = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/-]{0,62}")
 
 
 def validate(spec: JobSpec, known: JobSpec | None = None) -> int:
-    """Return the spec's encoded size, or raise InvalidSpec if it can't be taken.
+    """Validate a spec and return its encoded size. Raises InvalidSpec if the spec is invalid.
 
-    `known`: one that can. If the spec differs from it only in name, command and environment, as most in a list of jobs
-    do, only these are checked.
+    `known` is a spec that has already passed validation. If `spec` differs from it only in name, command and
+    environment, only those fields are checked. That is the case for most jobs in a bulk submission.
     """
     _require(_NAME.fullmatch(spec.name), "name", spec.name, NAME_EXPECTED)
     _check_command(spec)
@@ -120,7 +123,7 @@ def _check_reuse(spec: JobSpec) -> None:
 
 
 def _check_parts(spec: JobSpec) -> None:
-    """Parts at their defaults are not checked, which are most parts of most jobs."""
+    """Validate the parts that differ from their defaults. Most parts of most jobs are at their defaults."""
     plain = _PLAIN
     if spec.limits != plain.limits:
         limits.check(spec.limits)
@@ -261,7 +264,8 @@ def _check_life(spec: JobSpec) -> None:
     )
     _require(not (spec.life.systemd and spec.has_init), "life.systemd", True, expected)
     warn_s, limit_s = spec.life.warn_s, spec.time_limit_s
-    # As in Slurm, a script's warning comes at once where its limit is shorter, and never where it has none.
+    # As in Slurm, a script is signaled immediately if its time limit is shorter than `warn_s`, and never if it has no
+    # limit.
     in_time = not warn_s or spec.script is not None or (limit_s is not None and warn_s < limit_s)
     _require(in_time, "life.warn_s", warn_s, "The job must have a time limit that is longer than this warning time.")
 

@@ -1,17 +1,19 @@
-"""Predicts how much CPU a node's tasks will want together at worst, from how they and similar tasks behaved.
+"""Predict the peak CPU demand of a node's tasks from their history and that of similar tasks.
 
-Tasks use a tenth of what they ask for, but not always and not all alike. So a task's use is taken as its level, in
-cores, times how busy everybody is; and a few things are learnt:
+Tasks typically use a tenth of their request, but usage varies over time and between tasks. The model treats a task's
+usage as its *level* in cores, multiplied by a node-wide *busy factor*. It learns:
 
-- the level of each task, and of its relatives (`relatives.py`), here and on other nodes: a newcomer's is like theirs;
-- how busy everybody is by the hour of the day: what all do at noon they do again tomorrow;
-- how soon tasks leave: whoever is still here at noon will want what noon wants;
-- by how much the node needed more than that in the worst moments of the last days, and how far such moments spread:
-  bursts of all at once are rare, and the next may be worse than any before;
-- a margin for chance, widened whenever more was wanted than there is, and narrowed slowly else: so it ends where the
-  share of time with too little is the accepted risk.
+- The level of each task and of its relatives (see `relatives.py`), locally and from other nodes. A new task starts with
+  its relatives' level.
+- The busy factor for each hour of the day, because daily patterns repeat.
+- The departure rate of tasks, because only tasks that still run at a busy hour add to that hour's demand.
+- How far the worst steps of recent days exceeded the prediction, and their spread. Simultaneous bursts are rare, and
+  the next may exceed any seen so far.
+- A safety margin, which widens whenever demand exceeds capacity and otherwise narrows slowly. It converges to the point
+  where the fraction of overloaded time equals the accepted risk.
 
-Pure arithmetic over samples of equal length; knows no node, ledger or clock. Everything it remembers has a bound.
+This module is pure arithmetic on steps of equal length, with no access to the node, the ledger or a clock. All of its
+state is bounded.
 """
 
 from __future__ import annotations
@@ -29,28 +31,31 @@ STEPS_PER_HOUR = 12
 HOURS = 24
 STEPS_PER_DAY = STEPS_PER_HOUR * HOURS
 DEPARTURE_DISCOUNT = 0.6
-"""The part of the usual departures that is counted on, because the tasks that stay may be the ones that want most."""
+"""Fraction of the usual departures that the model relies on, because the remaining tasks may be the heaviest."""
 PEAKS_MAX = 2 * STEPS_PER_DAY
 TAIL_FRACTION = 0.02
-"""How many of the remembered moments count as the worst, from which rarer ones are estimated."""
+"""Fraction of the recorded steps that form the tail from which rarer peaks are extrapolated."""
 MARGIN_MIN, MARGIN_MAX = -3.0, 5.0
 MARGIN_STEP = 2.0
-"""How much a step with too little CPU widens the margin."""
+"""Amount by which an overloaded step widens the margin."""
 LEVEL_ANCHORING = 0.1
-"""How strongly levels are tied to a day's mean. Otherwise tasks that all grow would seem ever smaller and busier."""
+"""How strongly levels are anchored to the daily mean.
+
+Without it, growth of all tasks would appear as ever lower levels and an ever higher busy factor.
+"""
 EXCESS_PERSISTENCE = 0.4
-"""The part of the present demand beyond the expected that will last."""
+"""Fraction of the current excess over the predicted demand that is assumed to persist."""
 FIRST_RATIO, LATER_RATIO = 2.0, 10.0
-"""The most that is promised at first, and after nearly a whole day. Later only experience counts."""
+"""Maximum overcommit ratio at the start and near the end of the first day. After that only observations count."""
 UNSEEN_HOUR = 1.6
-"""How much busier than the busiest known hour an unknown one may be."""
+"""Assumed busy factor of an unobserved hour, relative to the busiest observed hour."""
 SHARE_MIN = 0.001
 BORROWED_DAYS = 0.5
-"""The weight of a day known from other nodes, compared with a day of this node's own."""
+"""Weight of a daily profile from other nodes, relative to one day of local observations."""
 
 
 class Sample(NamedTuple):
-    """What a task asked for and what it used of that since the last sample, in cores."""
+    """A task's CPU request and its usage within that request since the last sample, in cores."""
 
     task: Hashable
     relatives: Relatives
@@ -59,17 +64,20 @@ class Sample(NamedTuple):
 
 
 class DailyProfile(msgspec.Struct, frozen=True, array_like=True):
-    """What a node knows of all its tasks together: their use by request, and by the hour how busy they are beside the
-    mean of a day; how their use varies; by how much they pass the expected at worst."""
+    """The daily CPU profile of all tasks on a node."""
 
     share: float
+    """Mean usage as a fraction of the requests."""
     hours: tuple[float, ...]
+    """The busy factor of each hour, relative to the daily mean."""
     variance: float
+    """The variance of a task's usage relative to its request."""
     worst: float
+    """The worst-case ratio of actual to predicted demand."""
 
 
 class HourlyLoad:
-    """How busy everybody was in this hour of the last days."""
+    """The mean busy factor for one hour of the day over the last few days."""
 
     __slots__ = ("busy", "steps")
 
@@ -82,7 +90,7 @@ class HourlyLoad:
 
 
 class Load(NamedTuple):
-    """What one task, or several together, add to the peak."""
+    """The contribution of one task, or of a group of tasks, to the peak."""
 
     level: float = 0.0
     squares: float = 0.0
@@ -90,7 +98,10 @@ class Load(NamedTuple):
 
 
 class PeakEstimator:
-    """Estimates one node's peak of CPU. `risk`: the accepted share of time in which more is wanted than there is."""
+    """Estimates the peak CPU demand of one node.
+
+    `risk` is the accepted fraction of time in which demand exceeds capacity.
+    """
 
     def __init__(self, risk: float) -> None:
         self.risk = risk
@@ -98,25 +109,27 @@ class PeakEstimator:
         self.steps = 0
         self.borrowed_days = 0.0
         self.share = 0.0
-        """The share of their requests that tasks use on average over a day."""
+        """The fraction of their requests that tasks use, averaged over a day."""
         self.usual_busy = 1.0
-        """How busy everybody is on that mean, as levels count it: they know how tasks compare, and not how much a day
-        has of them."""
+        """The daily mean of the busy factor.
+
+        It sets the scale of the levels, which only compare tasks with each other.
+        """
         self.variance = 0.0
         self.departure_rate = 0.0
-        """Which share of the tasks leaves in a step."""
+        """The fraction of tasks that exit per step."""
         self.margin = 0.0
         self.hours = [HourlyLoad() for _ in range(HOURS)]
         self.peaks: list[float] = []
-        """By how much more was wanted than the hour lets expect, step by step."""
+        """For each recent step, the ratio of actual demand to the demand predicted for its hour."""
         self.busiest = 1.0
-        """How busy all that are here now may be at worst, as long as they stay, beside the mean of a day."""
+        """The worst-case busy factor of the current tasks over their remaining life, relative to the daily mean."""
         self.excess_cores = 0.0
-        """What is wanted now beyond the expected, as far as it will last."""
+        """The part of the current excess demand that is expected to persist, in cores."""
 
     @property
     def days_known(self) -> float:
-        """For how long it has seen tasks, or others have for it."""
+        """The number of days of observations, including the credit for a profile from other nodes."""
         return self.steps / STEPS_PER_DAY + self.borrowed_days
 
     def initialize_from(self, profile: DailyProfile) -> None:
@@ -126,16 +139,17 @@ class PeakEstimator:
         self.busiest = max(profile.hours) * profile.worst
 
     def daily_profile(self) -> DailyProfile:
-        """Return what others may begin with."""
+        """Return the daily profile, with which other nodes can initialize their estimators."""
         busy = tuple(self._busy(hour) / self.usual_busy for hour in range(HOURS))
         return DailyProfile(self.share, busy, self.variance, self._tail_ratio())
 
     def learn(
         self, step_number: int, samples: Sequence[Sample], available: float, overload_fraction: float | None = None
     ) -> None:
-        """Take one step's samples. `moment`: the step's number, counted from a midnight.
+        """Update the model with the samples of one step.
 
-        `over`: in which share of the step more was wanted than there is, where that is known better.
+        `step_number` is counted from a midnight. `overload_fraction` is the fraction of the step in which demand
+        exceeded capacity, if the caller measured it more precisely.
         """
         total, requested = sum(each.used for each in samples), sum(each.request for each in samples)
         if not self.share and requested:
@@ -160,7 +174,7 @@ class PeakEstimator:
         return Load(self.level(task, relatives, request), request * request, request)
 
     def peak_of(self, load: Load) -> float:
-        """Return how many cores tasks with this load in sum will want together at worst."""
+        """Return the worst-case demand, in cores, of tasks whose combined load is `load`."""
         if not self.days_known:
             return load.requested
         estimate = load.level * self.busiest + self.margin * sqrt(load.squares * self.variance / 2) + self.excess_cores
@@ -170,10 +184,10 @@ class PeakEstimator:
         return min(load.requested, max(0.0, estimate))
 
     def level(self, task: Hashable, relatives: Relatives, request: float) -> float:
-        """Return how much a task uses on average over a day. An unknown task is taken for an average one."""
+        """Return a task's mean daily usage in cores. An unknown task is assumed to be average."""
         return min(request, self.levels.level(task, relatives, request * self.share, self.usual_busy))
 
-    # --- inside
+    # --- Internals
 
     def _learn_departure_rate(self, samples: Sequence[Sample]) -> None:
         before = self.levels.tasks
@@ -201,12 +215,15 @@ class PeakEstimator:
         self.levels.learn([(each.task, each.relatives, each.used) for each, _ in requesting], anchored_busy)
 
     def _mean_busy(self) -> float:
-        """The mean over the hours seen so far: 1, apart from what the levels have not learnt yet."""
+        """Return the mean busy factor of the observed hours. It approaches 1 as the levels converge."""
         seen = [(each.busy, min(each.steps, STEPS_PER_HOUR)) for each in self.hours]
         return sum(busy * steps for busy, steps in seen) / sum(steps for _, steps in seen) or 1.0
 
     def _busy(self, hour: int) -> float:
-        """How busy all tasks are around this hour; for an hour never seen, more than in any known one."""
+        """Return the smoothed busy factor around `hour`.
+
+        An unobserved hour is assumed to be busier than any observed one.
+        """
         known = [self.hours[(hour + near) % HOURS] for near in (-2, -1, 0, 1, 2)]
         steps = sum(min(each.steps, STEPS_PER_HOUR) for each in known)
         if self.hours[hour % HOURS].steps and steps:
@@ -215,10 +232,10 @@ class PeakEstimator:
         return max(each.busy for each in self.hours) * unseen
 
     def _tail_ratio(self) -> float:
-        """What will be wanted beyond the expected in moments as rare as the accepted risk.
+        """Return the ratio of actual to predicted demand that is exceeded only with the accepted risk.
 
-        Whether they are chance or bursts: the mean of the worst that were seen, and how far these spread, tell how high
-        rarer ones come.
+        The ratio is extrapolated from the mean and spread of the worst observed steps, whether they came from noise or
+        bursts.
         """
         if not self.peaks:
             return 1.0

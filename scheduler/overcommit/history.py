@@ -1,7 +1,8 @@
-"""Encodes what a node has learnt of its tasks: all of it for its own ledger, and a digest for other nodes.
+"""Serialize a node's learned usage model: in full for its ledger, and as a digest for other nodes.
 
-The digest says how all tasks together behave, and what those relatives use that ran here last. A node that is new
-begins with it, and nobody has to wait for a task to know it. Both are small, and grow by fields at their end.
+The digest contains the node's daily profile and the usage of the groups of relatives that ran here most recently. New
+nodes start from it, and other nodes can predict a task's usage without having run it. Both formats are small, and are
+extended only by appending fields.
 """
 
 from __future__ import annotations
@@ -22,13 +23,13 @@ GOSSIP_KEY = "use"
 DIGEST_BYTES_MAX = 640
 DIGEST_RELATIVES_MAX = 32
 DIGEST_STEPS_MIN = 12.0
-"""Relatives that were seen for less than an hour are left out of the digest."""
+"""Relatives that were observed for less than an hour are omitted from the digest."""
 PROFILES_MAX = 32
 _MIB = 1 << 20
 
 
 class Relative(msgspec.Struct, frozen=True, array_like=True):
-    """What one of these tasks uses: its CPU on the mean of a day, and its peak of memory (0: not known)."""
+    """The typical usage of one task in a group of relatives: mean daily CPU and peak memory (0 if unknown)."""
 
     name: int
     cpu_milli: int
@@ -36,7 +37,7 @@ class Relative(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Digest(msgspec.Struct, frozen=True, array_like=True):
-    """What a node gossips: a Day in thousandths, and some relatives."""
+    """The gossiped summary of a node's model: its `DailyProfile` in thousandths, and some groups of relatives."""
 
     share: int
     hours: tuple[int, ...]
@@ -61,7 +62,7 @@ class _Relative(msgspec.Struct, frozen=True, array_like=True):
 
 
 class History(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a restarted agent goes on with."""
+    """The persisted usage model, which a restarted agent continues from."""
 
     steps: int
     lent_days: float
@@ -86,7 +87,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def encode_history(node: NodeOvercommit) -> bytes:
-    """Return all that a node has learnt; keys of tasks as text."""
+    """Serialize a node's whole usage model. Task keys are converted to strings."""
     cpu, memory = node.cpu, node.memory
     tasks = (
         _Task(str(key), level.used, level.busy, _growth(memory.tasks.get(key, Growth())), node.peak_cores.get(key, 0.0))
@@ -118,7 +119,7 @@ def encode_history(node: NodeOvercommit) -> bytes:
 
 
 def restore_history(node: NodeOvercommit, value: bytes) -> None:
-    """Go on with what `encode_history` returned; msgspec.DecodeError."""
+    """Load the output of `encode_history` into `node`. Raises msgspec.DecodeError if it is malformed."""
     history, cpu, memory = _decode_history(value), node.cpu, node.memory
     cpu.steps, cpu.borrowed_days, cpu.share, cpu.variance = (
         history.steps,
@@ -152,8 +153,10 @@ def _high(high: GroupPeak) -> tuple[float, int]:
 
 
 def encode_digest(node: NodeOvercommit) -> bytes | None:
-    """Return the digest for other nodes, with as many relatives as have room, the newest first; None while no task here
-    has worked."""
+    """Return the digest for other nodes, or None if no task has used CPU here yet.
+
+    It includes as many groups of relatives as fit, the most recent first.
+    """
     day, levels, memory = node.cpu.daily_profile(), node.cpu.levels.relatives, node.memory.relatives
     hours = tuple(round(busy * 1000) for busy in day.hours)
     if not any(hours):
@@ -178,7 +181,7 @@ def encode_digest(node: NodeOvercommit) -> bytes | None:
 
 
 def decode_digest(value: bytes) -> Digest:
-    """Read what another node says; BadMessage."""
+    """Decode another node's digest. Raises BadMessage if it is malformed."""
     if len(value) > DIGEST_BYTES_MAX:
         raise BadMessage(f"The usage digest is {len(value)} bytes, which exceeds the limit of {DIGEST_BYTES_MAX}.")
     try:
@@ -191,13 +194,13 @@ def decode_digest(value: bytes) -> Digest:
 
 
 class PeerProfiles:
-    """The newest days of other nodes, for a bounded number of nodes."""
+    """The most recent daily profiles received from other nodes, up to a fixed number."""
 
     def __init__(self) -> None:
         self._profiles: deque[DailyProfile] = deque(maxlen=PROFILES_MAX)
 
     def merge(self, node: NodeOvercommit, digest: Digest) -> None:
-        """Have a node take what another says."""
+        """Merge another node's digest into the local model `node`."""
         node.cpu.levels.merge_peer_levels({each.name: each.cpu_milli / 1000 for each in digest.relatives})
         node.memory.merge_peer_peaks(
             {each.name: each.memory_mib * _MIB for each in digest.relatives if each.memory_mib}
@@ -213,13 +216,13 @@ class PeerProfiles:
         self.seed(node)
 
     def seed(self, node: NodeOvercommit) -> None:
-        """Have a node that knows nothing yet begin with others' mean day."""
+        """Initialize a model that has no observations yet with the mean profile of the other nodes."""
         if self._profiles and not node.cpu.steps:
             node.cpu.initialize_from(mean_profile(self._profiles))
 
 
 def mean_profile(days: Iterable[DailyProfile]) -> DailyProfile:
-    """Return the mean of several nodes' days, and the worst of their worst."""
+    """Return the mean of several daily profiles, with the highest of their worst-case ratios."""
     profiles = list(days)
     return DailyProfile(
         fmean(day.share for day in profiles),

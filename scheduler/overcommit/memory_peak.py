@@ -1,9 +1,12 @@
-"""Predicts how much memory a node's tasks will take at worst, from their own peaks and those of similar tasks.
+"""Predict the peak memory use of a node's tasks from their own peaks and those of similar tasks.
 
-More careful than for CPU, because tasks are killed when memory runs out: each task counts with its peak, not its mean,
-and all peaks are assumed to come together. A task of which little is known is taken for one like those that were here,
-with a wide margin for chance; until enough were seen it counts with all that it asks for. What the kernel can take back
-at any time (pages of files) is not part of a task's memory here. Pure arithmetic in bytes.
+The model is more conservative than the one for CPU, because tasks are killed when memory runs out. Each task counts
+with its peak instead of its mean, and all peaks are assumed to coincide. A task with little history is assumed to
+resemble earlier tasks on this node, with a wide safety margin. Until enough tasks have been observed, it counts with
+its full request.
+
+Memory that the kernel can reclaim at any time (the page cache) is not counted. This module is pure arithmetic, in
+bytes.
 """
 
 from __future__ import annotations
@@ -16,36 +19,36 @@ from scheduler.overcommit.relatives import PEER_RELATIVES_MAX, RELATIVES_MAX, Re
 
 STEPS_PER_HOUR = 12
 KNOWN_STEPS = 24 * STEPS_PER_HOUR
-"""After this many steps of a task, or of several relatives together, its peak counts as known."""
+"""Number of steps after which a peak is trusted. The steps of several relatives add up."""
 HEADROOM = 1.1
 HOURS_AHEAD = 4
-"""How many hours a growing task is expected to go on growing."""
+"""Number of hours for which a growing task is assumed to continue growing."""
 PEAK_DECAY = 1 - 1 / (7 * KNOWN_STEPS)
-"""A peak that never comes again is forgotten in weeks."""
+"""Decay per step of a group's peak. A peak that never recurs fades within weeks."""
 ENDED_MAX = 512
 SAMPLES_MIN = 30
-"""So many tasks have to be known before others are taken to be like them."""
+"""Number of observed tasks that are needed before their statistics are applied to unknown tasks."""
 SAFETY_SIGMAS = 3.0
-"""How many standard deviations of the uncertainty are kept free."""
+"""The safety margin, in standard deviations of the prediction error."""
 MARGIN_STEP, MARGIN_MAX, MARGIN_DECAY = 0.2, 2.0, 1 - 1 / KNOWN_STEPS
 
 
 class PeakPrediction(NamedTuple):
-    """The expected peak of one task, and the square of its possible error."""
+    """The predicted peak of one task, and the variance of that prediction."""
 
     peak: float
     variance: float = 0.0
 
 
 class Peak(NamedTuple):
-    """How high a task came, and what it asked for."""
+    """A task's peak memory use and its request."""
 
     peak: float
     request: float
 
 
 class Growth:
-    """The peak of one task: now, and an hour ago."""
+    """The peak memory use of one task, now and about an hour ago."""
 
     __slots__ = ("before", "peak", "request", "steps")
 
@@ -61,12 +64,12 @@ class Growth:
 
     @property
     def projected_peak(self) -> float:
-        """What it will have reached in some hours, if it goes on like that."""
+        """The peak that the task will reach in a few hours at its current growth rate."""
         return self.peak * HEADROOM + HOURS_AHEAD * max(0.0, self.peak - self.before)
 
 
 class GroupPeak:
-    """The highest peak of a task among relatives, and how many steps of their lives were seen."""
+    """The highest peak within a group of relatives, and the number of task steps observed."""
 
     __slots__ = ("peak", "steps")
 
@@ -74,24 +77,29 @@ class GroupPeak:
         self.peak, self.steps = peak, steps
 
     def add(self, peak: float, tasks: int) -> None:
-        """Take in a step of several tasks, the highest of which is at `peak`."""
+        """Record one step of `tasks` tasks, whose highest peak is `peak`."""
         self.peak = max(self.peak * PEAK_DECAY, peak)
         self.steps = min(self.steps + tasks, 4 * KNOWN_STEPS)
 
 
 class MemoryEstimator:
+    """Predicts the peak memory use of the tasks on one node."""
+
     def __init__(self) -> None:
         self.tasks: dict[Hashable, Growth] = {}
         self.relatives: OrderedDict[int, GroupPeak] = OrderedDict()
         self.peer_peaks: OrderedDict[int, float] = OrderedDict()
-        """Relatives' peaks as other nodes know them."""
+        """The peaks of groups of relatives, as reported by other nodes."""
         self.ended: deque[Peak] = deque(maxlen=ENDED_MAX)
         self.share, self.variance = 1.0, 0.0
-        """What all tasks reach of what they ask for, and how that varies."""
+        """The mean peak of all tasks as a fraction of their requests, and its variance."""
         self.margin = 1.0
 
     def learn(self, used: Iterable[tuple[Hashable, Relatives, float, float]], *, overloaded: bool) -> None:
-        """Take what each live task had at most in one step, and asked for. `over`: more was wanted than there is."""
+        """Update the model with each live task's peak and request in one step.
+
+        `overloaded` means that the total usage exceeded the node's memory.
+        """
         self.margin = min(MARGIN_MAX, self.margin + MARGIN_STEP) if overloaded else 1 + (self.margin - 1) * MARGIN_DECAY
         live, peaks = dict[Hashable, Growth](), dict[int, list[float]]()
         for task, relatives, amount, request in used:
@@ -112,7 +120,7 @@ class MemoryEstimator:
             lru_put(self.peer_peaks, name, max(peak, self.peer_peaks.get(name, 0.0) * PEAK_DECAY), PEER_RELATIVES_MAX)
 
     def predict(self, task: Hashable, relatives: Relatives, request: float, limit: float) -> PeakPrediction:
-        """Return how much a task will take at worst; `most` is what its limit lets it have."""
+        """Return a task's predicted peak, which is at most its memory limit `limit`."""
         peak, uncertainty = request * self.share, 1.0
         for name in relatives[:1]:
             if name in self.peer_peaks:
@@ -128,7 +136,7 @@ class MemoryEstimator:
         return PeakPrediction(min(limit, peak * self.margin), uncertainty * request * request * self.variance)
 
     def _update_statistics(self, peaks: list[Peak]) -> None:
-        """How high do tasks come? Large ones count for more, as they do in the sum."""
+        """Estimate the ratio of peak to request and its variance. Large tasks weigh more, as they do in the total."""
         if len(peaks) < SAMPLES_MIN:
             return
         self.share = min(1.0, sum(each.peak for each in peaks) / sum(each.request for each in peaks))
@@ -137,5 +145,5 @@ class MemoryEstimator:
 
 
 def _representative_peaks(tasks: Iterable[Growth]) -> list[Peak]:
-    """Those that lived long enough to tell something."""
+    """Return the peaks of the tasks that have run long enough to be representative."""
     return [Peak(each.peak, each.request) for each in tasks if each.steps >= STEPS_PER_HOUR and each.request]

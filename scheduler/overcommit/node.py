@@ -1,12 +1,13 @@
-"""How much one node may promise to tasks: by fixed ratios, or by what it has learnt of its tasks.
+"""Compute how much one node may commit to tasks, from fixed ratios or from learned usage.
 
-With a fixed ratio, `permitted` is that many times what is allocatable. What is learnt instead is the peak of all that
-runs here (`cpu_peak.py`, `memory_peak.py`); what that leaves may still be promised, so a task that comes needs room for
-all it asks for, and then counts with what it is expected to want. The same code in agents and in simulations.
+With a fixed ratio, the permitted amount is that multiple of the allocatable capacity. With learning, the node predicts
+the combined peak of its tasks (see `cpu_peak.py` and `memory_peak.py`), and the capacity above that peak can still be
+committed. A new task must therefore fit with its full request, and afterwards counts with its predicted usage.
 
-Of memory never more is promised than could be caught if all tasks took what they asked for: by what their limits keep
-them from, by swap, and by what the operator takes on himself (`memory_permille_max`). May not know messages, ledgers or
-clocks.
+Memory is never committed beyond the amount that can be absorbed if every task uses its full request. That amount comes
+from limits that are below requests, from swap, and from the risk that the operator accepts (`memory_permille_max`).
+
+Agents and simulations share this code. It has no access to messages, the ledger or clocks.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ from scheduler.overcommit.relatives import Relatives, relatives_of
 
 @dataclass(frozen=True, slots=True)
 class OvercommitPolicy:
-    """What an operator permits, per 1000 allocatable. A ratio of None is learnt, within its bound."""
+    """The overcommit ratios that the operator allows, in thousandths of the allocatable capacity.
+
+    A ratio of None is learned, up to the corresponding maximum.
+    """
 
     cpu_permille: int | None = 1000
     memory_permille: int | None = 1000
@@ -37,7 +41,7 @@ class OvercommitPolicy:
 
 
 class Claim(NamedTuple):
-    """What a task asked for, and what its memory's limit is. `guaranteed`: nothing of it may be promised to others."""
+    """A task's request and memory limit. If `guaranteed` is true, no part of the request is overcommitted."""
 
     request: Resources
     memory_limit_bytes: int = 0
@@ -46,17 +50,17 @@ class Claim(NamedTuple):
 
     @property
     def max_bytes(self) -> int:
-        """What it can take at all."""
+        """The maximum memory that the task can use."""
         return self.memory_limit_bytes or self.request.memory_bytes
 
     @property
     def entitled_bytes(self) -> int:
-        """What it may take without doing wrong."""
+        """The memory that the task can use without exceeding its request or its limit."""
         return min(self.request.memory_bytes, self.max_bytes)
 
 
 class Use(NamedTuple):
-    """What a task wanted of a core, and what it had of memory that can't be taken back at once."""
+    """A task's CPU demand in cores and its non-reclaimable memory."""
 
     cores: float
     memory_bytes: float
@@ -67,7 +71,7 @@ def claim_of(owner: str, spec: JobSpec) -> Claim:
 
 
 class _Prediction(NamedTuple):
-    """What is expected of one task, or of all together: first as in Load; `own_milli`: CPU that is guaranteed."""
+    """The predicted usage of one task or of all tasks. The first three fields match `Load`."""
 
     level: float = 0.0
     squares: float = 0.0
@@ -81,42 +85,42 @@ class _Prediction(NamedTuple):
         return _Prediction(*map(add, self, other))
 
     def minus(self, other: _Prediction) -> _Prediction:
-        """Return it without a part; rounded, a difference may come to lie below 0."""
+        """Subtract `other`, clamping at 0 because rounding can make a difference negative."""
         return _Prediction(*(max(0, each) for each in map(sub, self, other)))
 
 
 class NodeOvercommit:
-    """For one node. `swap_bytes`: how much memory can be swapped out there."""
+    """The overcommit state of one node. `swap_bytes` is the amount of memory that the node can swap out."""
 
     def __init__(self, policy: OvercommitPolicy) -> None:
         self.policy = policy
         self.cpu = PeakEstimator(policy.risk)
         self.memory = MemoryEstimator()
         self.peak_cores: dict[Hashable, float] = {}
-        """The most cores that each task used in a step of the last weeks."""
+        """Each task's highest CPU use in any step of the last few weeks, in cores."""
         self.swap_bytes = 0
         self.halted = False
-        """Whether nothing more is to be promised for now, as something is short."""
+        """Whether further commitments are suspended because CPU or memory is under pressure."""
         self._claims: dict[Hashable, Claim] = {}
         self._parts: dict[Hashable, _Prediction] = {}
         self._total = _Prediction()
 
     @property
     def is_learning(self) -> bool:
-        """Whether anything permitted here is learnt."""
+        """Whether the CPU or memory ratio is learned."""
         return self.policy.cpu_permille is None or self.policy.memory_permille is None
 
-    # --- what runs here
+    # --- Tasks on this node
 
     def reserve(self, key: Hashable, claim: Claim) -> None:
-        """A task comes, or asks for something else from now on."""
+        """Add a task, or replace its claim."""
         self.release(key)
         self._claims[key] = claim
         self._parts[key] = self._predict(key, claim)
         self._total = self._total.plus(self._parts[key])
 
     def change(self, key: Hashable, request: Resources, claim: Claim | None = None) -> None:
-        """A task asks for another amount; with `claim`, it has other limits too."""
+        """Change a task's request. If `claim` is given, its limits change too."""
         self.reserve(key, (claim or self._claims[key])._replace(request=request))
 
     def release(self, key: Hashable) -> None:
@@ -124,14 +128,14 @@ class NodeOvercommit:
             self._total = self._total.minus(self._parts.pop(key))
 
     def requested_milli(self, key: Hashable) -> int:
-        """Return the CPU that a task asked for; 0 for one that is gone."""
+        """Return a task's CPU request in millicores, or 0 if the task is gone."""
         claim = self._claims.get(key)
         return claim.request.cpu_milli if claim is not None else 0
 
     def learn(
         self, step_number: int, uses: Mapping[Any, Use], allocatable: Resources, overload_fraction: float | None = None
     ) -> None:
-        """Take what the tasks used in a step; see PeakEstimator.learn."""
+        """Update the models with the tasks' usage in one step. See `PeakEstimator.learn`."""
         seen = [(key, claim, uses[key]) for key, claim in self._claims.items() if key in uses]
         samples = [
             Sample(key, claim.relatives, requested_cores, min(requested_cores, use.cores))
@@ -149,10 +153,10 @@ class NodeOvercommit:
         )
         self._recompute()
 
-    # --- what may be promised
+    # --- Permitted capacity
 
     def peak(self) -> Resources:
-        """Return what all tasks here will want together at worst."""
+        """Return the predicted worst-case demand of all tasks on this node."""
         shared = self.cpu.peak_of(Load(*self._total[:3]))
         memory = self._total.memory_bytes + SAFETY_SIGMAS * sqrt(self._total.memory_variance)
         return Resources(self._total.guaranteed_milli + round(shared * 1000), round(memory))
@@ -171,7 +175,7 @@ class NodeOvercommit:
         )
 
     def permille(self, allocatable: Resources, committed: Resources) -> tuple[int, int]:
-        """Return the same as ratios for CPU and memory, as reports carry it."""
+        """Return the permitted CPU and memory in thousandths of the allocatable capacity, for reports."""
         policy, permitted = self.policy, self.permitted(allocatable, committed)
         cpu, memory = policy.cpu_permille, policy.memory_permille
         if cpu is None:
@@ -181,7 +185,7 @@ class NodeOvercommit:
         return cpu, memory
 
     def freed_by(self, amount: Resources, committed: Resources) -> Resources:
-        """Return how much more may be promised once tasks that asked for `amount` are gone."""
+        """Return the capacity that can be committed again once tasks with total request `amount` have exited."""
         if not self.is_learning:
             return amount
         peak, policy = self.peak(), self.policy
@@ -192,7 +196,7 @@ class NodeOvercommit:
             memory = memory * min(peak.memory_bytes, committed.memory_bytes) // committed.memory_bytes
         return Resources(cpu, memory, amount.extra)
 
-    # --- inside
+    # --- Internals
 
     def _permitted_cpu(self, allocatable: int, committed: int, peak: int) -> int:
         permille = self.policy.cpu_permille

@@ -1,8 +1,9 @@
-"""Finds similar tasks to predict a task's load by: those of the same owner and name, then those of the same image.
+"""Predict a task's load from its *relatives*: tasks with the same owner and name, then tasks with the same image.
 
-A level is what a task uses when everybody is as busy as on the mean of a day. One that is new is taken to be like its
-nearest relatives, here or elsewhere, until its own past outweighs theirs. Bounded: tasks by those that live, relatives
-by what was used last.
+A task's *level* is its usage when the node is as busy as on the daily average. A new task starts with the level of its
+closest relatives, on this node or on others, until its own history outweighs theirs.
+
+Memory use is bounded. Only live tasks are tracked, and groups of relatives are evicted least recently used first.
 """
 
 from __future__ import annotations
@@ -16,18 +17,18 @@ from scheduler.model.job import JobSpec
 from scheduler.model.site import APPLICATION_VARIABLE
 
 Relatives = tuple[int, ...]
-"""What a task's relatives go by, the nearest first."""
+"""The keys of the groups that a task belongs to, the closest first."""
 RELATIVES_MAX = 512
 PEER_RELATIVES_MAX = 2048
 DECAY = 1 - 1 / 288
-"""How much more a step counts than the one before: after a day a third of its weight is left."""
+"""Decay per step of past samples. About a third of a sample's weight remains after a day."""
 PRIOR_STEPS = 24.0
-"""So many steps of its relatives a new task's own past has to outweigh."""
+"""The weight of the relatives' level, in steps of the task's own history."""
 T = TypeVar("T")
 
 
 def relatives_of(owner: str, spec: JobSpec) -> Relatives:
-    """Return the keys of a task's relatives: numbers, because nodes exchange them and users' names are private."""
+    """Return the keys of a task's groups. They are hashes, because nodes exchange them and user names are private."""
     application = dict(spec.env).get(APPLICATION_VARIABLE, "")
     program = application or spec.image.rpartition("/")[2].partition(":")[0] or "".join(spec.argv[:1])
     return hash_key(f"{owner}/{spec.name}"), hash_key(f"{application and 'site'}:{program}")
@@ -38,7 +39,7 @@ def hash_key(text: str) -> int:
 
 
 class Level:
-    """What was used, by how busy everybody was; recent steps weigh more."""
+    """The exponentially weighted ratio of usage to the node's busy factor."""
 
     __slots__ = ("busy", "used")
 
@@ -50,11 +51,11 @@ class Level:
 
     @property
     def mean(self) -> float:
-        """What was used on the mean of a day; 0 where nothing was seen."""
+        """The mean daily usage, or 0 without observations."""
         return self.used / self.busy if self.busy else 0.0
 
     def towards(self, prior: float) -> float:
-        """Return it, drawn towards `prior` as if that had been seen for some time."""
+        """Return the level, smoothed towards `prior` as if that had been observed for `PRIOR_STEPS` steps."""
         return (self.used + PRIOR_STEPS * prior) / (self.busy + PRIOR_STEPS)
 
 
@@ -65,10 +66,10 @@ class Levels:
         self.tasks: dict[Hashable, Level] = {}
         self.relatives: OrderedDict[int, Level] = OrderedDict()
         self.peer_levels: OrderedDict[int, float] = OrderedDict()
-        """What other nodes say: what is used on the mean of a day."""
+        """The mean daily usage of groups of relatives, as reported by other nodes."""
 
     def level(self, task: Hashable, relatives: Relatives, used: float, busy: float = 1.0) -> float:
-        """Return a task's level. An unknown task's is estimated from its present use and how busy all tasks are."""
+        """Return a task's level. Without history or relatives, it is estimated as `used` divided by `busy`."""
         usual = used / busy
         for name in reversed(relatives):
             if name in self.peer_levels:
@@ -80,7 +81,7 @@ class Levels:
         return usual if task_level is None else task_level.towards(usual)
 
     def learn(self, used: Iterable[tuple[Hashable, Relatives, float]], busy: float) -> None:
-        """Take what each live task used in a step; others are forgotten, but not as relatives."""
+        """Record each live task's usage in one step. Other tasks are dropped, but still count in their groups."""
         live, sums = dict[Hashable, Level](), dict[int, list[float]]()
         for task, relatives, amount in used:
             live[task] = self.tasks.get(task) or Level()
@@ -94,13 +95,13 @@ class Levels:
             lru_put(self.relatives, name, group, RELATIVES_MAX)
 
     def merge_peer_levels(self, levels: Mapping[int, float]) -> None:
-        """Believe what another node says of relatives."""
+        """Store the levels that another node reports for groups of relatives."""
         for name, level in levels.items():
             lru_put(self.peer_levels, name, level, PEER_RELATIVES_MAX)
 
 
 def lru_put(table: OrderedDict[int, T], name: int, value: T, size_max: int) -> None:
-    """Keep a value as the newest; of too many the oldest goes."""
+    """Store a value as the most recent entry, and evict the oldest entry if there are more than `size_max`."""
     table[name] = value
     table.move_to_end(name)
     if len(table) > size_max:

@@ -1,8 +1,11 @@
-"""Chooses the tasks that have to leave a node when its memory is nearly used up.
+"""Choose the task to stop when a node is nearly out of memory.
 
-A task within its request never goes while another one exceeds its own: the first to go is the one furthest above its
-request. If none is above, the node was overcommitted, and the task goes that loses least, lowest tier first. Where the
-kernel is faster, it chooses by the same rule, given to it by `kernel_score`. Pure; agents and simulations choose alike.
+A task within its request is never chosen while another task exceeds its request. The first victim is the task that is
+furthest above its request. If there is none, the node is overcommitted, and the victim is the task in the lowest tier
+that loses the least work.
+
+The kernel's OOM killer may act first. `kernel_score` makes it follow the same rule. This module is pure, so agents and
+simulations make the same choice.
 """
 
 from __future__ import annotations
@@ -11,26 +14,29 @@ from collections.abc import Hashable, Iterable
 from typing import NamedTuple
 
 OOM_SCORE_MAX = 1000
-"""The kernel adds this score, in thousandths of all memory, to a process's size, and kills the one with the highest
-sum.
+"""The scale of the OOM score, which is in thousandths of total memory.
+
+The kernel adds the score to a process's size and kills the process with the highest sum.
 """
 TASK_SCORE_BIAS = 10
-"""How much earlier a task is killed than a program of the host of the same size."""
+"""The score added to tasks, so that they are killed before host processes of the same size."""
 
 
 class EvictionCandidate(NamedTuple):
-    """A task as its node sees it. `excess_bytes`: how far it is above what it asked for; `lost_core_s`: the work that
-    it would have to do again; `movable`: whether it may begin anew elsewhere without having done wrong."""
+    """A task that could be stopped to relieve its node."""
 
     key: Hashable
     excess_bytes: float
+    """The memory that the task uses above its request."""
     tier: int = 0
     lost_core_s: float = 0.0
+    """The work that the task would have to repeat, in core-seconds."""
     movable: bool = True
+    """Whether the task may be restarted elsewhere even though it is within its request."""
 
 
 def choose_victim(candidates: Iterable[EvictionCandidate]) -> EvictionCandidate | None:
-    """Return the task that has to leave, if any may."""
+    """Return the task to stop, or None if no task is eligible."""
     tasks = list(candidates)
     greediest = max(tasks, key=lambda each: each.excess_bytes, default=None)
     if greediest is None or greediest.excess_bytes > 0:
@@ -39,11 +45,14 @@ def choose_victim(candidates: Iterable[EvictionCandidate]) -> EvictionCandidate 
 
 
 def kernel_score(request_bytes: int, offered_bytes: int, *, within_request: bool) -> int:
-    """Return what the kernel is to add for each process of a task (oom_score_adj), of a node that offers so much.
+    """Return the `oom_score_adj` for each process of a task, on a node that offers `offered_bytes`.
 
-    All but what it asked for: so the kernel compares how far tasks are above their requests. `keeps`: it can't be above
-    its own. Then it gets nearly nothing, and goes after all the others, in however many processes these have what they
-    took: what both asked for fits the node together. Never less than 0, which not every agent may set.
+    The score corresponds to all memory except the task's request, so the kernel compares tasks by their excess over
+    their requests.
+
+    `within_request` means that the task cannot exceed its request. It then gets a score near 0 and is killed after all
+    other tasks, however many processes they spread their memory over, because their combined requests fit on the node.
+    The score is never negative, because not every agent has the privilege to set that.
     """
     rest = OOM_SCORE_MAX - OOM_SCORE_MAX * request_bytes // max(1, offered_bytes)
     return max(0, min(rest, TASK_SCORE_BIAS)) if within_request else max(0, min(rest + TASK_SCORE_BIAS, OOM_SCORE_MAX))

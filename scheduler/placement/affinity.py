@@ -1,9 +1,10 @@
-"""Affinity: tags for what runs on a node, and the rules of a spec's `placement` as constraints on them.
+"""Represent the tasks on a node as tags, and a spec's `placement` rules as constraints on those tags.
 
-A job's id, name and labels are published as tags: thirty bits of their hash, each with the number of tasks that have
-it. A node's tags are a label of their own (`RUNS`), so that homes, leader and node judge the rules like any other
-constraint. A report has room for a few tags, those of jobs with a `placement` first. So another node's view may lack
-some, but the node itself checks all of them. Knows no nodes.
+A job's ID, name and labels are each published as a tag, which is a 30-bit hash with a count of tasks. A node's tags
+form the label `RUNNING_TAGS`, so that the home, the leader and the node evaluate affinity like any other constraint.
+
+A report has space for only a few tags, and prefers those of jobs with a `placement`. Other nodes may therefore miss
+some tags, but the executing node checks all of them.
 """
 
 from __future__ import annotations
@@ -18,33 +19,33 @@ from scheduler.model.spec.placement import Placement
 from scheduler.model.task import AllocationId
 
 RUNNING_TAGS = "~runs"
-"""The label; no operator can give a node one of such a name."""
+"""The label that holds a node's tags. Operators cannot create a label with this name."""
 TAGS_MAX = 24
-"""How many tags a report has room for."""
+"""The maximum number of tags in a report."""
 _LETTERS = "abcdefghijklmnopqrstuvwxyz234567"
 _PLAIN = Placement()
 
 
 @lru_cache(maxsize=4096)
 def tag(selector: str) -> str:
-    """Return a word's tag: six letters."""
+    """Return the six-character tag of a selector."""
     bits = int.from_bytes(blake2b(selector.encode(), digest_size=4).digest(), "big")
     return "".join(_LETTERS[bits >> shift & 31] for shift in range(0, 30, 5))
 
 
 def selectors_of(job: int, spec: JobSpec) -> tuple[str, ...]:
-    """Return what a job goes by; none for one that has no id yet."""
+    """Return the selectors that match a job. The ID selector is omitted if the job has no ID yet."""
     selectors = (f"name:{spec.name}", *(f"label:{label}" for label in spec.placement.labels))
     return (f"id:{job}", *selectors) if job else selectors
 
 
 def tags(job: int, spec: JobSpec) -> tuple[str, ...]:
-    """Return what others can test of a job that runs."""
+    """Return the tags of a running job, which the rules of other jobs can refer to."""
     return tuple(dict.fromkeys(map(tag, selectors_of(job, spec))))
 
 
 def affinity_constraints(spec: JobSpec, job: int = 0) -> tuple[Constraint, ...]:
-    """Return a spec's rules on what runs on its node; with `job`, also how many of the job's own tasks may."""
+    """Return a spec's affinity rules as constraints. If `job` is given, include the `per_node` limit."""
     placement = spec.placement
     return tuple(_rules(placement, spec, job)) if placement != _PLAIN else ()
 
@@ -64,8 +65,9 @@ def _rules(placement: Placement, spec: JobSpec, job: int) -> Iterator[Constraint
 
 
 def at_most_constraint(count: int, selector: str, *, counts_self: bool, soft: bool = False) -> Constraint:
-    """Return the rule that at most so many tasks with a tag may already run on the node. `own`: tasks of this job
-    count, too.
+    """Return a constraint that at most `count` tasks matching `selector` already run on the node.
+
+    `counts_self` is true if the job's own tasks match the selector.
     """
     return Constraint(
         RUNNING_TAGS, Operator.AT_MOST, (tag(selector), selector, str(count), *(("own",) if counts_self else ())), soft
@@ -73,12 +75,12 @@ def at_most_constraint(count: int, selector: str, *, counts_self: bool, soft: bo
 
 
 def counts_itself(rule: Constraint) -> bool:
-    """Whether a task that is placed changes the rule for the job's next one."""
+    """Return whether placing a task affects this rule for the job's next task."""
     return rule.operator is Operator.AT_MOST and len(rule.values) > 3
 
 
 def describe_affinity(rule: Constraint) -> str:
-    """Write a rule that a node does not obey."""
+    """Describe an affinity rule that a node violates."""
     selector = rule.values[1]
     if rule.operator is Operator.NEAR:
         return f"not running {selector}, which the job must be near"
@@ -112,7 +114,7 @@ class RunningTags:
         return format_tags(self._named + self._plain)
 
     def for_report(self) -> str:
-        """Return what a report has room for: jobs with a `placement` first, then those that came last."""
+        """Return the tags that fit into a report, preferring jobs with a `placement` and then the most recent jobs."""
         named = list(self._named)[-TAGS_MAX:]
         remaining = TAGS_MAX - len(named)
         plain = list(self._plain)[-remaining:] if remaining else []
@@ -124,7 +126,7 @@ def format_tags(counts: Mapping[str, int]) -> str:
 
 
 def merge_tags(reported: str, in_flight: Mapping[str, int]) -> str:
-    """Return what a node told and what is on its way there."""
+    """Add the tags of placements in flight to the tags that a node reported."""
     if not in_flight:
         return reported
     counts: Counter[str] = Counter()
@@ -136,7 +138,7 @@ def merge_tags(reported: str, in_flight: Mapping[str, int]) -> str:
 
 
 def is_satisfied(rule: Constraint, runs: str, more: int = 0) -> bool:
-    """Whether a node with these tags obeys a rule, with the number of the job's own tasks added."""
+    """Return whether a node with the tags `runs` satisfies a rule after `more` of the job's own tasks are added."""
     count = tag_count(runs, rule.values[0])
     if rule.operator is Operator.NEAR:
         return count > 0
@@ -152,5 +154,5 @@ def tag_count(runs: str, wanted_tag: str) -> int:
 
 
 def tags_in_flight(job: int, spec: JobSpec) -> tuple[str, ...]:
-    """Return the tags worth counting while a task is on its way: those of jobs with a `placement`."""
+    """Return the tags to count while a placement is in flight. Only jobs with a `placement` have any."""
     return tags(job, spec) if spec.placement != _PLAIN else ()

@@ -1,7 +1,8 @@
-"""Places tasks under rules that depend on other tasks (near, apart, spread), and under wishes that may be dropped.
+"""Place tasks under rules that depend on other tasks (near, apart, spread) and under soft preferences.
 
-The engine's indexes know what a node is. What it runs at the moment is tested on each node that the engine proposes.
-Wishes are treated as rules first. When no node meets them all, they are dropped one by one, the last one first.
+The engine's indexes cover only the static properties of nodes. Rules about running tasks are tested on each node that
+the engine proposes. Preferences are first treated as mandatory. If no node satisfies all of them, they are dropped one
+at a time, starting with the last.
 """
 
 from __future__ import annotations
@@ -19,7 +20,9 @@ from scheduler.placement.node import Node
 
 
 class ExcludedNodes:
-    """The nodes that break a rule, or have no room for one task more than those `placed`."""
+    """A lazy set of the nodes that violate a rule, or that lack capacity for another task after those already
+    `placed`.
+    """
 
     def __init__(
         self,
@@ -50,7 +53,7 @@ class ExcludedNodes:
 
 
 def static_constraints(constraints: tuple[Constraint, ...]) -> tuple[Constraint, ...]:
-    """Return the constraints that do not depend on what a node runs."""
+    """Return the mandatory constraints that do not depend on running tasks."""
     return tuple(each for each in constraints if not each.soft and not each.operator.depends_on_tasks)
 
 
@@ -63,13 +66,13 @@ def place_with_affinity(
     seed: int,
     images: tuple[bytes, ...],
 ) -> dict[str, int]:
-    """Choose nodes for up to `count` equal tasks, as Finder.place does, under all kinds of rules."""
+    """Choose nodes for up to `count` identical tasks, like `PlacementEngine.place`, but with all kinds of rules."""
     static = static_constraints(constraints)
     rules = tuple(each for each in constraints if each.operator.depends_on_tasks and not each.soft)
     preferences = [_as_mandatory(each) for each in constraints if each.soft]
     placements: dict[str, int] = {}
     while True:
-        # Where an earlier round placed, nothing fits any more, or no more is allowed.
+        # Nodes that an earlier round used are full or at their limit.
         avoid = frozenset(placements)
         placed = _place_with_rules(engine, nodes, request, (static, (*rules, *preferences)), count, seed, images, avoid)
         placements |= placed
@@ -89,7 +92,7 @@ def _place_with_rules(
     images: tuple[bytes, ...],
     avoid: Container[str],
 ) -> dict[str, int]:
-    """Where tasks count against a rule themselves, each node gets one in a round, and rounds follow while one can."""
+    """Place tasks under a fixed set of rules. If the tasks count against a rule, each round adds one task per node."""
     static, rules = constraints
     if not any(counts_itself(each) for each in rules):
         return engine.place(request, static, count, seed, images, avoid=ExcludedNodes(nodes, request, rules, avoid))

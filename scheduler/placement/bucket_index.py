@@ -1,15 +1,17 @@
-"""An index of nodes in the order a policy prefers, so that the first that fits is found without a look at all.
+"""An index of nodes in a policy's order of preference, which finds the best node that fits without a full scan.
 
-Nodes lie in buckets by what they have free of one resource, eight buckets to a power of two (as the free lists of
-TLSF, Masmano et al., ECRTS 2004), sorted by level: the lower, the more a policy likes them. A bucket that is too small
-for a request is never opened; nor is one that can hold nothing better than what was found, when levels grow with what
-is free. In one bucket the free amounts of one resource are nearly alike, so that levels are nearly in the order of the
-other one, and the first node that fits is a few steps from where a binary search lands.
+Nodes are bucketed by their free amount of one resource, with eight buckets per power of two (like the free lists of
+TLSF, Masmano et al., ECRTS 2004). Each bucket is sorted by *level*, a quantized score in which lower is better. A
+search skips the buckets that are too small for the request. If levels grow with free capacity, it also skips the
+buckets that cannot beat the best node so far. Within a bucket, the free amounts of the indexed resource are nearly
+equal, so the levels roughly follow the other resource. The first node that fits is therefore a few steps from the
+result of a binary search.
 
-Equal levels are near-equals. They lie on a ring by a number each node has for good; a search begins at its seed's place
-on the ring and takes the first that fits (as in consistent hashing, Karger et al. 1997): drawn, yet found in O(log n).
+Nodes with the same level are tied. Each node has a fixed position on a *ring*. A search starts at its seed's position
+on the ring and takes the first node that fits (as in consistent hashing, Karger et al. 1997). This breaks ties
+pseudo-randomly in O(log n).
 
-Owns the order; knows neither nodes nor resources. A place on a bucket is one integer, (level, ring, slot).
+The index identifies a node only by its *slot* number. An entry is one integer that packs (level, ring position, slot).
 """
 
 from __future__ import annotations
@@ -26,11 +28,11 @@ SLOT_MASK, RING_MASK, LOW_MASK = SLOTS_MAX - 1, (1 << RING_BITS) - 1, (1 << LEVE
 NO_RANK = 1 << 256
 
 Scan = Callable[[Sequence[int], int, int], int]
-"""Finds, from an index of these places on and up to a last place, the index of the first whose slot fits; or -1."""
+"""A function (entries, start index, last entry) that returns the index of the first entry whose slot fits, or -1."""
 
 
 def bucket_of(amount: int) -> int:
-    """Return the bucket of a free amount; order is kept."""
+    """Return the bucket of a free amount. The mapping is monotonic."""
     if amount <= 0:
         return 0
     shift = amount.bit_length() - STEP_BITS - 1
@@ -47,13 +49,15 @@ BUCKET_MINIMUMS = tuple(bucket_min(bucket) for bucket in range(BUCKETS))
 
 
 def rank_of(level: int, ring: int, slot: int, seed: int) -> int:
-    """Return how good a place is for a seed, the least best: by level, then by the way on the ring, then by slot."""
+    """Return an entry's rank for a seed, ordered by level, ring distance and slot. The smallest rank is best."""
     return (level << LEVEL_SHIFT) | (((ring - seed) & RING_MASK) << SLOT_BITS) | slot
 
 
 class BucketIndex:
-    """Slots by amount and level. `growth`: how much a level grows at least with a unit of the amount, in fractions of
-    2**FRACTION_BITS; None where levels don't grow with what is free.
+    """An index of slots by free amount and level.
+
+    `growth` is the minimum increase of the level per unit of the amount, as a fixed-point number with `FRACTION_BITS`.
+    It is None if levels do not grow with free capacity.
     """
 
     __slots__ = ("_buckets", "_filled", "_floors", "entries")
@@ -65,7 +69,7 @@ class BucketIndex:
         self.entries: dict[int, tuple[int, int]] = {}
 
     def put(self, slot: int, amount: int, level: int, ring: int) -> None:
-        """File a slot, or file it anew."""
+        """Insert or move a slot."""
         bucket, entry = bucket_of(amount), (level << LEVEL_SHIFT) | (ring << SLOT_BITS) | slot
         old = self.entries.get(slot)
         if old is not None:
@@ -88,16 +92,17 @@ class BucketIndex:
             self._filled &= ~(1 << bucket)
 
     def first(self, amount: int, rest: int, bonus: int, seed: int, scan: Scan) -> int:
-        """Return the slot that a policy likes best of those that fit, -1 when none does.
+        """Return the best slot that fits, or -1 if none does.
 
-        `rest`: the level, in the same fractions, of what else is asked for; `bonus`: the most that a level was lowered.
+        `rest` is the fixed-point level of the request's other dimensions. `bonus` is the maximum by which any level was
+        lowered.
         """
         best = NO_RANK
         lowest = bucket_of(amount)
         filled, floors, buckets = self._filled >> lowest, self._floors, self._buckets
         floor = -NO_RANK
         while filled:
-            # Written out, not over _opened(): this is where most of a decision's time goes.
+            # `_candidate_buckets` is inlined here, because this loop dominates the time of a placement.
             bit = filled & -filled
             filled ^= bit
             bucket = lowest + bit.bit_length() - 1
@@ -111,7 +116,7 @@ class BucketIndex:
         return best & SLOT_MASK if best != NO_RANK else -1
 
     def best_per_bucket(self, amount: int, rest: int, bonus: int, seed: int, scan: Scan, count: int) -> list[int]:
-        """Return the best that fits of each of the first `count` buckets that have one."""
+        """Return the best fitting slot from each of the first `count` buckets that have one."""
         slots: list[int] = []
         for bucket, floor in self._candidate_buckets(amount, rest, bonus):
             best = _best_in_bucket(bucket, floor, seed, scan, NO_RANK)
@@ -122,7 +127,9 @@ class BucketIndex:
         return slots
 
     def _candidate_buckets(self, amount: int, rest: int, bonus: int) -> Iterator[tuple[Sequence[int], int]]:
-        """Yield the buckets that may have enough, smallest first, and a rank that nothing fitting there is below."""
+        """Yield the buckets that may be large enough, smallest first, each with a lower bound on the rank of a fitting
+        entry.
+        """
         lowest = bucket_of(amount)
         filled, floors = self._filled >> lowest, self._floors
         while filled:
@@ -134,13 +141,15 @@ class BucketIndex:
 
 
 def _best_in_bucket(entries: Sequence[int], floor: int, seed: int, scan: Scan, below: int) -> int:
-    """Return the least rank on one bucket of what fits, if it is below (in level at least); else NOTHING."""
+    """Return the best rank among a bucket's fitting entries whose level is at most that of `below`, or NO_RANK."""
     index = scan(entries, bisect_left(entries, floor), below | LOW_MASK)
     return _break_tie(entries, index, seed, scan) if index >= 0 else NO_RANK
 
 
 def _break_tie(entries: Sequence[int], index: int, seed: int, scan: Scan) -> int:
-    """Return the least rank of what fits on the level of the first that does, at `place`."""
+    """Return the best rank among the fitting entries on the same level as the first fitting entry, which is at
+    `index`.
+    """
     first = entries[index]
     level = first >> LEVEL_SHIFT
     if index + 1 < len(entries) and entries[index + 1] >> LEVEL_SHIFT == level:

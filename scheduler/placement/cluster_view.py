@@ -1,8 +1,8 @@
-"""The cluster as one node sees it: members, their newest reports, and claims that no report covers yet.
+"""One node's view of the cluster: the members, their latest reports, and claims that no report covers yet.
 
-Owns which nodes can take tasks and how much each has free, as this node sees it. A claim is capacity that the home or
-the leader plans to use on a node. It counts until it is released, so that capacity in a view some seconds old is not
-promised twice. A stale view costs refusals, never double bookings, because every node decides about its own resources.
+A *claim* is capacity that the local home or leader plans to use on a node. It counts as taken until it is released, so
+that a view that is a few seconds old does not hand out the same capacity twice. A stale view causes refusals but never
+double bookings, because every node decides about its own resources.
 """
 
 from __future__ import annotations
@@ -30,10 +30,13 @@ FEASIBLE_MAX = 10_000
 
 
 class ClusterView:
-    """Nodes by name. `shape` counts changes of what the cluster could ever take (members, capacity, labels),
-    `version` all changes that could make room, `changes` all. `changed` names the nodes of which anything changed since
-    its reader emptied it. `leader` is the live node with the lowest number that others can call: the one that should
-    lead the queue.
+    """The known nodes by name, with placement queries over them.
+
+    - `capacity_version` counts changes of what the cluster could run when empty: members, capacity and labels.
+    - `version` counts changes that could free capacity.
+    - `changes` counts all changes.
+    - `changed` lists the nodes that have changed since its reader last cleared it.
+    - `leader` is the live, callable node with the lowest number, which should be the queue leader.
     """
 
     def __init__(self, me: str, number: int, policy: Policy, near_equal_permille: int) -> None:
@@ -53,13 +56,13 @@ class ClusterView:
         self._feasible_cache: dict[tuple[Resources, tuple[Constraint, ...]], bool] = {}
         self._cache_version = -1
 
-    # --- members
+    # --- Membership
 
     def get(self, name: str) -> Node | None:
         return self._nodes.get(name)
 
     def nodes(self) -> Iterator[Node]:
-        """Yield all nodes ever heard of, in the order they were."""
+        """Yield all known nodes in the order in which they were first seen."""
         yield from self._nodes.values()
 
     def alive(self, name: str) -> bool:
@@ -69,27 +72,27 @@ class ClusterView:
         return self._nodes.get(name, UNKNOWN).membership
 
     def number_of(self, name: str) -> int:
-        """Return a node's number; 0 if it is not known."""
+        """Return a node's number, or 0 if it is unknown."""
         return self._nodes.get(name, UNKNOWN).number
 
     def boot_epoch(self, name: str) -> int:
-        """Return the boot epoch a node's newest report is of; 0 before the first."""
+        """Return the boot epoch of a node's latest report, or 0 before its first report."""
         report = self._nodes.get(name, UNKNOWN).report
         return report.boot_epoch if report is not None else 0
 
     def timelines(self, name: str) -> tuple[Timeline, ...]:
-        """Return the timelines that a home answers for; () when it did not say."""
+        """Return the timelines that a home is responsible for, or () if it has announced none."""
         return self._nodes.get(name, UNKNOWN).timelines
 
     def set_timelines(self, name: str, timelines: tuple[Timeline, ...], boot_epoch: int = 0) -> bool:
-        """Set a home's timelines; return whether they changed."""
+        """Set a home's timelines, and return whether they changed."""
         node = self._nodes.setdefault(name, Node(name))
         changed, node.timelines = node.timelines != timelines, timelines
         self._homes.set(name, node.number, timelines, boot_epoch)
         return changed
 
     def home_of(self, job_id: int) -> str | None:
-        """Return the home of a job by its id; None if no node ever heard of has its number."""
+        """Return the home of a job, or None if no known node has the ID's node number."""
         return self._homes.home_of(job_id)
 
     def alive_nodes(self) -> list[str]:
@@ -97,11 +100,11 @@ class ClusterView:
 
     @property
     def alive_count(self) -> int:
-        """How many nodes are alive and can be called, this one included."""
+        """The number of nodes that are alive and callable, including this one."""
         return len(self._alive)
 
     def set_membership(self, name: str, membership: Membership, number: int = 0) -> None:
-        """Set what gossip says of a node. For this node itself it is ignored."""
+        """Set a node's membership state from gossip. Updates for the local node are ignored."""
         if name == self.me:
             return
         node = self._nodes.setdefault(name, Node(name))
@@ -116,11 +119,11 @@ class ClusterView:
         self._on_node_changed(node)
 
     def expect(self, name: str, number: int) -> None:
-        """A node was there before this one's restart, and may come back."""
+        """Register a node that was a member before this node's restart and may return."""
         self._nodes.setdefault(name, Node(name, number))
 
     def may_lead(self, name: str) -> bool:
-        """Whether a node is alive, and its clock does not keep others from calling it."""
+        """Return whether a node is alive, and has no clock skew that prevents other nodes from calling it."""
         node = self._nodes.get(name, UNKNOWN)
         return node.alive and (node.report is None or not node.report.clock_off_s)
 
@@ -132,7 +135,7 @@ class ClusterView:
         self.leader = self._alive[0][1] if self._alive else self.me
 
     def forget(self, name: str) -> None:
-        """Drop a node that is not alive and on which nothing is claimed."""
+        """Drop a node if it is not alive and has no claims."""
         node = self._nodes.get(name)
         if node is not None and not node.alive and node.claimed == Resources():
             del self._nodes[name]
@@ -146,10 +149,10 @@ class ClusterView:
         self.changed[node.name] = None
         self._engine.update_node(node)
 
-    # --- how full they are
+    # --- Capacity
 
     def update_report(self, report: Report) -> bool:
-        """Take a report when it is newer than the one known; return whether it was."""
+        """Store a report if it is newer than the current one, and return whether it was."""
         node = self._nodes.get(report.node)
         if node is None:
             node = self._nodes[report.node] = Node(report.node)
@@ -177,10 +180,10 @@ class ClusterView:
         return True
 
     def update_labels(self, name: str, overflow: OverflowLabels) -> None:
-        """Believe the labels that a node's report has no room for."""
+        """Store the labels that did not fit into a node's report."""
         node = self._nodes.setdefault(name, Node(name))
         node.overflow_labels = overflow
-        # Timelines of another boot say nothing about this report, as the node's number may have changed.
+        # Labels from another boot epoch do not apply to this report.
         if node.report is not None and (report := with_labels(node.report, overflow)) is not node.report:
             node.set_report(report)
             self.capacity_version += 1
@@ -195,10 +198,10 @@ class ClusterView:
     def claim(
         self, key: Hashable, name: str, amount: Resources, end_s: float = inf, tags: tuple[str, ...] = ()
     ) -> None:
-        """Count `amount` as taken on a node until released; a key's newer claim replaces its older one.
+        """Count `amount` as taken on a node until the claim is released. A new claim replaces an older one with the
+        same key.
 
-        `end_s`: when it will be free again, on this node's clock, if all goes as estimated; `tags`:
-        what the task goes by.
+        `end_s` is the expected release time on the local clock. `tags` are the task's affinity tags.
         """
         if key in self._claims:
             self.release(key)
@@ -240,12 +243,12 @@ class ClusterView:
     def claims(self) -> list[str]:
         return [f"{key} on {name}" for key, (name, *_) in self._claims.items()]
 
-    # --- what fits where
+    # --- Placement queries
 
     def is_feasible(self, request: Resources, constraints: tuple[Constraint, ...]) -> bool:
-        """Whether any usable node could take one such task, were it empty. Remembered until `shape` changes.
+        """Return whether any usable node could run such a task if it were empty.
 
-        What a node runs is no question here: that may change.
+        Constraints on running tasks are ignored. The result is cached until `capacity_version` changes.
         """
         self._invalidate_caches()
         key = (request, constraints)
@@ -255,12 +258,15 @@ class ClusterView:
         return known
 
     def is_feasible_on(self, name: str, request: Resources, constraints: tuple[Constraint, ...]) -> bool:
-        """Whether this node could take one such task, were it empty."""
+        """Return whether the named node could run such a task if it were empty."""
         node = self._nodes.get(name)
         return node is not None and _is_feasible_on(node, request, static_constraints(constraints))
 
     def label_values(self, label: str, request: Resources, constraints: tuple[Constraint, ...]) -> tuple[str, ...]:
-        """Return a label's values on the usable nodes that could take such a task, were they empty. Remembered, too."""
+        """Return the values of a label on the usable nodes that could run such a task if they were empty.
+
+        The result is cached.
+        """
         self._invalidate_caches()
         key = (label, request, constraints)
         known = self._values.get(key)
@@ -290,11 +296,11 @@ class ClusterView:
         per_node: int = 0,
         avoid: Container[str] = NO_NODES,
     ) -> dict[str, int]:
-        """Choose nodes for up to `count` equal tasks: {node: how many}, the policy's best first, near-equals by `seed`.
+        """Choose nodes for up to `count` identical tasks, and return the number of tasks for each node.
 
-        `images`: what the tasks need of images (`scheduler.placement.image_locality`); nodes that have them are
-        preferred. At most `per_node` on one node (0: what fits), none on those to `avoid`. Costs O(log nodes) for each
-        node chosen.
+        The best node by the policy comes first, and `seed` breaks ties. Nodes that have `images` are preferred (see
+        `scheduler.placement.image_locality`). A node gets at most `per_node` tasks, or as many as fit if that is 0.
+        Nodes in `avoid` get none. The cost is O(log nodes) per chosen node.
         """
         if constraints and any(each.soft or each.operator.depends_on_tasks for each in constraints):
             return place_with_affinity(self._engine, self._nodes, request, constraints, count, seed, images)
@@ -310,9 +316,9 @@ class ClusterView:
         count: int,
         avoid: Container[str] = NO_NODES,
     ) -> list[str]:
-        """Return up to `count` nodes that could take one such task, the one that `place` would choose first.
+        """Return up to `count` nodes on which one such task fits, starting with the node that `place` would choose.
 
-        Those that go against a wish come last.
+        Nodes that violate a preference come last.
         """
         static, names = static_constraints(constraints), list[str]()
         rules = tuple(each for each in constraints if each.operator.depends_on_tasks and not each.soft)
@@ -334,13 +340,13 @@ class ClusterView:
         images: tuple[bytes, ...],
         chosen: Collection[str],
     ) -> list[str]:
-        """Return the next best nodes for one such task beside those that were chosen."""
-        # The chosen ones are among the best: to drop them costs less than a search that has to ask for names.
+        """Return the next best nodes for one such task, excluding the `chosen` nodes."""
+        # The chosen nodes are among the best. Filtering them afterward is cheaper than a search that checks node names.
         best = self.best(request, constraints, seed, images, count=RUNNERS_UP + len(chosen))
         return [name for name in best if name not in chosen][:RUNNERS_UP]
 
     def sort_key(self, request: Resources, node: Node, seed: int, images: tuple[bytes, ...] = ()) -> tuple[int, int]:
-        """Return how good a node is for a request that fits there: `place` prefers the smallest of these keys."""
+        """Return the sort key of a node on which a request fits. `place` prefers the smallest key."""
         return self._engine.sort_key(request, node, seed, images)
 
 
@@ -349,5 +355,5 @@ def _is_feasible_on(node: Node, request: Resources, constraints: tuple[Constrain
 
 
 def claim_key(epoch: int, directive_id: int, node: str) -> tuple[str, int, int, str]:
-    """Return what an order's claim on a node is named by."""
+    """Return the key of a directive's claim on a node."""
     return ("go", epoch, directive_id, node)

@@ -1,7 +1,7 @@
-"""Counts over all nodes what keeps them from taking a task, and remembers it for the next question.
+"""Count, over all nodes, the reasons why they cannot accept a task.
 
-People poll, and a look at ten thousand nodes takes tens of milliseconds. So an answer is given again until one node in
-a hundred has changed: in a small cluster it is always exact.
+Users poll for these explanations, and a scan of 10,000 nodes takes tens of milliseconds. A result is therefore cached
+until about one percent of the nodes have changed. In a small cluster, it is always exact.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ NAMED_MAX = 3
 
 
 class ExhaustedDimension(msgspec.Struct, frozen=True):
-    """A dimension that is short: on `nodes` nodes; at best `most_free` is free, where `need` is asked for.
+    """A resource that is insufficient on `nodes` nodes.
 
-    `never` counts those of them that could not take one task even when empty.
+    The request is `need`, and at most `most_free` is free on any of them.
     """
 
     dimension: str
@@ -33,9 +33,10 @@ class ExhaustedDimension(msgspec.Struct, frozen=True):
     most_free: int
     nodes: int
     never: int
+    """The number of those nodes that could not run the task even when empty."""
 
     def describe(self, nodes: int) -> str:
-        """Say it in words; `nodes`: how many there are in all."""
+        """Describe the shortage for users. `nodes` is the total number of nodes."""
         need, free = (format_amount(self.dimension, value) for value in (self.need, max(0, self.most_free)))
         never = f", of which {self.never} could never fit the task" if self.never else ""
         return (
@@ -45,12 +46,15 @@ class ExhaustedDimension(msgspec.Struct, frozen=True):
 
 
 class DisabledNodes(msgspec.Struct, frozen=True):
-    """Nodes that take nothing at all: why in a word, and their own `trouble`; `names` has the first few."""
+    """A group of nodes that accept no tasks for the same reason."""
 
     why: str
+    """The kind of reason, such as "cordoned"."""
     trouble: str
+    """Details, such as the fault that the nodes report."""
     nodes: int
     names: tuple[str, ...]
+    """The names of the first few nodes."""
 
     def __str__(self) -> str:
         names = ", ".join(self.names) if len(self.names) == self.nodes else ""
@@ -60,14 +64,15 @@ class DisabledNodes(msgspec.Struct, frozen=True):
 
 CORDONED, UNFIT, UNREACHABLE, STARTING, RESERVED = "cordoned", "unfit", "not in reach", "starting", "reserved"
 ReservedNodeMap = Mapping[str, str]
-"""Nodes that are reserved for others, with who has them and when."""
+"""Maps each node that is reserved for other users to a description of its reservation."""
 NO_RESERVED_NODES: ReservedNodeMap = {}
 
 
 class Diagnosis:
-    """Looks at every node once and sorts it by the first thing that keeps it from taking a task.
+    """Classifies nodes by the first reason that prevents each from accepting a task.
 
-    `able`: how many could take one now or as others end; `fitting`: how many have room for it.
+    `able` counts the nodes that could run the task now or after other tasks finish. `fitting` counts the nodes that
+    have capacity now.
     """
 
     def __init__(
@@ -85,7 +90,7 @@ class Diagnosis:
         self.nodes += 1
         if not node.alive or node.report is None:
             self._disable(node, STARTING if node.alive else UNREACHABLE, "")
-        elif FAILOVER_LABEL in node.labels:  # the host is lost; another one answers for its jobs
+        elif FAILOVER_LABEL in node.labels:  # The host failed, and another node took over its jobs.
             self._disable(node, UNREACHABLE, "")
         elif not node.report.accepting:
             unfit = bool(node.report.trouble) and not node.report.draining
@@ -115,7 +120,7 @@ class Diagnosis:
         return tuple(DisabledNodes(*key, count, tuple(names)) for key, (count, names) in self._disabled.items())
 
     def exhausted(self) -> tuple[ExhaustedDimension, ...]:
-        """First those that waiting won't help."""
+        """Return the insufficient resources, starting with those for which waiting will not help."""
         dimensions = (
             ExhaustedDimension(
                 dimension,
@@ -133,7 +138,7 @@ EMPTY_DIAGNOSIS = Diagnosis(Resources(), ())
 
 
 class DiagnosisCache:
-    """Surveys by what is asked for."""
+    """A cache of diagnoses by request."""
 
     def __init__(self, view: ClusterView) -> None:
         self.view = view

@@ -1,14 +1,15 @@
-"""The placement engine: finds nodes for tasks among many, the same for homes, the leader and the simulator.
+"""The placement engine, which finds nodes for tasks. Homes, the leader and the simulator all use it.
 
-Nodes are kept in the order of the policy, in an index for each kind of question: which constraints, which extra
-resources, which images (grid_index.py, bucket_index.py). An index has only nodes that meet the constraints and have
-such resources at all, so that a question for few nodes does not look at the others. It is made when first asked for,
-those not used for longest are dropped, and each catches up with what changed since it was asked last: an update costs
-one entry in a list of changes, and many updates of one node are one.
+The engine keeps nodes in the policy's order, in one index per kind of query (see grid_index.py and bucket_index.py). A
+kind of query is a combination of constraints, extra resources and images. An index contains only the nodes that satisfy
+the constraints and have those resources, so a selective query does not visit other nodes.
 
-A decision costs O(log nodes) at most while tasks fit where the order says that they should; never more than a look at
-each node of the index. A request that fitted nowhere is not tried again until capacity grew somewhere. Owns the order
-and the capacity taken tentatively during one search. Knows no claims, reports or jobs.
+Indexes are created on first use and evicted in LRU order. A node update only appends to a change log, and each index
+replays the log when it is next queried. Repeated updates of one node are coalesced.
+
+A placement typically costs O(log nodes), and never more than one visit to each node of the index. A request that fit
+nowhere is not searched again until capacity grows somewhere. The engine tracks only the capacity that it tentatively
+takes during one search. The caller is responsible for claims.
 """
 
 from __future__ import annotations
@@ -39,8 +40,9 @@ Query = tuple[Resources, tuple[Constraint, ...]]
 
 
 class _CandidateIndex:
-    """The nodes that one kind of question is about, in order; `seen` changes are in it. `asked`: the number of the last
-    question.
+    """The ordered candidate nodes for one kind of query.
+
+    `seen` is the position in the change log that the index has reached. `last_used` is the number of its latest query.
     """
 
     def __init__(self, key: Key, index: BucketIndex | GridIndex) -> None:
@@ -53,8 +55,10 @@ class _CandidateIndex:
 
 
 class PlacementEngine:
-    """Nodes by name. `steps`: how many levels there are between empty and full; what lies on one is drawn among by the
-    seed, or where not `drawn`, taken in the order of numbers.
+    """Finds nodes for tasks according to a placement policy.
+
+    `steps` is the number of score levels between an empty and a full node. Ties within a level are broken by the seed
+    if `drawn` is true, and otherwise by node order.
     """
 
     def __init__(self, policy: Policy, steps: int, *, drawn: bool = True) -> None:
@@ -70,10 +74,10 @@ class PlacementEngine:
         self._free: list[Resources] = []
         self._cpu: list[int] = []
         self._memory: list[int] = []
-        self._totals: list[int] = []  # levels in fractions
+        self._totals: list[int] = []  # Fixed-point levels.
         self._rings: list[int] = []
         self._sizes: list[Resources | None] = []
-        self._changes: list[int] = []  # slots; their complements where more than what is free may have changed
+        self._changes: list[int] = []  # Changed slots, as ~slot if more than the free capacity changed.
         self._log_offset = 0
         self._unplaceable: set[Query] = set()
         self._candidates: dict[Key, _CandidateIndex] = {}
@@ -82,10 +86,10 @@ class PlacementEngine:
         by_level = not policy.worst_fit and policy.scorer is None and not policy.uses_residue
         self._uses_grids = by_level and steps <= STEPS_MAX
 
-    # --- changes
+    # --- Updates
 
     def update_node(self, node: Node) -> None:
-        """A node is new, or anything about it has changed."""
+        """Add a node, or update it after any kind of change."""
         slot = self._slots.get(node.name)
         if slot is None:
             slot = self._slots[node.name] = self._new_slot()
@@ -100,7 +104,7 @@ class PlacementEngine:
         self._changes[-1] = ~slot
 
     def update_free(self, node: Node) -> None:
-        """What a node has free has changed, and nothing else."""
+        """Update a node of which only the free capacity has changed."""
         slot = self._slots.get(node.name)
         if slot is None:
             self.update_node(node)
@@ -134,7 +138,7 @@ class PlacementEngine:
         self._totals[slot] = self._scale.level(free)
         self._changes.append(slot)
 
-    # --- questions
+    # --- Queries
 
     def place(
         self,
@@ -147,10 +151,10 @@ class PlacementEngine:
         per_node: int = 0,
         avoid: Container[str] = NO_NODES,
     ) -> dict[str, int]:
-        """Choose nodes for up to `count` equal tasks, the best first: {node: how many}.
+        """Choose nodes for up to `count` identical tasks, best first, and return the number of tasks for each node.
 
-        At most `per_node` on one node (0: as many as fit), and none on those to `avoid`. As if one by one, each counted
-        in before the next; nothing is claimed.
+        A node gets at most `per_node` tasks, or as many as fit if that is 0. Nodes in `avoid` get none. The result is
+        the same as placing the tasks one at a time. No capacity is claimed.
         """
         if count == 1 and avoid is NO_NODES and self._uses_grids and _is_plain(request):
             return self._place_one(request, constraints, seed, images)
@@ -179,7 +183,8 @@ class PlacementEngine:
                 break
             times = 1
             if whole_nodes and count > 1:
-                # What best fit has begun to fill stays the fullest: the next ones go there too, while they fit.
+                # Under best fit, a node that received a task remains the fullest, so the next tasks go there while they
+                # fit.
                 times = min(count, _fit_count(request, self._free[slot]), per_node or count)
             placements[slot] = placements.get(slot, 0) + times
             count -= times
@@ -192,7 +197,7 @@ class PlacementEngine:
     def _place_one(
         self, request: Resources, constraints: tuple[Constraint, ...], seed: int, images: tuple[bytes, ...]
     ) -> dict[str, int]:
-        """The fast path for most requests: one task that only asks for CPU and memory."""
+        """Place one task that requests only CPU and memory. This is the fast path for most requests."""
         if self._unplaceable and (request, constraints) in self._unplaceable:
             return {}
         index, memory = self._index_for((constraints, (), images)).index, request.memory_bytes
@@ -209,7 +214,7 @@ class PlacementEngine:
     def _fill(
         self, slots: Iterator[int], query: Query, count: int, per_node: int, avoid: Container[str]
     ) -> dict[str, int]:
-        """Place many equal tasks: what best fit has begun to fill stays the fullest, so each node takes what it can."""
+        """Place many identical tasks under best fit, by filling each node in turn."""
         request, placements = query[0], {}
         for slot in slots:
             node = self._nodes[slot]
@@ -230,7 +235,7 @@ class PlacementEngine:
         return mix_bits(seed) if self._drawn else 0
 
     def _restore_slot(self, slot: int) -> str:
-        """Undo what was tentatively taken."""
+        """Undo the tentative use of a slot's capacity, and return the node's name."""
         node = self._nodes[slot]
         assert node is not None, "the index returned a removed node"
         if self._free[slot] is not node.free:
@@ -247,7 +252,7 @@ class PlacementEngine:
         count: int,
         avoid: Container[str] = NO_NODES,
     ) -> list[str]:
-        """Return the `count` best nodes for one task, best first; fewer when it fits on fewer."""
+        """Return up to `count` nodes on which one task fits, best first."""
         key = constraints, _extras(request), images
         full: set[int] = set()
         scan = self._scan(request, avoid, full)
@@ -266,17 +271,17 @@ class PlacementEngine:
         return names
 
     def sort_key(self, request: Resources, node: Node, seed: int, images: tuple[bytes, ...] = ()) -> tuple[int, int]:
-        """Return how good a node is for a request that fits there, by the whole score; the smallest is best."""
+        """Return the sort key of a node on which a request fits, using the full score. The smallest key is best."""
         ring = (mix_bits(node.number) - mix_bits(seed)) & RING_MASK if self._drawn else node.number
         if self._policy.scorer is None and not self._policy.uses_residue:
             return self._level(node.free, node.largest) - self._bonus(images, node), ring
         request_shares, scale = self._scale.shares(request), self._scale
         return -int(self._score(request, request_shares, node.free, scale.shares(node.free)) * self._steps), ring
 
-    # --- indexes
+    # --- Indexes
 
     def _index_for(self, key: Key) -> _CandidateIndex:
-        """Return the candidates of a kind of question, up to date."""
+        """Return the up-to-date index for a kind of query."""
         if self._scaled != self._scale.version:
             self._candidates.clear()
             self._scaled = self._scale.version
@@ -284,14 +289,14 @@ class PlacementEngine:
             if self._residue is not None:
                 self._residue.resize(self._scale.whole.get("cpu", 1), self._scale.whole.get("memory", 1))
         if len(self._changes) > CHANGES_MAX:
-            # An index that was not asked since the older half is cheaper to make anew.
+            # An index that was last queried during the older half of the log is cheaper to rebuild.
             self._log_offset += CHANGES_MAX // 2
             del self._changes[: CHANGES_MAX // 2]
         candidates = self._candidates.get(key)
         if candidates is None:
             candidates = self._candidates[key] = _CandidateIndex(key, self._new_index(key[1][0] if key[1] else "cpu"))
             if len(self._candidates) > CANDIDATE_INDEXES_MAX:
-                # The new one was asked for never yet; all others were.
+                # Exclude the new index, which has not been queried yet.
                 del self._candidates[
                     min(list(self._candidates)[:-1], key=lambda each: self._candidates[each].last_used)
                 ]
@@ -303,7 +308,7 @@ class PlacementEngine:
         return candidates
 
     def _new_index(self, main: str) -> BucketIndex | GridIndex:
-        """Return what keeps nodes in order: a grid where that is by levels, and they are few."""
+        """Create an index. It is a grid if the policy orders by level and there are few levels."""
         if self._policy.worst_fit:
             return BucketIndex(None)
         growth = self._scale.growth(main)
@@ -319,7 +324,7 @@ class PlacementEngine:
         self._put(candidates, index.entries.keys() & changes)
 
     def _update_membership(self, candidates: _CandidateIndex, slot: int) -> bool:
-        """Whether a node that may have changed in anything is a candidate; if not, it leaves the index."""
+        """Return whether a changed node belongs in an index. If it does not, remove it."""
         node = self._nodes[slot]
         if node is None or self._sizes[slot] is None or not self._belongs(candidates, slot, node):
             candidates.index.drop(slot)
@@ -349,7 +354,7 @@ class PlacementEngine:
         return known[1] and all(node.largest.get(name) > 0 for name in candidates.extras)
 
     def _level(self, free: Resources, largest: Resources) -> int:
-        """Return where a node lies in the policy's order, before bonuses."""
+        """Return a node's level in the policy's order, before the image bonus."""
         if not self._policy.worst_fit:
             return self._scale.level(free) >> FRACTION_BITS
         shares = [free.get(dimension) * self._steps // maximum for dimension, maximum in largest.items() if maximum > 0]
@@ -358,10 +363,10 @@ class PlacementEngine:
     def _bonus(self, images: tuple[bytes, ...], node: Node) -> int:
         return int(locality(images, node.images) * self._steps) if images else 0
 
-    # --- one decision
+    # --- Searching
 
     def _scan(self, request: Resources, avoid: Container[str], full: set[int]) -> Scan:
-        """Return the search for the first slot that suits a request."""
+        """Return a function that scans index entries for the first slot on which a request fits."""
         cpu, memory, cpus, memories = request.cpu_milli, request.memory_bytes, self._cpu, self._memory
         if request.extra or avoid is not NO_NODES or min(cpu, memory) <= 0:
             nodes, free = self._nodes, self._free
@@ -384,7 +389,7 @@ class PlacementEngine:
             return scan_general
 
         def scan(entries: Sequence[int], begin: int, last: int) -> int:
-            # Most of a decision's time goes here.
+            # This loop dominates the time of a placement.
             for at in range(begin, len(entries)):
                 entry = entries[at]
                 if entry > last:
@@ -399,7 +404,9 @@ class PlacementEngine:
     def _iter_fitting(
         self, candidates: _CandidateIndex, request: Resources, seed: int, scan: Scan, avoid: Container[str]
     ) -> Iterator[int] | None:
-        """Return the search for all slots that suit, the best first; None where one is to be found after the other."""
+        """Return an iterator over all fitting slots, best first, or None if the index only supports repeated
+        searches.
+        """
         if not isinstance(candidates.index, GridIndex):
             return None
         main, rest, need = self._amounts(candidates, request)
@@ -407,13 +414,15 @@ class PlacementEngine:
         return candidates.index.all(main, rest, bonus, self._seed(seed), scan, need, avoid is NO_NODES)
 
     def _amounts(self, candidates: _CandidateIndex, request: Resources) -> tuple[int, int, Need | None]:
-        """Return what is asked for of the main resource, the level of all else, and CPU and memory if that is all."""
+        """Return the requested amount of the indexed resource, the level of the rest, and (CPU, memory) for a plain
+        request.
+        """
         main = request.get(candidates.main) if candidates.extras else request.cpu_milli
         rest = self._scale.level(request) - main * self._scale.growth(candidates.main)
         return main, rest, (request.cpu_milli, request.memory_bytes) if _is_plain(request) else None
 
     def _find(self, candidates: _CandidateIndex, request: Resources, seed: int, scan: Scan) -> int:
-        """Return the best slot, -1 when there is none."""
+        """Return the best slot, or -1 if none fits."""
         main, rest, need = self._amounts(candidates, request)
         bonus = self._bonus_max if candidates.images else 0
         index = candidates.index

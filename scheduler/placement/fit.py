@@ -1,6 +1,6 @@
-"""Checks whether a request fits a node's free capacity, the same for home, leader, node, simulator and dry runs.
+"""Check whether a request fits into free capacity, and whether labels satisfy constraints.
 
-Owns the comparison of a request with what is free, and of constraints with labels. Pure functions.
+The home, the leader, the executing node, the simulator and dry runs all use these functions, so they always agree.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from scheduler.placement.affinity import is_satisfied
 
 
 class Shortage(msgspec.Struct, frozen=True, array_like=True):
-    """One dimension that is short: how much is needed and how much is free (millicores, bytes, or a count)."""
+    """An insufficient resource, with the needed and free amounts in millicores, bytes or units."""
 
     dimension: str
     need: int
@@ -23,29 +23,29 @@ class Shortage(msgspec.Struct, frozen=True, array_like=True):
 
 
 def shortages(request: Resources, free: Resources) -> Iterator[Shortage]:
-    """Yield every dimension in which `request` passes `free`; nothing means it fits."""
+    """Yield every dimension in which `request` exceeds `free`."""
     for dimension, need in request.items():
         if need > (available := free.get(dimension)) and need > 0:
             yield Shortage(dimension, need, available)
 
 
 def shortage(request: Resources, free: Resources) -> Shortage | None:
-    """Return the first short dimension, or None when the request fits."""
+    """Return the first insufficient dimension, or None if the request fits."""
     return next(shortages(request, free), None)
 
 
 def fits(request: Resources, free: Resources) -> bool:
-    """Whether `request` fits into `free` in every dimension."""
+    """Return whether `request` fits into `free` in every dimension."""
     if 0 < request.cpu_milli > free.cpu_milli or 0 < request.memory_bytes > free.memory_bytes:
         return False
-    for name, need in request.extra:  # noqa: SIM110 - a generator would cost more than all the rest
+    for name, need in request.extra:  # noqa: SIM110 - a generator would dominate the cost
         if 0 < need > free.get(name):
             return False
     return True
 
 
 def first_unmet(constraints: tuple[Constraint, ...], labels: Mapping[str, str]) -> Constraint | None:
-    """Return the first constraint these labels don't meet, or None."""
+    """Return the first mandatory constraint that the labels do not satisfy, or None."""
     return next((each for each in constraints if not each.soft and not _meets(each, labels)), None)
 
 

@@ -1,14 +1,16 @@
-"""An index of nodes for best fit on CPU and memory: finds the first node that fits in a few steps.
+"""An index of nodes for best fit on CPU and memory, which finds the best node in a few steps.
 
-The nodes of a level are near-equals. They lie in one sorted list, by row, then on a ring: a row is what a node has free
-of one resource, in steps, and the number on the ring is a node's for good. Level and row leave what is free of all
-else, so that all who can take a request lie in one stretch of each level, from its own amount's row to where the level
-has nothing left for the rest. A search opens that stretch level by level, from the least that the request adds up to,
-and takes what fits nearest to its seed's place on the ring (as in consistent hashing, Karger et al. 1997).
+See bucket_index.py for the terms *level*, *ring* and *slot*. This index supports at most `STEPS_MAX` levels, whereas
+that one supports any number.
 
-Where many nodes lie on a level, each row of them is searched from the seed's place on, and a row remembers the amounts
-that nobody there had. Owns the order; knows neither nodes nor policies. For few levels (STEPS_MAX); bucket_index.py is
-for any number.
+The nodes of one level are tied. They are in one list, sorted by *row* and then by ring position. The row is the node's
+quantized free amount of the indexed resource. Level and row together determine how much of the other resources is free.
+The nodes that can fit a request therefore form one contiguous *span* of each level, from the request's row to the row
+at which too little remains for the other resources.
+
+A search visits these spans level by level, starting at the request's own level. It takes the fitting node that is
+nearest to the seed on the ring (as in consistent hashing, Karger et al. 1997). In a crowded span, each row is searched
+from the seed's position, and the row caches the amounts that none of its nodes has.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ NEXT_LEVEL = 1 << (POSITION_BITS + ROW_BITS)
 NEXT_END = NEXT_LEVEL + (1 << POSITION_BITS)
 
 Need = tuple[int, int]
-"""CPU and memory, where nothing else is asked for."""
+"""The CPU and memory of a request that needs nothing else."""
 
 
 class BySlot(Protocol):
@@ -40,8 +42,10 @@ class BySlot(Protocol):
 
 
 class GridIndex:
-    """Slots by amount and level. `growth`: how much a level grows with a unit of the amount, in fractions of
-    2**FRACTION_BITS; `bonus`: the most that a level may be lowered; `cpus`, `memories`: what each slot has free.
+    """An index of slots by free amount and level.
+
+    `growth` is the increase of the level per unit of the amount, as a fixed-point number with `FRACTION_BITS`. `bonus`
+    is the maximum by which a level can be lowered. `cpus` and `memories` give each slot's free amounts.
     """
 
     __slots__ = (
@@ -67,25 +71,25 @@ class GridIndex:
         self._levels: list[list[int]] = []
         self._filled = 0
         self._missing: dict[int, tuple[int, int]] = {}
-        """By row of a level: amounts of CPU and memory that no slot there has."""
+        """For each row of a level, the amounts of CPU and memory that no slot in the row has."""
         self._recent: list[int] = []
-        """The slots filed last, and how many were filed before them."""
+        """The most recently updated slots. `_recent_offset` counts the updates before them."""
         self._recent_offset = 0
         self._searched: dict[Need, tuple[int, int]] = {}
-        """By what was needed, the level below which nothing had it, and how many slots had been filed by then."""
+        """For each recent request, the level below which nothing fit, and the number of updates at that time."""
         self.entries: dict[int, int] = {}
         self.lowered: dict[int, int] = {}
-        """By how many levels each slot is better than it lies; all of them, or none."""
+        """The bonus of each slot, in levels. Either all slots have an entry or none does."""
 
     def put(self, slots: Iterable[int], amounts: BySlot, totals: BySlot, rings: BySlot) -> None:
-        """File slots anew, each by its amount, its level in fractions, and its place on the ring."""
+        """Insert or move slots, given their amounts, fixed-point levels and ring positions."""
         entries, levels, growth, bonus, lowered = self.entries, self._levels, self._growth, self._bonus, self.lowered
         self._recent += slots
         if len(self._recent) > RECENT_MAX:
             self._recent_offset += len(self._recent) - RECENT_SCAN_MAX
             del self._recent[:-RECENT_SCAN_MAX]
         for slot in slots:
-            # Written out: every decision comes by here, once for each index that has the node.
+            # Inlined, because this runs for every placement, once for each index that contains the node.
             amount, level = amounts[slot], (totals[slot] >> FRACTION_BITS) + bonus
             if lowered:
                 level -= lowered[slot]
@@ -118,8 +122,10 @@ class GridIndex:
             self._filled ^= 1 << level
 
     def first_plain(self, cpu: int, memory: int, rest: int, bonus: int, seed: int) -> int:
-        """Return the slot that fits with the lowest level, and of these the nearest to the seed on the ring; -1 when
-        none fits. `rest`: the level of the memory, in fractions; `bonus`: as levels are lowered here.
+        """Return the fitting slot with the lowest level that is nearest to the seed on the ring, or -1 if none fits.
+
+        `rest` is the fixed-point level of the requested memory. `bonus` is the maximum by which levels are lowered in
+        this index.
         """
         cpus, memories, levels, origin = self._cpus, self._memories, self._levels, seed << SLOT_BITS
         amount_level, lowered = cpu * self._growth, self._bonus - bonus
@@ -130,7 +136,7 @@ class GridIndex:
         )
         known, seen = self._searched.get(need, (0, -RECENT_MAX))
         if known > level and now - seen <= RECENT_SCAN_MAX:
-            # Searched a moment ago: below that level, only slots filed since then can fit.
+            # The same request was searched recently. Below that level, only slots that were updated since can fit.
             level, slot = known, self._best_of_recent(seen, known, origin, need)
             if slot >= 0:
                 self._searched[need] = self.entries[slot] // NEXT_LEVEL, now
@@ -138,7 +144,7 @@ class GridIndex:
         begin, end = _span(level, amount_level, rest, lowered)
         filled, nearest, best = self._filled >> level, NO_RANK, -1
         while filled:
-            # Written out, not over _opened(): this is where most of a decision's time goes.
+            # `_candidate_spans` is inlined here, because this loop dominates the time of a placement.
             if not filled & 1:
                 empty = (filled & -filled).bit_length() - 1
                 filled >>= empty
@@ -168,7 +174,7 @@ class GridIndex:
         return best
 
     def _best_of_recent(self, seen: int, known: int, origin: int, need: Need) -> int:
-        """Return the best slot below a level that fits, of those filed since then; or -1."""
+        """Return the best fitting slot below the level `known` among the slots updated since `seen`, or -1."""
         cpus, memories, (cpu, memory) = self._cpus, self._memories, need
         best = known << POSITION_BITS
         recent = self._recent[seen - self._recent_offset :]
@@ -178,7 +184,10 @@ class GridIndex:
         return best & SLOT_MASK if best < known << POSITION_BITS else -1
 
     def _best_in_crowded_span(self, entries: list[int], at: int, until: int, origin: int, need: Need) -> int:
-        """Return the nearest slot on a stretch that fits, or -1. In each row, the first that fits is the nearest."""
+        """Return the nearest fitting slot in a crowded span, or -1.
+
+        In each row, the first fitting slot is the nearest.
+        """
         nearest = NO_RANK
         for begin, middle, end in self._rows(entries, at, until, origin, need):
             entry = self._first_fitting(entries, (range(middle, end), range(begin, middle)), need)
@@ -187,7 +196,10 @@ class GridIndex:
         return nearest & SLOT_MASK if nearest != NO_RANK else -1
 
     def _first_fitting(self, entries: list[int], parts: tuple[range, range], need: Need) -> int:
-        """Return the first place of a row that fits. If none does, return -1 and remember the request for that row."""
+        """Return the first fitting entry of a row.
+
+        If there is none, cache the missing amounts for the row and return -1.
+        """
         cpus, memories, (cpu, memory) = self._cpus, self._memories, need
         some_cpu = some_memory = False
         for part in parts:
@@ -211,14 +223,16 @@ class GridIndex:
         return -1
 
     def _update_missing(self, row: int, slot: int) -> None:
-        """A slot comes to a row, or has another amount there: what it has is lacking no more."""
+        """Update a row's cache of missing amounts after a slot joined the row or changed its amounts."""
         missing = self._missing.get(row)
         if missing is not None:
             self._missing[row] = max(missing[0], self._cpus[slot] + 1), max(missing[1], self._memories[slot] + 1)
 
     def first(self, amount: int, rest: int, bonus: int, seed: int, scan: Scan, need: Need | None) -> int:
-        """Return what `first_plain` does for any request: the amount that this index is by, the level of all else in
-        fractions, and the search for what suits.
+        """Like `first_plain`, but for any request.
+
+        `amount` is the request in the indexed resource, `rest` is the fixed-point level of its other dimensions, and
+        `scan` tests the slots.
         """
         origin = seed << SLOT_BITS
         for entries, at, until in self._candidate_spans(amount, rest, bonus):
@@ -232,8 +246,10 @@ class GridIndex:
     def all(
         self, amount: int, rest: int, bonus: int, seed: int, scan: Scan, need: Need | None, every: bool
     ) -> Iterator[int]:
-        """Yield all slots that suit in the order in which `first` would find them, were each found dropped; nothing may
-        be filed meanwhile. `every`: each slot that fits suits.
+        """Yield all eligible slots in the order in which repeated calls of `first` would find them.
+
+        The index must not change during the iteration. `every` is true if every slot with enough CPU and memory is
+        eligible.
         """
         cpus, memories, origin = self._cpus, self._memories, seed << SLOT_BITS
         cpu, memory = need or (0, 0)
@@ -254,7 +270,7 @@ class GridIndex:
                 yield distance & SLOT_MASK
 
     def _candidate_spans(self, amount: int, rest: int, bonus: int) -> Iterator[tuple[list[int], int, int]]:
-        """Yield the levels that may have enough, the least first, each with the stretch where it is."""
+        """Yield the levels that may contain a fitting slot, lowest first, each with the bounds of its span."""
         amount_level, lowered = amount * self._growth, self._bonus - bonus
         level = (amount_level + rest >> FRACTION_BITS) + lowered
         filled = self._filled >> level << level
@@ -270,7 +286,7 @@ class GridIndex:
     def _rows(
         self, entries: list[int], at: int, until: int, origin: int, need: Need | None
     ) -> Iterator[tuple[int, int, int]]:
-        """Yield each row of a stretch where a slot may fit: its begin, the seed's place there, its end."""
+        """Yield (start, seed position, end) for each row of a span that may contain a fitting slot."""
         while at < until:
             row, begin = entries[at] >> POSITION_BITS, at
             at = bisect_left(entries, (row + 1) << POSITION_BITS, at, until)
@@ -280,7 +296,7 @@ class GridIndex:
 
 
 def _ring_distances(entries: list[int], row: tuple[int, int, int], origin: int, scan: Scan) -> Iterator[int]:
-    """Yield the ways from the seed's place to all that suit on a row, once around the ring."""
+    """Yield the ring distance from the seed to each eligible slot of a row, going around the ring once."""
     begin, middle, end = row
     for first, until in ((middle, end), (begin, middle)):
         at = scan(entries, first, entries[until - 1]) if first < until else -1
@@ -290,7 +306,10 @@ def _ring_distances(entries: list[int], row: tuple[int, int, int], origin: int, 
 
 
 def _span(level: int, amount_level: int, rest: int, lowered: int) -> tuple[int, int]:
-    """Return the begin and end of the stretch of a level where slots may fit, both in fractions."""
+    """Return the start and end keys of the span of a level in which slots may fit.
+
+    `amount_level` and `rest` are fixed-point.
+    """
     limit = (level + 1 - lowered << FRACTION_BITS) - rest
     return (level << ROW_BITS | amount_level >> FRACTION_BITS) << POSITION_BITS, (
         level << ROW_BITS | (limit >> FRACTION_BITS) + 1

@@ -1,4 +1,4 @@
-"""A node as another one sees it: what gossip and its reports say, and what is planned for it since."""
+"""One node in the cluster view: its membership state, its latest report and the local claims on it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from scheduler.placement.affinity import RUNNING_TAGS, merge_tags
 
 
 class Membership(enum.StrEnum):
-    """What gossip says of a node; `unheard` until it says anything."""
+    """A node's membership state according to gossip. It is UNHEARD until gossip first reports the node."""
 
     UNHEARD = "unheard"
     ALIVE = "alive"
@@ -26,11 +26,7 @@ class Membership(enum.StrEnum):
 
 @dataclass(slots=True)
 class Node:
-    """One node in this view. `largest`: the most that it could take, were it empty; `free`: what its report leaves,
-    less the claims on it; `in_flight` has the claims: when what is claimed ends, on this node's clock (infinity: not
-    known), and how much it is. `coming`: the tags of what is claimed; with the reported ones they are the label `RUNS`,
-    which is changed in place. `timelines`: those that it answers for as a home.
-    """
+    """One node in the cluster view."""
 
     name: str
     number: int = 0
@@ -38,26 +34,34 @@ class Node:
     report: Report | None = None
     overflow_labels: OverflowLabels | None = None
     largest: Resources = field(default_factory=Resources)
+    """The largest request that the node could admit if it were empty."""
     claimed: Resources = field(default_factory=Resources)
     free: Resources = field(default_factory=Resources)
+    """The reported free capacity minus the local claims."""
     labels: dict[str, str] = field(default_factory=dict)
     images: frozenset[bytes] = frozenset()
     in_flight: dict[Hashable, tuple[float, Resources]] = field(default_factory=dict)
+    """The (expected release time, amount) of each claim. The time is on the local clock, or infinity if unknown."""
     claimed_tags: Counter[str] = field(default_factory=Counter)
+    """The affinity tags of the claims.
+
+    Together with the reported tags they form the label `RUNNING_TAGS`, which is updated in place.
+    """
     timelines: tuple[Timeline, ...] = ()
+    """The timelines that the node is responsible for as a home."""
 
     @property
     def alive(self) -> bool:
-        """Whether its agent answers."""
+        """Whether the node's agent is responding."""
         return self.membership is Membership.ALIVE
 
     @property
     def usable(self) -> bool:
-        """Whether tasks may be offered to it at all."""
+        """Whether the node accepts new tasks."""
         return self.alive and self.report is not None and self.report.accepting
 
     def set_report(self, report: Report) -> None:
-        """Believe a newer report."""
+        """Store a newer report and update the derived fields."""
         old, self.report = self.report, report
         self.number = report.number
         self.largest = report.largest
@@ -77,4 +81,4 @@ class Node:
 
 
 UNKNOWN = Node("")
-"""Stands for nodes never heard of."""
+"""The placeholder for unknown nodes."""

@@ -1,7 +1,7 @@
-"""Records why a task was placed where it is, and which nodes were next best.
+"""Describe why a task was placed on its node, and which nodes were next best.
 
-For single tasks, and for gangs that the leader places. For an array's tasks, which go to many nodes by the hundred,
-only who placed them is recorded: more would cost a search and some bytes of the ledger for each.
+Reasons are recorded for single tasks, and for gangs that the leader places. For array tasks, which are placed by the
+hundred, only the deciding node is recorded. A full reason would cost a search and ledger space for each task.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ RUNNERS_UP = 2
 
 
 def chosen_by_policy(policy: str, others: Sequence[str], constraints: Sequence[Constraint]) -> str:
-    """Say what spoke for the chosen node, before which others."""
+    """Describe why the policy chose a node, and name the runners-up."""
     first = "preferences and spread rules first, then " if any(each.soft for each in constraints) else ""
     return f": {first}{POLICY_REASONS[policy]} ({policy}), {_describe_runners_up(others)}"
 
 
 def backfilled_past(first: int, others: Sequence[str]) -> str:
-    """Say that a job behind the first in the queue was let past, before which other nodes."""
+    """Describe a placement that was backfilled past the head of the queue, and name the runners-up."""
     return f": backfilled past job {first} without delaying it, {_describe_runners_up(others)}"
 
 

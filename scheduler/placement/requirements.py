@@ -1,8 +1,8 @@
-"""Turns a job's spec into constraints on nodes beyond free capacity, and words what a node lacks.
+"""Derive a job's node constraints from its spec, and describe the constraints that a node does not satisfy.
 
-One answer for home, leader, node and explanations. Nodes advertise what they can do in three labels, lists parted by
-commas: `limits` (kernel and runtime), `disks` and `devices` (the operator's names); and their maxima as `max.NAME`, a
-number each, absent where there is none.
+The home, the leader, the executing node and explanations all use these functions. Nodes advertise their features in
+labels with comma-separated values, such as `limits` (kernel and runtime features), `disks` and `devices` (names that an
+operator has defined). They advertise numeric maximums as `max.NAME`, which is absent if there is no maximum.
 """
 
 from __future__ import annotations
@@ -22,42 +22,47 @@ from scheduler.placement.affinity import affinity_constraints
 
 LIMITS, DISKS, DEVICES, MAXIMUM = "limits", "disks", "devices", "max."
 PULLS, REGISTRY = "pulls", "registry"
-"""The label of nodes that can pull images from registries; earlier releases can't."""
+"""The label and value of nodes that can pull images from registries. Earlier releases cannot."""
 IMAGES, ARGUMENTS, INIT = "images", "arguments", "init"
-"""The label of nodes that pass arguments to an image's own entrypoint, and run it below an init where a job says so;
-earlier releases don't."""
+"""The label and values of nodes that can pass arguments to an image's entrypoint and run it under an init process.
+
+Earlier releases cannot.
+"""
 PROCESSES = "processes"
-"""The label in which nodes tell what a command can be started with."""
+"""The label in which a node advertises the process options that it supports."""
 SERVICES, INSTANCES = "services", "instances"
-"""The label of nodes that announce the instances of services they run; earlier releases don't."""
+"""The label and value of nodes that announce their service instances. Earlier releases do not."""
 VERSION = "fofoca"
-"""Which version a node runs; earlier releases don't say."""
+"""The label with a node's Fofoca version. Earlier releases do not have it."""
 RUNTIME, PLAIN_PROCESSES = "runtime", "process"
-"""The label that tells what runs a node's tasks, and its value where there are no containers."""
+"""The label with a node's runtime, and its value on nodes that do not use containers."""
 MEASURED_LABELS = frozenset({"arch", "cgroup", "kernel", "node", RUNTIME, VERSION})
 """Labels that every node has."""
 FAILOVER_LABEL = "stand-in"
-"""The label of an agent that carries on a lost home's jobs: the node that it runs on."""
+"""The label of a failover agent that has taken over a lost home's jobs.
+
+Its value is the node that the agent runs on.
+"""
 CORE, MEMORY_NODE = "core", "memory-node"
-"""Numbers of cores and of memory nodes: a node says which one is its highest."""
+"""The names of the maximums for a node's highest core number and highest NUMA node number."""
 DISK = "disk"
-"""The size of the disk that a node's tasks write to."""
+"""The name of the maximum for the size of the disk that a node's tasks write to."""
 _UNLIMITED_VALUE = str(1 << 62)
 FREEZE = "freeze"
-"""The ability, among the limits, to have a container stand still; no spec asks for it, preemption does."""
+"""The `limits` feature of freezing containers. Preemption needs it, but no spec does."""
 
 GUARANTEED = "guaranteed"
-"""The ability, among the limits, to have nothing that a task asked for promised to others as well."""
+"""The `limits` feature of excluding a task's resources from overcommit."""
 
 TIME = "time"
-"""The ability, among the limits, to give a running task another time limit; earlier releases say yes, and don't."""
+"""The `limits` feature of changing a running task's time limit. Earlier releases accept the change but ignore it."""
 
 MISSING_LIMITS = {
     **{option.needs[1]: option.missing_reason for option in OPTIONS if option.needs and option.missing_reason},
     "disk": "no support for block I/O limits on its disk",
     FREEZE: "no cgroup freezer",
 }
-"""Ability to what is said of a node without it."""
+"""The description of a node that lacks each `limits` feature."""
 
 MISSING_GRANTS = {
     "volumes": "no volume",
@@ -76,26 +81,26 @@ MISSING_GRANTS = {
     SERVICES: "no support in its release for service",
     user.HOST: "jobs may not use the host's",
 }
-"""Label of what an operator grants to what is said of a node that does not; the name asked for follows."""
+"""The description of a node that lacks an entry in each label. The requested name is appended."""
 
 
 def is_capability_label(label: str) -> bool:
-    """Whether a label tells what a node can do or grants, and was not given by its operator to place by."""
+    """Return whether a label advertises a node's features, as opposed to being set by an operator for placement."""
     return label in (LIMITS, DISKS, DEVICES, RANGES) or label in MISSING_GRANTS or label.startswith(MAXIMUM)
 
 
 def failover_host(report: Report | None) -> str:
-    """Return the node where the stand-in runs that made a report; empty for a report of a host's own agent."""
+    """Return the node that runs the failover agent which sent a report, or "" for a report from a node's own agent."""
     return dict(report.labels).get(FAILOVER_LABEL, "") if report is not None else ""
 
 
 def operator_labels(labels: Mapping[str, str]) -> dict[str, str]:
-    """Return a node's labels without those that it measured, and those that tell what it can do."""
+    """Return the labels that an operator has set on a node, without the measured labels and feature labels."""
     return {name: labels[name] for name in labels if name not in MEASURED_LABELS and not is_capability_label(name)}
 
 
 def requirements(spec: JobSpec) -> tuple[Constraint, ...]:
-    """Return the spec's own constraints and those its parts imply."""
+    """Return a spec's explicit constraints, and the constraints that its options imply."""
     affinity_rules = affinity_constraints(spec)
     shared = spec.network == networking.SHARED
     host_needs = tuple(user.needs(spec.user, spec.script, spec.image, spec.network))
@@ -130,7 +135,7 @@ def requirements(spec: JobSpec) -> tuple[Constraint, ...]:
 
 
 def with_exclusive_cores(request: Resources, limits: Limits) -> Resources:
-    """Return the request with what the limits reserve: cores that a task owns are counted like any resource."""
+    """Return the request with the exclusive cores of `limits` added as an extra resource."""
     if not (request.extra or limits.exclusive_cores):
         return request
     extra = {name: count for name, count in request.extra if name != EXCLUSIVE_CORES}
@@ -146,7 +151,7 @@ _BY_OPTION = tuple(
     for option in OPTIONS
     if option.needs
 )
-"""Fields that a node must be able to carry out once they are not at their defaults."""
+"""The (getter, default, required feature) of each field that needs node support when it is not at its default."""
 
 
 def _limit_constraints(limits: Limits) -> Iterator[Constraint]:
@@ -174,7 +179,7 @@ def _has(label: str, value: str) -> Constraint:
 
 
 def describe_missing(constraint: Constraint) -> str:
-    """Write a constraint that a node does not meet, or of which it is said how many don't."""
+    """Describe why a node does not satisfy a constraint."""
     if constraint.label == affinity.RUNNING_TAGS:
         return affinity.describe_affinity(constraint)
     if constraint.others:

@@ -1,13 +1,16 @@
-"""Estimates how much of a node's free capacity the expected jobs will not be able to use.
+"""Estimate a node's *residue*, the part of its free capacity that the expected jobs cannot use.
 
-The mix of requests is learned from those that were asked for. For the common ones, a table over free CPU and memory has
-the most of it that any multiset of them fills (an unbounded knapsack in two dimensions; Gilmore, Gomory 1966, price
-their cutting patterns so); what remains is residue. Placing a task where residue grows least keeps leftovers that
-others fill to the brim: online packing by the distribution of sizes, as Sum-of-Squares does in one dimension (Csirik et
-al., J. ACM 2006), and fragmentation gradient descent for GPUs (Weng et al., ATC 2023).
+The mix of requests is learned from past placements. For the most common request sizes, a table over free CPU and memory
+stores the most that any combination of them can fill. This is an unbounded knapsack in two dimensions, as Gilmore and
+Gomory (1966) use for cutting patterns. The remainder is residue.
 
-Pure and deterministic: the same requests give the same tables. Bounds: KINDS_MAX kinds are counted, the COMMON most
-demanded ones are in a table of CELLS x CELLS; it is made anew after 64 requests, 128 more, and so on, MEMORY at most.
+Placing a task where the residue grows least leaves gaps that later tasks can fill completely. This is online packing by
+the distribution of sizes, like Sum-of-Squares in one dimension (Csirik et al., J. ACM 2006) and fragmentation gradient
+descent for GPUs (Weng et al., ATC 2023).
+
+The model is deterministic and bounded. It counts up to `KINDS_MAX` request sizes, and the `COMMON` sizes with the
+highest demand enter a table of `CELLS` by `CELLS`. The table is first built after 64 requests, and is rebuilt at
+doubling intervals of at most `REBUILD_INTERVAL_MAX` requests.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ Kind = tuple[int, int, float]
 
 
 class Residue:
-    """The expected work of a cluster, whose largest node has `cpu` and `memory` (any units)."""
+    """A model of the expected requests in a cluster whose largest node has `cpu` and `memory`, in any units."""
 
     def __init__(self, cpu: int, memory: int) -> None:
         self._counts: dict[Size, int] = {}
@@ -34,7 +37,7 @@ class Residue:
         self.resize(cpu, memory)
 
     def resize(self, cpu: int, memory: int) -> None:
-        """The largest node is another one; what was learned stays."""
+        """Change the size of the largest node. The learned request counts are retained."""
         self._cpu, self._memory = max(cpu, 1), max(memory, 1)
         self._cpu_unit, self._memory_unit = -(-self._cpu // CELLS), -(-self._memory // CELLS)
         self._table: list[list[float]] = []
@@ -42,7 +45,7 @@ class Residue:
             self._build_table()
 
     def learn(self, cpu: int, memory: int, count: int) -> None:
-        """So many such requests were asked for."""
+        """Record `count` requests of this size."""
         counts = self._counts
         counts[(cpu, memory)] = counts.get((cpu, memory), 0) + count
         self._seen += count
@@ -53,7 +56,7 @@ class Residue:
             self._decay()
 
     def residue_of(self, cpu: int, memory: int) -> float:
-        """Return the residue of that much room: from 0 (all usable) to 2 (a whole largest node, of no use)."""
+        """Return the residue of a free amount, from 0 (fully usable) to 2 (a whole largest node that is unusable)."""
         whole = cpu / self._cpu + memory / self._memory
         if not self._table:
             return whole
@@ -61,13 +64,16 @@ class Residue:
         return max(0.0, whole - row[min(memory // self._memory_unit, CELLS)])
 
     def growth(self, request: Size, free: Size) -> float:
-        """Return how much more is residue once the request has its part of what is free; 0 before anything is known."""
+        """Return how much the residue grows if a request is placed into `free`.
+
+        The result is 0 until the table is built.
+        """
         if not self._table:
             return 0.0
         return self.residue_of(free[0] - request[0], free[1] - request[1]) - self.residue_of(*free)
 
     def _decay(self) -> None:
-        """Forget half of the past, and the rarest kinds."""
+        """Halve all counts and drop the rarest request sizes."""
         ranked = sorted(self._counts.items(), key=lambda pair: (-pair[1], pair[0]))[: KINDS_MAX // 2]
         self._counts = {size: -(-count // 2) for size, count in ranked}
         self._due -= self._seen // 2
@@ -87,7 +93,10 @@ class Residue:
         self._table = table
 
     def _common(self) -> Iterable[Kind]:
-        """Yield the most demanded kinds: cells of CPU and memory, rounded to the nearest, and what they fill."""
+        """Yield the request sizes with the highest demand, as (CPU cells, memory cells, filled share).
+
+        Cells are rounded.
+        """
         demand = (
             (count * (size[0] / self._cpu + size[1] / self._memory), size) for size, count in self._counts.items()
         )

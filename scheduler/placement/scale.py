@@ -1,6 +1,6 @@
-"""Scales free amounts by the largest node of the cluster in each dimension, rounded up to a power of two.
+"""Normalize free amounts by the cluster's largest node in each dimension, rounded up to a power of two.
 
-Rounded, so that a little more memory on one node leaves every level where it was.
+The rounding keeps all levels stable when one node has slightly more memory.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from scheduler.placement.bucket_index import FRACTION_BITS
 
 
 class Scale:
-    """Counts the nodes of each size, by dimension. `version` counts changes."""
+    """Tracks the largest node size in each dimension. `version` increases whenever the scale changes."""
 
     def __init__(self, steps: int) -> None:
         self._steps = steps
@@ -21,7 +21,7 @@ class Scale:
         self.extra: dict[str, int] = {}
 
     def replace_size(self, old: Resources | None, new: Resources | None) -> None:
-        """A node of the old size is one of the new size (None: is not there)."""
+        """Replace a node of size `old` with one of size `new`. None stands for no node."""
         if old != new:
             for amounts, sign in ((old, -1), (new, 1)):
                 for dimension, amount in amounts.items() if amounts is not None else ():
@@ -48,7 +48,9 @@ class Scale:
         self.extra = growth
 
     def level(self, amount: Resources) -> int:
-        """Return what an amount adds up to: a mean share in steps, times 2**FRACTION_BITS, never below 0."""
+        """Return an amount's level: its mean share in steps, as a non-negative fixed-point number with
+        `FRACTION_BITS`.
+        """
         cpu, memory = amount.cpu_milli, amount.memory_bytes
         total = (cpu * self.cpu if cpu > 0 else 0) + (memory * self.memory if memory > 0 else 0)
         for name, count in amount.extra:
@@ -57,13 +59,13 @@ class Scale:
         return total
 
     def growth(self, dimension: str) -> int:
-        """Return what a unit of a dimension adds to a level."""
+        """Return the increase of the level per unit of a dimension."""
         if dimension == "cpu":
             return self.cpu
         return self.memory if dimension == "memory" else self.extra.get(dimension, 0)
 
     def shares(self, amount: Resources) -> tuple[float, ...]:
-        """Return an amount as shares of the largest node: CPU, memory, then extras by name."""
+        """Return an amount as shares of the largest node: CPU, memory, and then the extra resources by name."""
         whole, extra = self.whole, dict(amount.extra)
         return (
             amount.cpu_milli / whole.get("cpu", 1),

@@ -1,19 +1,24 @@
-"""Scores nodes for a task that fits on them. Higher is better.
+"""The placement policies, which score the nodes on which a task fits. A higher score is better.
 
-name            range    prefers, and where it is from
-best-fit        [0, 1]   the least left over: the mean over all dimensions the cluster has, each as a share of what its
-                         largest node has. Best Fit (Johnson 1974) in vector form (Panigrahy et al. 2011); a node with
-                         free extras that the task does not need leaves more over, so it is kept for tasks that do
-spread          [0, 1]   the emptiest node, by the mean share of its own capacity that is free: worst fit
-balance         [0, 1]   the best fit whose CPU and memory run out together: 1 less the mean left over and less their
-                         difference, halved (Kubernetes' BalancedAllocation, beside best fit)
-dot-product     [0, 1]   demand along what is free: their mean product (Tetris: Grandl et al., SIGCOMM 2014)
-cosine          [0, 1]   the same without regard to size: the angle between them (Panigrahy et al. 2011)
-norm            [0, 1]   1 less the mean square of what is left over (norm-based greedy: Panigrahy et al. 2011)
-residue         any      the least growth of what the expected work can't use, then the best fit (residue.py)
+Scores range from 0 to 1, except for residue. Amounts are shares of the cluster's largest node unless noted.
 
-Best fit and spread order nodes by a level that knows no request, so that they are found in an index. The others choose
-by their score among the fullest node that fits of each of some classes of free CPU.
+- best-fit prefers the smallest mean leftover over all dimensions. This is Best Fit (Johnson 1974) in vector form
+  (Panigrahy et al. 2011). Free extra resources that the task does not need count as leftover, which saves those nodes
+  for tasks that do.
+- spread prefers the emptiest node, by the mean free share of its own capacity (worst fit).
+- balance prefers a tight fit on which CPU and memory run out together. The score is 1 minus half the sum of the mean
+  leftover and the difference between the CPU and memory leftovers (like BalancedAllocation in Kubernetes).
+- dot-product prefers the highest mean product of the request and the free capacity (Tetris, Grandl et al., SIGCOMM
+  2014).
+- cosine prefers the smallest angle between the request and the free capacity, regardless of size (Panigrahy et al.
+  2011).
+- norm prefers the smallest mean square of the leftover (norm-based greedy, Panigrahy et al. 2011).
+- residue prefers the smallest growth of capacity that the expected jobs cannot use, and then the best fit (see
+  residue.py).
+
+best-fit and spread order nodes by a level that does not depend on the request, so an index finds the best node
+directly. The other policies score a shortlist, which has the fullest fitting node from each of a few buckets of free
+CPU.
 """
 
 from __future__ import annotations
@@ -27,14 +32,15 @@ Scorer = Callable[[Shares, Shares], float]
 
 
 class Policy(NamedTuple):
-    """`emptiest`: the order is worst fit, not best fit. `fine`: chooses in the short list, by the shares of the largest
-    node that are asked for and free; `learns`: by residue instead.
-    """
+    """A placement policy."""
 
     name: str
     worst_fit: bool = False
+    """Whether nodes are ordered by worst fit instead of best fit."""
     scorer: Scorer | None = None
+    """Scores the shortlisted nodes, given the requested and free amounts as shares of the largest node."""
     uses_residue: bool = False
+    """Whether the shortlisted nodes are scored by residue instead."""
 
 
 def balance(requested: Shares, free: Shares) -> float:
@@ -78,11 +84,11 @@ POLICY_REASONS = {
     "norm": "the least leftover capacity",
     "residue": "the least unusable leftover capacity",
 }
-"""Why each policy chooses a node, in words for users."""
+"""The reason for each policy's choice of node, as shown to users."""
 
 
 def mix_bits(number: int) -> int:
-    """Return 32 well-mixed bits of a number (the finaliser of SplitMix64, Steele et al. 2014)."""
+    """Hash a number to 32 well-mixed bits, using the finalizer of SplitMix64 (Steele et al. 2014)."""
     z = (number * 0x9E3779B97F4A7C15) & 0xFFFFFFFFFFFFFFFF
     z = ((z ^ (z >> 30)) * 0xBF58476D1CE4E5B9) & 0xFFFFFFFFFFFFFFFF
     z = ((z ^ (z >> 27)) * 0x94D049BB133111EB) & 0xFFFFFFFFFFFFFFFF

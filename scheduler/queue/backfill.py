@@ -1,16 +1,18 @@
-"""Backfill: reserves capacity for the first jobs that find none, and starts others beside them.
+"""Reserve capacity for the first blocked jobs in the queue, and backfill other jobs around those reservations.
 
-EASY backfilling (Lifka, JSSPP 1995) over nodes with several dimensions. The first job that does not fit is the head. A
-node could take its share of the head now, or once enough of what runs there has ended by the estimates. The shadow time
-is the earliest at which enough nodes could; the head's holds go on the nodes that free latest by then, so that free
-ones stay usable. Another job may start on a node if it ends by the shadow time of each better-ranked hold there, by its
-estimate, or fits beside them. Short ones take held nodes first, so that the others are left for long ones.
+This is EASY backfilling (Lifka, JSSPP 1995) over nodes with several resource dimensions. The first job that does not
+fit is the *head*. Each node can run its share of the head either now, or once enough of its tasks have finished
+according to their estimates. The *shadow time* is the earliest time at which enough nodes can do so. The head's holds
+go on the nodes that become free last before that time, so that nodes which are free now stay usable.
 
-This is conservative backfilling (Mu'alem, Feitelson, IEEE TPDS 2001) for the first few jobs: each gets a reservation,
-planned without the capacity that the holds of better-ranked jobs take.
+Another job may start on a node if it is expected to finish before the shadow time of every better-ranked hold there, or
+if it fits beside those holds. Short jobs prefer held nodes, which leaves the other nodes for long jobs.
 
-Owns the reservations, not the queue or the messages. Plans from the view of free capacity and expected releases, which
-includes tasks on their way to nodes.
+With more than one reservation, this becomes conservative backfilling (Mu'alem and Feitelson, IEEE TPDS 2001) for the
+first few jobs. Each reservation is planned without the capacity that better-ranked holds take.
+
+The plan uses the free capacity and expected releases in the cluster view, which includes placements that are still in
+flight.
 """
 
 from __future__ import annotations
@@ -37,17 +39,17 @@ from scheduler.queue.releases import ReleaseEstimates
 Slot = tuple[float, str]
 
 SIMULTANEOUS_S = 0.02
-"""Releases this close to each other are one: a gang's nodes start and end it at once, as far as messages allow."""
+"""Releases within this interval count as simultaneous. A gang's members exit together, apart from message delays."""
 
 ELIGIBLE_CACHE_MAX = 64
-"""For so many kinds of constraints it is remembered which nodes meet them."""
+"""The number of distinct constraint sets whose matching nodes are cached."""
 
 _LAST = "\U0010ffff"
 _free_cpu, _free_memory = attrgetter("free.cpu_milli"), attrgetter("free.memory_bytes")
 
 
 class NodeReservation(NamedTuple):
-    """What a reservation keeps on one node, from its shadow time on."""
+    """The capacity that a reservation holds on one node, starting at its shadow time."""
 
     job: int
     rank: Rank
@@ -63,9 +65,9 @@ class QueuedJob(NamedTuple):
 
 
 class BackfillReservation:
-    """One job's reservation: from when on each node could take its share, in order, and the nodes it keeps.
+    """One job's reservation: the time at which each node can run its share, and the nodes to hold.
 
-    `beside`: what better-ranked holds took of each node when its time was worked out.
+    `beside` is the capacity that better-ranked holds took on each node when its time was computed.
     """
 
     def __init__(self, queued: QueuedJob) -> None:
@@ -77,7 +79,7 @@ class BackfillReservation:
         self._window: tuple[float, list[str]] | None = None
 
     def update(self, node: str, time_s: float) -> None:
-        """From that time on a node could take its share."""
+        """Set the time from which a node can run its share. Infinity removes the node."""
         old = self._times.get(node, inf)
         if old == time_s:
             return
@@ -92,18 +94,18 @@ class BackfillReservation:
 
     @property
     def ready(self) -> bool:
-        """Whether enough nodes could take their shares now."""
+        """Whether enough nodes can run their shares now."""
         return self.due_s == -inf
 
     @property
     def due_s(self) -> float:
-        """When enough nodes can take their shares; infinity when they never will, by the estimates."""
+        """The time at which enough nodes can run their shares, or infinity if that is not expected."""
         return self._slots[self.needed - 1][0] if len(self._slots) >= self.needed else inf
 
     def shadow_window(self) -> tuple[float, list[str]]:
-        """Return the shadow time and the nodes to hold: of all that can serve by then, those that come free latest.
+        """Return the shadow time and the nodes to hold, which are the ones that become free last before that time.
 
-        All releases of the shadow's moment are counted, so the shadow is the last of them.
+        Releases within `SIMULTANEOUS_S` count as one, and the shadow time is the last of them.
         """
         if self._window is None:
             self._window = self._find_window()
@@ -119,25 +121,25 @@ class BackfillReservation:
 
 
 class BackfillPlan:
-    """Reservations in rank order, and the nodes with free capacity. Refreshed with the nodes that changed."""
+    """The reservations in rank order, and the nodes with free capacity. It is updated incrementally as nodes change."""
 
     def __init__(self, view: ClusterView, releases: ReleaseEstimates) -> None:
         self._view = view
         self._releases = releases
         self.free_nodes: dict[str, Node] = {}
         self.holds: dict[str, list[NodeReservation]] = {}
-        """What is held, by node, best rank first."""
+        """The holds on each node, best rank first."""
         self._feasible_counts: dict[tuple[Resources, tuple[Constraint, ...]], int] = {}
         self._eligible_cache: dict[tuple[Constraint, ...], dict[str, Node]] = {}
         self._capacity_version = -1
         self._changed: set[str] = set()
-        """Nodes that the reservations behind the first have not looked at since they changed."""
+        """The changed nodes that the reservations after the first have not taken into account yet."""
         self._pins: dict[int, tuple[tuple[str, ...], float]] = {}
         self._last_window: tuple[float, list[str]] | None = None
-        """What the last reservation keeps: from when on, and which nodes."""
+        """The shadow time and the nodes of the last reservation."""
         self.reservations: list[BackfillReservation] = []
         self.considered: list[str] = []
-        """The best nodes of the last choice, and some that were the next best."""
+        """The nodes of the latest placement, followed by the runners-up."""
 
     def clear(self) -> None:
         self.reservations = []
@@ -145,15 +147,15 @@ class BackfillPlan:
         self._changed.clear()
 
     def started(self, job: int) -> None:
-        """The job was ordered: drop its reservation."""
+        """Drop a job's reservation, because a placement directive was issued for the job."""
         self.reservations = [each for each in self.reservations if each.queued.job != job]
         for name in [name for name, held in self.holds.items() if any(each.job == job for each in held)]:
             self.holds[name] = [each for each in self.holds[name] if each.job != job]
 
-    # --- the view
+    # --- The cluster view
 
     def refresh(self, changed: Iterable[str]) -> list[Node]:
-        """Look anew at the nodes that changed; return those of them with free capacity."""
+        """Update the plan for the nodes that changed, and return those that have free capacity."""
         available = []
         for name in changed:
             node = self._view.get(name)
@@ -176,7 +178,10 @@ class BackfillPlan:
         self._update_node_time(first, name, node if is_eligible else None)
 
     def _eligible_nodes(self, constraints: tuple[Constraint, ...]) -> Mapping[str, Node]:
-        """Return the usable nodes that meet these constraints. Remembered, unless it depends on what runs there."""
+        """Return the usable nodes that satisfy the constraints.
+
+        The result is cached unless it depends on running tasks.
+        """
         self._invalidate_caches()
         eligible = self._eligible_cache.get(constraints)
         if eligible is None:
@@ -192,12 +197,12 @@ class BackfillPlan:
             self._feasible_counts, self._eligible_cache, self._capacity_version = {}, {}, self._view.capacity_version
 
     def largest_free(self) -> Resources:
-        """Return the most that is free of each of CPU and memory, on whichever node."""
+        """Return the maximum free CPU and the maximum free memory over all nodes."""
         nodes = self.free_nodes.values()
         return Resources(max((0, *map(_free_cpu, nodes))), max((0, *map(_free_memory, nodes))))
 
     def is_feasible(self, eq_class: EquivalenceClass) -> bool:
-        """Whether the cluster could take a job of this class, were it empty."""
+        """Return whether the cluster could run a job of this class if it were empty."""
         if not eq_class.nodes:
             return self._view.is_feasible(eq_class.amount, eq_class.constraints)
         self._invalidate_caches()
@@ -208,12 +213,13 @@ class BackfillPlan:
             count = self._feasible_counts[key] = sum(fits(eq_class.amount, node.largest) for node in eligible)
         return count >= eq_class.nodes
 
-    # --- reservations
+    # --- Reservations
 
     def reserve(self, now: float, jobs: list[QueuedJob]) -> bool:
-        """Plan reservations for these jobs, best first; return whether other jobs may start now that could not before.
+        """Plan reservations for these jobs, best rank first. Return whether that may allow other jobs to start.
 
-        A job that had one keeps it, and it costs what changed: on nodes, and of the holds before it.
+        Existing reservations are updated incrementally, at a cost proportional to the changes in nodes and
+        better-ranked holds.
         """
         before, old = self.holds, self.reservations
         keep = bool(old) and bool(jobs) and old[0].queued == jobs[0]
@@ -236,7 +242,10 @@ class BackfillPlan:
         return not keep or self._holds_relaxed(before)
 
     def pin(self, job: int, nodes: tuple[str, ...], since_s: float) -> None:
-        """Others are preempted for a job: while it has a reservation it keeps these nodes (none: no more), from now."""
+        """Pin a job's reservation to the nodes on which tasks are being preempted for it.
+
+        Empty `nodes` removes the pin.
+        """
         if nodes:
             self._pins[job] = nodes, since_s
         else:
@@ -252,7 +261,9 @@ class BackfillPlan:
     def _plan_reservation(
         self, queued: QueuedJob, taken: dict[str, Resources], reservation: BackfillReservation | None
     ) -> BackfillReservation:
-        """Return a job's reservation beside what is taken on nodes: the one that it had, brought up to date."""
+        """Return a job's reservation given the capacity that is already `taken`, reusing its previous reservation if
+        possible.
+        """
         eligible = self._eligible_nodes(queued.eq_class.constraints)
         names: Iterable[str] = self._changed
         if reservation is None or reservation.queued.eq_class != queued.eq_class:
@@ -265,7 +276,10 @@ class BackfillPlan:
         return reservation
 
     def _update_node_time(self, reservation: BackfillReservation, name: str, node: Node | None) -> None:
-        """Work out from when on a node could take a share; None: one that does not suit."""
+        """Compute the time from which a node can run a reservation's share.
+
+        `node` is None if the node is not eligible.
+        """
         if node is None:
             reservation.update(name, inf)
             return
@@ -273,7 +287,7 @@ class BackfillPlan:
         reservation.update(name, self._releases.earliest_free_s(node, amount if held is None else amount + held))
 
     def _holds_relaxed(self, before: dict[str, list[NodeReservation]]) -> bool:
-        """Whether a hold went from a node with free capacity, or its shadow time moved back."""
+        """Return whether a hold on a node with free capacity was removed, or its shadow time became later."""
         for name, old in before.items():
             if name in self.free_nodes and old != (new := self.holds.get(name, [])):
                 times = {each.job: each.shadow_s for each in new}
@@ -281,10 +295,13 @@ class BackfillPlan:
                     return True
         return False
 
-    # --- places
+    # --- Placement
 
     def place(self, queued: QueuedJob, count: int, now: float) -> dict[str, int]:
-        """Choose nodes for up to `count` tasks, or for a gang, beside the better-ranked holds: {node: how many}."""
+        """Choose nodes for up to `count` tasks, or for one gang, without violating better-ranked holds.
+
+        Return the number of tasks for each node.
+        """
         eq_class = queued.eq_class
         if len(self.free_nodes) < eq_class.nodes:
             return {}
@@ -298,13 +315,13 @@ class BackfillPlan:
         return dict.fromkeys(self.considered[: eq_class.nodes], 1)
 
     def _candidates(self, queued: QueuedJob, end_s: float) -> list[tuple[tuple[bool, int, int], Node, Resources]]:
-        """Return (how good, node, what may be used there) of every node that can take a share; the least is best."""
+        """Return (sort key, node, usable capacity) for every node that can run a share. The smallest key is best."""
         amount, constraints = queued.eq_class.amount, queued.eq_class.constraints
         cpu_milli, memory_bytes = amount.cpu_milli, amount.memory_bytes
         candidates = []
         for node in self._free_eligible_nodes(constraints):
             free = node.free
-            if cpu_milli > free.cpu_milli or memory_bytes > free.memory_bytes:  # most, so without a call
+            if cpu_milli > free.cpu_milli or memory_bytes > free.memory_bytes:  # Inlined: most nodes fail here.
                 continue
             if amount.extra and not fits(amount, free):
                 continue
@@ -350,7 +367,7 @@ def _depends_on_tasks(constraints: tuple[Constraint, ...]) -> bool:
 
 
 def _free_beside_holds(queued: QueuedJob, held: list[NodeReservation], free: Resources, end_s: float) -> Resources:
-    """Return what is left free on a node beside the better-ranked holds that the job would run into."""
+    """Return a node's free capacity minus the better-ranked holds that the job would run into."""
     for each in held:
         if end_s > each.shadow_s and each.rank < queued.rank and each.job != queued.job:
             free = free - each.amount

@@ -1,7 +1,7 @@
-"""Delays a scheduling pass until all nodes of an ending gang have reported, to use its whole capacity.
+"""Delay a scheduling pass until all nodes of a finishing gang have reported their freed capacity.
 
-If capacity were given out after the first member's report, small jobs would take what a wide job waits for. Only the
-leader has this, in memory. A gang that does not end in time is waited for only once.
+If capacity were handed out after the first member's report, small jobs would take the capacity that a wide job is
+waiting for. This state exists only in the leader's memory. A gang that does not finish in time is waited for only once.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from scheduler.model.messages import GangMemberEnded
 
 TIMED_OUT_MAX = 1000
 MAJORITY_WAIT_FACTOR = 4
-"""How many times longer a gang is waited for if most of its members were reported in time."""
+"""The factor by which the wait is extended if a majority of a gang's members has reported in time."""
 
 
 class _Gang(NamedTuple):
@@ -22,10 +22,10 @@ class _Gang(NamedTuple):
 
 
 class EndingGangs:
-    """The gangs of which some members were reported ended, and others not yet.
+    """Tracks the gangs of which only some members have been reported as exited.
 
-    None is waited for longer than `gather_s`, unless most of its members were reported by then: such a gang does end
-    together, and only a message was lost.
+    The wait lasts `gather_s`. It is extended if a majority of the members has reported by then, because the gang is
+    then finishing together and a message was probably lost.
     """
 
     def __init__(self, gather_s: float) -> None:
@@ -46,7 +46,7 @@ class EndingGangs:
             del self._gangs[ended.job]
 
     def should_wait(self, now: float) -> bool:
-        """Whether to wait for a gang's members. A gang that did not end in time is never waited for again."""
+        """Return whether to delay the pass for a gang. A gang that did not finish in time is never waited for again."""
         if self._gangs and now >= self.until_s:
             self._expire(now)
         return bool(self._gangs)

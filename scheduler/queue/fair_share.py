@@ -1,14 +1,16 @@
-"""Computes fair-share factors for the ranks of jobs, from recent use over all homes.
+"""Compute the fair-share factors for job ranks from the recent usage at all homes.
 
-Homes regularly send their decayed charges by account and user, and the leader adds them up. The factor is that of
-Slurm's multifactor plugin, taken twice: 2^-(used / share) for the account among accounts, times the same for the user
-among the account's users, where both are parts of the total. It is 1 without any use, and falls towards 0. Nothing is
-stored: a new leader starts with factors of 1 until the homes have sent theirs.
+Homes periodically send their decayed charges by account and user, and the leader sums them. The factor follows Slurm's
+multifactor plugin, applied at two levels. It is 2^-(usage / share) for the account among all accounts, times the same
+for the user within the account, with usage and share as fractions of their totals. The factor is 1 without any usage
+and approaches 0 with heavy usage. Nothing is stored, so a new leader uses factors of 1 until the homes have reported.
 
-All waiting jobs of a user and account have one factor, and are only ranked anew when it has changed notably. Only
-differences between factors order jobs. So an owner with very many waiting jobs keeps their ranks, and the jobs of all
-others are shifted instead. The rest is ranked in slices with pauses, because doing it at once would block the agent for
-seconds. Until its turn a job keeps its older rank.
+All waiting jobs of an owner (an account and a user) share one factor, and are re-ranked only when it changes
+noticeably. Only differences between factors affect the order. An owner with very many waiting jobs therefore keeps its
+ranks, and the factors of all other owners are shifted instead.
+
+Re-ranking runs in batches with pauses, because doing it at once would block the agent for seconds. A job keeps its old
+rank until its batch is processed.
 """
 
 from __future__ import annotations
@@ -23,28 +25,28 @@ from scheduler.settings.store import ClusterSettings
 RERANK_THRESHOLD = 0.01
 RERANK_BATCH_SIZE = 100
 ANCHOR_JOBS_MIN = 1000
-"""With this many waiting jobs an owner keeps their ranks, and the jobs of others are ranked anew instead."""
+"""An owner with this many waiting jobs keeps its ranks, and the jobs of other owners are re-ranked instead."""
 UNITS_PER_CORE_S = 1 << 20
-"""Charges are added up in such parts of a core second, as integers: so what is taken off again leaves nothing."""
+"""Charges are summed as integers with this many units per core second, so that subtracting a charge is exact."""
 FACTOR_CACHE_MAX = 10_000
 Charge = tuple[str, str, float]
 Owner = tuple[str, str]
-"""An account and a user of it."""
+"""An (account, user) pair."""
 
 
 class FairShare:
-    """Charges by home, the factors that follow, and which waiting jobs were ranked with older ones."""
+    """Tracks the charges by home, the resulting factors, and the waiting jobs whose rank is stale."""
 
     def __init__(self, settings: ClusterSettings) -> None:
         self._settings = settings
         self._homes: dict[str, dict[Owner, int]] = {}
         self._home_counts: Counter[Owner] = Counter()
-        """How many homes know a charge of an owner."""
+        """The number of homes that report a charge for each owner."""
         self._accounts: dict[str, int] = {}
         self._users: dict[str, dict[str, int]] = {}
         self._total = 0
         self._shares: dict[str | None, int] = {}
-        """The sums of shares: of all charged accounts (None), and of the charged users of each account."""
+        """The total shares of all charged accounts (key None), and of the charged users of each account."""
         self._factor_cache: dict[Owner, float] = {}
         self._waiting: dict[Owner, dict[int, None]] = {}
         self._ranked: dict[Owner, float] = {}
@@ -53,7 +55,10 @@ class FairShare:
         self._shift = 0.0
 
     def on_settings(self) -> None:
-        """What accounts and users have for shares may have changed; or how ranks weigh: then all are stale."""
+        """Handle changed settings.
+
+        New shares can make some ranks stale, and new rank weights make all of them stale.
+        """
         self._shares.clear()
         if self._ranking != self._settings.ranking:
             self._ranking = self._settings.ranking
@@ -62,7 +67,7 @@ class FairShare:
         self._find_stale()
 
     def on_usage_charges(self, home: str, charges: tuple[Charge, ...]) -> None:
-        """Take a home's charges in place of those it sent before."""
+        """Replace all charges of a home."""
         old, new = self._homes.get(home, {}), dict[Owner, int]()
         for account, user, charge_s in charges:
             new[account, user] = new.get((account, user), 0) + round(charge_s * UNITS_PER_CORE_S)
@@ -74,7 +79,7 @@ class FairShare:
         self._find_stale()
 
     def on_changed_charges(self, home: str, charges: Iterable[Charge]) -> None:
-        """Take a home's charges in place of those that it sent before of the same owners; the others' stay."""
+        """Replace a home's charges for the given owners only."""
         known = self._homes.setdefault(home, {})
         for account, user, charge_s in charges:
             charge, owner = round(charge_s * UNITS_PER_CORE_S), (account, user)
@@ -83,7 +88,7 @@ class FairShare:
         self._find_stale()
 
     def _charge(self, owner: Owner, delta: int, homes: int) -> None:
-        """Change an owner's charge, and the number of homes that charge it."""
+        """Add `delta` to an owner's charge, and `homes` to the number of homes that report it."""
         account, user = owner
         users = self._users.setdefault(account, {})
         users[user] = users.get(user, 0) + delta
@@ -98,7 +103,7 @@ class FairShare:
                     del self._users[account], self._accounts[account]
 
     def _find_stale(self) -> None:
-        """Find those whose factor moved beside the others'."""
+        """Mark the jobs of the owners whose relative factor has changed as stale."""
         self._factor_cache.clear()
         largest = max(self._waiting, key=lambda owner: len(self._waiting[owner]), default=None)
         if largest is not None and len(self._waiting[largest]) >= ANCHOR_JOBS_MIN:
@@ -110,14 +115,14 @@ class FairShare:
                 self._ranked[owner] = self.relative_factor(*owner)
                 self._stale.update(jobs)
 
-    # --- waiting jobs
+    # --- Waiting jobs
 
     @property
     def stale(self) -> bool:
         return bool(self._stale)
 
     def enter(self, account: str, user: str, job: int) -> None:
-        """A job waits, ranked with its owner's factor of now."""
+        """Register a waiting job that was ranked with its owner's current factor."""
         owner = account, user
         self._waiting.setdefault(owner, {})[job] = None
         if owner not in self._ranked:
@@ -133,16 +138,16 @@ class FairShare:
             self._ranked.pop(owner, None)
 
     def next_stale(self) -> list[int]:
-        """Return the next slice of stale jobs, which are so no longer."""
+        """Remove and return the next batch of jobs with a stale rank."""
         jobs = list(islice(self._stale, RERANK_BATCH_SIZE)) if self._stale else []
         for job in jobs:
             del self._stale[job]
         return jobs
 
-    # --- factors
+    # --- Factors
 
     def factor(self, account: str, user: str) -> float:
-        """Return how well this user is to be served, from 0 to 1. Remembered until anything about it changes."""
+        """Return a user's fair-share factor, from 0 to 1, where higher is served sooner. The result is cached."""
         known = self._factor_cache.get((account, user))
         if known is None:
             if len(self._factor_cache) >= FACTOR_CACHE_MAX:
@@ -151,7 +156,7 @@ class FairShare:
         return known
 
     def relative_factor(self, account: str, user: str) -> float:
-        """Return the factor that ranks are made with: all are shifted alike."""
+        """Return the factor that ranks use, which is shifted by the same amount for all owners."""
         return self.factor(account, user) - self._shift
 
     def _factor(self, account: str, user: str) -> float:

@@ -1,8 +1,8 @@
-"""Orders nodes to keep capacity free for the best-ranked waiting jobs.
+"""Send capacity holds to nodes, so that they keep resources free for the best-ranked waiting jobs.
 
-A hold is soft: it ends with its job's start or its owner's death, when a newer one takes its place, and in any case
-after its time to live, so that a late message leaves no orphan for long. (epoch, sequence) orders the messages of all
-leaders. Nodes only ever use holds to refuse; nothing is promised by them.
+A hold is soft state. It ends when its job starts, when the job's home fails, or when a newer hold replaces it. It also
+expires after a time to live, so that a delayed message cannot leave a stale hold for long. (epoch, sequence) orders the
+messages of all leaders. Nodes use holds only to refuse other tasks, and a hold guarantees nothing.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from scheduler.queue.backfill import NodeReservation
 from scheduler.settings.shared import Component, Shared
 
 RENEWALS = 3
-"""Renewals within one time to live."""
+"""The number of renewals per time to live."""
 
 
 class _SentHold(NamedTuple):
@@ -30,7 +30,7 @@ class _SentHold(NamedTuple):
 
 @dataclass(slots=True)
 class _HoldMessage:
-    """The last message for a node about a job, until it is acknowledged."""
+    """The latest hold message for a node and job. It is stored until the node acknowledges it."""
 
     sent: _SentHold
     amount: Resources
@@ -38,9 +38,10 @@ class _HoldMessage:
 
 
 class HoldSender(Component):
-    """Sends the queue leader's holds to the nodes, and repeats them until each node acknowledges.
+    """Sends the leader's holds to the nodes, and retransmits them until they are acknowledged.
 
-    `numbers` are the orders' too: an order with a higher number than a hold was given with that hold in mind.
+    Holds and placement directives share the counter `numbers`. A directive with a higher number than a hold was
+    therefore planned with that hold taken into account.
     """
 
     def __init__(self, shared: Shared, numbers: Iterator[int]) -> None:
@@ -52,7 +53,7 @@ class HoldSender(Component):
         self.epoch = 0
 
     def clear(self) -> None:
-        """This node stops leading, or begins anew: the nodes' holds expire."""
+        """Discard all holds when this node steps down or starts a new epoch. The holds on the nodes then expire."""
         for node in {node for node, _ in self._messages}:
             self._unacknowledged.forget(node)
         self._sent.clear()
@@ -60,7 +61,7 @@ class HoldSender(Component):
         self._timers.cancel(("hold_renewal", None))
 
     def started(self, job: int, node: str) -> None:
-        """The job was ordered there: the node drops its hold by itself."""
+        """Forget a hold after a directive placed the job on that node. The node drops the hold itself."""
         if self._sent.pop((node, job), None) is not None:
             self._messages.pop((node, job), None)
             self._unacknowledged.acknowledge(node, job)
@@ -68,7 +69,10 @@ class HoldSender(Component):
     def update(
         self, fx: Effects, holds: dict[str, list[NodeReservation]], home_of: Callable[[int], tuple[str, int]]
     ) -> None:
-        """Send what is new, larger, later or over. A shadow time that came nearer can wait for the renewal."""
+        """Send the holds that are new, changed, later or removed.
+
+        An earlier shadow time can wait for the next renewal.
+        """
         planned = _by_node_and_job(holds)
         for node, job in [key for key in self._sent if key not in planned]:
             self._send(node, self._sent.pop((node, job)), NOTHING)
@@ -83,7 +87,7 @@ class HoldSender(Component):
             self._timers.set_if_unset(("hold_renewal", None), fx.now + self._config.hold_ttl_s / RENEWALS)
 
     def renew(self, fx: Effects, holds: dict[str, list[NodeReservation]]) -> None:
-        """Send all of it again, as it is planned now."""
+        """Resend all holds as they are currently planned."""
         current = _by_node_and_job(holds)
         for (node, job), sent in self._sent.items():
             reservation = current.get((node, job), sent.reservation)
@@ -93,14 +97,14 @@ class HoldSender(Component):
             self._timers.set(("hold_renewal", None), fx.now + self._config.hold_ttl_s / RENEWALS)
 
     def on_hold_ack(self, node: str, ack: HoldAck) -> None:
-        """A node knows a message; if it was the last about that job, nothing is left to send."""
+        """Stop retransmitting a hold if the node acknowledged the latest message for that job."""
         message = self._messages.get((node, ack.job))
         if message is not None and ack.epoch == self.epoch and ack.sequence == message.sequence:
             self._unacknowledged.acknowledge(node, ack.job)
             del self._messages[(node, ack.job)]
 
     def flush(self, fx: Effects) -> None:
-        """At the end of an event, before orders are sent: send what is due."""
+        """Send the pending messages. Call this at the end of an event, before the directives are sent."""
         self._unacknowledged.flush(fx)
 
     def _send(self, node: str, sent: _SentHold, amount: Resources) -> None:

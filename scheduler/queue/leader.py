@@ -1,10 +1,12 @@
-"""The queue leader: a role that any node can take, to keep one order for all waiting jobs of all homes.
+"""The queue leader role, which maintains one order for the waiting jobs of all homes.
 
-The live node with the lowest number leads, with an epoch above any seen. Epochs are never reused: each contains the
-node's number and the start of its agent, even if a lost ledger has forgotten earlier ones. Nothing is stored: the queue
-is rebuilt from what homes and nodes send, and safety never depends on it. Homes report waiting jobs, and nodes push a
-report at every admission and release. `scheduling_pass.py` decides what is placed and in which order, this module
-decides when.
+The live node with the lowest number is the leader. It starts with an epoch above any that it has seen. An epoch encodes
+the node number and the agent's start time, so epochs are never reused, even after the loss of a ledger.
+
+The queue is soft state. A new leader rebuilds it from the homes' reports of waiting jobs, and from the reports that
+nodes push on every admission and release. Safety never depends on the leader.
+
+This module decides when a scheduling pass runs, and `scheduling_pass.py` decides what it places.
 """
 
 from __future__ import annotations
@@ -40,21 +42,24 @@ from scheduler.queue.waitlist import Waitlist, WaitlistEntry
 from scheduler.settings.shared import Component, Shared
 
 ELECTION_DELAY_S = 0.5
-"""The lowest node takes the leader's role after being lowest this long: less starts more short reigns."""
+"""How long a node must have the lowest number before it becomes the leader.
+
+A shorter delay causes more short-lived leaders.
+"""
 
 POSITIONS_SENT_MAX = 100
 NODE_NUMBER_RADIX = 100_000
-"""More than there are node numbers: an epoch ends in its leader's."""
+"""A bound above all node numbers. The last digits of an epoch are its leader's node number."""
 EPOCH_RADIX = 1_000_000 * NODE_NUMBER_RADIX
-"""Of agents, told apart by the seconds at which they started."""
+"""The number of distinct (agent start time, node number) values that an epoch can encode."""
 RERANK = ("rerank", None)
 RERANK_PAUSE_S = 0.005
 START_MOVED_S = 2.0
-"""Homes are not sent an expected start again that moved by less."""
+"""A job's expected start time is resent to its home only if it has moved by at least this much."""
 
 
 class QueueLeader(Component):
-    """The machine of the role; does nothing while another node leads."""
+    """The state machine of the queue leader role. It is idle while another node is the leader."""
 
     def __init__(self, shared: Shared, releases: ReleaseEstimates) -> None:
         super().__init__(shared)
@@ -82,24 +87,26 @@ class QueueLeader(Component):
         self._timers.handle(election=self.on_election_timer, sync_timeout=self.on_sync_timeout)
         self._timers.handle(order_timeout=self.on_directive_timeout, hold_renewal=self.on_hold_renewal_timer)
         self._timers.handle(publish=self.on_publish_timer, preemption_retry=self.on_preemption_retry_timer)
-        self._timers.handle(rerank=lambda _fx: None)  # it goes on at the end of the event
+        self._timers.handle(rerank=lambda _fx: None)  # `flush` does the work.
         self._timers.handle(scheduling_pass=self.on_pass_timer)
 
     def position(self, job_id: int) -> int:
-        """Return a job's place in the queue (0: next), or -1 when it is not in it."""
+        """Return a job's position in the queue, where 0 is the head, or -1 if the job is not queued."""
         return self.waitlist.queue.position(job_id)
 
     def _start_s(self, job_id: int) -> float:
         return next((each.shadow_window()[0] for each in self._plan.reservations if each.queued.job == job_id), inf)
 
     def expected_starts_s(self) -> dict[int, float]:
-        """Return when each job with a reservation is expected to start; of the others it is unknown."""
+        """Return the expected start time of each job that has a reservation."""
         planned = ((each.queued.job, each.shadow_window()[0]) for each in self._plan.reservations)
         return {job_id: due_s for job_id, due_s in planned if due_s < inf}
 
     @property
     def is_idle(self) -> bool:
-        """Whether a change of what other nodes have free makes no difference here: we don't lead, or nobody waits."""
+        """Whether changes in free capacity need no reaction, because this node is not the leader or no job is
+        waiting.
+        """
         if self._seen_leader != self._view.leader:
             return False
         return not self.leading or not (
@@ -110,13 +117,13 @@ class QueueLeader(Component):
             or not self._pass.is_idle
         )
 
-    # --- taking and giving up the role
+    # --- Election
 
     def start(self, fx: Effects) -> None:
         self._timers.set(("election", None), fx.now + ELECTION_DELAY_S)
 
     def on_members(self, fx: Effects) -> None:
-        """Membership changed: is the role still (or now) ours?"""
+        """Start an election or step down after a membership change."""
         if self._view.leader != self._me:
             self._timers.cancel(("election", None))
             if self.leading:
@@ -126,13 +133,13 @@ class QueueLeader(Component):
         self._changed = True
 
     def on_home_up(self, fx: Effects, home: str) -> None:
-        """A home is (back) in reach: it is asked what waits there."""
+        """Request the waiting jobs of a home that has become reachable."""
         if self.leading:
             self.waitlist.quotas.on_up(home)
             self._sync_requests.send(home, self.epoch)
 
     def on_home_unreachable(self, fx: Effects, home: str) -> None:
-        """A home is out of reach: its jobs can't be served, so they hold nobody up."""
+        """Remove the jobs of an unreachable home, so that they do not block other jobs."""
         self._unsynced.pop(home, None)
         self.directives.on_home_unreachable(home)
         self._sync_requests.forget(home)
@@ -141,24 +148,24 @@ class QueueLeader(Component):
         self.waitlist.forget_clocks(home)
 
     def on_epoch(self, fx: Effects, epoch: int) -> None:
-        """An epoch was received; while we lead, ours is the highest."""
+        """Record an epoch from another node. A leader that sees a higher epoch starts a new one above it."""
         self.epoch_seen = max(self.epoch_seen, epoch)
         if self.leading and self.epoch_seen > self.epoch:
             self._begin_epoch(fx)
 
     def on_election_timer(self, fx: Effects) -> None:
-        """We were the lowest for long enough."""
+        """Become the leader after having had the lowest number for long enough."""
         if self._view.leader == self._me and not self.leading:
             self.leading = True
             self._begin_epoch(fx)
 
     def on_sync_timeout(self, fx: Effects) -> None:
-        """Homes that have not answered by now are not waited for."""
+        """Stop waiting for the homes that have not completed their sync."""
         self._unsynced.clear()
         self._changed = True
 
     def _begin_epoch(self, fx: Effects) -> None:
-        """Begin (anew) with an epoch above any seen and an empty queue; ask everyone what waits."""
+        """Start an epoch above any seen, with an empty queue, and request the waiting jobs of all homes."""
         self._clear()
         self.epoch = (self.epoch_seen // EPOCH_RADIX + 1) * EPOCH_RADIX + self._epoch_suffix
         self.epoch_seen = self.directives.epoch = self._holds.epoch = self.epoch
@@ -189,10 +196,10 @@ class QueueLeader(Component):
         for node in self._view.nodes():
             self._sync_requests.forget(node.name)
 
-    # --- what homes and nodes report
+    # --- Reports from homes and nodes
 
     def on_pending_job(self, fx: Effects, home: str, pending: PendingJob) -> None:
-        """A home reports one of its jobs; a report older than the one known is ignored."""
+        """Handle a home's report of a waiting job. A report that is older than the stored one is ignored."""
         if not self.leading or not self._view.alive(home):
             return
         entry = self.waitlist.entries.get(pending.job)
@@ -232,19 +239,19 @@ class QueueLeader(Component):
         fx.send(home, status)
 
     def on_forgotten(self, home: str) -> None:
-        """A home is gone for good, and with it what its jobs used of quotas."""
+        """Release the quota usage of a home that is permanently gone."""
         self.waitlist.quotas.on_forgotten(home)
         self._changed = True
 
     def on_quota_usage(self, fx: Effects, home: str, usage: QuotaUsage) -> None:
-        """A home reports what its attempts use of a quota; one whose name is another's by now is not believed."""
+        """Record a home's quota usage. A report from before the home's current boot is ignored."""
         if self.leading and self._view.alive(home) and usage.boot_epoch >= self._view.boot_epoch(home):
             self.waitlist.quotas.on_quota_usage(home, usage)
             fx.send(home, QuotaUsageAck(usage.quota, usage.version))
             self._changed = True
 
     def on_settings(self) -> None:
-        """The cluster's settings changed: limits, and how ranks weigh."""
+        """Apply changed quota limits and rank weights."""
         self.waitlist.quotas.version += 1
         self.waitlist.shares.on_settings()
         self._changed = True
@@ -262,13 +269,16 @@ class QueueLeader(Component):
             self._changed = True
 
     def on_directive_processed(self, node: str, response: DirectiveProcessed) -> None:
-        """A node answered for part of an order; its report, received just before, covers what it took."""
+        """Release a directive's claim for the tasks that a node has processed.
+
+        The node's preceding report covers them.
+        """
         if self.leading and response.epoch == self.epoch:
             self.directives.on_processed(response.directive_id, node, response.count)
             self._changed = True
 
     def on_gang_member_ended(self, fx: Effects, ended: GangMemberEnded) -> None:
-        """A gang is ending: until all its members have, what came free is only a part."""
+        """Track a finishing gang. Its freed capacity is incomplete until all members have exited."""
         if not self.leading or not self.waitlist.queue:
             return
         self._ending_gangs.member_ended(fx.now, ended)
@@ -277,7 +287,7 @@ class QueueLeader(Component):
             self.on_pass_timer(fx)
 
     def on_directive_timeout(self, fx: Effects, number: int) -> None:
-        """An order had no effect for too long; its tasks and its capacity are offered again."""
+        """Expire a directive that had no effect, and offer its tasks and capacity again."""
         directive = self.directives.expire(number)
         if directive is None:
             return
@@ -290,19 +300,19 @@ class QueueLeader(Component):
         self._holds.on_hold_ack(node, ack)
 
     def on_hold_renewal_timer(self, fx: Effects) -> None:
-        """Holds end unless they are renewed."""
+        """Renew the holds before they expire."""
         if self.leading:
             self._holds.renew(fx, self._plan.holds)
 
     def flush(self, fx: Effects) -> None:
-        """At the end of an event: make a pass if one is due, and publish how many jobs wait."""
-        if self._seen_leader != self._view.leader:  # a report may change it, too
+        """Finish an event: run a scheduling pass if one is due, send pending messages and publish the queue length."""
+        if self._seen_leader != self._view.leader:  # A report can also change the leader.
             self._seen_leader = self._view.leader
             self.on_members(fx)
         if not self.leading:
             return
         self._rerank(fx)
-        # What this node has just taken counts twice until its own answer has come, which is the next event.
+        # Tasks that this node just admitted are counted twice until its response to itself arrives in the next event.
         if not self._unsynced and not self._pass_scheduled and not fx.has_items_for(self._me):
             self._run_or_wait(fx)
         self._holds.flush(fx)
@@ -312,14 +322,17 @@ class QueueLeader(Component):
         self._publish(fx)
 
     def _rerank(self, fx: Effects) -> None:
-        """Give the next jobs whose share changed their new rank, some at a time, so that the agent stays responsive."""
+        """Re-rank the next batch of jobs whose fair share changed. Batching keeps the agent responsive."""
         if self.waitlist.shares.stale and self._timers.due_s(RERANK) is None:
             self._changed = self.waitlist.rerank_batch() or self._changed
             if self.waitlist.shares.stale:
                 self._timers.set(RERANK, fx.now + RERANK_PAUSE_S)
 
     def _run_or_wait(self, fx: Effects) -> None:
-        """Make a pass if anything changed; while a gang is ending, wait a moment until all its capacity is known."""
+        """Run a pass if anything has changed.
+
+        While a gang is finishing, delay the pass until all its capacity is reported.
+        """
         changed = self._seen_version != self._view.version
         if changed and self.waitlist.queue and self._ending_gangs.should_wait(fx.now):
             self._schedule_pass(self._ending_gangs.until_s)
@@ -334,43 +347,46 @@ class QueueLeader(Component):
         self._timers.set(("scheduling_pass", None), at_s)
 
     def on_usage_charges(self, home: str, usage: UsageCharges) -> None:
-        """A home reports recent use: jobs of owners whose factor changed get a new rank."""
+        """Record a home's recent usage. Jobs whose fair-share factor changes are re-ranked later."""
         if not self.leading or not self._view.alive(home):
             return
         self.waitlist.shares.on_usage_charges(home, usage.charges)
 
     def on_preempt_response(self, fx: Effects, node: str, response: PreemptResponse) -> None:
-        """A node preempts, or can't: then others may."""
+        """Handle a node's response to a preemption request.
+
+        If it cannot free enough, the next pass tries other nodes.
+        """
         if self.leading and response.epoch == self.epoch:
             self.preemption.on_preempt_response(fx, node, response)
             self._changed = self._changed or not response.enough
 
-    # --- publishing
+    # --- Publishing
 
     @staticmethod
     def _send_sync_requests(fx: Effects, home: str, epochs: list[int]) -> None:
         fx.send(home, SyncRequest(max(epochs)))
 
     def on_pass_timer(self, fx: Effects) -> None:
-        """Go on with a queue that was too long for one pass, or that waited for more capacity."""
+        """Resume a pass that hit its work limit, or that was delayed for a finishing gang."""
         self._changed = True
         self._pass_scheduled = False
 
     def on_preemption_retry_timer(self, fx: Effects) -> None:
-        """A job of a higher tier still waits: look again whether others can be preempted."""
+        """Trigger a pass to check again whether tasks can be preempted for a waiting higher-tier job."""
         self._changed = True
 
     def on_publish_timer(self, fx: Effects) -> None:
-        """Gossip the number waiting, and tell homes where their jobs stand."""
+        """Gossip the queue length, and send the homes their jobs' positions."""
         self._send_positions(fx)
         if self._published != (self.epoch, self.waitlist.waiting):
             self._send_waiting(fx)
 
     def _publish(self, fx: Effects) -> None:
-        """Whether any job waits is published at once, because it closes or opens the fast path. The number can wait a
-        moment.
+        """Publish the leader's status.
 
-        A leader that does not know the waiting jobs yet publishes nothing.
+        A change between an empty and a non-empty queue is published immediately, because it closes or opens the fast
+        path. Other changes of the length are rate limited. Nothing is published until the homes have synced.
         """
         if self._unsynced:
             return
@@ -380,7 +396,9 @@ class QueueLeader(Component):
             self._timers.set_if_unset(("publish", None), fx.now + self._config.leader_publish_s)
 
     def _has_urgent_update(self) -> bool:
-        """Whether more has changed than how many wait."""
+        """Return whether the epoch has changed, or the queue has become empty or non-empty, since the last
+        publication.
+        """
         old = self._published
         return old is None or old[0] != self.epoch or bool(old[1]) != bool(self.waitlist.waiting)
 
@@ -390,7 +408,10 @@ class QueueLeader(Component):
         fx.act(Publish("leader", encode_gossip(LeaderStatus(self.epoch, self.waitlist.waiting)), load))
 
     def _send_positions(self, fx: Effects) -> None:
-        """Tell of the first jobs at once and of all others in turns, so that a long queue costs few messages."""
+        """Send the changed positions of the first jobs, and those of the other jobs in rotation.
+
+        This bounds the message rate.
+        """
         for position, job_id in enumerate(self.waitlist.queue.first(POSITIONS_SENT_MAX)):
             entry = self.waitlist.entries[job_id]
             start_s = self._start_s(job_id) if position < len(self._plan.reservations) else inf

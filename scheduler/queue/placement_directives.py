@@ -1,9 +1,8 @@
-"""Sends placement orders to homes, and counts their capacity as taken until the nodes answer.
+"""Send placement directives to homes, and claim their capacity until the nodes respond.
 
-An order is numbered, belongs to one job, and asks for tasks on one node (or, for a gang, on several). It is repeated
-until its home shows that it has it. Each node's answer comes after a report that covers what it took, so from then on
-the report counts and the claim goes. An order without any answer is given up after a while. May not know ranks and
-reservations.
+A directive is numbered, belongs to one job, and places tasks on one node (or on several for a gang). It is
+retransmitted until the home's report shows that it arrived. A node's response follows a report that includes the
+admitted tasks, so the response releases the claim. A directive without any response expires after a timeout.
 """
 
 from __future__ import annotations
@@ -22,19 +21,21 @@ from scheduler.settings.shared import Component, Shared
 
 @dataclass(slots=True)
 class Directive:
-    """`places`: how many tasks of `request` each node has not answered for yet; `units` is as the job waits."""
+    """An outstanding placement directive."""
 
     job: int
     units: int
+    """The number of tasks that it places, or 1 for a gang."""
     request: Resources
     placements: dict[str, int]
+    """The number of tasks, each of size `request`, that each node has not responded for yet."""
     end_s: float
     home: str = ""
     message: PlaceTasks | PlaceGang | None = None
 
 
 class PlacementDirectives(Component):
-    """Orders by number; numbers only grow within an epoch."""
+    """The outstanding directives by number. Numbers only increase within an epoch."""
 
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
@@ -46,7 +47,7 @@ class PlacementDirectives(Component):
     def issue(
         self, fx: Effects, job: int, units: int, request: Resources, placements: Mapping[str, int], estimate_s: float
     ) -> int:
-        """Number an order, claim its capacity, and return the number."""
+        """Create a directive, claim its capacity and return its number."""
         number = next(self.numbers)
         directive = self._directives[number] = Directive(job, units, request, dict(placements), fx.now + estimate_s)
         for node, tasks in directive.placements.items():
@@ -55,7 +56,7 @@ class PlacementDirectives(Component):
         return number
 
     def on_processed(self, number: int, node: str, tasks: int) -> None:
-        """A node answered for some tasks of an order: from now on its report counts them."""
+        """Reduce a directive's claim by the tasks that a node has processed, which its report now covers."""
         directive = self._directives.get(number)
         if directive is None or node not in directive.placements:
             return
@@ -67,7 +68,7 @@ class PlacementDirectives(Component):
             self._view.release(self._key(number, node))
 
     def declined(self, number: int, units: int) -> None:
-        """A home had no use for part of an order: a gang's is for nothing then."""
+        """Release the claim for the units that a home declined. For a gang, this releases the whole directive."""
         directive = self._directives.get(number)
         if directive is None:
             return
@@ -76,7 +77,7 @@ class PlacementDirectives(Component):
             self.on_processed(number, node, directive.placements[node] if directive.units <= 0 else units)
 
     def expire(self, number: int) -> Directive | None:
-        """An order had no effect for too long: give it up, and its claims with it."""
+        """Drop a directive that timed out, and release its claims."""
         directive = self._drop(number)
         if directive is not None:
             self._messages.acknowledge(directive.home, number)
@@ -88,26 +89,26 @@ class PlacementDirectives(Component):
         for node in self._view.nodes():
             self._messages.forget(node.name)
 
-    # --- sending
+    # --- Sending
 
     def send(self, number: int, home: str, message: PlaceTasks | PlaceGang) -> None:
-        """Send an order at the end of the event, after the holds that it counts on."""
+        """Send a directive at the end of the event, after the holds that it depends on."""
         directive = self._directives[number]
         directive.home, directive.message = home, message
         self._messages.send(home, number)
 
     def acknowledge(self, home: str, number: int) -> None:
-        """The home has shown that it has the order, or its job waits no more."""
+        """Stop retransmitting a directive, because the home received it or the job is no longer waiting."""
         self._messages.acknowledge(home, number)
 
     def on_home_unreachable(self, home: str) -> None:
-        """A home is out of reach: it is sent nothing more."""
+        """Stop sending directives to an unreachable home."""
         self._messages.forget(home)
 
     def flush(self, fx: Effects) -> None:
         self._messages.flush(fx)
 
-    # --- inside
+    # --- Helpers
 
     def _drop(self, number: int) -> Directive | None:
         directive = self._directives.pop(number, None)

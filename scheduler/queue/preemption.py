@@ -1,10 +1,11 @@
-"""Chooses nodes where tasks of lower tiers are preempted for the first job in the queue.
+"""Choose the nodes on which lower-tier tasks are preempted for the head of the queue.
 
-As with Slurm's preemption by partition priority, only a strictly higher tier preempts, so jobs never preempt each other
-in turn. The capacity is held first: the reservation is pinned to the chosen nodes, which only preempt while they hold
-capacity for that job. The node chooses the tasks, and their homes decide whether they may be taken. Nothing is stored:
-a preemption ends with the job's start, a refusal, a new leader, or after some time. Tasks that are being stopped
-already count as releases in the next plan.
+As with Slurm's preemption by partition priority, only a strictly higher tier preempts, so two jobs never preempt each
+other in turn. The job's reservation is first pinned to the chosen nodes, and a node preempts only while it holds
+capacity for that job. The node selects the victims, and their homes decide whether they may be preempted.
+
+A preemption is soft state. It ends when the job starts, a node refuses, the leader changes or a timeout expires. Tasks
+that are being stopped count as expected releases in the next plan.
 """
 
 from __future__ import annotations
@@ -25,26 +26,27 @@ from scheduler.queue.placement_directives import PlacementDirectives
 from scheduler.settings.shared import Component, Shared
 
 RESPONSE_TIMEOUT_S = 10.0
-"""How long a node may take to answer, and tasks to be gone after their grace."""
+"""The time allowed for a node to respond, and for tasks to exit after their grace period."""
 PAUSE_S = 2.0
-"""How long a node is left alone that could not preempt enough, and for how long a search in vain is not repeated."""
+"""The backoff for a node that could not free enough capacity, and for a search that found no node."""
 NODES_MAX = 16
-"""The most nodes that an array preempts on at a time."""
+"""The maximum number of nodes on which an array preempts at a time."""
 
 
 @dataclass(slots=True)
 class _Preemption:
-    """For one job: on `nodes` (True: asked there), numbered like an order, given up at `until_s`."""
+    """A preemption in progress for one job. It is numbered like a directive and expires at `until_s`."""
 
     queued: QueuedJob
     number: int
     nodes: dict[str, bool]
+    """Maps each chosen node to whether tasks must be preempted on it."""
     since_s: float
     until_s: float
 
 
 class PreemptionPlanner(Component):
-    """Plans preemptions. Costs nothing while preemption is off, or the first job in the queue is of the lowest tier."""
+    """Plans preemptions. It does no work while preemption is off or the head of the queue has the lowest tier."""
 
     def __init__(self, shared: Shared, plan: BackfillPlan, directives: PlacementDirectives) -> None:
         super().__init__(shared)
@@ -56,14 +58,16 @@ class PreemptionPlanner(Component):
         self._requests = self._retransmitter("preempt_messages", self._send_pending, QUICK_RETRY_S)
 
     def preempting_node_count(self, job: int) -> int:
-        """Return on how many nodes others are preempted for a job."""
+        """Return the number of nodes on which tasks are being preempted for a job."""
         preemption = self._preemptions.get(job)
         return sum(preemption.nodes.values()) if preemption is not None else 0
 
     def try_preempt(self, fx: Effects, queued: QueuedJob, count: int, due_s: float) -> bool:
-        """Begin to preempt for the first job, if that is allowed, needed and possible; return whether it began.
+        """Start a preemption for the head of the queue if that is allowed, necessary and possible. Return whether it
+        started.
 
-        `due_s`: when it could start without. `count`: how many of its tasks (or gangs) wait.
+        `count` is the job's number of waiting tasks, or 1 for a gang. `due_s` is its expected start time without
+        preemption.
         """
         self._expire(fx.now)
         tier = -int(queued.rank.order)
@@ -87,7 +91,7 @@ class PreemptionPlanner(Component):
         return True
 
     def on_placed(self, job: int, node: str) -> None:
-        """A task of the job was ordered there: it has its capacity."""
+        """Finish the preemption on a node after a directive placed the job there."""
         preemption = self._preemptions.get(job)
         if preemption is not None and node in preemption.nodes:
             self._drop_node(preemption, node)
@@ -100,14 +104,14 @@ class PreemptionPlanner(Component):
                 self._requests.acknowledge(node, job)
 
     def clear(self) -> None:
-        """The role is given up, or taken anew."""
+        """Discard all preemptions when this node steps down or starts a new epoch."""
         for job in list(self._preemptions):
             self.forget(job)
         self._paused.clear()
         self._timers.cancel(("preemption_retry", None))
 
     def on_preempt_response(self, fx: Effects, node: str, response: PreemptResponse) -> None:
-        """A node preempts enough, or can't."""
+        """Extend the deadline if the node is freeing enough capacity. Otherwise give up on the node."""
         preemption = self._preemptions.get(response.job)
         if preemption is None or node not in preemption.nodes or response.directive_id != preemption.number:
             return
@@ -122,10 +126,10 @@ class PreemptionPlanner(Component):
             self._drop_node(preemption, node)
 
     def flush(self, fx: Effects) -> None:
-        """At the end of an event, after the holds were sent: send what is due."""
+        """Send the pending requests. Call this at the end of an event, after the holds were sent."""
         self._requests.flush(fx)
 
-    # --- inside
+    # --- Helpers
 
     def _expire(self, now: float) -> None:
         for job in [job for job, preemption in self._preemptions.items() if preemption.until_s <= now]:
@@ -143,7 +147,10 @@ class PreemptionPlanner(Component):
             self.forget(preemption.queued.job)
 
     def _choose(self, queued: QueuedJob, tier: int, count: int, now: float) -> dict[str, bool]:
-        """Return nodes for one share each (True: tasks have to end), those first that lose least; none if too few."""
+        """Choose the nodes with the lowest preemption cost, one per share. Return {} if there are too few.
+
+        The result maps each node to whether tasks must be preempted on it.
+        """
         candidates: list[tuple[tuple[int, int, int], str]] = []
         for node in self._view.nodes():
             cost = self._cost(queued, tier, node)
@@ -156,7 +163,10 @@ class PreemptionPlanner(Component):
         return {name: key[0] >= 0 for key, name in sorted(candidates)[:limit]}
 
     def _cost(self, queued: QueuedJob, tier: int, node: Node) -> tuple[int, int] | None:
-        """Return (highest tier that has to end, CPU that is short); a tier of -1: it fits. None: not there."""
+        """Return the cost of using a node, as (highest tier to preempt, CPU shortfall).
+
+        The tier is -1 if the job fits without preemption. Return None if the job cannot run on the node.
+        """
         eq_class = queued.eq_class
         if not node.usable or node.report is None or first_unmet(eq_class.constraints, node.labels) is not None:
             return None
@@ -168,7 +178,7 @@ class PreemptionPlanner(Component):
         return None
 
     def _tiers(self, node: Node) -> Iterable[PreemptibleCapacity]:
-        """Return what a node could free, by tier, without regard to what is claimed there."""
+        """Return the capacity that a node could free for each tier, ignoring claims."""
         return node.report.tiers if node.report is not None else ()
 
     def _send_pending(self, fx: Effects, node: str, jobs: list[int]) -> None:

@@ -1,10 +1,9 @@
-"""The queue of waiting jobs, ordered by rank and grouped by what they ask for.
+"""The queue of waiting jobs, ordered by rank and grouped into equivalence classes.
 
-Jobs that ask for the same are of one equivalence class; where the first of them finds no place the others find none
-either, so a pass over the queue tries classes, not jobs. A class is active (worth a try) when a job of it comes, or
-when free capacity grew that could take it; one that was tried in vain is inactive until then. So a hundred thousand
-waiting jobs cost a pass nothing unless something changed for them. Owns the order and what is active, not the rule of
-what may start.
+Jobs with identical requests form one class. If the first job of a class does not fit, neither do the others, so a
+scheduling pass tries classes rather than jobs. A class becomes *active* when a job joins it, or when enough capacity
+for it becomes free. After a failed try, it stays inactive until one of those things happens. A pass therefore does no
+work for 100,000 waiting jobs unless something relevant has changed.
 """
 
 from __future__ import annotations
@@ -26,12 +25,13 @@ from scheduler.queue.rank import Rank
 
 HEAP_SLACK = 64
 SORTED_LIST_MIN = 1000
-"""With more ranks a list in blocks is faster than a plain one, in which each change moves half of them."""
+"""The size above which a class uses a `SortedList`. In a plain list, each change moves half of the entries."""
 
 
 class EquivalenceClass(NamedTuple):
-    """What a job asks for: `amount` on one node, or on each of `nodes` different ones (a gang; 0: not one), for how
-    long, and where.
+    """The request that the jobs of one class share.
+
+    `amount` is needed on one node or, for a gang, on each of `nodes` different nodes. `nodes` is 0 for other jobs.
     """
 
     amount: Resources
@@ -46,7 +46,10 @@ def equivalence_class(pending: PendingJob) -> EquivalenceClass:
 
 
 class _JobGroup:
-    """All waiting jobs of one class, best rank first. `active`: the rank with which it is worth a try, if it is."""
+    """The waiting jobs of one class, best rank first.
+
+    `active` is the rank at which the class is due for a try, or None.
+    """
 
     __slots__ = ("active", "cpu_milli", "eq_class", "extra", "key", "members", "memory_bytes", "serial")
 
@@ -76,7 +79,9 @@ class _JobGroup:
 
 
 class PriorityQueue:
-    """Waiting jobs. Adding and removing cost O(log n); activating costs what is activated."""
+    """The waiting jobs. Adding and removing take O(log n), and activation takes time proportional to the affected
+    classes.
+    """
 
     def __init__(self) -> None:
         self._order: SortedList[Rank] = SortedList()
@@ -87,7 +92,7 @@ class PriorityQueue:
         self._active_count = self._budget = 0
         self._heap: list[tuple[Rank, int, _JobGroup]] = []
         self._ages: list[tuple[float, int]] = []
-        """A heap of since when jobs wait. The first is in the queue; others may be gone."""
+        """A heap of (waiting since, job) with lazy deletion. The top entry is always valid."""
 
     def __len__(self) -> int:
         return len(self._order)
@@ -102,16 +107,16 @@ class PriorityQueue:
         return [rank.job for rank in islice(self._order, count)]
 
     def position(self, job: int) -> int:
-        """Return a job's place (0: next), -1 when it is not in the queue."""
+        """Return a job's position, where 0 is the head, or -1 if the job is not queued."""
         entry = self._entries.get(job)
         return int(self._order.index(entry[0])) if entry is not None else -1
 
     def oldest_since_s(self) -> float | None:
-        """Return since when the job waits that waits longest; None when there is none."""
+        """Return the time since which the oldest job has been waiting, or None if the queue is empty."""
         return self._ages[0][0] if self._ages else None
 
     def add(self, job: int, rank: Rank, eq_class: EquivalenceClass) -> None:
-        """Put a job in, or move it; it is worth a try."""
+        """Add or move a job, and activate its class."""
         entry = self._entries.get(job)
         if entry is not None:
             if entry[0] == rank and entry[1].eq_class == eq_class:
@@ -159,10 +164,10 @@ class PriorityQueue:
         entry = self._entries.get(job)
         return entry is not None and entry[0].since_s == since_s
 
-    # --- what is worth a try
+    # --- Active classes
 
     def activate_fitting(self, free: Iterable[Resources]) -> None:
-        """Free capacity grew to these amounts, each on a node: what could fit into one of them is worth a try."""
+        """Activate the classes that fit into any of these amounts, each of which is the free capacity of one node."""
         for largest in _pareto_front(free):
             memory_bytes = largest.memory_bytes
             for group in self._sizes.irange_key(max_key=(largest.cpu_milli, self._serial)):
@@ -176,13 +181,14 @@ class PriorityQueue:
         return self._active_count > 0
 
     def begin_pass(self, budget: int) -> None:
-        """Begin a pass that may look at `looks` classes."""
+        """Start a pass that may examine up to `budget` classes."""
         self._budget = budget
 
     def next_active(self, largest: Resources) -> int | None:
-        """Return the best-ranked job that is worth a try, and deactivate its class; None when there is none.
+        """Return the best-ranked job of an active class, and deactivate that class.
 
-        What is larger than `largest` is deactivated without a try. After enough looks of a pass it is None, too.
+        Classes that are larger than `largest` are deactivated and skipped. Return None if no class is active or the
+        pass has used up its budget.
         """
         cpu_milli, memory_bytes = largest.cpu_milli, largest.memory_bytes
         while self._heap and self._budget > 0:
@@ -198,7 +204,7 @@ class PriorityQueue:
         return None
 
     def activate(self, eq_class: EquivalenceClass) -> None:
-        """A job of this class found a place: so may the next."""
+        """Activate a class again, because its next job may fit too."""
         group = self._groups.get(eq_class)
         if group is not None:
             self._activate(group)
@@ -212,7 +218,7 @@ class PriorityQueue:
                 self._heap = [
                     (each.active, each.serial, each) for each in self._groups.values() if each.active is not None
                 ]
-                heapq.heapify(self._heap)  # without their former ranks
+                heapq.heapify(self._heap)  # Drops the stale entries.
             else:
                 heapq.heappush(self._heap, (rank, group.serial, group))
 
@@ -222,12 +228,12 @@ class PriorityQueue:
 
 
 def _pareto_front(free: Iterable[Resources]) -> list[Resources]:
-    """Drop the amounts that are no more than another one in every dimension."""
+    """Return the amounts that no other amount dominates in every dimension."""
     front: list[Resources] = []
     for amount in sorted(free, key=_by_size, reverse=True):
         if amount.cpu_milli <= 0:
             break
-        for other in front:  # each with at least as much CPU
+        for other in front:  # Each has at least as much CPU.
             if amount.memory_bytes <= other.memory_bytes and _has_extras(other, amount.extra):
                 break
         else:

@@ -1,10 +1,12 @@
-"""Counts the cluster-wide use of quotas: of users, accounts and licences.
+"""Track the cluster-wide usage of user, account and licence quotas at the queue leader.
 
-A job has demands on quotas: its user's, its account's, and the licences it names, each with an amount for each of its
-tasks. A home counts what its live attempts use and reports it to the leader with every change, always before what else
-it sends of the same jobs; the leader adds the homes' usage to the orders on their way. So with one leader nothing
-passes a limit by more than messages in flight, and a job with a quota always goes through the queue. The amounts are
-`Resources`, in which tasks (and licences) are extras. Safety does not rest on it, fairness does.
+Each task of a job counts against the quotas of its user, its account and its licences. A home reports the usage of its
+live attempts on every change, always before its other messages about the same jobs. The leader adds the directives that
+are in flight. A job with a quota always goes through the queue, so with a single leader a limit can be exceeded only by
+messages in flight.
+
+Amounts are `Resources`, with tasks and licences as extra resources. Quotas provide fairness, and safety does not depend
+on them.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ UNBOUNDED = 1 << 60
 
 
 class QuotaTracker:
-    """For the queue leader: the use of every quota, and how much more a job may have."""
+    """Tracks the usage of every quota, and computes how many more units of a job may start."""
 
     def __init__(self, settings: ClusterSettings) -> None:
         self._settings = settings
@@ -29,7 +31,7 @@ class QuotaTracker:
         self.version = 0
 
     def clear(self) -> None:
-        """An epoch begins or ends: all is reported anew."""
+        """Discard all usage when an epoch starts or ends. The homes report it again."""
         self._usage.clear()
         self._unconfirmed.clear()
         self._in_flight_by_job.clear()
@@ -37,23 +39,28 @@ class QuotaTracker:
         self.version += 1
 
     def on_forgotten(self, home: str) -> None:
-        """A home is forgotten: free what it used. Until now its containers could still run elsewhere."""
+        """Release the usage of a home that gossip has dropped.
+
+        Until then, its tasks could still be running on other nodes.
+        """
         for homes in self._usage.values():
             if homes.pop(home, None) is not None:
                 self.version += 1
 
     def on_up(self, home: str) -> None:
-        """A home is back, maybe without knowing what it reported before: it is asked for everything."""
+        """Mark the usage of a returning home as unconfirmed, because the home may have forgotten its earlier
+        reports.
+        """
         self._unconfirmed[home] = {name for name, homes in self._usage.items() if home in homes}
 
     def on_sync_done(self, home: str) -> None:
-        """It has reported everything: what it did not mention is not in use any more."""
+        """Release the usage that a home did not confirm during its sync."""
         for name in self._unconfirmed.pop(home, ()):
             if self._usage[name].pop(home, None) is not None:
                 self.version += 1
 
     def on_quota_usage(self, home: str, usage: QuotaUsage) -> None:
-        """A home reports what its attempts use; a report older than the one known is ignored."""
+        """Record a home's usage of a quota. A report that is older than the stored one is ignored."""
         homes = self._usage.setdefault(usage.quota, {})
         version = (usage.boot_epoch, usage.version)
         self._unconfirmed.get(home, set()).discard(usage.quota)
@@ -62,10 +69,12 @@ class QuotaTracker:
             self.version += 1
 
     def set_in_flight(self, job: int, draws: Draws, units: int) -> None:
-        """So many units (tasks, or whole gangs) of a job are ordered and not reported by its home yet."""
+        """Set the number of a job's units (tasks or whole gangs) that have a directive but are not in its home's usage
+        yet.
+        """
         former = self._in_flight_by_job.pop(job, ((), 0))
         if former[1] > units:
-            self.version += 1  # others may have what it gives back
+            self.version += 1  # Other jobs can use the released quota.
         for old, sign in ((former, -1), ((draws, units), 1)):
             for name, amount in old[0]:
                 in_flight = self._in_flight.get(name, Resources())
@@ -74,11 +83,11 @@ class QuotaTracker:
             self._in_flight_by_job[job] = (draws, units)
 
     def units_left(self, draws: Draws) -> int:
-        """Return how many units more may start."""
+        """Return how many more units may start."""
         return min([self._units_left(name, amount) for name, amount in draws]) if draws else UNBOUNDED
 
     def exhausted_quota(self, draws: Draws) -> str:
-        """Return the first exhausted quota, "" if none."""
+        """Return the name of the first exhausted quota, or "" if there is none."""
         return next((name for name, amount in draws if self._units_left(name, amount) <= 0), "")
 
     def _units_left(self, name: str, amount: Resources) -> int:

@@ -1,8 +1,10 @@
-"""Estimates when capacity comes free on every node, by the time limits of what runs there.
+"""Estimate when capacity becomes free on each node, based on the time limits of its tasks.
 
-Owns the offsets of other nodes' clocks to ours: the least delayed of a node's reports shows it best, and an old offset
-is measured anew, because clocks drift. What nodes report and what is still in flight count alike: an order on its way
-that is missing here would leave the head of the queue without a reservation. May not know jobs and the queue.
+Nodes report release times on their own clocks, so this module tracks each node's clock offset. The least delayed report
+gives the best estimate, and the offset is measured again periodically because clocks drift.
+
+Placements that are in flight count like reported tasks. Otherwise a directive in flight could leave the head of the
+queue without a reservation.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ REMEASURE_S = 600.0
 
 
 class _ClockOffset(NamedTuple):
-    """Our clock less the node's, as a report of that life of the node showed it at `measured_s`."""
+    """The local clock minus a node's clock during one boot epoch, as measured at `measured_s`."""
 
     boot_epoch: int
     offset_s: float
@@ -33,7 +35,10 @@ class ReleaseEstimates:
         self._clocks: dict[str, _ClockOffset] = {}
 
     def on_report(self, now: float, report: Report, *, pushed: bool) -> None:
-        """A report came in: straight from its node (`pushed`), or by gossip, which may have had it for seconds."""
+        """Update a node's clock offset from a report.
+
+        A `pushed` report came directly, while gossip may have taken seconds.
+        """
         offset_s = now - report.clock_ms / 1000
         known = self._clocks.get(report.node)
         if (
@@ -48,7 +53,7 @@ class ReleaseEstimates:
         self._clocks.pop(node, None)
 
     def releases(self, node: Node) -> list[tuple[float, Resources]]:
-        """Return what is expected to come free on a node, in order of time; what never does is left out."""
+        """Return a node's expected releases in order of time, omitting tasks without an expected end."""
         releases = [each for each in node.in_flight.values() if each[0] < inf]
         if node.report is not None and node.report.ends:
             offset_s = self._offset_s(node.report)
@@ -57,8 +62,9 @@ class ReleaseEstimates:
         return releases
 
     def earliest_free_s(self, node: Node, amount: Resources) -> float:
-        """Return when a node is expected to have this amount free: -infinity for now, infinity for never. Costs O(its
-        releases).
+        """Return when a node is expected to have `amount` free: -inf for now, and inf for never.
+
+        The cost is linear in the number of the node's releases.
         """
         if fits(amount, node.free):
             return -inf

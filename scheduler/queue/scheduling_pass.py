@@ -1,9 +1,8 @@
-"""One pass over the queue: place jobs in the order of their ranks, reserve for the first that wait, and backfill.
+"""Run one scheduling pass: place jobs in rank order, reserve capacity for the first blocked jobs, and backfill.
 
-The first job that could be placed but finds no capacity gets a reservation, kept on nodes by holds; those behind it may
-start where they don't delay it (`backfill.py` has the rule). A pass is bounded in tasks and tries, so that the agent
-stays responsive; what is left is for the next one. Owns the order of these steps. May not know elections, nor how
-orders and holds travel.
+The first feasible job that does not fit gets a reservation, which holds enforce on the nodes. Later jobs may start
+where they do not delay it (see `backfill.py`). A pass places a bounded number of tasks and makes a bounded number of
+tries, so that the agent stays responsive. The next pass continues with the remaining work.
 """
 
 from __future__ import annotations
@@ -23,16 +22,16 @@ from scheduler.queue.waitlist import Waitlist, WaitlistEntry
 from scheduler.settings.shared import Component, Shared
 
 TRIES_PER_PASS = 1000
-"""Most sizes of waiting jobs tried in one pass: bounds how long an agent is busy with it."""
+"""The maximum number of job classes that one pass tries to backfill. It bounds the duration of the pass."""
 
 SKIPS_PER_TRY = 10
-"""How many sizes that fit nowhere a pass may skip for each that it tries."""
+"""The number of classes that are too large for any node that a pass may skip per try."""
 CHANGED_NODES_MAX = 256
-"""How many nodes' reports are left unread while no job waits."""
+"""The number of changed nodes that may accumulate unprocessed while no job is waiting."""
 
 
 class SchedulingPass(Component):
-    """The passes of the queue leader. `send_status` tells a job's home the job's place in the queue."""
+    """Runs the leader's scheduling passes. `send_status` sends a job's queue status to its home."""
 
     def __init__(
         self,
@@ -60,18 +59,18 @@ class SchedulingPass(Component):
 
     @property
     def is_idle(self) -> bool:
-        """Whether a pass would find nothing to do."""
+        """Whether a pass would have nothing to do."""
         return self._idle and self._waitlist.is_idle and len(self._view.changed) < CHANGED_NODES_MAX
 
     def run(self, fx: Effects) -> bool:
-        """Place what can be placed; return whether something is left for another pass at once."""
+        """Run a pass, and return whether another pass is needed immediately."""
         if self.is_idle:
             return False
         fx.count(Count.SCHEDULING_PASS)
         self._refresh()
         self._waitlist.retry_unschedulable()
         more = self._place_head(fx)
-        self._refresh()  # what was placed may move the reservation of the one behind
+        self._refresh()  # The placements may move the next job's reservation.
         self._idle = not self._waitlist.queue
         if self._config.queue_policy == "fcfs" or more:
             return more
@@ -92,10 +91,10 @@ class SchedulingPass(Component):
         changed, self._view.changed = self._view.changed, {}
         self._grown.update((node.name, node) for node in self._plan.refresh(changed))
 
-    # --- the first in the queue
+    # --- The head of the queue
 
     def _place_head(self, fx: Effects) -> bool:
-        """Place jobs in order while there is capacity; return whether the pass has to end before that."""
+        """Place jobs in rank order while they fit. Return whether the pass ran out of budget first."""
         budget = self._config.order_batch
         while self._waitlist.queue and budget > 0:
             entry = self._waitlist.first()
@@ -114,27 +113,27 @@ class SchedulingPass(Component):
         return bool(self._waitlist.queue)
 
     def _choose_for_head(self, fx: Effects, queued: QueuedJob, count: int) -> dict[str, int]:
-        """Return the places for the first job in the queue, for which no hold counts."""
+        """Choose nodes for the head of the queue, to which no hold applies."""
         eq_class = queued.eq_class
         if eq_class.nodes:
             return self._plan.place(queued, 1, fx.now)
         return self._view.place(eq_class.amount, eq_class.constraints, count, queued.job, queued.images)
 
     def _mark_over_quota(self, fx: Effects, entry: WaitlistEntry) -> bool:
-        """Take a job with an exhausted quota out of the queue, and tell its home; return whether it has one."""
+        """Set a job aside and notify its home if one of its quotas is exhausted. Return whether one is."""
         over_quota = self._waitlist.mark_over_quota(entry)
         if over_quota:
             self._send_status(fx, entry)
         return over_quota
 
-    # --- reservations
+    # --- Reservations
 
     def _to_reserve(self) -> list[QueuedJob]:
         depth = 1 if self._config.queue_policy == "easy" else self._config.reservations_max
         return [self._waitlist.entries[job_id].queued for job_id in self._waitlist.queue.first(depth)]
 
     def _try_preempt(self, fx: Effects) -> bool:
-        """Have lower tiers preempted for the first in the queue; return whether that begins."""
+        """Try to preempt lower-tier tasks for the head of the queue. Return whether a preemption started."""
         if not self._plan.reservations:
             return False
         first = self._plan.reservations[0]
@@ -148,10 +147,10 @@ class SchedulingPass(Component):
         entry = self._waitlist.entries[job_id]
         return entry.home, entry.pending.attempt
 
-    # --- those behind
+    # --- Backfill
 
     def _backfill(self, fx: Effects) -> bool:
-        """Try what is worth a try, best rank first; return whether more is left for the next pass."""
+        """Try the active job classes, best rank first. Return whether any remain for the next pass."""
         queue = self._waitlist.queue
         if not self._plan.free_nodes or not queue.has_active:
             return False
@@ -174,10 +173,10 @@ class SchedulingPass(Component):
                 largest = self._plan.largest_free()
         return queue.has_active
 
-    # --- orders
+    # --- Directives
 
     def _issue(self, fx: Effects, entry: WaitlistEntry, placements: dict[str, int]) -> int:
-        """Order these places; return how many of what the job waits for (a gang waits as one) that is."""
+        """Issue directives for these placements. Return the number of tasks placed, where a gang counts as 1."""
         if not placements:
             return 0
         reason = self._reason(entry, placements)
@@ -193,7 +192,7 @@ class SchedulingPass(Component):
         return placed
 
     def _reason(self, entry: WaitlistEntry, placements: dict[str, int]) -> str:
-        """Say why these nodes were chosen, as the job leaves the queue."""
+        """Return the explanation of a placement. It is empty unless the job has a single waiting task or is a gang."""
         job, _, eq_class, images = entry.queued
         if entry.pending.wanted != 1:
             return ""
@@ -222,7 +221,7 @@ class SchedulingPass(Component):
         self._directives.send(number, entry.home, message)
 
     def _record_directive(self, entry: WaitlistEntry, number: int, units: int, nodes: tuple[str, ...]) -> None:
-        """The job has its capacity there: nothing more is held for it, nor preempted."""
+        """Record a directive, and end the job's holds and preemptions on its nodes."""
         entry.directives[number] = units
         for node in nodes:
             self._holds.started(entry.queued.job, node)

@@ -1,8 +1,7 @@
-"""All waiting jobs as the queue leader knows them: in the queue, unschedulable, or over a quota.
+"""The leader's record of all waiting jobs, each of which is queued, unschedulable or over quota.
 
-Owns: what homes reported of each job, its rank, and where it stands. A job that no node could take even when empty is
-unschedulable, and one with an exhausted quota is over quota; both are taken out of the queue, lest they hold others up.
-May not know: orders and reservations.
+A job is unschedulable if it would not fit even in an empty cluster, and over quota if one of its quotas is exhausted.
+Such jobs are set aside, so that they do not block the queue.
 """
 
 from __future__ import annotations
@@ -23,23 +22,26 @@ from scheduler.settings.shared import Component, Shared
 
 @dataclass(slots=True)
 class WaitlistEntry:
-    """A waiting job. `wanted` reflects the orders up to `go_seen`; `orders` are the newer ones: {number: count}."""
+    """A waiting job."""
 
     home: str
     pending: PendingJob
     queued: QueuedJob
     directives: dict[int, int] = field(default_factory=dict)
+    """The number of units of each directive that the home's latest report does not account for yet, by directive
+    number.
+    """
     position_sent: int = -1
     start_sent_s: float = inf
 
     @property
     def remaining(self) -> int:
-        """How many tasks (a gang is one) have neither a place nor an order on its way."""
+        """The number of tasks that are neither placed nor covered by a directive in flight. A gang counts as 1."""
         return self.pending.wanted - sum(self.directives.values())
 
 
 class Waitlist(Component):
-    """`is_feasible`: whether the cluster could take a job of this class, were it empty."""
+    """All waiting jobs. `is_feasible` returns whether the cluster could run a job class if it were empty."""
 
     def __init__(self, shared: Shared, is_feasible: Callable[[EquivalenceClass], bool]) -> None:
         super().__init__(shared)
@@ -57,12 +59,12 @@ class Waitlist(Component):
 
     @property
     def waiting(self) -> int:
-        """How many jobs are in the queue, without those kept out of it, which hold nobody up."""
+        """The number of waiting jobs, excluding those that are set aside and block no other job."""
         return len(self.entries) - len(self._unschedulable) - len(self._over_quota)
 
     @property
     def is_idle(self) -> bool:
-        """Whether the queue is empty, and nothing has changed that would bring a job back."""
+        """Whether the queue is empty and nothing has changed that could bring back a job that was set aside."""
         return (
             not self.queue
             and self._capacity_version == self._view.capacity_version
@@ -70,11 +72,11 @@ class Waitlist(Component):
         )
 
     def quota_of(self, job_id: int) -> str:
-        """Return the quota that is exhausted for a job, "" if none."""
+        """Return the exhausted quota that blocks a job, or "" if there is none."""
         return self._over_quota.get(job_id, "")
 
     def in_order(self) -> Iterator[tuple[int, WaitlistEntry]]:
-        """Yield the waiting jobs in order, those out of the queue last."""
+        """Yield the waiting jobs in rank order, followed by those that are not in the queue."""
         yield from ((job_id, self.entries[job_id]) for job_id in self.queue.jobs())
         if len(self.queue) < len(self.entries):
             yield from (pair for pair in self.entries.items() if pair[0] not in self.queue)
@@ -92,22 +94,25 @@ class Waitlist(Component):
         self._clocks.clear()
         self._moved = False
 
-    # --- what homes report
+    # --- Reports from homes
 
     def enter(self, now: float, home: str, pending: PendingJob, epoch: int) -> list[int]:
-        """Take a home's report of a job; return the orders that it shows to have, if it is of this epoch."""
+        """Add or update a job from its home's report.
+
+        Return the directives of this epoch that the report acknowledges.
+        """
         entry = self.entries.get(pending.job)
-        # The first report of a home fixes the offset of its clock, so that its jobs keep their order among themselves.
+        # The first report of a home fixes its clock offset, so that its jobs keep their relative order.
         offset_s = self._clocks.setdefault((home, pending.boot_epoch), now - pending.clock_s)
         queued = QueuedJob(
             pending.job, self._rank(pending, pending.since_s + offset_s), equivalence_class(pending), pending.images
         )
-        if entry is not None and entry.pending.account != pending.account:  # operators have set others
+        if entry is not None and entry.pending.account != pending.account:  # An operator changed the accounts.
             self.shares.leave(entry.pending.account, entry.pending.owner, pending.job)
         if entry is None:
             entry = self.entries[pending.job] = WaitlistEntry(home, pending, queued)
         else:
-            if entry.queued.eq_class != queued.eq_class:  # the job was changed: it may be schedulable
+            if entry.queued.eq_class != queued.eq_class:  # The updated job may be schedulable.
                 self._unschedulable.pop(pending.job, None)
             entry.pending, entry.queued = pending, queued
         acknowledged = (
@@ -135,20 +140,20 @@ class Waitlist(Component):
         return [job_id for job_id, entry in self.entries.items() if entry.home == home]
 
     def forget_clocks(self, home: str) -> None:
-        """A home is out of reach: the offset of its clock is to be found anew."""
+        """Discard the clock offsets of an unreachable home."""
         for key in [key for key in self._clocks if key[0] == home]:
             del self._clocks[key]
 
-    # --- where they stand
+    # --- Ranking and setting aside
 
     def _rank(self, pending: PendingJob, since_s: float) -> Rank:
         factor = self.shares.relative_factor(pending.account, pending.owner)
         return rank(pending.priority, since_s, pending.job, factor, self._settings.ranking, pending.tier)
 
     def rerank_batch(self) -> bool:
-        """Give some jobs whose share changed their new rank. Once all have it, return whether the order changed.
+        """Re-rank one batch of jobs whose fair share changed. After the last batch, return whether any rank changed.
 
-        A pass before that would see a different first job each time, and hold capacity for it.
+        A pass between batches would see a different head of the queue each time, and hold capacity for it.
         """
         threshold_s = RERANK_THRESHOLD * self._settings.ranking.share_s
         for job_id in self.shares.next_stale():
@@ -165,7 +170,7 @@ class Waitlist(Component):
         return moved
 
     def update_queue(self, job_id: int, entry: WaitlistEntry) -> None:
-        """Put a job in the queue while some of its tasks have no order, unless it is unschedulable or over a quota."""
+        """Keep a job in the queue while it has tasks without a directive, unless it is unschedulable or over quota."""
         self.quotas.set_in_flight(job_id, entry.pending.draws, sum(entry.directives.values()))
         if entry.remaining <= 0:
             self.queue.remove(job_id)
@@ -174,7 +179,7 @@ class Waitlist(Component):
             self.queue.add(job_id, entry.queued.rank, entry.queued.eq_class)
 
     def mark_over_quota(self, entry: WaitlistEntry) -> bool:
-        """Take a job with an exhausted quota out of the queue, lest it hold others up; return whether it has one."""
+        """Set a job aside if one of its quotas is exhausted, and return whether one is."""
         job_id = entry.queued.job
         if not entry.pending.draws or self.quotas.units_left(entry.pending.draws) > 0:
             return False
@@ -187,7 +192,7 @@ class Waitlist(Component):
         self.queue.remove(job_id)
 
     def retry_unschedulable(self) -> None:
-        """What the cluster could take may have changed, or what was given back, or a limit."""
+        """Requeue the jobs that were set aside, if the cluster's capacity or the quotas now allow them."""
         self._retry_unschedulable()
         self._retry_over_quota()
 
@@ -205,7 +210,7 @@ class Waitlist(Component):
         if self._quotas_version == self.quotas.version:
             return
         self._quotas_version = self.quotas.version
-        units_left = cache(self.quotas.units_left)  # most are of a few owners, and alike
+        units_left = cache(self.quotas.units_left)  # Most of these jobs have the same demands.
         for job_id in list(self._over_quota):
             entry = self.entries[job_id]
             if units_left(entry.pending.draws) > 0:

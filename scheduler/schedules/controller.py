@@ -1,9 +1,11 @@
-"""The controller of schedules: starts one job for each moment, on the node that keeps the schedule.
+"""The schedule controller: start at most one job for each scheduled time.
 
-Every node has all schedules (scheduler/services/definitions.py). Before a keeper starts a run it asks all nodes for
-their votes on that moment, and needs those of more than half. A node votes for one keeper a moment, writes that down,
-and never goes back to an earlier moment. So on two sides of a partition, or after a keeper is replaced, no moment has
-two runs; where fewer nodes are in reach, it waits. Votes also name the runs that still go, wherever their homes are.
+Every node has all schedules (see `scheduler/services/definitions.py`), and one node controls each. Before it starts a
+run, the controller requests a vote on that scheduled time from all nodes and needs a majority.
+
+A node votes for only one controller per scheduled time, persists the vote, and never votes on an earlier time
+afterwards. No scheduled time therefore gets two runs, even across a partition or a failover. Without a quorum, the run
+waits. Votes also list the runs that are still active, whichever home node they have.
 """
 
 from __future__ import annotations
@@ -42,18 +44,21 @@ from scheduler.sites.site_state import HomeJobs
 
 VOTE_RETRY_S = 1.0
 RECHECK_S = 60.0
-"""So often the next moment is looked for anew, for wall clocks may be set."""
+"""Interval at which the next scheduled time is recomputed, because the wall clock may be adjusted."""
 LATE_S = 60.0
-"""A run that could not start for so long has missed its moment."""
+"""A run that could not start within this time has missed its scheduled time."""
 CLOCK_ERROR_S = 86_400.0
-"""A moment that lies so far ahead was decided on by a clock that was wrong."""
+"""A recorded time that is this far in the future must have come from a wrong clock."""
 ROUNDS_MAX = 4
 STARTUP_DELAY_S = 0.5
-"""After its start a home learns which numbers its jobs may have, if its ledger was damaged."""
+"""Delay after startup in which a home node with a damaged ledger learns which job IDs it may issue."""
 
 
 class Vote(msgspec.Struct, frozen=True, array_like=True):
-    """A row: the last moment for which this node let a keeper start a run; without a node it was its own, and began."""
+    """The persisted last vote of this node for a schedule.
+
+    An empty `node` closes that time to all controllers, for example because this node has started the run itself.
+    """
 
     unix_s: int
     node: str = ""
@@ -61,7 +66,10 @@ class Vote(msgspec.Struct, frozen=True, array_like=True):
 
 @dataclass(slots=True)
 class Ballot:
-    """A moment for which this node asks for votes; `jobs` are earlier runs that still go."""
+    """The votes that this node is collecting for one scheduled time.
+
+    `jobs` lists earlier runs that are still active.
+    """
 
     unix_s: int
     started_s: float
@@ -71,7 +79,7 @@ class Ballot:
 
 
 class ScheduleController(Component):
-    """The controller on one node."""
+    """The schedule controller of one node."""
 
     def __init__(self, shared: Shared, jobs: HomeJobs, executor: Executor) -> None:
         super().__init__(shared)
@@ -81,7 +89,7 @@ class ScheduleController(Component):
         self._votes: dict[str, Vote] = {}
         self._ballots: dict[str, Ballot] = {}
         self._runs: dict[str, dict[int, int]] = {}
-        """The unfinished runs that are jobs of this home, with their moments."""
+        """For each schedule, the unfinished runs whose home is this node, with their scheduled times."""
         self._dirty: dict[str, None] = {}
         self._manual_unix_s = 0
         self._manual_runs: Counter[str] = Counter()
@@ -90,7 +98,7 @@ class ScheduleController(Component):
         self._timers.handle(schedule=self.on_timer, schedule_keeper=self.definitions.take_over)
 
     def restore(self, fx: Effects, rows: Rows, jobs: Iterable[Job]) -> None:
-        """Go on with what the ledger remembers."""
+        """Restore the votes, runs and schedules from the ledger."""
         self._settled_s = fx.now + STARTUP_DELAY_S
         for key, row in rows.get(META, {}).items():
             if key.startswith(VOTE):
@@ -99,16 +107,16 @@ class ScheduleController(Component):
             self._track_run(job)
         self.definitions.restore(fx, rows)
 
-    # --- what happens
+    # --- Events
 
     def on_job(self, job_id: int) -> None:
-        """A job of this home changed."""
+        """Handle a change in a job whose home is this node."""
         job = self._jobs.get(job_id)
         if job is not None and (key := self._track_run(job)) and job.finished:
             self._dirty[key] = None
 
     def on_timer(self, fx: Effects, key: str) -> None:
-        """A moment has come, or votes are missing."""
+        """Reconcile a schedule because a run is due or votes are missing."""
         self._dirty[key] = None
 
     def on_suspensions(self, fx: Effects, users: frozenset[str]) -> None:
@@ -121,20 +129,24 @@ class ScheduleController(Component):
                     self.definitions.write(fx, schedule.key, replace(schedule, done=done), status_only=True)
 
     def on_vote_request(self, fx: Effects, controller: str, request: VoteRequest) -> None:
-        """Vote, unless this node does not know the schedule yet, or for it that moment is far from now."""
+        """Respond to a vote request, unless the schedule is unknown here or the time is too far ahead of the local
+        clock.
+        """
         key = request.schedule
         if key in self._votes and request.unix_s < self._wall.unix_s(fx.now) + LATE_S:
             granted = self._vote(fx, key, Vote(request.unix_s, controller))
             fx.send(controller, VoteResponse(key, request.unix_s, granted, self._active_runs(key)))
 
     def on_older_ledger(self, fx: Effects) -> None:
-        """It may have lost this node's last votes: there are no more for moments that have come."""
+        """Refuse further votes on times that have passed, because a restored ledger may lack this node's latest
+        votes.
+        """
         now = Vote(ceil(self._wall.unix_s(fx.now)))
         for key in tuple(self._votes):
             self._vote(fx, key, now)
 
     def on_voted(self, node: str, vote: VoteResponse) -> None:
-        """Another node voted."""
+        """Record another node's vote."""
         ballot = self._ballots.get(vote.schedule)
         if ballot is not None and ballot.unix_s == vote.unix_s:
             ballot.votes[node] = vote.granted
@@ -142,7 +154,7 @@ class ScheduleController(Component):
             self._dirty[vote.schedule] = None
 
     def flush(self, fx: Effects) -> None:
-        """At the end of an event: do what is due."""
+        """Reconcile every schedule that changed or became due during the current event."""
         for _ in range(ROUNDS_MAX):
             keys = {**self.definitions.changed, **self._dirty}
             self.definitions.changed.clear()
@@ -154,10 +166,10 @@ class ScheduleController(Component):
         self.definitions.flush(fx)
 
     def needs_image(self, digest: str) -> bool:
-        """Whether a schedule has an image's content, which its name may not mean any more."""
+        """Return whether a schedule uses the image `digest`. The image's name may refer to other content by now."""
         return any(digest in each.spec.image_digest.split(";") for each in self.definitions.all())
 
-    # --- what the owner asks for
+    # --- Starting runs
 
     def start_manually(self, fx: Effects, schedule: Schedule, unix_s: int) -> Run:
         """Start an additional run. It gets a job of its own even if another run started in the same second."""
@@ -168,7 +180,10 @@ class ScheduleController(Component):
         return self.start(fx, schedule, unix_s, manual=self._manual_runs[schedule.key])
 
     def start(self, fx: Effects, schedule: Schedule, unix_s: int, running: Iterable[int] = (), manual: int = 0) -> Run:
-        """Start a run, or say why not. Owners may do so at any time; for the schedule's moments there are votes."""
+        """Start a run, or return a `Run` with the reason why it was skipped.
+
+        Owners can start a run at any time. A scheduled run must win a vote first.
+        """
         spec, running = schedule.spec, list(running)
         if running and schedule.overlap is not Overlap.REPLACE:
             known = [job for each in running if (job := self._jobs.get(each)) is not None]
@@ -188,10 +203,10 @@ class ScheduleController(Component):
         self._runs.setdefault(schedule.key, {})[job_id] = unix_s
         return Run(unix_s, job_id)
 
-    # --- inside
+    # --- Internals
 
     def _track_run(self, job: Job) -> str:
-        """Remember an unfinished run; return the key of its schedule, "" if the job is no run."""
+        """Track a job while it is an unfinished run. Return its schedule's key, or "" if the job is not a run."""
         name, unix_s = parse_run_key(job.record.key)
         if not name:
             return ""
@@ -206,7 +221,7 @@ class ScheduleController(Component):
         return key
 
     def _active_runs(self, key: str) -> tuple[int, ...]:
-        """Return the unfinished runs of this home, and those that this node has of homes that are away."""
+        """Return the unfinished runs whose home is this node, and those that run here for unreachable home nodes."""
         held = (each.allocation for each in self._executor.allocations().values() if each.result is None)
         schedule = self.definitions.get(key)
         name = (schedule.owner, schedule.spec.name) if schedule is not None else ()
@@ -216,7 +231,7 @@ class ScheduleController(Component):
         return tuple(dict.fromkeys((*self._runs.get(key, ()), *orphans)))[:BATCH_MAX]
 
     def _vote(self, fx: Effects, key: str, vote: Vote) -> bool:
-        """Vote for a keeper, if this node has voted for no other, and on no later moment."""
+        """Persist a vote and return True, unless this node has voted for another controller or on a later time."""
         old = self._votes.get(key)
         if old is not None and old.unix_s > self._wall.unix_s(fx.now) + CLOCK_ERROR_S:
             old = None
@@ -235,7 +250,7 @@ class ScheduleController(Component):
                 fx.delete(META, VOTE + key)
             return
         if key not in self._votes:
-            # This node may have voted on earlier moments, and have lost its ledger since.
+            # This node may have voted on earlier times and lost its ledger since.
             self._vote(fx, key, Vote(int(unix_s)))
         runs = tuple(map(self._with_final_state, schedule.runs))
         if runs != schedule.runs:
@@ -254,14 +269,14 @@ class ScheduleController(Component):
             self.definitions.schedule_failover(fx, schedule)
 
     def _with_final_state(self, run: Run) -> Run:
-        """Return a run with the state in which it ended, if it was a job of this home."""
+        """Return a run with its final state filled in, if it is a finished job whose home is this node."""
         job = self._jobs.get(run.job) if run.job and not run.state else None
         return replace(run, state=job.state.value) if job is not None and job.finished else run
 
     def _check_due(self, fx: Effects, schedule: Schedule, unix_s: float) -> None:
-        """Whether a moment has come."""
+        """Start the vote for a run that is due, or set the timer for the next one."""
         key, times = schedule.key, ScheduleTimes(schedule.every, schedule.timezone, schedule.born)
-        # What a clock that was wrong by more has decided does not count.
+        # Ignore a `done` time that a badly wrong clock recorded.
         scheduled_time = times.last(unix_s, schedule.done if schedule.done < unix_s + CLOCK_ERROR_S else 0)
         if scheduled_time and fx.now < self._settled_s:
             self._timers.set(("schedule", key), self._settled_s)
@@ -276,7 +291,7 @@ class ScheduleController(Component):
             self._collect_votes(fx, schedule, scheduled_time)
 
     def _collect_votes(self, fx: Effects, schedule: Schedule, scheduled_time: int) -> None:
-        """Start the run for this moment once more than half of the nodes have voted for it."""
+        """Collect votes for a scheduled time, and start the run once a majority has granted them."""
         key, me = schedule.key, self._me
         ballot = self._ballots.get(key)
         if ballot is None or ballot.unix_s != scheduled_time:
@@ -303,11 +318,11 @@ class ScheduleController(Component):
             self._timers.set(("schedule", key), ballot.next_request_s)
 
     def _voters(self, now: float) -> int:
-        """How many nodes there are: those out of reach count, and earlier releases don't."""
+        """Return the number of voting nodes. Unreachable nodes count, and nodes on earlier releases do not."""
         return len({node.name for node in self._view.nodes()} - self.definitions.legacy_nodes(now))
 
     def _record_outcome(self, fx: Effects, schedule: Schedule, run: Run) -> None:
-        """Nothing more is to become of this moment."""
+        """Record the final outcome of a scheduled time."""
         first = ScheduleTimes(schedule.every, schedule.timezone, schedule.born).next(schedule.done)
         if first < run.unix_s:
             self.emit_event(fx, schedule, NoticeKind.SCHEDULE_MISSED, f"missed its runs since {format_time(first)}")
@@ -320,5 +335,5 @@ class ScheduleController(Component):
 
     @staticmethod
     def emit_event(fx: Effects, schedule: Schedule, kind: NoticeKind, text: str, by: str = "") -> None:
-        """Tell what happened to a schedule."""
+        """Emit an event about a schedule."""
         fx.notify(Notice(kind, text, owner=schedule.owner, service=schedule.name, by=by))

@@ -1,6 +1,6 @@
-"""Handles owners' requests about schedules: set, pause, run at once, remove.
+"""Handle users' requests to set, pause, resume, run and remove schedules.
 
-Any node carries them out, and the schedule's keeper goes on with what it then is.
+Any node can handle a request. The schedule's controller then acts on the updated definition.
 """
 
 from __future__ import annotations
@@ -27,13 +27,16 @@ from scheduler.settings.shared import Component, Shared
 BYTES_MAX = 256 << 10
 TEXT_MAX = 200
 LATE_S = 3.0
-"""A run that is due starts within this time, if its keeper reaches enough nodes."""
+"""A run that is due starts within this time if its controller can reach a quorum."""
 VERSIONS_AHEAD = 10
 _STARTING_STEPS = (ScheduleStep.RESUME, ScheduleStep.RUN)
 
 
 class ScheduleRequests(Component):
-    """`check` raises what a submission would."""
+    """The request handlers for schedules.
+
+    `check` validates a job and raises the errors that submitting it would.
+    """
 
     def __init__(self, shared: Shared, controller: ScheduleController, check: Callable[[SubmitJob], JobSpec]) -> None:
         super().__init__(shared)
@@ -42,7 +45,10 @@ class ScheduleRequests(Component):
         self._check = check
 
     def on_set(self, fx: Effects, event: SetSchedule) -> ScheduleView:
-        """Have a job run at these times from now on; raises InvalidSpec, Overloaded with nothing changed."""
+        """Create or update a schedule.
+
+        Raises InvalidSpec, OperationNotAllowed or Overloaded without changing anything.
+        """
         requested, unix_s = event.schedule, int(event.unix_s)
         old = self._definitions.get(requested.key)
         validate(replace(requested.spec, name=requested.name))
@@ -88,7 +94,7 @@ class ScheduleRequests(Component):
         return self.view(new.key, event.unix_s)
 
     def on_control(self, fx: Effects, event: ControlSchedule) -> ScheduleView:
-        """Pause a schedule, resume it, run it now or remove it; its jobs are left alone."""
+        """Pause, resume, run or remove a schedule. Its existing jobs are not affected."""
         schedule = self._definitions.require(event.key)
         if schedule.paused_by_operator and not event.operator and event.step in _STARTING_STEPS:
             raise OperatorRequired(f"schedule {schedule.name} was paused by an operator; ask an operator to resume it")
@@ -114,7 +120,7 @@ class ScheduleRequests(Component):
         return self.view(event.key, event.unix_s)
 
     def view(self, key: str, unix_s: float) -> ScheduleView:
-        """Return a schedule as this node sees it; raises UnknownSchedule."""
+        """Return the status of a schedule as seen from this node. Raises UnknownSchedule if it does not exist."""
         return self._view_of(self._definitions.require(key), unix_s)
 
     def _view_of(self, schedule: Schedule, unix_s: float) -> ScheduleView:

@@ -1,7 +1,7 @@
-"""When a schedule runs: cron expressions, periods and plain words, in a time zone.
+"""Compute the run times of a schedule from a cron expression, an interval or a phrase, in a time zone.
 
-At clock changes it does as Debian's cron: a moment that the clock skips comes right after the gap, one that it shows
-twice comes once, and what runs every hour or more often follows the time that passes.
+Daylight saving changes are handled as in Debian's cron. A time that the clock skips runs right after the gap, and a
+time that occurs twice runs once. Schedules that run hourly or more often follow elapsed time.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ _CRON_WORDS = {
 
 
 class ScheduleTimes:
-    """The moments of a schedule, in whole seconds since 1970; those of a period are counted from `born`."""
+    """The run times of a schedule, in whole Unix seconds. Intervals are counted from `created`."""
 
     def __init__(self, every: str, timezone: str, created: int) -> None:
         """Raises InvalidSpec. Accepts all that any release has stored, so check new input with `canonical` first."""
-        from zoneinfo import ZoneInfo  # few agents need these, and they are slow to come
+        from zoneinfo import ZoneInfo  # slow to import, and few agents need them
 
         from cronsim import CronSim, CronSimError
 
@@ -66,14 +66,14 @@ class ScheduleTimes:
             raise InvalidSpec("every", every, f"{error}. {EXPECTED}") from None
 
     def next(self, unix_s: float) -> int:
-        """Return the first moment after this time, 0 if none comes."""
+        """Return the first run time after `unix_s`, or 0 if there is none."""
         if self._period_s:
             return self._created + max(1, int(unix_s - self._created) // self._period_s + 1) * self._period_s
         run_times = self._cron_iterator(self._cron, datetime.fromtimestamp(int(unix_s), self._zone))
         return next((at for each in run_times if (at := int(each.timestamp())) > unix_s), 0)
 
     def last(self, unix_s: float, after: int) -> int:
-        """Return the last moment up to this time, 0 if there is none after the other one."""
+        """Return the last run time up to `unix_s`, or 0 if there is none later than `after`."""
         if self._period_s:
             run_time = self._created + int(unix_s - self._created) // self._period_s * self._period_s
         else:
@@ -81,7 +81,7 @@ class ScheduleTimes:
                 self._cron, datetime.fromtimestamp(int(unix_s) + 1, self._zone), reverse=True
             )
             run_time = next((at for each in run_times if (at := int(each.timestamp())) <= unix_s), 0)
-            # Going back from an hour that comes twice, a moment in its first pass is overlooked.
+            # Iterating backwards from a repeated hour misses run times in its first occurrence.
             while run_time and 0 < (later := self.next(run_time)) <= unix_s:
                 run_time = later
         return run_time if run_time > max(after, self._created) else 0
@@ -129,7 +129,7 @@ def _split_wrapping_ranges(days: str) -> str:
 
 
 def _cron(text: str) -> str:
-    """Return the cron expression that plain words stand for; other text as it is."""
+    """Convert a phrase to a cron expression. Other text is returned unchanged."""
     words = _WORDS.fullmatch(text)
     if words is None:
         return text

@@ -1,4 +1,4 @@
-"""Further names of services in their project, from Compose files. Kept as labels, which all releases preserve."""
+"""Aliases of services within a Compose project. They are stored as labels, which all releases preserve."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from collections.abc import Iterable, Iterator
 
 LABEL = "alias="
 LENGTH_MAX = 63
-"""The most characters of a label."""
+"""Maximum length of a label, in characters."""
 
 
 def labels_of(aliases: Iterable[str]) -> list[str]:
-    """Return the fewest labels that hold these names."""
+    """Pack the aliases into as few labels as possible."""
     labels: list[str] = []
     for alias in aliases:
         if labels and len(f"{labels[-1]}/{alias}") <= LENGTH_MAX:

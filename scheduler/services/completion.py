@@ -1,6 +1,7 @@
-"""Services whose instances may end: those of a Compose file that does not say `restart: always`.
+"""Mark services whose instances may complete: those from a Compose file without `restart: always`.
 
-One that ended with exit code 0 has done its work. Kept as a label, which all releases preserve.
+Such an instance is not restarted after it exits with code 0. The mark is stored as a label, which all releases
+preserve.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
-"""The controller of services: keeps the wanted number of instances of the right version running.
+"""The service controller: keep the desired number of instances of the desired version running.
 
-It runs beside the home whose jobs the instances are. Every node has all definitions and hears of all instances, but
-only the node that a definition names as keeper acts on it. When that node is gone, another one takes over with the
-running instances. These keep their homes, and only the new keeper starts further ones. Decides when steps are taken;
-`rollout.py` decides which.
+The controller runs next to the home role, and each instance is a job. Every node has all definitions and sees all
+instances, but only the node that a definition names as its controller (the `keeper` field) acts on it.
+
+If that node fails, another node takes over the running instances. They retain their home nodes, and only the new
+controller starts more. This module decides when to act, and `rollout.py` decides which step to take.
 """
 
 from __future__ import annotations
@@ -39,36 +40,39 @@ from scheduler.settings.shared import Component, Shared
 from scheduler.sites.site_state import HomeJobs
 
 RECONCILE_INTERVAL_S = 0.5
-"""How often a service is looked at while something is to be done for it."""
+"""Interval between reconciliations of a service that has not reached its desired state."""
 START_BACKOFF_S = 5.0
-"""After an instance could not be submitted, or ended for good."""
+"""Delay before the next start after an instance could not be submitted or failed permanently."""
 ROUNDS_MAX = 4
 
 
 @dataclass(slots=True)
 class ServiceProgress:
-    """What this node remembers of a service. `jobs`: those of its own home; `failures`: of such as are no more.
-
-    `ended`: how many have done their work and are counted as wanted still; `served`: how many instances have been ready
-    at once since `version` is wanted; `reached`: how many of that version, and since when; `places`: how many instances
-    have had room at once, of those still wanted; `left`: nodes whose instance ended to make room for one that takes
-    over its files. `doing` is told to users, and `revision` that there is something new to tell.
-    """
+    """This node's record of a service's rollout."""
 
     version: int = 0
     ready_peak: int = 0
+    """The highest number of instances that were ready at once since `version` became the desired one."""
     reached: int = 0
+    """The highest number of ready instances of `version`. `reached_s` is when it was reached."""
     reached_s: float = 0.0
     placed_peak: int = 0
+    """The highest number of instances that were placed at once, capped at the desired number."""
     vacated_nodes: list[str] = field(default_factory=list)
+    """Nodes whose instance was stopped so that a new instance can take over its files."""
     jobs: dict[int, None] = field(default_factory=dict)
+    """The instances whose home is this node."""
     failures: dict[int, int] = field(default_factory=dict)
+    """The failures of finished jobs, by version."""
     completed: int = 0
+    """The number of instances that completed successfully and still count as replicas."""
     failure_reason: str = ""
     pause_until_s: float = 0.0
     activity: str = ""
+    """The current activity, as shown to users."""
     reported_activity: str = ""
     revision: int = 0
+    """A counter that increases whenever the status changes."""
 
 
 class ServiceController(Component):
@@ -81,13 +85,13 @@ class ServiceController(Component):
         self.observer = ServiceObserver(shared, self.table, jobs)
         self._progress: dict[str, ServiceProgress] = {}
         self._dirty: dict[str, bool] = {}
-        """Those to look at, and whether there is anything new to tell of them."""
+        """The services to reconcile, and whether each has a change to publish."""
         executor.instances.peers = self.definitions.peers
         self._timers.handle(service=self.on_timer, service_keeper=self.on_failover_timer)
         self._timers.handle(instances_settled=self.on_settled_timer)
 
     def restore(self, fx: Effects, jobs: Iterable[Job]) -> None:
-        """Take over the instances that are jobs of this home."""
+        """Resume tracking the instances whose home is this node."""
         for job in jobs:
             if job.spec.service is not None and not job.finished:
                 self.progress(service_key(job.record.owner, job.spec.service.name)).jobs[job.id] = None
@@ -100,18 +104,18 @@ class ServiceController(Component):
         return progress
 
     def local_jobs(self, key: str) -> list[Job]:
-        """Return the instances that are jobs of this home and are wanted still."""
+        """Return a service's jobs whose home is this node and that are neither finished nor cancelled."""
         if key not in self._progress:
             return []
         jobs = (self._jobs.get(id_) for id_ in self._progress[key].jobs)
         return [job for job in jobs if job is not None and not job.finished and not job.record.cancelled]
 
     def serving(self, key: str) -> list[tuple[str, Instance]]:
-        """Return the instances that requests go to, with their nodes."""
+        """Return the instances that receive requests, with their nodes."""
         service = self.definitions.get(key)
         return self.table.serving(key, service.version if service is not None else 0)
 
-    # --- what happens
+    # --- Events
 
     def on_job(self, job_id: int) -> None:
         job = self._jobs.get(job_id)
@@ -130,7 +134,7 @@ class ServiceController(Component):
         self.on_peer(node)
 
     def on_peer(self, node: str) -> None:
-        """Another node can be told of instances, from now on or again."""
+        """Announce the local instances to a node that supports services and has become reachable."""
         if self.definitions.is_supported_by(node):
             self._executor.instances.on_peer(node)
 
@@ -154,7 +158,9 @@ class ServiceController(Component):
                 progress.reached_s = fx.now
 
     def on_failover_timer(self, fx: Effects, key: str) -> None:
-        """A service's keeper has been away for long enough: another one takes its place."""
+        """Take over a service whose controller has been unreachable for the grace period, if this node is next in
+        line.
+        """
         if text := self.definitions.take_over(fx, key):
             service = self.definitions.get(key)
             assert service is not None
@@ -164,19 +170,19 @@ class ServiceController(Component):
         self._dirty.setdefault(key, False)
 
     def on_settled_timer(self, fx: Effects) -> None:
-        """Some time after the start all instances are known, and this node begins to act."""
+        """Start reconciling services once all instances are known after startup."""
         self.table.on_settled_timer(fx.now, self.definitions.peers())
         if self.table.settled:
             self._dirty.update({each.key: True for each in self.definitions.all()})
 
     def on_stop_instance(self, fx: Effects, sender: str, directive: StopInstance) -> None:
-        """Its keeper needs a container no more."""
+        """Stop a local instance at the request of its service's controller."""
         service = self.definitions.get(directive.service)
         if service is not None and service.keeper == sender:
             self._executor.stop_instances(fx, directive.service, directive.reason, lambda each: each.id == directive.id)
 
     def flush(self, fx: Effects) -> None:
-        """At the end of an event: do what follows for every service that something changed of."""
+        """Reconcile every service that changed during the current event."""
         for _ in range(ROUNDS_MAX):
             changes = dict.fromkeys((*self.definitions.changed, *self.table.changed), True)
             keys, self._dirty = {**self._dirty, **changes}, {}
@@ -194,7 +200,7 @@ class ServiceController(Component):
             if not keys:
                 return
 
-    # --- inside
+    # --- Internals
 
     def _reconcile(self, fx: Effects, key: str) -> None:
         definitions, service = self.definitions, self.definitions.get(key)
@@ -209,7 +215,7 @@ class ServiceController(Component):
         if service is None:
             return
         if service.keeper != self._me:
-            # Only the keeper starts instances: those of this home that have no container are not tried again.
+            # Only the controller starts instances, so cancel local jobs that are waiting for a container.
             self._jobs.cancel_unfinished(fx, *(job.id for job in local if phase_of(job.task(0)) is Phase.WAITING))
             self.definitions.schedule_failover(fx, service)
         elif service.owner in self._job_policy.suspended:
@@ -235,7 +241,8 @@ class ServiceController(Component):
                 fx, service, NoticeKind.SERVICE_STEP, "an instance completed successfully and will not be restarted"
             )
             return
-        # Other homes' instances on a node that knows services no more are plain jobs, until it is upgraded again.
+        # On a node that was downgraded to a release without services, other home nodes' instances are plain jobs until
+        # it is upgraded again.
         legacy_nodes = self.definitions.legacy_nodes(fx.now)
         known = self.observer.instances(service, self.local_jobs(key), fx.now)
         instances = [each for each in known if each.node not in legacy_nodes or each.job in progress.jobs]
@@ -290,9 +297,9 @@ class ServiceController(Component):
     def _mark_unusable_nodes(
         self, fx: Effects, service: Service, instances: list[RolloutInstance], *, in_place: bool
     ) -> list[RolloutInstance]:
-        """Mark the old instances that would be ended in vain: where they are, the wanted version could not start.
+        """Mark the old instances whose nodes cannot run the desired version, so that stopping them would not help.
 
-        Such as on a node that takes nothing new, or is reserved. One that only has to end before may start anywhere.
+        Examples are cordoned and reserved nodes. In an in-place update, the new instance may start on any node.
         """
         spec = service.spec_of(service.version)
         if spec is None or all(each.version == service.version for each in instances):
@@ -310,7 +317,7 @@ class ServiceController(Component):
         ]
 
     def _nodes_may_return(self, now: float) -> bool:
-        """Whether nodes that were there before this agent's start have had no time to tell what they run."""
+        """Return whether nodes from before this agent's start may still report their instances."""
         unheard = any(each.membership is Membership.UNHEARD for each in self._view.nodes())
         return unheard and now - self.table.started_s < self._config.lost_grace_s
 
@@ -328,7 +335,8 @@ class ServiceController(Component):
             if spec.files.has_writable_volume:
                 constraints += self._volume_affinity(progress, service, constraints)
             job_spec = instance_spec(service, service.version, constraints, conflicting_versions(service, existing))
-            if fits_in_place and number < progress.placed_peak:  # what makes room for it does so for no other job
+            # no other job may take the capacity that was freed for it
+            if fits_in_place and number < progress.placed_peak:
                 job_spec = replace(job_spec, priority=PRIORITY_MAX)
             try:
                 job_id = self._jobs.submit(fx, SubmitJob(service.owner, job_spec, self._wall.unix_s(fx.now)))
@@ -345,7 +353,9 @@ class ServiceController(Component):
     def _volume_affinity(
         self, progress: ServiceProgress, service: Service, constraints: list[Constraint]
     ) -> list[Constraint]:
-        """Have an instance that writes to a volume start where one ended for it, and stay on a node as it can."""
+        """Return a soft constraint that keeps an instance with a writable volume on one node, preferably its
+        predecessor's.
+        """
         spec = instance_spec(service, service.version, constraints)
         nodes = (
             [progress.vacated_nodes.pop(0)]
@@ -370,7 +380,10 @@ class ServiceController(Component):
                 )
 
     def _on_job_finished(self, progress: ServiceProgress, job: Job) -> None:
-        """An instance's job is over. One that was not cancelled has failed for good."""
+        """Record that an instance's job has finished.
+
+        Unless it was cancelled or succeeded, it has failed permanently.
+        """
         progress.jobs.pop(job.id, None)
         self.observer.forget(job.id)
         if job.record.cancelled or job.spec.service is None:
@@ -384,7 +397,7 @@ class ServiceController(Component):
 
 
 def conflicting_versions(service: Service, instances: Sequence[RolloutInstance]) -> set[int]:
-    """Return the versions beside which no instance of the wanted one may run: both would write to the same files."""
+    """Return the versions that must not share a node with the desired version, because they write to the same files."""
     spec = service.spec_of(service.version)
     if spec is None or not are_on_distinct_nodes(instances):
         return set()

@@ -1,12 +1,12 @@
-"""The replicated definitions of all services, or of all schedules: the same on every node, and kept in its ledger.
+"""Replicate the definitions of services or schedules to every node and its ledger.
 
-So a service outlives the node that keeps it. Only its keeper, or the keeper's successor, writes it. A change is told to
-all at once; every node gossips a digest, and two that differ compare versions and tell each other what is newer. Nodes
-of a release without services gossip none, and are told nothing.
+Replication lets a service outlive its controller. Only the controller or its successor writes a service's definition.
+Each change is sent to all nodes at once. Every node also gossips a digest, and two nodes whose digests differ compare
+versions and exchange the newer entries. Nodes on a release without services gossip no digest and are sent nothing.
 
-Nodes of the second release refuse a whole message for one option that they don't know. For them a service that has any
-is one that was removed, a version before: so they neither keep it nor take it back to what it was, and whoever hears of
-it from them still takes the true one.
+Nodes on the second release reject a whole message if it contains an unknown option. A service that uses such an option
+is therefore sent to them as a tombstone with the preceding version number. They then neither control the service nor
+revert it, and the real entry wins over their tombstone everywhere else.
 """
 
 from __future__ import annotations
@@ -68,10 +68,12 @@ V = TypeVar("V", bound=Definition)
 
 
 class DefinitionKind(NamedTuple):
-    """What is defined. `name`: of the ledger's table, the gossiped digest and a timer; `keeper`: of another timer."""
+    """The table, timers, limit and message types of one kind of definition."""
 
     name: str
+    """The name of the ledger table, the gossiped digest and the synchronization timer."""
     failover_timer: str
+    """The name of the failover timer."""
     count_max: int
     entry: type[Any]
     versions_message: type[ServiceVersions | ScheduleVersions]
@@ -88,7 +90,7 @@ SCHEDULE_KIND = DefinitionKind(
 
 
 def uses_newest_options(specs: Iterable[JobSpec]) -> bool:
-    """Whether any of these uses options that no release knows yet."""
+    """Return whether any of the specifications uses an option that earlier releases do not support."""
     return any(
         any(field(spec) != default for field, default in _NEWEST_OPTIONS)
         or any(each.local for each in spec.networking.publish)
@@ -98,12 +100,18 @@ def uses_newest_options(specs: Iterable[JobSpec]) -> bool:
 
 
 def _specs_of(value: object) -> list[JobSpec]:
-    """What a service may run. Nothing for a schedule: nodes that hear of schedules know all options."""
+    """Return the specifications that a service may run.
+
+    A schedule has none, because nodes with schedules support all options.
+    """
     return [each.spec for each in value.versions] if isinstance(value, Service) else []
 
 
 class Definitions(Component, Generic[V]):
-    """This node's copy. `changed`: keys of those that changed since their reader emptied it."""
+    """This node's replica of all definitions of one kind.
+
+    `changed` collects the keys of changed definitions until its consumer clears it.
+    """
 
     def __init__(self, kind: DefinitionKind, shared: Shared) -> None:
         super().__init__(shared)
@@ -112,25 +120,27 @@ class Definitions(Component, Generic[V]):
         self._digests: dict[str, bytes] = {}
         self._boots: dict[str, int] = {}
         self._no_digest_since_s: dict[str, float] = {}
-        """Nodes that are alive and say nothing of services, and since when."""
+        """The live nodes that have not gossiped a digest, and since when."""
         self._published = b""
         self.changed: dict[str, None] = {}
         self._timers.handle(**{kind.name: self.on_timer})
 
-    # --- questions
+    # --- Queries
 
     def get(self, key: str) -> V | None:
-        """Return a service; None where there is none (any more)."""
+        """Return a definition, or None if it does not exist or was removed."""
         entry = self._map.entry(key)
         return entry.value if entry is not None else None
 
     def is_removed(self, key: str, created: int) -> bool:
-        """Whether the service that was born then is surely no more."""
+        """Return whether the definition that was created at `created` is certain to have been removed."""
         entry = self._map.entry(key)
         return entry is not None and (entry.value is None or entry.value.born != created)
 
     def require(self, key: str) -> V:
-        """Return a service; raises UnknownService, or the like, with a name that may be meant."""
+        """Return a definition. Raises UnknownService or UnknownSchedule, suggesting a similar name, if it does not
+        exist.
+        """
         value = self.get(key)
         if value is None:
             owner, _, name = key.rpartition("/")
@@ -142,50 +152,53 @@ class Definitions(Component, Generic[V]):
         return value
 
     def all(self, owner: str = "") -> list[V]:
-        """Return the services of a user ("": of all)."""
+        """Return the definitions of `owner`, or of all users if `owner` is empty."""
         values = (each.value for each in self._map.entries() if each.value is not None)
         return [each for each in values if owner in ("", each.owner)]
 
     def is_supported_by(self, node: str) -> bool:
-        """Whether a node is of a release that can keep services and run their instances."""
+        """Return whether a node's release supports this kind of definition."""
         return node == self._me or node in self._digests
 
     def peers(self, specs: Iterable[JobSpec] = ()) -> list[str]:
-        """Return the other nodes that can be told of services now, and know all that these specs use."""
+        """Return the other live nodes that support this kind of definition and every option in `specs`."""
         newest = uses_newest_options(specs)
         return [node for node in self._digests if self._view.alive(node) and (not newest or self._is_newest(node))]
 
     def _is_newest(self, node: str) -> bool:
-        """Releases up to the second don't say which they are."""
+        """Return whether a node is newer than the second release. Older nodes publish no version label."""
         member = self._view.get(node)
         return member is not None and VERSION in member.labels
 
     def legacy_nodes(self, now: float) -> set[str]:
-        """Return the nodes that have been alive for a while and say nothing of services: of a release without."""
+        """Return the nodes on a release without this kind of definition: alive for a while, but without a digest."""
         silent = (
             node for node, since_s in self._no_digest_since_s.items() if now > since_s + self._config.lost_grace_s
         )
         nodes = (self._view.get(node) for node in silent)
         return {node.name for node in nodes if node is not None and VERSION not in node.labels}
 
-    # --- keepers
+    # --- Controllers
 
     def controller_of(self, key: str, specs: Iterable[JobSpec] = ()) -> str:
-        """Return the node that keeps a service, or that should keep a new one with these specs."""
+        """Return the controller of a definition, or the node that should control a new one with `specs`."""
         value = self.get(key)
         return value.keeper if value is not None else self._choose_controller(key, specs)
 
     def can_control(self, node: str) -> bool:
-        """Whether a node is there, can be called, and is of a release that knows services: one may have gone back."""
+        """Return whether a node is reachable and supports this kind of definition. It may have been downgraded."""
         return self._view.may_lead(node) and self.is_supported_by(node)
 
     def schedule_failover(self, fx: Effects, value: V) -> None:
-        """If nobody keeps a service, give its keeper some time to come back."""
+        """Start the failover timer if a definition's controller is unavailable."""
         if not self.can_control(value.keeper):
             self._timers.set_if_unset((self._kind.failover_timer, value.key), fx.now + self._config.lost_grace_s)
 
     def take_over(self, fx: Effects, key: str) -> str:
-        """The keeper has been away for long enough. If this node takes its place, return a phrase that says so."""
+        """Take over a definition after the failover timeout, if this node is next in line.
+
+        Return the event text that describes the takeover, or "" if there was none.
+        """
         value = self.get(key)
         if value is None or self.can_control(value.keeper):
             return ""
@@ -200,17 +213,18 @@ class Definitions(Component, Generic[V]):
         candidates = [node for node in (self._me, *self.peers(specs)) if self.can_control(node)]
         return rendezvous_choice(key, candidates or [self._me])
 
-    # --- changes
+    # --- Changes
 
     def restore(self, fx: Effects, rows: Rows) -> None:
         self._merge(fx, list(read_table(rows, self._kind.name, self._kind.entry).values()))
         self._timers.set((self._kind.name, None), fx.now + self._config.settings_interval_s)
 
     def write(self, fx: Effects, key: str, value: V | None, ahead: int = 0, *, status_only: bool = False) -> None:
-        """Change a service, or (None) remove it, here and everywhere. Overloaded where there are too many.
+        """Write a definition, or remove it if `value` is None, and send the change to all nodes.
 
-        `ahead`: this node is not the keeper, which may make so many changes before it hears of this one. `noted`: the
-        keeper only adds what became of something; changes that it has not heard of count more.
+        A node other than the controller passes `ahead`, the number of changes that the controller may make before it
+        receives this one. `status_only` marks a status update by the controller, which loses to concurrent changes from
+        other nodes. Raises Overloaded if there are too many definitions.
         """
         old = self._map.entry(key)
         if value is not None and (old is None or old.value is None):
@@ -218,7 +232,7 @@ class Definitions(Component, Generic[V]):
         unix_s = self._wall.unix_s(fx.now)
         forget = unix_s + TOMBSTONE_TTL_S if value is None else 0.0
         version = old.version + 1 if status_only and old is not None else self._map.version_for(key, unix_s)
-        ahead += uses_newest_options(_specs_of(value))  # the version between is for nodes that can't read it
+        ahead += uses_newest_options(_specs_of(value))  # skip a version for older nodes' tombstone
         entry = self._kind.entry(key, version + ahead, self._number, value, forget)
         self._merge(fx, [entry])
         for node in self.peers():
@@ -228,7 +242,7 @@ class Definitions(Component, Generic[V]):
         self._merge(fx, [message.entry])
 
     def on_gossip(self, fx: Effects, node: str, digest: bytes) -> bool:
-        """Gossip of another node's services; return whether it is the first from there."""
+        """Handle another node's digest, and return whether it is the first from that node."""
         first = node not in self._digests
         self._digests[node] = digest
         self._no_digest_since_s.pop(node, None)
@@ -237,7 +251,7 @@ class Definitions(Component, Generic[V]):
         return first
 
     def on_versions(self, fx: Effects, node: str, message: ServiceVersions | ScheduleVersions) -> None:
-        """Tell another node what it lacks, and ask for what it has and we lack."""
+        """Send another node the entries that it lacks, and request those that this node lacks."""
         theirs = {key: (version, author) for key, version, author in message.known}
         unix_s = self._wall.unix_s(fx.now)
         for entry in self._map.entries():
@@ -248,8 +262,11 @@ class Definitions(Component, Generic[V]):
             self._send_versions(fx, node, reply=False)
 
     def on_up(self, node: str, boot_epoch: int) -> bool:
-        """A node is alive (again); return whether it began anew. Then it may be of a release without services, which
-        could make nothing of what comes with a word of them, until it says otherwise."""
+        """Handle a node that is alive again, and return whether it has restarted.
+
+        A restarted node may have been downgraded to a release that rejects these messages. It gets none until it
+        gossips a digest again.
+        """
         restarted = self._boots.get(node, boot_epoch) != boot_epoch
         self._boots[node] = boot_epoch
         if restarted:
@@ -257,7 +274,7 @@ class Definitions(Component, Generic[V]):
         return restarted
 
     def on_member(self, fx: Effects, node: str) -> None:
-        """A node came or went: what it kept may need another keeper."""
+        """Handle a membership change. The definitions that the node controls may need a failover."""
         self._no_digest_since_s.pop(node, None)
         if self._view.alive(node) and not self.is_supported_by(node):
             self._no_digest_since_s[node] = fx.now
@@ -271,13 +288,13 @@ class Definitions(Component, Generic[V]):
         self._boots.pop(node, None)
 
     def on_timer(self, fx: Effects) -> None:
-        """Compare again with the nodes that still differ, and forget comparisons that are over."""
+        """Expire old tombstones, synchronize with one node whose digest still differs, and check the controllers."""
         for key in self._map.drop_expired(self._wall.unix_s(fx.now)):
             fx.delete(self._kind.name, key)
         for node in self.peers():
             if self._digests[node] != self._map.digest:
                 self._send_versions(fx, node, reply=True)
-                self._digests[node] = self._digests.pop(node)  # another's turn is next: some differ for long
+                self._digests[node] = self._digests.pop(node)  # rotate, since some nodes differ for long
                 break
         for value in self.all():
             self.schedule_failover(fx, value)
@@ -289,7 +306,7 @@ class Definitions(Component, Generic[V]):
             fx.act(Publish(self._kind.name, self._published))
 
     def _as_read_by(self, node: str, entry: Any, unix_s: float) -> Any:
-        """Return an entry as this node can read it."""
+        """Return an entry in a form that `node` can decode."""
         if not uses_newest_options(_specs_of(entry.value)) or self._is_newest(node):
             return entry
         return replace(entry, version=entry.version - 1, value=None, forget_unix_s=unix_s + TOMBSTONE_TTL_S)

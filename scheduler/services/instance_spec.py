@@ -1,8 +1,8 @@
-"""Makes the spec of an instance's job from a version of a service: where it should run, and how it becomes ready.
+"""Build the job specification of a service instance, including its placement rules and readiness check.
 
-One instance a node while there is room, and as many under each value of the label `rack` (or the one that the service
-is to be spread over), by what runs when it is submitted. Instances of two versions that write to the same files never
-run on one node: the node itself sees to that.
+Instances are spread one per node while capacity allows. They are also spread evenly over the values of the `rack`
+label, or of the service's own spread label, based on the instances that exist at submission. Instances of two versions
+that write to the same files never share a node, which the node itself enforces.
 """
 
 from __future__ import annotations
@@ -25,17 +25,20 @@ from scheduler.services.projects import project_of
 
 RACK, NODE = "rack", "node"
 PORT_CHECK_INTERVAL_S = 5.0
-"""The interval of checks for a service that publishes a port and defines no check."""
+"""The check interval for a service that publishes a port and defines no health check."""
 PROJECT_START_S = 120.0
-"""So long a service of a project may need until it listens: files for Docker, which ends nothing, don't tell."""
+"""The start period of a project's service.
+
+Compose files rarely set one, because Docker does not stop unhealthy containers.
+"""
 
 
 def instance_spec(
     service: Service, version: int, constraints: Iterable[Constraint] = (), apart: Collection[int] = ()
 ) -> JobSpec:
-    """Return what an instance of a version is submitted as; `constraints` are added to its own.
+    """Return the job specification for an instance of `version`, with `constraints` added to its own.
 
-    `apart`: versions of which none may run beside it.
+    `apart` lists the versions that must not run on the same node.
     """
     spec = service.spec_of(version)
     assert spec is not None
@@ -77,7 +80,9 @@ def _port_check(spec: JobSpec, port: int) -> Health:
 
 
 def fits_in_place_of(spec: JobSpec, former: JobSpec | None) -> bool:
-    """Whether an instance finds room wherever one of a former version had it, and asks for nothing else."""
+    """Return whether `spec` fits wherever an instance of `former` ran, with the same constraints and queueing
+    options.
+    """
     return (
         former is not None
         and all(amount <= former.request.get(dimension) for dimension, amount in spec.request.items())
@@ -86,7 +91,10 @@ def fits_in_place_of(spec: JobSpec, former: JobSpec | None) -> bool:
 
 
 def share_files(first: JobSpec, second: JobSpec | None) -> bool:
-    """Whether one writes to files of a volume that the other has, too; None: a spec that is not known any more."""
+    """Return whether two specifications share files in a volume that at least one of them writes to.
+
+    `second` is None for a version that is no longer stored.
+    """
     if second is None:
         return first.files.has_writable_volume
     return any(
@@ -103,9 +111,9 @@ def _overlap(first: str, second: str) -> bool:
 
 
 def spread_over(spec: JobSpec, view: ClusterView, nodes: Iterable[str]) -> list[Constraint]:
-    """Return the constraints that keep an instance from where most others of its version are: on these `nodes`.
+    """Return constraints that spread a new instance away from `nodes`, which run the other instances of its version.
 
-    That none of any version runs there is wished for besides; while two versions run, no node may be left for that.
+    Avoiding instances of every version is a separate preference, because no node may satisfy it while two versions run.
     """
     occupied = [node for name in nodes if (node := view.get(name)) is not None]
     label = spec.placement.spread or spec.placement.prefer_spread or RACK

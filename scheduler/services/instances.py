@@ -1,8 +1,10 @@
-"""The table of all services' instances, as their nodes report them. Names and published ports lead to these.
+"""The table of all service instances, as announced by their nodes. DNS and published ports route to them.
 
-Every node has this whole table, so requests find an instance even when other nodes are away. Instances on failed hosts
-don't count until the host is back. Where no instance is ready, those that are leaving still answer; else, as
-in Docker, those whose checks only report: a check may ask for its service by name, or need others that do.
+Every node has the whole table, so requests find an instance even while other nodes are unreachable. Instances on a
+failed host are ignored until the host returns.
+
+If no instance is ready, requests go to instances that are leaving. Failing that, they go to instances whose health
+checks only report, as in Docker. A check may access its own service by name, or depend on other services that do.
 """
 
 from __future__ import annotations
@@ -17,14 +19,22 @@ from scheduler.placement.node import Membership
 from scheduler.settings.shared import Component, Shared
 
 SETTLE_MIN_S, SETTLE_MAX_S = 2.0, 10.0
-"""So long after its start a node may not have heard of all instances: until it has, it changes no way to them."""
+"""Bounds on the time after startup in which the table may be incomplete.
+
+Routes are not changed until it has settled.
+"""
 WARM_UP_S = 2.0
-"""So long an instance without a check has to run until it is believed to serve: it may not listen yet."""
+"""Time that an instance without a health check must run before it counts as serving, since it may not be listening
+yet.
+"""
 GONE = (Membership.FAILED, Membership.UNHEARD)
 
 
 class InstanceTable(Component):
-    """One node's table. `changed`: keys of the services whose instances changed since the reader emptied it."""
+    """One node's table of instances.
+
+    `changed` collects the keys of services whose instances changed, until its consumer clears it.
+    """
 
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
@@ -34,16 +44,16 @@ class InstanceTable(Component):
         self.settled = False
         self.changed: dict[str, None] = {}
         self._warming_up: dict[AllocationId, str] = {}
-        """Instances in this time, with their services."""
+        """The instances that have run for less than `WARM_UP_S`, with their service keys."""
         self._timers.handle(instance_steady=self._on_steady)
 
     def start(self, now: float) -> None:
-        """The node starts: others will tell what they have."""
+        """Start waiting for the other nodes' announcements after startup."""
         self.started_s = now
         self._timers.set(("instances_settled", None), now + SETTLE_MIN_S)
 
     def on_settled_timer(self, now: float, peers: list[str]) -> None:
-        """Whether all others have told what they have, or have had the time."""
+        """Mark the table as settled if all peers have announced their instances or the timeout has expired."""
         missing = set(peers) - self._synced_nodes
         if missing and now < self.started_s + SETTLE_MAX_S:
             self._timers.set(("instances_settled", None), now + 0.5)
@@ -84,24 +94,26 @@ class InstanceTable(Component):
                 self.changed[key] = None
 
     def services(self) -> list[str]:
-        """Return the services that have, or had, instances."""
+        """Return the keys of the services that have or had instances."""
         return list(self._announcements)
 
     def of_service(self, key: str) -> Iterator[tuple[str, Instance]]:
-        """Yield the instances of a service with their nodes, those on failed hosts left out."""
+        """Yield the node and instance pairs of a service, omitting failed hosts."""
         for node, announced in self._announcements.get(key, {}).items():
             if self._view.membership(node) not in GONE:
                 yield from ((node, each) for each in announced.instances)
 
     def is_stranded(self, node: str, instance: Instance, version: int) -> bool:
-        """Whether an instance of another version than this can't be ended now, for its node's agent is away."""
+        """Return whether an instance of a version other than `version` cannot be stopped because its agent is
+        unreachable.
+        """
         return instance.version != version and not self._view.alive(node)
 
     def serving(self, key: str, version: int) -> list[tuple[str, Instance]]:
-        """Return the instances that requests go to, of a service that should run this version.
+        """Return the instances that receive requests for a service whose desired version is `version`.
 
-        Best are ready ones whose node watches them, or will again. An agent that said goodbye may have left with its
-        host. Those that began just now wait where others serve.
+        Ready instances are preferred if their agent is monitoring them or will return. An agent that left the cluster
+        may have taken its host along. Newly started instances are skipped while others can serve.
         """
         instances = sorted(self.of_service(key), key=lambda each: each[1].id)
         ready = [(node, each) for node, each in instances if each.state is InstanceState.READY]

@@ -1,8 +1,8 @@
-"""Lists a service's instances for its controller: its own jobs, and containers whose homes are other nodes.
+"""List a service's instances for its controller, both local jobs and containers with other home nodes.
 
-Readiness is what nodes tell of their containers, the same that names and published ports go by. An instance without a
-health check counts once it has run for a moment. Its node has to say so, for a busy one tells late of an end; those of
-earlier releases don't, so the moment is waited for here, too.
+Readiness comes from the nodes' announcements, which also drive DNS and published ports. An instance without a health
+check is ready after a short warm-up. Its own node must confirm that, because a busy node reports an exit late. Nodes on
+earlier releases do not, so the warm-up is also timed here.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from scheduler.settings.shared import Component, Shared
 from scheduler.sites.site_state import HomeJobs
 
 UNSCHEDULABLE_AFTER_S = 5.0
-"""An instance that fits on no node for this long never will: by then new nodes have reported their capacity."""
+"""Time after which an instance that fits on no node is unschedulable. New nodes report their capacity sooner."""
 REASON_CHARS_MAX = 200
 
 
 class ServiceObserver(Component):
-    """Remembers since when containers are ready; everything else is read from others."""
+    """Derives the state of instances. It stores only how long each has been ready or without capacity."""
 
     def __init__(self, shared: Shared, table: InstanceTable, jobs: HomeJobs) -> None:
         super().__init__(shared)
@@ -41,7 +41,7 @@ class ServiceObserver(Component):
         self._no_capacity_since_s: dict[int, float] = {}
 
     def instances(self, service: Service, local: Iterable[Job], now: float) -> list[RolloutInstance]:
-        """Return all instances that are there, on their way, or leaving."""
+        """Return all instances that are running, starting or leaving."""
         announced = list(self._table.of_service(service.key))
         ready = self._ready(announced, now)
         jobs = {job.id: job for job in local}
@@ -52,7 +52,7 @@ class ServiceObserver(Component):
         )
         if service.proven and (
             unhealthy_jobs := _unhealthy(announced)
-        ):  # with nothing to go back to they run on, as in Docker
+        ):  # without a rollback target they continue, as in Docker
             instances = [
                 replace(each, failures=FAILURES_MAX) if each.job in unhealthy_jobs else each for each in instances
             ]
@@ -88,10 +88,10 @@ class ServiceObserver(Component):
         self._ready_s = {id_: since_s for id_, since_s in self._ready_s.items() if id_.job != job}
         self._no_capacity_since_s.pop(job, None)
 
-    # --- inside
+    # --- Internals
 
     def _ready(self, announced: Iterable[tuple[str, Instance]], now: float) -> set[int]:
-        """Return the jobs with a container that is ready, and has been for as long as it takes to believe it."""
+        """Return the IDs of the jobs whose container is ready and has completed any warm-up."""
         ready = set()
         for _, each in announced:
             if each.state is InstanceState.READY:
@@ -114,7 +114,7 @@ class ServiceObserver(Component):
             unschedulable = waits_s >= UNSCHEDULABLE_AFTER_S and 0 < explained.nodes <= never
         elif not is_ready:
             waits_s = self._no_capacity_s(job, now)
-            # Without the seconds left, which would be news each time.
+            # Omit the remaining seconds, which would count as a change each time.
             unfit = describe_unfit(job, inf) if job.waiting else []
             reason = self._describe_absence(job, inf) or "; ".join(unfit) or self._describe_status(job)
         unhealthy = any(each.result is not None and bool(each.result.unhealthy) for each in task.previous)
@@ -133,7 +133,10 @@ class ServiceObserver(Component):
         )
 
     def _no_capacity_s(self, job: Job, now: float) -> float | None:
-        """For how long one that ended has found no room to start again: another job may have taken its own."""
+        """Return how long an exited instance has lacked capacity to restart, or None.
+
+        Another job may have taken its capacity.
+        """
         if not job.waiting or not job.placeable or self._jobs.explain(job.id).fitting:
             self._no_capacity_since_s.pop(job.id, None)
             return None
@@ -142,9 +145,10 @@ class ServiceObserver(Component):
     def _remote_instances(
         self, announced: Iterable[tuple[str, Instance]], local: dict[int, Job], service: Service
     ) -> Iterator[tuple[str, Instance]]:
-        """Yield containers whose homes are other nodes; those that leave are none any more.
+        """Yield the instances with other home nodes, except those that are leaving.
 
-        Old ones that can't be ended now get no requests, and are ended when their node is back.
+        Old instances that cannot be stopped now are also omitted. They get no requests and are stopped when their node
+        returns.
         """
         seen = set(local)
         for node, each in announced:
@@ -168,7 +172,7 @@ class ServiceObserver(Component):
         return InstanceView(job.id, 0, task.node, task.state, seen.version, seen.ready, addresses, reason)
 
     def _describe_unplaced(self, job: Job) -> str:
-        """Say why an instance that ended can't start again: for want of room, or as no node may take it."""
+        """Describe why an exited instance cannot restart: capacity is insufficient, or no node is eligible."""
         explained = self._jobs.explain(job.id)
         causes = [describe_excluded(count, text) for text, count in explained.constraints]
         causes += map(str, explained.disabled)
@@ -177,14 +181,14 @@ class ServiceObserver(Component):
         return f"no node is eligible to restart it: {'; '.join(causes)}"
 
     def _describe_absence(self, job: Job, now: float) -> str:
-        """Say why nothing is heard of an instance, and what becomes of it; "" where its node answers."""
+        """Describe why an instance's node is not responding and what happens next, or return "" if it responds."""
         node = job.task(0).node
         absence = self._jobs.absence(job, node, now) if node and not job.waiting else ""
         return f"its node {absence}" if absence else ""
 
     @staticmethod
     def _describe_status(job: Job) -> str:
-        """Say what an instance that has a place, or had one, is doing, or what went wrong with it."""
+        """Describe the current activity or last failure of an instance that has been placed."""
         condition, failure = job.conditions.get(0, NO_CONDITION), job.last_failure
         if failure is not None:
             last_line = failure.result.last_lines.strip().rpartition("\n")[2] if failure.result is not None else ""
@@ -193,5 +197,5 @@ class ServiceObserver(Component):
 
 
 def _unhealthy(announced: Iterable[tuple[str, Instance]]) -> set[int]:
-    """Return the jobs whose containers have failed their checks, and run on."""
+    """Return the IDs of the jobs whose containers failed their health checks but continue to run."""
     return {each.id.job for _, each in announced if each.reported is HealthState.UNHEALTHY}

@@ -1,8 +1,10 @@
-"""Projects keep services of one name apart: those of a Compose file are deployed together, as `PROJECT-SERVICE`.
+"""Projects: namespaces for the services of a Compose file, which are deployed together as `PROJECT-SERVICE`.
 
-As in Docker Compose a service goes by its own name inside its project, and by its whole name everywhere. A spec's label
-`compose=PROJECT` says that it is of one, which nodes of every release keep. What earlier releases deployed from a file
-has neither label nor whole name: it is the project's own if it does what the file says, and stays where it is.
+As in Docker Compose, a service is reachable by its short name inside its project and by its qualified name everywhere.
+The label `compose=PROJECT` marks membership, and nodes of every release preserve it.
+
+A service that an earlier release deployed from a Compose file has neither the label nor a qualified name. It counts as
+part of the project if it resembles the file's definition, and it retains its name.
 """
 
 from __future__ import annotations
@@ -20,22 +22,22 @@ from scheduler.services.aliases import aliases_of
 
 LABEL = "compose="
 PROJECT_LENGTH_MAX = 50
-"""The most characters of a project's name, which has to fit into a label."""
+"""Maximum length of a project name, which must fit in a label."""
 NAME_LENGTH_MAX = 63
 ServiceLookup = Callable[[str], Service | None]
-"""Returns an owner's service by its name."""
+"""Returns one owner's service by name."""
 ServiceLister = Callable[[], Iterable[Service]]
-"""Returns all that an owner has."""
+"""Returns all services of one owner."""
 _VERSION = re.compile(r"(:[^:/]*)?(@[^/]*)?$")
 
 
 def project_of(spec: JobSpec) -> str:
-    """Return the project that a service is of, "" for none."""
+    """Return the project that a specification belongs to, or ""."""
     return next((each.removeprefix(LABEL) for each in spec.placement.labels if each.startswith(LABEL)), "")
 
 
 def qualified_name(project: str, name: str) -> str:
-    """Return what a project's service is called in the cluster: the same on every node."""
+    """Return the cluster-wide name of a project's service. Every node computes the same name."""
     qualified = f"{project}-{name}".replace("_", "-")
     return truncate_with_hash(
         qualified if is_service_name(qualified[:NAME_LENGTH_MAX].rstrip("-")) else f"p{qualified}", NAME_LENGTH_MAX
@@ -43,13 +45,13 @@ def qualified_name(project: str, name: str) -> str:
 
 
 def truncate_with_hash(text: str, length_max: int) -> str:
-    """Return a text that is not too long, and another one for each."""
+    """Truncate `text` to `length_max` characters, adding a hash so that different texts stay distinct."""
     digest = blake2b(text.encode(), digest_size=3).hexdigest()
     return text if len(text) <= length_max else f"{text[: length_max - 7].rstrip('-')}-{digest}"
 
 
 def name_to_deploy(get: ServiceLookup, name: str, spec: JobSpec) -> str:
-    """Return which of its owner's services `name` means, when it is to run this spec."""
+    """Return the name of the service that deploying `spec` as `name` refers to."""
     project = project_of(spec)
     if not project or get(qualified := qualified_name(project, name)) is not None:
         return qualified if project else name
@@ -58,7 +60,7 @@ def name_to_deploy(get: ServiceLookup, name: str, spec: JobSpec) -> str:
 
 
 def belongs_to_other_project(service: Service, spec: JobSpec) -> bool:
-    """Whether a project's spec would replace a service of another project."""
+    """Return whether deploying a project's `spec` would replace a service that is not part of that project."""
     service_project, project = _project(service), project_of(spec)
     return (
         bool(project)
@@ -68,10 +70,10 @@ def belongs_to_other_project(service: Service, spec: JobSpec) -> bool:
 
 
 def resolve_in_project(get: ServiceLookup, services: ServiceLister, name: str, project: str) -> str:
-    """Return which of its owner's services a name means inside a project, "" for none.
+    """Return the owner's service that `name` resolves to inside `project`, or "".
 
-    The project's own comes first. A service of another project needs its whole name, so that a name whose own service
-    does not exist yet never leads to another project's.
+    The project's own service takes precedence. A service of another project requires its qualified name, so that the
+    name of a service that does not exist yet never resolves to another project.
     """
     for each in (qualified_name(project, name), name):
         service = get(each)
@@ -90,7 +92,10 @@ def _has_alias(service: Service, name: str, project: str) -> bool:
 
 
 def matching_names(services: ServiceLister, name: str, image: str = "") -> list[str]:
-    """Return which projects' services a name without its project can mean; `image`: those that run it, any tag."""
+    """Return the project services that an unqualified name can refer to.
+
+    If `image` is given, only services that run that image, with any tag, are returned.
+    """
     named = {each.name: each.versions[-1].spec for each in services() if _is_short_for(name, each)}
     named = named or {each.name: each.versions[-1].spec for each in services() if _has_legacy_name(each, name)}
     return sorted(each for each, spec in named.items() if not image or untagged(image) == untagged(spec.image))
@@ -105,7 +110,9 @@ def _is_short_for(name: str, service: Service) -> bool:
 
 
 def _has_legacy_name(service: Service, name: str) -> bool:
-    """Whether a service would have this whole name, had no earlier release given it its plain one."""
+    """Return whether `name` is the qualified name of a service that an earlier release deployed under its short
+    name.
+    """
     return (
         name.endswith(service.name)
         and (service_project := _project(service)) != ""
@@ -114,7 +121,7 @@ def _has_legacy_name(service: Service, name: str) -> bool:
 
 
 def inherit_project(service: Service, spec: JobSpec) -> JobSpec:
-    """Return what a service is to run, still of its project where that is not said."""
+    """Return `spec` with the service's current project label, unless it already names a project."""
     service_project = _project(service)
     if not service_project or project_of(spec):
         return spec
@@ -122,8 +129,9 @@ def inherit_project(service: Service, spec: JobSpec) -> JobSpec:
 
 
 def differs_only_in_marks(old: JobSpec | None, new: JobSpec) -> bool:
-    """Whether two specs differ in nothing but that the new one says of which project it is, or that it may end: earlier
-    releases did not know that."""
+    """Return whether two specifications differ only in the project and completion labels, which earlier releases
+    lacked.
+    """
     return old is not None and old != new and _unmarked(old) == _unmarked(new)
 
 
@@ -141,7 +149,7 @@ def untagged(image: str) -> str:
 
 
 def _is_similar(old: JobSpec, new: JobSpec) -> bool:
-    """Whether one is the other after an edit: more than half of what tells programs apart is the same."""
+    """Return whether `new` looks like an edit of `old`, because more than half of their identifying traits match."""
     old_traits, new_traits = _traits(old), _traits(new)
     return 2 * len(old_traits & new_traits) > len(old_traits | new_traits)
 

@@ -1,7 +1,7 @@
-"""Handles owners' requests about services: deploy, scale, roll back, remove.
+"""Handle users' requests to deploy, scale, roll back and remove services.
 
-Carried out by the node that keeps the service, or will. Each answer is the service as it is from then on; a plan
-changes nothing and says what would become of every instance.
+Requests run on the service's current or future controller. Each returns the service's new status. A plan (dry run)
+changes nothing and reports what would happen to each instance.
 """
 
 from __future__ import annotations
@@ -59,7 +59,10 @@ WARNINGS_MAX = 5
 
 
 class ServiceRequests(Component):
-    """`check` raises what a submission would, of an instance as it would be submitted."""
+    """The request handlers for services.
+
+    `check` validates an instance's job and raises the errors that submitting it would.
+    """
 
     def __init__(self, shared: Shared, controller: ServiceController, check: Callable[[SubmitJob], JobSpec]) -> None:
         super().__init__(shared)
@@ -67,20 +70,23 @@ class ServiceRequests(Component):
         self._definitions = controller.definitions
         self._check = check
 
-    # --- requests
+    # --- Requests
 
     def on_deploy(self, fx: Effects, event: DeployService) -> ServiceView:
-        """Have a service run this spec; what stays the same is not touched."""
+        """Create or update a service.
+
+        Instances are replaced only if the specification changes or a restart is requested.
+        """
         key = service_key(event.owner, event.name)
         old = self._definitions.get(key)
         if old is not None and not old.proven and self._is_serving(old, fx.now):
-            # Never yet with all its instances, but it is what there is to go back to.
+            # This version never had all of its instances ready, but it is the only rollback target.
             old = old.with_proven_version(old.version)
         if old is not None:
             event = replace(event, spec=inherit_project(old, event.spec))
         replicas = event.replicas if event.replicas is not None else old.replicas if old else 1
         if event.replicas is None and may_complete(event.spec.placement.labels):
-            replicas = max(1, replicas)  # again, where they have done their work
+            replicas = max(1, replicas)  # run completed instances again
         at_once = event.at_once if event.at_once is not None else old.at_once if old else 1
         check_service(event.name, event.spec, replicas, at_once)
         if old is not None and belongs_to_other_project(old, event.spec):
@@ -121,7 +127,7 @@ class ServiceRequests(Component):
         return self._write(fx, old, replace(old, version=version), event.by)
 
     def on_remove(self, fx: Effects, event: RemoveService) -> ServiceView:
-        """End all instances, and forget the service; return what it was."""
+        """Remove a service and stop its instances. Return its last status."""
         view = self.view(event.key, fx.now)
         self._definitions.write(fx, event.key, None)
         emit_service_event(fx, view.service, NoticeKind.SERVICE_REMOVED, "removed", event.by)
@@ -133,10 +139,10 @@ class ServiceRequests(Component):
         if service is not None and service.keeper == self._me and event.step > service.address_step:
             self._definitions.write(fx, event.key, replace(service, address_step=event.step), status_only=True)
 
-    # --- questions
+    # --- Queries
 
     def view(self, key: str, now: float) -> ServiceView:
-        """Return a service as this node sees it; raises UnknownService."""
+        """Return the status of a service as seen from this node. Raises UnknownService if it does not exist."""
         service, controller = self._definitions.require(key), self._controller
         progress = controller.progress(key)
         instances = tuple(controller.observer.views(service, controller.local_jobs(key), now))
@@ -154,25 +160,25 @@ class ServiceRequests(Component):
         return ServiceView(service, state, instances, leaving, activity, progress.revision)
 
     def views(self, owner: str, now: float) -> list[ServiceView]:
-        """Return the services of a user ("": of all) by key."""
+        """Return the status of `owner`'s services, or of all services if `owner` is empty, sorted by key."""
         keys = sorted(each.key for each in self._definitions.all(owner))
         return [self.view(key, now) for key in keys]
 
     def matching_names(self, owner: str, name: str, image: str = "") -> list[str]:
-        """Return what services a user can mean by a name; `image`: what is to run, if that is said."""
+        """Return the user's services that `name` can refer to, optionally narrowed to those that run `image`."""
         if self._get(owner, name) is not None:
             return [name]
         return matching_names(partial(self._definitions.all, owner), name, image)
 
     def resolve_in_project(self, owner: str, name: str, project: str) -> str:
-        """Return what service a name means to the containers of a user's project, "" for none."""
+        """Return the service that `name` resolves to for containers in a user's project, or ""."""
         return resolve_in_project(partial(self._get, owner), partial(self._definitions.all, owner), name, project)
 
     def name_to_deploy(self, owner: str, name: str, spec: JobSpec) -> str:
-        """Return the name of the service that a user means, who wants it to run this spec."""
+        """Return the name of the user's service that deploying `spec` as `name` refers to."""
         return name_to_deploy(partial(self._get, owner), name, spec)
 
-    # --- inside
+    # --- Internals
 
     def _get(self, owner: str, name: str) -> Service | None:
         return self._definitions.get(service_key(owner, name))
@@ -187,7 +193,7 @@ class ServiceRequests(Component):
         return self.view(new.key, fx.now)
 
     def _with_spec(self, old: Service | None, event: DeployService, replicas: int, at_once: int) -> Service:
-        """Return the service with this spec: as a new version, unless it runs just that."""
+        """Return the service with the requested specification as a new version, unless it already runs that one."""
         if old is None:
             created_ms, first = int(event.unix_s * 1000), ServiceVersion(1, event.spec)
             return Service(
@@ -227,8 +233,10 @@ class ServiceRequests(Component):
                         )
 
     def _warnings(self, old: Service | None, service: Service) -> tuple[str, ...]:
-        """Say what else ran under the name, and whose files a project's service would write to besides: Compose gives
-        each project its own volumes."""
+        """Return warnings about a changed image, and about files shared with another project.
+
+        Docker Compose gives each project its own volumes, so users do not expect shared files.
+        """
         before = old.spec_of(old.version) if old is not None else None
         after = service.spec_of(service.version)
         if before is not None and after is not None and untagged(before.image) != untagged(after.image):
@@ -253,7 +261,7 @@ class ServiceRequests(Component):
         )[:WARNINGS_MAX]
 
     def _plan(self, old: Service | None, new: Service, now: float) -> ServiceView:
-        """Say what would become of each instance."""
+        """Return a status that shows what the deployment would do to each instance."""
         if old is None:
             return ServiceView(new, ServiceState.UPDATING, (), starts=new.replicas)
         controller = self._controller
@@ -294,7 +302,7 @@ def _state_of(service: Service, instances: tuple[InstanceView, ...]) -> ServiceS
 
 
 def emit_change_event(fx: Effects, old: Service | None, new: Service, by: str) -> None:
-    """Record that a user wants another version, or more or fewer instances."""
+    """Emit an event for a change of the desired version or number of instances."""
     wanted = f"set to version {new.version} with {new.replicas} instance{'s' * (new.replicas != 1)}"
     before = f" (previously version {old.version} with {old.replicas})" if old is not None else ""
     emit_service_event(fx, new, NoticeKind.SERVICE_CHANGED, wanted + before, by)

@@ -1,8 +1,8 @@
-"""Applies the cluster's settings to a job: partition, account, reservation, and nodes kept for others.
+"""Apply the cluster's settings to a job: partition, account, licences and reservations.
 
-What a partition says of limits, labels and priority is applied when a job is taken, so that a change only affects later
-jobs. Whether the partition is open, and reservations, are checked when a job may start. Nodes check them too, as each
-decides about itself.
+A partition's limits, constraints and priority are applied at submission, so a change affects only later jobs.
+Reservations, and whether the partition is open, are checked when the job is about to start. Executing nodes check
+reservations too, because each node has the final decision about its own resources.
 """
 
 from __future__ import annotations
@@ -29,27 +29,27 @@ NODE = "node"
 PRIORITY_MAX = 1_000_000
 OWNER_SUSPENDED = "an operator has suspended its owner"
 RESERVED_AS = "reserved as"
-"""So begins the refusal of a node that is kept for others, in earlier releases too."""
+"""The prefix of the refusal cause of a node that is reserved for other users. Earlier releases use the same text."""
 
 
 class JobPolicy:
-    """The settings, read for jobs."""
+    """Evaluates the cluster's settings for jobs."""
 
     def __init__(self, config: SchedulerConfig, settings: ClusterSettings, wall: WallClock) -> None:
         self._config = config
         self.settings = settings
         self.wall = wall
         self.volumes: dict[str, str] = {}
-        """On which node each own volume lies, by OWNER/NAME."""
+        """The node that stores each personal volume, by OWNER/NAME."""
         self.suspended: frozenset[str] = frozenset()
         """The users for whom nothing may start."""
 
-    # --- when a job is taken
+    # --- At submission
 
     def apply(self, owner: str, spec: JobSpec, unix_s: float) -> JobSpec:
         """Return the job as it is to be queued; InvalidSpec for what this owner may not have.
 
-        Raises NotPossible if the owner is suspended.
+        Raises OperationNotAllowed if the owner is suspended.
         """
         if owner in self.suspended:
             raise OperationNotAllowed(f"{OWNER_SUSPENDED}; an operator can undo this with `fofoca user resume`")
@@ -83,14 +83,16 @@ class JobPolicy:
         return msgspec.structs.replace(spec, queueing=queueing, priority=priority)
 
     def pin_to_volumes(self, owner: str, spec: JobSpec) -> JobSpec:
-        """Return a job that goes to where its owner's own volumes lie now."""
+        """Return the spec constrained to the nodes that currently store its personal volumes."""
         nodes = dict.fromkeys(self.volumes.get(f"{owner}/{name}", "") for name in spec.files.personal_volumes)
         pins = [Constraint(NODE, Operator.IN, (node,)) for node in nodes if node]
         missing = [each for each in pins if each not in spec.constraints]
         return msgspec.structs.replace(spec, constraints=(*spec.constraints, *missing)) if missing else spec
 
     def check_count(self, owner: str, unfinished: int, incoming: int) -> None:
-        """Raise OwnerOverloaded if this home had more unfinished jobs of a user than it may."""
+        """Raise OwnerOverloaded if `incoming` more jobs would exceed the user's limit of unfinished jobs at this
+        home.
+        """
         user = self.settings.get(User, owner) or self.settings.get(User, EVERYONE)
         maximum = user.jobs_max if user is not None else 0
         if maximum and unfinished + incoming > maximum:
@@ -101,7 +103,7 @@ class JobPolicy:
             )
 
     def _account(self, owner: str, requested: str, *, allow_label: bool) -> str:
-        """Return the job's account. On clusters without accounts, one that a script names is only a label."""
+        """Return the job's account. If the cluster has no accounts, a script's account is accepted as a plain label."""
         user = self.settings.get(User, owner)
         name = requested or (user.account if user is not None else "")
         accounts = dict(self.settings.of_kind(Account))
@@ -142,12 +144,14 @@ class JobPolicy:
             spec,
             time_limit_s=limit_s,
             priority=spec.priority + partition.priority,
-            constraints=(*spec.constraints, *partition.constraints),  # also those it has: they stay if it moves
+            constraints=(*spec.constraints, *partition.constraints),  # Keep duplicates, which survive a move.
         )
 
     def change_partition(self, owner: str, spec: JobSpec, former_name: str) -> JobSpec:
-        """Return a job that names another partition now, without what its former one gave it and with what the new one
-        does; it keeps its time limit. InvalidSpec, NotPossible.
+        """Return the spec after a change of partition. The job keeps its time limit.
+
+        The constraints and priority of the former partition are replaced with those of the new one. Raises InvalidSpec
+        or OperationNotAllowed.
         """
         former = self.settings.get(Partition, former_name) if former_name else Partition()
         if former is None or not all(each in spec.constraints for each in former.constraints):
@@ -165,7 +169,7 @@ class JobPolicy:
         return msgspec.structs.replace(spec, priority=max(-PRIORITY_MAX, min(PRIORITY_MAX, spec.priority)))
 
     def check_time_limit(self, spec: JobSpec) -> None:
-        """Raise InvalidSpec for a job that would run longer than its partition lets any."""
+        """Raise InvalidSpec if the job's time limit exceeds its partition's maximum."""
         partition = self.settings.get(Partition, spec.queueing.partition) if spec.queueing.partition else None
         if partition is not None:
             _check_time_limit(spec.time_limit_s, spec.queueing.partition, partition)
@@ -185,14 +189,14 @@ class JobPolicy:
         )
 
     def tier(self, spec: JobSpec) -> int:
-        """Return how high a job stands among those that preempt each other: its partition's tier."""
+        """Return the job's preemption tier, which is the tier of its partition."""
         partition = self.settings.get(Partition, spec.queueing.partition) if spec.queueing.partition else None
         return partition.tier if partition is not None else 0
 
-    # --- when it may start
+    # --- At start
 
     def pending_reasons(self, spec: JobSpec, now: float) -> Iterator[tuple[PendingReason, float]]:
-        """Yield what keeps a job from starting, and when to look again."""
+        """Yield each reason why a job cannot start, with the time at which to check again."""
         queueing = spec.queueing
         partition = self.settings.get(Partition, queueing.partition) if queueing.partition else None
         if partition is not None and not partition.open:
@@ -212,7 +216,9 @@ class JobPolicy:
                 )
 
     def constraints(self, spec: JobSpec, now: float) -> tuple[Constraint, ...]:
-        """Return what a node must be for a job that starts now: what its spec implies, and not kept for others."""
+        """Return the node constraints of a job that starts now: those of its spec, and the exclusion of reserved
+        nodes.
+        """
         if self.settings.empty:
             return requirements(spec)
         reserved = [name for _, value in self._reserved(spec, now) for name in value.nodes]
@@ -221,14 +227,16 @@ class JobPolicy:
         return (*requirements(spec), Constraint(NODE, Operator.NOT_IN, tuple(sorted(set(reserved)))))
 
     def refusal(self, spec: JobSpec, node: str, now: float) -> str | None:
-        """Return why this node does not take the job: it is, or soon will be, kept for others."""
+        """Return a refusal cause if the job would run into another user's reservation of `node`, or else None."""
         for name, value in self._reserved(spec, now):
             if node in value.nodes:
                 return f"{RESERVED_AS} {describe_window(name, value)}"
         return None
 
     def reserved_nodes(self, spec: JobSpec, now: float) -> Mapping[str, str]:
-        """Return the nodes that are, or soon will be, reserved for others, with who has them and when."""
+        """Map each node that is unavailable to the job because of a reservation to a description of that
+        reservation.
+        """
         reserved: dict[str, str] = {}
         for name, value in sorted(self._reserved(spec, now), key=lambda each: each[1].start_unix_s):
             text = f"as {describe_window(name, value)}"
@@ -238,11 +246,11 @@ class JobPolicy:
         return reserved
 
     def _describe_overlap(self, spec: JobSpec, left_s: float) -> str:
-        """Say why a reservation that begins in `left_s` is in a job's way, and which time limit would avoid it."""
+        """Explain why a job overlaps a reservation that starts in `left_s`, and which time limit would avoid that."""
         reason = "the job's time limit overlaps the reservation"
         if spec.time_limit_s is None:
             reason = f"a job without a time limit is assumed to run for {format_duration(self._config.estimate_s)}"
-        limit_s = (left_s // 60 - 1) * 60  # a minute for reading and typing
+        limit_s = (left_s // 60 - 1) * 60  # Allow a minute for the user to resubmit.
         return (
             f"{reason}, but a time limit of {format_duration(limit_s)} would fit before the reservation"
             if limit_s > 0
@@ -250,11 +258,11 @@ class JobPolicy:
         )
 
     def conflicting_reservations(self, spec: JobSpec, now: float) -> tuple[str, ...]:
-        """Return the names of others' reservations that a job which starts now would run into."""
+        """Return the names of the other users' reservations that a job would run into if it started now."""
         return () if self.settings.empty else tuple(name for name, _ in self._reserved(spec, now))
 
     def reservations(self, now: float) -> tuple[dict[str, Reservation], float]:
-        """Return the reservations that have begun and are not over, and when the next one begins or ends."""
+        """Return the active reservations, and the next time at which a reservation starts or ends."""
         unix_s = self.wall.unix_s(now)
         unexpired = {name: value for name, value in self.settings.of_kind(Reservation) if unix_s < value.end_unix_s}
         active = {name: value for name, value in unexpired.items() if value.start_unix_s <= unix_s}
@@ -262,7 +270,10 @@ class JobPolicy:
         return active, self.wall.to_monotonic(min(boundaries, default=inf))
 
     def _reserved(self, spec: JobSpec, now: float) -> Iterator[tuple[str, Reservation]]:
-        """Yield the reservations of others that a job which starts now would run into. Services leave in time."""
+        """Yield the other users' reservations that a job would run into if it started now.
+
+        Future reservations do not affect services, because services are evicted in time.
+        """
         unix_s = self.wall.unix_s(now)
         run_s = 0.0 if spec.kind is JobKind.SERVICE else expected_run_s(spec, self._config)
         for name, value in self.settings.of_kind(Reservation):
@@ -272,7 +283,7 @@ class JobPolicy:
 
 
 def describe_window(name: str, value: Reservation) -> str:
-    """Say when nodes are kept for others."""
+    """Describe a reservation by its name and time window."""
     return f"{name} from {format_time(value.start_unix_s)} to {format_time(value.end_unix_s)}"
 
 

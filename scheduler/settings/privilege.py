@@ -1,6 +1,6 @@
-"""Limits priorities to what a job's owner may ask for: only operators go before others, as with Slurm.
+"""Limit the priority of a regular user's job. As in Slurm, only operators can put a job ahead of others.
 
-Pure: the caller knows whether the user is an operator.
+The caller determines whether the user is an operator.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from scheduler.model.job_warning import JobWarning, WarningCode
 
 
 def clamp_priority(spec: JobSpec, priority_max: int = 0) -> tuple[JobSpec, list[JobWarning]]:
-    """Return the job as an ordinary user may have it, and what of it was not taken; `most`: its highest priority."""
+    """Return the spec with its effective priority clamped to `priority_max`, and a warning for each changed value."""
     nice, priority, warnings = spec.queueing.nice, spec.priority, list[JobWarning]()
     if nice < 0:
         warnings.append(_clamped_warning("nice", nice, 0))

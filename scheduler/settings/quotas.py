@@ -1,4 +1,4 @@
-"""Finds the quotas that a job draws on, their limits, and those that it alone would exceed."""
+"""Determine the quotas that a job counts against, their limits, and whether the job alone exceeds them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from scheduler.settings.store import ClusterSettings
 
 
 def charged_account(settings: ClusterSettings, owner: str, account: str) -> str:
-    """Return whose share and limits a job uses. A name that no operator has set is a label, and begins no new share."""
+    """Return the account whose fair share and limits a job uses.
+
+    A name that no operator has defined is only a label and does not create a new share.
+    """
     if account and settings.get(Account, account) is not None:
         return account
     user = settings.get(User, owner)
@@ -54,7 +57,10 @@ def _has_limits(value: User | Account) -> bool:
 
 
 def quota_limit(settings: ClusterSettings, name: str) -> Resources | None:
-    """Return a quota's limit, 0 in a dimension meaning none; None where nothing is limited (any more)."""
+    """Return a quota's limit, in which 0 means that a dimension is unlimited.
+
+    Return None if the quota is not defined.
+    """
     kind, _, short_name = name.partition("/")
     value: User | Account | Licence | None
     match kind:
@@ -68,7 +74,7 @@ def quota_limit(settings: ClusterSettings, name: str) -> Resources | None:
 
 
 def describe_exceeded_quotas(settings: ClusterSettings, owner: str, spec: JobSpec) -> Iterator[str]:
-    """Name each quota that the job alone would exceed, so that it could never start."""
+    """Yield a message for each quota that the job alone exceeds, so that it could never start."""
     for name, amount in quota_demands(settings, owner, spec):
         limit, licence = quota_limit(settings, name) or Resources(), name.startswith("licence/")
         for dimension, need in amount.items():

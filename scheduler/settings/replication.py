@@ -1,8 +1,10 @@
-"""Replicates the cluster's settings: kept in this node's ledger, sent to all nodes, and merged with theirs.
+"""Replicate the cluster's settings between nodes and store them in the local ledger.
 
-Every node gossips a digest of its settings. A node that hears a digest other than its own sends its versions, and the
-other one answers with newer entries. So a change reaches all within a few rounds of gossip, a node that was away learns
-what it missed from any other, and no node is special. Owns the replication. settings.py defines what an entry means.
+Every node gossips a digest of its settings. A node that receives a different digest sends its entries to that peer. The
+peer merges them, and replies with its own entries if the digests still differ. A change therefore reaches all nodes
+within a few gossip rounds, and a node that was offline catches up from any peer.
+
+scheduler/model/settings.py defines the entries.
 """
 
 from __future__ import annotations
@@ -28,7 +30,10 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class SettingsReplicator(Component):
-    """This node's copy. `changes` counts what was taken, so that others can see whether to look anew."""
+    """Keeps this node's copy of the settings in sync.
+
+    `changes` counts the updates, so that other components can detect them.
+    """
 
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
@@ -43,7 +48,7 @@ class SettingsReplicator(Component):
         self._timers.set(("settings", None), fx.now + self._config.settings_interval_s)
 
     def on_set(self, fx: Effects, event: SetSetting) -> None:
-        """An operator's change; raises InvalidSpec and then has changed nothing."""
+        """Apply an operator's change. Raises InvalidSpec without changing anything if the setting is invalid."""
         old = next((each.value for each in self.settings.entries() if each.name == event.name), None)
         if isinstance(event.value, Reservation):
             self._check_nodes(event.value, old)
@@ -56,7 +61,7 @@ class SettingsReplicator(Component):
             fx.notify(Notice(NoticeKind.SETTING_CHANGED, text, by=event.by))
 
     def _check_nodes(self, value: Reservation, old: AnySetting | None) -> None:
-        """Raise InvalidSpec for a node that nobody here ever heard of, unless it was among them before."""
+        """Raise InvalidSpec if a reservation adds a node that is not known in the cluster."""
         known = {node.name for node in self._view.nodes()}
         known_before = old.nodes if isinstance(old, Reservation) else ()
         for name in value.nodes:
@@ -76,7 +81,7 @@ class SettingsReplicator(Component):
             self._send_entries(fx, node, wants_reply=False)
 
     def on_timer(self, fx: Effects) -> None:
-        """Send again to the nodes that still differ, and forget the others."""
+        """Discard expired entries, and resend the settings to a few of the peers whose digest still differs."""
         for name in self.settings.drop_expired(self._wall.unix_s(fx.now)):
             fx.delete(SETTINGS, name)
             self.changes += 1
@@ -107,7 +112,7 @@ class SettingsReplicator(Component):
 
 
 def _describe_changes(old: AnySetting | None, new: AnySetting) -> str:
-    """Write which fields have other values than before, or than a setting that says nothing."""
+    """Describe the fields that differ from the old setting, or from the defaults if there is no old setting."""
     defaults = {
         field.name: field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
         for field in msgspec.structs.fields(new)

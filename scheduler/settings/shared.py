@@ -1,4 +1,4 @@
-"""What the parts of one node's scheduler have in common."""
+"""The context that the components of a node's scheduler share, and their base class."""
 
 from __future__ import annotations
 
@@ -18,13 +18,15 @@ K = TypeVar("K", bound=Hashable)
 
 
 class Shared(NamedTuple):
-    """`number`: the node's own; `boot_epoch`: tells this life of its agent from earlier ones."""
+    """The dependencies that all components share."""
 
     config: SchedulerConfig
     view: ClusterView
     timers: Timers
     number: int
+    """This node's number."""
     boot_epoch: int
+    """Distinguishes this run of the agent from earlier runs."""
     job_policy: JobPolicy
 
     @property
@@ -37,7 +39,7 @@ class Shared(NamedTuple):
 
 
 class Component:
-    """The base of the parts. Each owns its own facts, and what its timers do."""
+    """Base class of the scheduler's components. Each component owns its state and its timer handlers."""
 
     def __init__(self, shared: Shared) -> None:
         self._config, self._view, self._timers = shared.config, shared.view, shared.timers

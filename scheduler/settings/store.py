@@ -1,4 +1,4 @@
-"""All cluster settings on this node, merged by version."""
+"""This node's replica of the cluster settings."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ ENTRIES_MAX = 1_000
 
 
 class ClusterSettings(VersionedMap[SettingEntry]):
-    """All entries known here. Read with `get` and `of_kind`, change with `new_entry` and `merge`."""
+    """The local replica of the settings.
+
+    Read it with `get` and `of_kind`, and change it with `new_entry` and `merge`.
+    """
 
     def __init__(self, entries_max: int = ENTRIES_MAX) -> None:
         super().__init__(entries_max)
@@ -48,7 +51,7 @@ class ClusterSettings(VersionedMap[SettingEntry]):
         return self.get(Preemption, "default") or NO_PREEMPTION
 
     def new_entry(self, name: str, value: AnySetting | None, author: int, unix_s: float) -> SettingEntry:
-        """Return the entry that would replace the present one; InvalidSpec for what can't be taken."""
+        """Return a new entry that supersedes the current one. Raises InvalidSpec if the change is not valid."""
         check_setting(name, value)
         old = self._entries.get(name)
         if old is None and (value is None or self.full):
@@ -65,7 +68,7 @@ class ClusterSettings(VersionedMap[SettingEntry]):
         return SettingEntry(name, next_version(old, unix_s), author, value, forget)
 
     def accepts(self, entry: SettingEntry) -> bool:
-        """Whether this version knows what it says."""
+        """Return whether the entry is valid in this release."""
         try:
             check_setting(entry.name, entry.value)
         except InvalidSpec:

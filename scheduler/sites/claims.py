@@ -1,9 +1,11 @@
-"""Decides which node keeps a site that has no keeper, or two of them after a partition.
+"""Decide which node controls a site that has no controller, or that has two after a partition.
 
-Nodes may differ for a moment in who is alive, so two may believe that a site is theirs to take. A node that wants to
-take a site asks all others first. Of two that ask at once one yields, by the same draw on both (keeper_of). Nodes that
-can't be asked don't count. Two nodes that both took a site during a partition compare their sites when they meet, and
-`loses_to` gives the same result on both. Pure: the caller sends the questions.
+Membership views can differ briefly, so two nodes may both try to take a site. A node therefore queries all reachable
+nodes before it takes one. If two nodes query at the same time, both compute the same rendezvous hash, and the loser
+yields.
+
+Two nodes that each took a site during a partition compare their sites when they reconnect, and `loses_to` picks the
+same winner on both. This module is pure: the caller sends the queries.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from scheduler.sites.rendezvous import controller_of
 
 
 class SiteClaim(enum.StrEnum):
-    """What a node says of a site when another is about to take it."""
+    """A node's response when another node is about to take a site."""
 
     KEPT = "kept"
     WANTED = "wanted"
@@ -31,11 +33,11 @@ class SiteClaims:
         self._yielded: dict[str, str] = {}
 
     def start(self, key: str) -> None:
-        """From now on others hear that this node wants it."""
+        """Start claiming a site. Queries from other nodes now compete with this claim."""
         self._yielded[key] = ""
 
     def on_query(self, key: str, by: str) -> SiteClaim:
-        """Answer another node that is about to take a site which is not kept here."""
+        """Respond to node `by`, which is about to take a site that this node does not control."""
         if key not in self._yielded:
             return SiteClaim.FREE
         if controller_of(key, (self._me, by)) == self._me:
@@ -44,7 +46,7 @@ class SiteClaims:
         return SiteClaim.FREE
 
     def resolve(self, key: str, responses: Mapping[str, SiteClaim]) -> str:
-        """Return the node that keeps or takes the site, once all that can be asked have answered."""
+        """Return the node that controls or takes the site, given the responses of all reachable nodes."""
         controllers = [node for node, claim in responses.items() if claim is SiteClaim.KEPT]
         if controllers:
             return min(controllers)
@@ -57,7 +59,10 @@ class SiteClaims:
 
 
 def loses_to(local: ControlledSite, me: str, other: ControlledSite, by: str) -> bool:
-    """Whether the other keeper's goes on: the one that is up, woken last; else that of the node that should keep it."""
+    """Return whether the other controller's copy of a site wins over the local copy.
+
+    A copy that is up wins, then the one that was woken last, and finally the node that rendezvous hashing selects.
+    """
     if _rank(local) != _rank(other):
         return _rank(local) < _rank(other)
     return controller_of(local.key, (me, by)) == by

@@ -1,12 +1,14 @@
-"""The controller of sites: starts a site's container when it is wanted, and freezes and stops it when it is not.
+"""The site controller: start a site's container on demand, and freeze and stop it when it is idle.
 
-A part of one node's scheduling machine, beside the home whose jobs it submits and cancels: a site's row and its job are
-written together, so a hundred requests at once start one container, and a crash in between forgets neither. Owns the
-phases of the sites kept here. Does not know requests, connections or addresses of doors: doors report how many
-connections they have and when the last one was used.
+The controller is part of a node's state machine, next to the home role that it submits jobs to. A site's row and its
+job are written in one transaction. A hundred simultaneous requests therefore start one container, and a crash cannot
+lose one of the two records.
 
-A container that fails again and again before anybody could use it opens a circuit breaker (Nygard, Release It!, 2007):
-for a while nobody is kept waiting for it.
+The controller owns the phases of its sites. It sees no requests or connections. Gateways only report their number of
+connections and the time of the last use.
+
+A container that repeatedly fails before its first use opens a circuit breaker (Nygard, Release It!, 2007). Requests
+then fail immediately for a while instead of waiting.
 """
 
 from __future__ import annotations
@@ -42,16 +44,18 @@ from scheduler.sites.site_view import FAILURES_REPORTED, view_of
 from scheduler.sites.steps import SiteSteps
 
 OUTDATED = -1
-"""Stands for what a container is that is to be replaced, whatever it runs."""
+"""The version of a container that must be replaced regardless of what it runs."""
 
 START_FAILURES_MAX = 5
-"""A site whose container ends this often before it was used is given up for a while."""
+"""Number of container exits before first use that opens the circuit breaker."""
 
 BOUND_PHASES = (Phase.REQUESTED, Phase.ADMITTED, Phase.RUNNING)
-"""After a restart of its home a task that runs is one of these, until its node has said so anew."""
+"""The phases that a running task can have after its home node restarts, until its node reports it again."""
 
 
 class SiteController(Component):
+    """Manages the lifecycle of the sites that this node controls."""
+
     def __init__(self, shared: Shared, jobs: HomeJobs) -> None:
         super().__init__(shared)
         self._jobs = jobs
@@ -64,10 +68,10 @@ class SiteController(Component):
         self._timers.handle(site=self.on_timer, site_change=self.on_change_timer)
         self._timers.handle(site_retire=self.on_retire_timer, site_drained=self.on_drained_timer)
 
-    # --- questions
+    # --- Queries
 
     def view(self, key: str, now: float) -> SiteView:
-        """Return a site kept here; raises UnknownSite."""
+        """Return the status of a site. Raises UnknownSite if this node does not control it."""
         return view_of(self._sites.require(key), self._jobs, self._me, now)
 
     def site_keys(self) -> Iterator[str]:
@@ -77,20 +81,20 @@ class SiteController(Component):
         return self._sites.for_host(host)
 
     def site(self, key: str) -> Site:
-        """Return what a site is; raises UnknownSite."""
+        """Return the definition of a site. Raises UnknownSite if this node does not control it."""
         return self._sites.require(key).site
 
     def has(self, key: str) -> bool:
         return key in self._sites
 
     def site_summaries(self) -> list[ControlledSite]:
-        """Return all sites kept here, to compare them with another keeper's."""
+        """Return a summary of every site controlled here, for comparison with another controller."""
         return [_summarize(state) for state in self._sites.values()]
 
-    # --- beginning
+    # --- Startup
 
     def restore(self, fx: Effects, rows: Rows) -> None:
-        """Take over what the ledger remembers; jobs were restored before."""
+        """Restore the sites from the ledger. The jobs must have been restored first."""
         for record in read_table(rows, SITES, SiteRecord).values():
             state = SiteState(record.site, job=record.job, next_job=record.next_job, retired=record.retired)
             state.used_s, state.woken_unix_s, state.revision = (
@@ -129,17 +133,21 @@ class SiteController(Component):
         state.attempt, state.ignored_failures = job.task(0).attempt, job.task(0).tries
         state.phase = SitePhase.LEAVING if job.record.cancelled else SitePhase.STARTING
         if phase_of(job.task(0)) is not Phase.WAITING and record.frozen and state.phase is SitePhase.STARTING:
-            # That it ran need not have been written. It may not have heard the order to freeze: thawing one that runs
-            # does nothing, while probing one that stands would find a port that takes connections, and no answer.
+            # The ledger may not show that the task ran, and the freeze command may not have arrived. Assume that it is
+            # frozen. Thawing a running container is harmless, but a probe of a frozen one would connect and never get a
+            # response.
             state.phase = SitePhase.FROZEN
         elif state.phase is SitePhase.STARTING:
             self._steps.probe(fx, state, job.id)
 
-    # --- what doors say
+    # --- Events from gateways
 
     def on_ensure(self, fx: Effects, event: EnsureSite) -> SiteView:
-        """A request asks for this site: return its address, or begin to start it. Raises NotPossible, Overloaded,
-        InvalidSpec.
+        """Create or update a site, wake it if required, and return its status.
+
+        Raises OperationNotAllowed if another user owns the site, Overloaded if a limit is reached, and InvalidSpec
+        if its job
+        is invalid.
         """
         site, unix_s = event.site, self._wall.unix_s(fx.now)
         state = self._sites.get(site.key)
@@ -180,7 +188,7 @@ class SiteController(Component):
         return self.view(site.key, fx.now)
 
     def on_used(self, fx: Effects, event: SiteUsed) -> None:
-        """A door tells how many connections to a site it has, and how long ago the last one was used."""
+        """Record a gateway's number of connections to a site and the time of the last use."""
         state = self._sites.get(event.key)
         if state is None:
             return
@@ -194,13 +202,16 @@ class SiteController(Component):
         self._steps.arm(state)
 
     def on_gateway_unreachable(self, gateway: str) -> None:
-        """A door's node is away: its connections don't count any more."""
+        """Discard the connections of a gateway whose node is unreachable."""
         for state in self._sites.values():
             if state.open.pop(gateway, None):
                 self._steps.arm(state)
 
     def on_sleep(self, fx: Effects, key: str) -> None:
-        """Its owner wants its container to end; raises UnknownSite, NotPossible."""
+        """Stop a site's container at its owner's request.
+
+        Raises UnknownSite if the site is not controlled here, and OperationNotAllowed if it is always on.
+        """
         state = self._sites.require(key)
         if state.site.always_on:
             raise OperationNotAllowed(
@@ -223,7 +234,7 @@ class SiteController(Component):
                 self._timers.set(("site", state.site.key), fx.now)
 
     def on_restart(self, fx: Effects, event: RestartSite) -> SiteView:
-        """Replace its container without a gap, or end it where it is frozen; raises UnknownSite."""
+        """Replace a site's container without downtime, or stop it if it is frozen. May raise UnknownSite."""
         state = self._sites.require(event.key)
         state.site = replace(state.site, spec=event.spec)
         self._sites.put(state)
@@ -237,7 +248,10 @@ class SiteController(Component):
         return self.view(event.key, fx.now)
 
     def on_drop(self, fx: Effects, key: str, *, moved: bool = False) -> None:
-        """Forget a site, and end its container; raises UnknownSite. One that moved but was woken since stays."""
+        """Remove a site and stop its container. May raise UnknownSite.
+
+        If `moved` is true, a site that has been woken since its handover stays.
+        """
         state = self._sites.require(key)
         if moved and state.phase is not SitePhase.ASLEEP:
             return
@@ -252,7 +266,7 @@ class SiteController(Component):
         state.notify_changed(fx, everywhere=True)
 
     def on_peer_sites(self, fx: Effects, event: RemoteSitesReported) -> Sequence[ControlledSite]:
-        """Another keeper tells what it keeps: return what both do, and give up what is the other's."""
+        """Compare sites with another controller. Return the duplicates, and drop those that the other node wins."""
         duplicates = [other for other in event.sites if other.key in self._sites]
         local_sites = [_summarize(self._sites[other.key]) for other in duplicates]
         for local, other in zip(local_sites, duplicates, strict=True):
@@ -260,7 +274,7 @@ class SiteController(Component):
                 self.on_drop(fx, local.key)
         return local_sites
 
-    # --- what containers do
+    # --- Container events
 
     def on_ready(self, fx: Effects, event: SiteReady) -> None:
         state = self._sites.get(event.key)
@@ -282,7 +296,7 @@ class SiteController(Component):
         self._steps.arm(state)
 
     def on_unready(self, fx: Effects, event: SiteUnready) -> None:
-        """A container did not answer in time; or a door found that one does no more, so it is tried again."""
+        """Handle a readiness probe that timed out, or probe again a container that a gateway could not reach."""
         state = self._sites.get(event.key)
         if state is None:
             return
@@ -300,7 +314,7 @@ class SiteController(Component):
         self._steps.arm(state)
 
     def on_frozen(self, fx: Effects, key: str, job: int, succeeded: bool, use: SiteUse | None = None) -> None:
-        """The container of this job was frozen, or can't be; `use`: where its node says so."""
+        """Handle the outcome of freezing a site's container. `use` is its resource usage, if its node reported that."""
         state = self._sites.get(key)
         if state is None or state.job != job or state.phase is not SitePhase.FREEZING:
             return
@@ -314,7 +328,7 @@ class SiteController(Component):
         self._steps.arm(state)
 
     def on_thawed(self, fx: Effects, key: str, job: int) -> None:
-        """The container of this job goes on; after a restart it may not be known yet where it is reached."""
+        """Handle a thawed container. After an agent restart its address may not be known yet."""
         state = self._sites.get(key)
         if state is not None and state.job == job and state.phase is SitePhase.THAWING:
             self._steps.step(fx, state, SiteStep.THAWED if self._jobs.running_job(job) else SiteStep.LOSE)
@@ -327,7 +341,7 @@ class SiteController(Component):
             return
         state, job = self._sites[key], self._jobs.get(job_id)
         if job_id in state.retired:
-            if job is None or phase_of(job.task(0)) not in BOUND_PHASES:  # it is not to be started again
+            if job is None or phase_of(job.task(0)) not in BOUND_PHASES:  # it must not be restarted
                 self.on_retire_timer(fx, (key, job_id))
         elif job_id == state.next_job:
             self._on_successor_changed(fx, state, job)
@@ -341,7 +355,10 @@ class SiteController(Component):
             self._on_container_restarting(fx, state, job)
 
     def on_evict(self, fx: Effects, job_id: int) -> bool:
-        """A container's node is drained: whether the keeper sees to it, so that it must not be stopped yet."""
+        """Handle the drain of a container's node.
+
+        Return True if the controller stops the job itself, so the caller must not.
+        """
         state = self._sites.get(self._sites.by_job.get(job_id, ""))
         if state is None or job_id != state.job or state.phase is SitePhase.STARTING:
             return state is not None and job_id in state.retired
@@ -355,7 +372,9 @@ class SiteController(Component):
         return True
 
     def on_timer(self, fx: Effects, key: str) -> None:
-        """A site's time is up: freeze it, or stop it; one that sleeps goes to the node that should keep it."""
+        """Take a site's next timed step: freeze it, stop it, retry it, or hand it to its proper controller if it is
+        asleep.
+        """
         state = self._sites.get(key)
         if state is None:
             return
@@ -371,7 +390,7 @@ class SiteController(Component):
         self._steps.arm(state)
 
     def on_change_timer(self, fx: Effects, key: str) -> None:
-        """A site has been wished to be something else for long enough."""
+        """Replace a site's container after its new definition has been stable for long enough."""
         state = self._sites.get(key)
         if state is not None and state.phase is SitePhase.AWAKE:
             self._replacement.reconcile(fx, state)
@@ -379,20 +398,20 @@ class SiteController(Component):
             self._steps.arm(state)
 
     def on_cron_timer(self, fx: Effects, key: str) -> None:
-        """Its work by the clock is due."""
+        """Run a site's cron command, which is due."""
         state = self._sites.get(key)
         if state is not None:
             self._cron.run(fx, state)
             self._steps.write(fx, state)
 
     def on_write_timer(self, fx: Effects, key: str) -> None:
-        """A site's row is behind."""
+        """Perform a deferred write of a site's row."""
         state = self._sites.get(key)
         if state is not None:
             self._steps.write(fx, state)
 
     def on_retire_timer(self, fx: Effects, key_and_job: tuple[str, int]) -> None:
-        """Requests to a container whose place was taken have had their time."""
+        """Stop a replaced container whose drain timeout has expired."""
         key, job = key_and_job
         state = self._sites.get(key)
         if state is not None:
@@ -400,21 +419,24 @@ class SiteController(Component):
             self._steps.write(fx, state)
 
     def on_drained_timer(self, fx: Effects, key_and_job: tuple[str, int]) -> None:
-        """They may have ended sooner."""
+        """Stop a replaced container early if it has no requests left."""
         state = self._sites.get(key_and_job[0])
         if state is not None and self._replacement.is_drained(fx, state, key_and_job[1]):
             self.on_retire_timer(fx, key_and_job)
 
     def on_members(self, fx: Effects) -> None:
-        """Keepers may have changed: sleeping sites move to their new ones, a few at a time."""
+        """Schedule the handover of sleeping sites, a few at a time, because their controller may have changed."""
         for number, (key, state) in enumerate(self._sites.items()):
             if state.phase is SitePhase.ASLEEP:
                 self._timers.set_if_unset(("site", key), fx.now + SETTLE_S + number / 100)
 
-    # --- steps
+    # --- Steps
 
     def _on_successor_changed(self, fx: Effects, state: SiteState, job: Job | None) -> None:
-        """The successor runs, or never will; one that does not stay up is followed by another at the next question."""
+        """Handle a change in the successor's job.
+
+        A failed successor is retried when the eviction request is repeated.
+        """
         if job is None or job.finished or job.task(0).tries >= START_FAILURES_MAX:
             self._replacement.reject_successor(
                 fx, state, job.task(0).reason if job is not None else "the container exited"
@@ -428,13 +450,16 @@ class SiteController(Component):
             self._steps.probe(fx, state, job.id)
 
     def _on_container_restarting(self, fx: Effects, state: SiteState, job: Job) -> None:
-        """Its container is gone, and its home starts another, which can't be used yet. A sleeping site needs none.
-        One that was being woken gets a new job: this one would avoid the node that sent it away, room or not."""
+        """Handle a container that exited and is being restarted by its home node.
+
+        A frozen site needs no new container. A site that was waking gets a new job, because the current job would avoid
+        the node that evicted it even if that node has capacity.
+        """
         if state.phase in (SitePhase.FROZEN, SitePhase.THAWING):
             wanted = state.phase is SitePhase.THAWING
             self._steps.stop(fx, state)
             state.wake_pending = wanted
-            if job.finished:  # nothing of it ran any more, so no further change will tell
+            if job.finished:  # no container was left, so no further event will follow
                 self._on_job_finished(fx, state, job)
             self._steps.arm(state)
             return

@@ -1,9 +1,11 @@
-"""Decides which site answers for a host name that several claim: those of one owner only.
+"""Resolve conflicting claims to a hostname, so that only one owner's sites serve it.
 
-Of users' own declarations the oldest counts. Front ends and operators know whose a name is, so their word comes before
-all users', and of theirs the last counts. Both are one number, the lower first: the time since 1970, or minus that. So
-nodes that were cut off from each other agree as soon as they meet, whatever each has taken meanwhile. 0 is a name that
-an earlier release took down. Pure.
+Among users' own claims, the oldest wins. Reverse proxies and operators are authoritative, so their claims win over all
+user claims, and among them the newest wins.
+
+Each claim is encoded as one number, and the lowest wins. A user's claim is its Unix time, and an authoritative claim is
+the negated Unix time. A claim that an earlier release recorded is 0. Partitioned nodes therefore agree as soon as they
+reconnect, whatever each accepted meanwhile. This module is pure.
 """
 
 from __future__ import annotations
@@ -16,17 +18,22 @@ from msgspec.structs import replace
 from scheduler.model.site import Site, SiteView
 
 REVERSE_PROXY = -1.0
-"""In a wish: a front end says so. It counts from when its keeper first hears it; a repeated word moves nothing."""
+"""Marks a claim by a reverse proxy in a site definition.
+
+It takes effect when the controller first receives it. Repeating it does not change its time.
+"""
 
 
 def with_declared_hosts(site: Site, claim: float) -> Site:
-    """Return a wish whose hosts are told by a front end (FRONT_END), by a user now (the time), or by an operator now
-    (minus the time)."""
+    """Return the site with `claim` on all of its hostnames.
+
+    `claim` is `REVERSE_PROXY` for a reverse proxy, the current time for a user, or the negated time for an operator.
+    """
     return replace(site, since=(claim,) * len(site.hosts))
 
 
 def with_claims(desired: Site, existing: Site | None, unix_s: float) -> Site:
-    """Return a wish with the hosts that its site has been asked for by, each with since when that counts."""
+    """Return `desired` with all hostnames that the site has been requested under, each with its effective claim."""
     site = desired.with_known_hosts(existing) if existing is not None else desired
     before, declared = (
         _claims_by_host(existing.hosts, existing.since) if existing is not None else {},
@@ -37,7 +44,7 @@ def with_claims(desired: Site, existing: Site | None, unix_s: float) -> Site:
 
 
 def sites_of_host_owner(host: str, views: Sequence[SiteView]) -> tuple[SiteView, ...]:
-    """Return those of the sites with a host name that answer for it."""
+    """Return the sites among `views` whose owner has the winning claim to `host`."""
     first = min(((_claims_by_host(each.hosts, each.since).get(host, 0.0), each.owner) for each in views), default=None)
     return tuple(each for each in views if first is not None and each.owner == first[1])
 

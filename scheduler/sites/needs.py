@@ -1,8 +1,9 @@
-"""What sites need, learnt from those that were frozen here: a container asks for that, and may have more.
+"""Learn the resource requests of sites from the containers that were frozen here.
 
-Owners and operators say what a site may have at most, and nearly none ever takes it. So a new container asks for what
-it held when it was last frozen, else for what most sites of its application held, and for a part while none is known.
-Its share of busy cores stays that of what it was described with.
+Owners and operators set a site's maximum, which almost no site reaches. A new container therefore requests the site's
+usage at its last freeze. Without that, it requests an amount that sufficed for most sites of the same application, or
+else a fraction of the maximum. It may still use up to the maximum, and its CPU weight stays that of the original
+definition.
 """
 
 from __future__ import annotations
@@ -18,27 +19,31 @@ from scheduler.sites.site_state import SiteState
 
 APPLICATIONS_MAX, SAMPLES_MAX = 1_000, 50
 INITIAL_FRACTION = 0.2
-"""The share of its memory that the first site of an application is taken to hold. If each asked for all of it, visitors
-of others would wait until it was frozen."""
+"""Fraction of its maximum memory that the first site of an application is assumed to use.
+
+If it requested the maximum, visitors of other sites would have to wait until it was frozen.
+"""
 QUANTILE = 0.9
-"""As much as this share of them held is enough for one that is new."""
+"""The quantile of an application's observed usage that a new site requests."""
 MEMORY_HEADROOM = 1.25
-"""Memory that is not there kills; CPU is shared by weight, and sites are seldom busy at once."""
+"""Only memory gets headroom, because a shortage kills. CPU is shared by weight, and sites are rarely busy together."""
 BASE_REQUEST = Resources(10, 8 << 20)
 
 
 class LearnedSiteNeeds:
+    """The observed resource usage of sites, by application."""
+
     def __init__(self) -> None:
         self._samples: OrderedDict[str, deque[Resources]] = OrderedDict()
 
     def learn(self, state: SiteState, use: SiteUse, awake_s: float) -> None:
-        """A container was frozen that had been awake for so long."""
+        """Record the usage of a container that was frozen after `awake_s` seconds awake."""
         cpu_ns, state.cpu_ns = max(0, use.cpu_ns - state.cpu_ns), use.cpu_ns
         state.needs = Resources(round(cpu_ns / max(1.0, awake_s) / 1e6), use.memory_bytes)
         self.add_sample(state)
 
     def add_sample(self, state: SiteState) -> None:
-        """Count what is known of a site for its application."""
+        """Add a site's last observed usage to the samples of its application."""
         if state.needs is not None:
             self._samples.setdefault(state.site.application, deque(maxlen=SAMPLES_MAX)).append(state.needs)
             self._samples.move_to_end(state.site.application)
@@ -46,7 +51,7 @@ class LearnedSiteNeeds:
                 self._samples.popitem(last=False)
 
     def container_spec(self, site: Site, state: SiteState) -> JobSpec:
-        """Return what is to run for a site, which may have been another application so far."""
+        """Return the job specification for a site's container. `site` may have a different application than `state`."""
         spec, last_usage = site.container, state.needs if site.application == state.site.application else None
         declared = spec.request
         needs = (

@@ -1,7 +1,7 @@
-"""Chooses the node that keeps a user's sites, by rendezvous hashing: all nodes with the same members agree.
+"""Choose the controller of a user's sites by rendezvous hashing, so that nodes with the same member list agree.
 
-Rendezvous hashing (Thaler and Ravishankar, IEEE/ACM Transactions on Networking 6, 1998): every member draws a number
-for the key, the highest keeps it. When a member goes, only its own sites move.
+Each member gets a hash score for the key, and the highest score wins (Thaler and Ravishankar, IEEE/ACM Transactions on
+Networking 6, 1998). When a member leaves, only its own sites move.
 """
 
 from __future__ import annotations
@@ -11,13 +11,16 @@ from collections.abc import Iterable
 
 
 def controller_of(key: str, members: Iterable[str]) -> str:
-    """Return the member that keeps the site of this key, and the user's others, b:u:USER:1, b:u:USER:2 and so on;
-    ValueError without members."""
+    """Return the member that controls the site `key`.
+
+    All sites of one user (b:u:USER:1, b:u:USER:2 and so on) have the same controller. Raises ValueError if `members` is
+    empty.
+    """
     return rendezvous_choice(key.rpartition(":")[0], members)
 
 
 def rendezvous_choice(key: str, members: Iterable[str]) -> str:
-    """Return the member that draws the highest number for the key; ValueError without members."""
+    """Return the member with the highest score for `key`. Raises ValueError if `members` is empty."""
     return max(members, key=lambda member: (_score(key, member), member))
 
 

@@ -1,10 +1,11 @@
-"""Replaces a site's container without a gap, when its node drains or the site's definition has changed.
+"""Replace a site's container without downtime when its node drains or its definition changes.
 
-The next container is started and takes over when it answers. The old one ends when its requests have, or their
-time is over. The rule is that of services (`core/rollout.py`), for one instance; the keeper owns the site. The node
-that is drained goes on asking until it may stop the old one, so a successor that fails there is followed by the next
-one at its next question. Something else that does not get well is given up, until the site is wished to be something
-else again.
+A successor container is started and takes over once it is ready. The old container stops when its requests have
+completed or timed out. This is the rollout rule of services (see `core/rollout.py`), applied to one instance by the
+site's controller.
+
+A draining node repeats its eviction request until it may stop the old container, and each repeat retries a failed
+successor. A new definition that does not become healthy is rejected until the definition changes again.
 """
 
 from __future__ import annotations
@@ -26,19 +27,22 @@ from scheduler.sites.site_state import HomeJobs, SiteState
 from scheduler.sites.site_table import SiteTable
 
 DEBOUNCE_S = 2.0
-"""How long a new wish must stay unchanged. Otherwise two front ends that disagree would replace containers for ever."""
+"""How long a new definition must be stable before it is applied.
+
+Otherwise two reverse proxies that disagree would replace the container endlessly.
+"""
 REPLACE_INTERVAL_S = 10.0
-"""Between two successions of this kind."""
+"""Minimum interval between two replacements for a changed definition."""
 DRAIN_POLL_S = 1.0
-"""How often it is looked whether a former container still has requests."""
+"""Interval between checks for remaining requests to a replaced container."""
 AVOIDED_NODES_MAX = 32
-"""From how many nodes of its other instances a container is kept."""
+"""Maximum number of nodes that a container avoids because they run other instances of the site."""
 EVICTED = -1
-"""Stands for what a container on a drained node is."""
+"""The version of a container on a draining node."""
 
 
 class SiteReplacement(Component):
-    """Successors and those they succeeded, of all sites kept here."""
+    """Manages the successor and replaced containers of all sites controlled here."""
 
     def __init__(self, shared: Shared, jobs: HomeJobs, sites: SiteTable, needs: LearnedSiteNeeds) -> None:
         super().__init__(shared)
@@ -48,21 +52,25 @@ class SiteReplacement(Component):
         self._by_job = sites.by_job
 
     def submit(self, fx: Effects, state: SiteState, site: Site) -> int:
-        """Submit a job for a site's container, apart from its other instances where there is room; raises with nothing
-        changed. The keeper knows where these are, while nodes' reports name only a few of their hundreds of tasks."""
+        """Submit a job for a site's container, preferring nodes that run no other instance of the site.
+
+        The controller supplies those nodes itself, because a node's report names only a few of its hundreds of tasks.
+        If this raises an error, nothing has changed.
+        """
         spec = self._needs.container_spec(site, state)
         jobs = (self._jobs.get(each.next_job or each.job) for each in self._sites.sibling_instances(site))
         if nodes := sorted({job.task(0).node for job in jobs if job is not None} - {""})[:AVOIDED_NODES_MAX]:
             apart = Constraint("node", Operator.NOT_IN, tuple(nodes), soft=True)
             spec = replace(spec, constraints=(*spec.constraints, apart))
-        # Its own rule, for keepers of earlier releases, would keep it from the node of the container it replaces.
+        # The spec's own placement rule is for controllers on earlier releases. It would exclude the node of the
+        # container being replaced.
         spec = replace(spec, placement=Placement())
         job = self._jobs.submit(fx, SubmitJob(site.owner, spec, self._wall.unix_s(fx.now)))
         self._by_job[job] = site.key
         return job
 
     def arm(self, state: SiteState) -> None:
-        """Have a container that is awake followed once the site has been wished to be something else for a while."""
+        """Set the timer that replaces an awake container once its changed definition has been stable for a while."""
         key = ("site_change", state.site.key)
         if (
             state.phase is SitePhase.AWAKE
@@ -74,7 +82,7 @@ class SiteReplacement(Component):
             self._timers.cancel(key)
 
     def reconcile(self, fx: Effects, state: SiteState) -> None:
-        """Start a successor if one is needed, unless the right one is on its way; give up one that fails."""
+        """Start a successor if one is needed and the right one is not starting yet. Cancel a successor that fails."""
         step = self._next_step(state)
         if step.abort_reason:
             self.reject_successor(fx, state, step.abort_reason)
@@ -111,7 +119,10 @@ class SiteReplacement(Component):
         state.next_version = state.desired_version
 
     def reject_successor(self, fx: Effects, state: SiteState, reason: str) -> None:
-        """A successor does not get well: if it is something else, the site stays what it is."""
+        """Cancel a successor that does not become healthy.
+
+        If it has a new definition, the site retains the current one.
+        """
         if state.next_version != state.running_version:
             state.rejected_version, state.reason = (
                 state.next_version,
@@ -121,7 +132,7 @@ class SiteReplacement(Component):
         self.cancel_successor(fx, state)
 
     def take_over(self, fx: Effects, state: SiteState, id_: AllocationId) -> None:
-        """The successor answers: it is the site's container from now on."""
+        """Make a successor that has become ready the site's container."""
         old, state.job, state.attempt, state.next_job = state.job, state.next_job, id_.attempt, 0
         state.unfreezable = state.moving = False
         state.running_version, state.replaced_s, state.reason = state.next_version, fx.now, ""
@@ -132,20 +143,23 @@ class SiteReplacement(Component):
         state.notify_changed(fx)
 
     def drain(self, fx: Effects, state: SiteState, job: int, report_delay_s: float) -> None:
-        """Let a former container finish its requests, of which doors have told within `told_s`."""
+        """Let a replaced container finish its requests. Gateways report those within `report_delay_s`."""
         self._by_job[job] = state.site.key
         self._timers.set(("site_drained", (state.site.key, job)), fx.now + report_delay_s)
         self._timers.set(("site_retire", (state.site.key, job)), fx.now + self._config.site_drain_s)
 
     def is_drained(self, fx: Effects, state: SiteState, job: int) -> bool:
-        """Whether no door has a request at a former container; else it is asked again soon."""
+        """Return whether no gateway has a request open to a replaced container. If one has, schedule another check."""
         if not any(job in use.jobs for use in state.open.values()):
             return True
         self._timers.set(("site_drained", (state.site.key, job)), fx.now + DRAIN_POLL_S)
         return False
 
     def promote(self, state: SiteState) -> bool:
-        """The site's own container is gone before its successor answers: wait for that one. Whether there is one."""
+        """Make the successor the site's container before it is ready, because the old one is gone.
+
+        Return whether there is one.
+        """
         state.job, state.attempt, state.ignored_failures, state.next_job = state.next_job, 0, 0, 0
         state.running_version, state.moving = state.next_version, False
         return bool(state.job)
@@ -156,7 +170,7 @@ class SiteReplacement(Component):
         self._jobs.cancel_unfinished(fx, job)
 
     def retire(self, fx: Effects, state: SiteState, job: int) -> None:
-        """End a former container."""
+        """Stop a replaced container."""
         self._timers.cancel(("site_drained", (state.site.key, job)))
         self._timers.cancel(("site_retire", (state.site.key, job)))
         self._by_job.pop(job, None)
@@ -164,7 +178,7 @@ class SiteReplacement(Component):
         self._jobs.cancel_unfinished(fx, job)
 
     def stop_all(self, fx: Effects, state: SiteState) -> None:
-        """End all that are not the site's own container."""
+        """Stop the successor and all replaced containers of a site."""
         self.cancel_successor(fx, state)
         for job in state.retired:
             self.retire(fx, state, job)

@@ -1,8 +1,8 @@
-"""Runs the work that sites do by the clock, such as WordPress's wp-cron, also while they sleep.
+"""Run the periodic commands of sites, such as WordPress's wp-cron, even while they sleep.
 
-Each run is a job of its own beside the site: with its image, home, environment and owner, but no visitor wakes for it,
-and none waits. Sites have moments of their own, so that thousands of one application don't start at once. The last run
-must have ended, or its moment is left out; so is one that comes while the keeper is away.
+Each run is a separate job with the site's image, home directory, environment and owner. It neither wakes the site nor
+delays visitors. Every site has its own time offset, so that thousands of sites of one application do not start at once.
+A run is skipped if the previous one has not finished or the controller is down.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from scheduler.sites.needs import LearnedSiteNeeds
 from scheduler.sites.site_state import HomeJobs, SiteState
 
 LIMIT_S = 3600.0
-"""A run may take so long, or until the next one is due."""
+"""The time limit of a run, unless the interval between runs is longer."""
 
 
 class SiteCron(Component):
@@ -34,7 +34,7 @@ class SiteCron(Component):
         self._needs = needs
 
     def arm(self, fx: Effects, site: Site) -> None:
-        """Set the time of a site's next run, if it has any."""
+        """Set the timer for a site's next run, or cancel it if the site has no cron command."""
         key = ("site_cron", site.key)
         if site.cron:
             unix_s = self._wall.unix_s(fx.now)
@@ -43,7 +43,7 @@ class SiteCron(Component):
             self._timers.cancel(key)
 
     def run(self, fx: Effects, state: SiteState) -> None:
-        """Its moment has come."""
+        """Submit the run that is due, unless the previous one is still active."""
         last = self._jobs.get(state.cron_job)
         if last is None or last.finished:
             try:

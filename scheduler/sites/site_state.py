@@ -1,4 +1,4 @@
-"""What a site's controller remembers of it, and the interface to the home that runs its container."""
+"""The controller's state for one site, and its interface to the home role that runs the site's container."""
 
 from __future__ import annotations
 
@@ -22,60 +22,68 @@ from scheduler.model.task import NO_ENDPOINT, AllocationId, Endpoint
 _encode = msgspec.msgpack.Encoder().encode
 
 UP_PHASES = (SitePhase.STARTING, SitePhase.AWAKE, SitePhase.FREEZING, SitePhase.FROZEN, SitePhase.THAWING)
-"""Phases in which a site has a container that is to stay, or gets one."""
+"""The phases in which a site has, or is getting, a container that is not being stopped."""
 
 
 @dataclass(slots=True)
 class SiteState:
-    """A site kept here. `wanted`: a request came while it could not be served; `open`: connections by door.
-    `unseen`: front ends were told its container's address, so it may have connections that no door knows of.
+    """The state of a site that this node controls.
 
-    `next_job` runs up to take the place of `job`; `retired` are those whose place was taken, until requests that are
-    under way have ended. `probed` are the attempts that are being asked whether they answer. Of the ends of its job's
-    containers the first `forgiven` do not count, for it answered after them.
-
-    `wish`, `runs`, `next_runs` and `refused` stand for what a container is: as the site is wished to be (since
-    `wished_s`), the present one, its successor, and one that did not get well. `moving`: its node is drained.
-    `needs`: what it had when it was last frozen, with `cpu_ns` since its container's start, and `worked_s` since it was
-    woken.
+    A *version* here is the `definition_hash` of the definition that a container runs.
     """
 
     site: Site
     fingerprint: int = 0
     desired_version: int = 0
+    """The version of the current definition."""
     desired_since_s: float = 0.0
+    """The time at which the desired version last changed."""
     running_version: int = 0
+    """The version of the current container."""
     next_version: int = 0
+    """The version of the successor."""
     rejected_version: int = 0
+    """The version that failed to become healthy."""
     moving: bool = False
+    """Whether the container's node is draining."""
     replaced_s: float = 0.0
     revision: int = 0
     phase: SitePhase = SitePhase.ASLEEP
     job: int = 0
     attempt: int = 0
     ignored_failures: int = 0
+    """The number of the job's container exits that do not count, because it became ready afterwards."""
     next_job: int = 0
+    """The successor, which is starting in order to replace `job`."""
     retired: tuple[int, ...] = ()
+    """Replaced jobs that run until their in-flight requests complete."""
     probed: tuple[AllocationId, ...] = ()
+    """The attempts with a readiness probe in progress."""
     used_s: float = 0.0
     awake_s: float = 0.0
     woken_unix_s: float = 0.0
     busy_until_s: float = 0.0
     open: dict[str, SiteUsed] = field(default_factory=dict)
+    """The open connections, by gateway."""
     has_direct_clients: bool = False
+    """Whether reverse proxies got the container's address, so it may have connections that bypass gateways."""
     wake_pending: bool = False
+    """Whether a request arrived while the site could not serve it."""
     unfreezable: bool = False
     failures: int = 0
     broken_until_s: float = 0.0
     reason: str = ""
     update_error: str = ""
     needs: Resources | None = None
+    """The resource usage at the last freeze."""
     cpu_ns: int = 0
+    """The container's total CPU time at the last freeze."""
     last_awake_s: float = 0.0
+    """How long the container was awake before the last freeze."""
     cron_job: int = 0
 
     def notify_changed(self, fx: Effects, *, everywhere: bool = False) -> None:
-        """Wake the callers that wait for the site, and tell the doors."""
+        """Wake the callers that are waiting for the site, and notify the gateways."""
         self.revision += 1
         fx.act(SiteChanged(self.site.key, everywhere))
 
@@ -90,8 +98,10 @@ class SiteState:
 
 @dataclass(frozen=True, slots=True)
 class HomeJobs:
-    """What the keeper needs of this node's home. `explain` says of a job that is there why it waits, `absence` what
-    keeps a node that it is on from answering."""
+    """The operations of this node's home role that controllers use.
+
+    `explain` returns the reason why an existing job is pending. `absence` describes why a job's node does not respond.
+    """
 
     submit: Callable[[Effects, SubmitJob], int]
     cancel: Callable[[Effects, CancelJob], None]
@@ -100,38 +110,44 @@ class HomeJobs:
     absence: DescribeUnavailable
 
     def cancel_unfinished(self, fx: Effects, *ids: int) -> None:
-        """Cancel those of these jobs that have not ended; 0 is none."""
+        """Cancel the given jobs unless they have finished. An ID of 0 is ignored."""
         for id_ in ids:
             job = self.get(id_) if id_ else None
             if job is not None and not job.finished:
                 self.cancel(fx, CancelJob(id_, 0.0))
 
     def running_job(self, id_: int) -> Job | None:
-        """Return the job if its container runs and it is known where it is reached."""
+        """Return the job if its container is running and its address is known."""
         job = self.get(id_) if id_ else None
         known = job is not None and phase_of(job.task(0)) is Phase.RUNNING and 0 in job.endpoints
         return job if known else None
 
 
 def definition_hash(site: Site) -> int:
-    """Return a number that differs where another container is wanted."""
+    """Return a hash that changes whenever the site needs a different container."""
     return zlib.crc32(_encode((site.spec, site.application)))
 
 
 def address_of(endpoint: Endpoint, port: int) -> tuple[str, int]:
-    """Return where a container's port is reached from any node, "" while it has no address."""
+    """Return the address and port at which any node can reach a container's port.
+
+    The address is "" if there is none yet.
+    """
     return next(iter(endpoint.routes_to(Protocol.TCP, port)), ("", port))
 
 
 def running_application(job: Job | None, site: Site) -> tuple[str, int]:
-    """Return application and port of a site's container: the site may have been wished otherwise since its start."""
+    """Return the application and port that a site's container was started with.
+
+    The definition may have changed since.
+    """
     env = {} if job is None or job.finished else dict(job.spec.env)
     port = env.get(PORT_VARIABLE, "")
     return env.get(APPLICATION_VARIABLE, site.application), int(port) if port.isdecimal() else site.port
 
 
 def location_of(job: Job | None, port: int) -> tuple[str, str, int]:
-    """Return node, address and port of a site's running container, the first two empty while there is none."""
+    """Return the node, address and port of a site's running container. The first two are empty if there is none."""
     if job is None:
         return "", "", port
     return (job.task(0).node, *address_of(job.endpoints.get(0, NO_ENDPOINT), port))

@@ -1,4 +1,4 @@
-"""The sites that one node keeps: by key, by owner, by the host names they answer for, and by their jobs."""
+"""The sites that one node controls, indexed by key, owner, hostname and job."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class SiteTable(dict[str, SiteState]):
-    """`by_job`: the keys of the sites whose containers are these jobs, successors too."""
+    """The state of each site by its key.
+
+    `by_job` maps the ID of a container's job, including successors, to the site key.
+    """
 
     def __init__(self, config: SchedulerConfig) -> None:
         super().__init__()
@@ -28,7 +31,7 @@ class SiteTable(dict[str, SiteState]):
         return sorted(self._by_host.get(host, ()))
 
     def sibling_instances(self, site: Site) -> list[SiteState]:
-        """Return its owner's other sites that answer for one of its host names."""
+        """Return the owner's other sites that share a hostname with `site`."""
         keys = {key for host in site.hosts for key in self._by_host.get(host, ())} - {site.key}
         return [self[key] for key in sorted(keys) if self[key].site.owner == site.owner]
 

@@ -1,4 +1,4 @@
-"""Shows a site as doors and users see it: where it answers, or why it does not yet."""
+"""Build the status of a site for gateways and users: its address, or the reason why it is not ready."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from scheduler.model.site import SitePhase, SiteView
 from scheduler.sites.site_state import HomeJobs, SiteState, location_of, running_application
 
 FAILURES_REPORTED = 2
-"""After so many ends of its container before it answered nobody is kept waiting for a site any more."""
+"""Number of container exits before readiness after which requests no longer wait for the site."""
 
 
 def view_of(state: SiteState, jobs: HomeJobs, controller: str, now: float) -> SiteView:
@@ -43,7 +43,7 @@ def view_of(state: SiteState, jobs: HomeJobs, controller: str, now: float) -> Si
 
 
 def _not_ready_reason(state: SiteState, jobs: HomeJobs) -> tuple[str, bool, bool]:
-    """Return why a site that starts is not there yet, whether it can never be, and whether it fails to come up."""
+    """Return why a starting site is not ready, whether it is unschedulable, and whether its container keeps failing."""
     job = jobs.get(state.job) if state.phase is SitePhase.STARTING else None
     if job is None:
         return "", False, False

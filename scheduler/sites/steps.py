@@ -1,6 +1,8 @@
-"""The steps that a site takes: its container is started, probed, frozen, thawed and stopped, or given up for a while.
+"""Perform the lifecycle steps of a site: start, probe, freeze, thaw and stop its container, or open its circuit
+breaker.
 
-Each step is one of the lifecycle's table, and is written down with it. `controller.py` decides which step is next.
+Each step is a transition in the lifecycle table and is persisted with the site. `controller.py` decides which step
+comes next.
 """
 
 from __future__ import annotations
@@ -20,16 +22,19 @@ from scheduler.sites.site_state import HomeJobs, SiteState, address_of, definiti
 from scheduler.sites.site_table import SiteTable
 
 RETRY_S = 30.0
-"""How often another node is asked again to take a sleeping site."""
+"""Interval between attempts to hand a sleeping site to another node."""
 
 BACKOFF_S, BACKOFF_S_MAX = 10.0, 600.0
-"""How long a failing site is given up the first time, and at most. The time doubles with each failure."""
+"""Initial and maximum time for which the circuit breaker stays open. The time doubles with each failure."""
 
 BACKOFF_BYPASSES_MAX = 3
-"""After this many failures in a row even a changed wish waits for the circuit breaker's pause."""
+"""Number of consecutive failures after which even a changed definition must wait for the circuit breaker."""
 
 WRITE_DELAY_S = 0.05
-"""Nobody waits for the disk to know that a container was thawed: to thaw it again after a restart does no harm."""
+"""Delay of the write that records a thaw.
+
+Requests do not wait for it, because a repeated thaw after a restart is harmless.
+"""
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -42,7 +47,7 @@ class SiteSteps(Component):
         self._replacement = replacement
 
     def wake(self, fx: Effects, state: SiteState, site: Site) -> None:
-        """Submit the site's job; raises with nothing changed."""
+        """Submit the site's job. If this raises an error, nothing has changed."""
         self._sites.check_wake_limit(site)
         state.job = self._replacement.submit(fx, state, site)
         state.attempt, state.ignored_failures, state.cpu_ns, state.unfreezable, state.wake_pending, state.reason = (
@@ -64,13 +69,17 @@ class SiteSteps(Component):
         self.step(fx, state, SiteStep.START)
 
     def can_wake(self, fx: Effects, state: SiteState, site: Site) -> bool:
-        """Whether one that sleeps, or broke, may be started: after its pause, or as something that did not fail yet."""
+        """Return whether a site can be started: it is asleep, or it failed and its backoff expired or its definition
+        changed.
+        """
         spec_changed = state.site.spec != site.spec and state.failures <= BACKOFF_BYPASSES_MAX
         can_retry = state.phase is SitePhase.BROKEN and (fx.now >= state.broken_until_s or spec_changed)
         return state.phase is SitePhase.ASLEEP or can_retry
 
     def resubmit(self, fx: Effects, state: SiteState, site: Site) -> None:
-        """It is to be something else before its container got a place, which the old wish may never get."""
+        """Resubmit a site's job with a new definition if it is still pending, because the old one may never be
+        placed.
+        """
         job = self._jobs.get(state.job)
         if job is None or not job.waiting or state.next_job:
             return
@@ -80,7 +89,7 @@ class SiteSteps(Component):
         self._jobs.cancel_unfinished(fx, old)
 
     def wake_again(self, fx: Effects, state: SiteState) -> None:
-        """A request came while its container was ending, or the site is always on."""
+        """Wake a site that got a request while its container was stopping, or that is always on."""
         state.wake_pending = False
         try:
             self.wake(fx, state, state.site)
@@ -102,7 +111,7 @@ class SiteSteps(Component):
             self._timers.set(("site", state.site.key), fx.now + RETRY_S)
 
     def probe(self, fx: Effects, state: SiteState, job_id: int) -> None:
-        """Let the node probe whether the container answers, with one probe for an attempt at a time."""
+        """Start a readiness probe of a job's container, unless one is in progress for this attempt."""
         job = self._jobs.running_job(job_id)
         if job is None:
             return
@@ -133,7 +142,7 @@ class SiteSteps(Component):
         self._jobs.cancel_unfinished(fx, state.job)
 
     def open_breaker(self, fx: Effects, state: SiteState, reason: str) -> None:
-        """Nobody is kept waiting for it for a while, twice as long each time."""
+        """Open the circuit breaker, so that requests fail immediately. The backoff doubles with each failure."""
         state.failures += 1
         pause_s = BACKOFF_S * 2.0 ** min(state.failures - 1, 10)
         state.broken_until_s = fx.now + min(pause_s, BACKOFF_S_MAX)
@@ -152,7 +161,7 @@ class SiteSteps(Component):
         state.notify_changed(fx)
 
     def arm(self, state: SiteState) -> None:
-        """Set the timer for the site's next step if it stays unused."""
+        """Set the timer for the step that follows if the site stays idle."""
         self._replacement.arm(state)
         key = ("site", state.site.key)
         site = state.site
@@ -175,7 +184,7 @@ class SiteSteps(Component):
         return job.task(0).node if job is not None else ""
 
     def initial_revision(self, fx: Effects) -> int:
-        """Return a first revision that is above all of this node's former lives."""
+        """Return an initial revision that is higher than any from this node's earlier runs."""
         return int(self._wall.unix_s(fx.now) * 1000)
 
     def write_later(self, fx: Effects, state: SiteState) -> None:

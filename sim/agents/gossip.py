@@ -1,8 +1,8 @@
-"""Who is there and what they published, by the real gossip machines, for a trace that is played through agents.
+"""Real gossip for trace replays that run complete agents.
 
-A gossip machine lives beside every agent of `sim.agents.many_homes`, with the agents' own timing, codec and seals, on
-the simulator's network: reports travel as far and as slowly as they do, and a host's loss is noticed when it is. It
-costs some hundred events a node and virtual minute, which is what keeps this for hours of a cluster, not for years.
+Each agent of `sim.agents.many_homes` gets a gossip state machine with the real timing, codec and encryption, on a
+simulated network. Reports therefore propagate, and failures are detected, with realistic delays. This costs several
+hundred events per node and virtual minute, so it is suitable for hours of cluster time but not for years.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class AgentGossip:
-    """The gossip of some machines, which lose as many packets as messages."""
+    """Gossip for a set of simulated agents, with the same packet loss rate as their other messages."""
 
     def __init__(self, machines: Machines) -> None:
         links = machines.links
@@ -29,7 +29,7 @@ class AgentGossip:
             self._gossip.add(name)
 
     def introduce_all(self) -> None:
-        """Let all know each other from the first moment on, as in a cluster that has run for a while."""
+        """Introduce all nodes to each other, as in a cluster that has been running for some time."""
         nodes = list(self._gossip.nodes.values())
         alive_messages = [node.machine.alive_message for node in nodes]
         for node in nodes:
@@ -41,7 +41,7 @@ class AgentGossip:
                     machines.post(host, MemberUp(other.name, other.number, other.boot_epoch))
 
     def started(self, host: Host) -> None:
-        """An agent started; what it has published by then is published here."""
+        """Boot a host's gossip, and publish the values that its agent has published so far."""
         node = self._gossip.nodes[host.name]
         self._network.set_host(node.address, up=True)
         node.boot((), known_peers=[other.address for other in self._gossip.nodes.values() if other is not node])
@@ -52,7 +52,7 @@ class AgentGossip:
         self._gossip.nodes[host.name].kill()
 
     def lost(self, host: Host) -> None:
-        """A host is gone: it does not even refuse."""
+        """Take a host off the network, so that it does not even refuse packets."""
         self._network.set_host(self._gossip.nodes[host.name].address, up=False)
 
     def published(self, host: Host, key: str, value: bytes, load: bool) -> None:

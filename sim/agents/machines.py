@@ -1,9 +1,10 @@
-"""Whole agents' scheduling machines on virtual hosts: only the network and the containers are modelled.
+"""Run complete scheduler state machines on virtual hosts, with a simple model of the network and containers.
 
-Owns the hosts, their agents, disks that never fail, the virtual network (a latency, a loss, gossip heard some time
-later) and containers that run for as long as they are said to. What is submitted when, and what is made of the starts,
-is a subclass's business. Leaner than a fault world (`sim.faults.world`), for a year of a cluster is a million messages:
-no checkers, no torn commits. The same seed gives the same run.
+Disks never fail. The network has a fixed latency, a loss rate and a gossip delay. Subclasses submit jobs, decide how
+long each container runs, and evaluate the results.
+
+A simulated year involves about a million messages, so this is lighter than a fault simulation (`sim.faults.world`). It
+has no invariant checkers and no partial commits. The same seed always produces the same run.
 """
 
 from __future__ import annotations
@@ -51,7 +52,9 @@ QUIET_S = 3600.0
 
 
 def quiet_config(quiet_s: float = QUIET_S, **settings: Any) -> SchedulerConfig:
-    """What is told again and again only as a backstop is told seldom: a trace of a year has millions of seconds."""
+    """Return a configuration with long intervals for periodic safety-net messages, to make year-long traces
+    affordable.
+    """
     intervals = ("report", "holding", "census", "settings", "follow", "usage")
     long_intervals = {f"{name}_interval_s": quiet_s for name in intervals}
     return SchedulerConfig(**{"leader_publish_s": 60.0, "hold_ttl_s": 10 * quiet_s, **long_intervals, **settings})
@@ -59,7 +62,7 @@ def quiet_config(quiet_s: float = QUIET_S, **settings: Any) -> SchedulerConfig:
 
 @dataclass(frozen=True, slots=True)
 class Links:
-    """The virtual network: a message takes `latency_s` and may be lost; gossip is heard `gossip_s` later."""
+    """The virtual network. A message takes `latency_s` and can be lost. Gossip arrives after `gossip_s`."""
 
     latency_s: float = 0.001
     gossip_s: float = 1.0
@@ -86,10 +89,13 @@ class Host:
 
 
 class Machines:
-    """The hosts, their network and their containers. `listeners` hear gossip: for others it would change nothing."""
+    """A set of simulated hosts with their network and containers.
+
+    Only `listeners` receive gossip, because it would not affect the other hosts.
+    """
 
     unix_began_s = 0.0
-    """The wall clock's time when virtual time begins."""
+    """The wall-clock time at virtual time 0."""
 
     def __init__(self, hosts: Iterable[Host], listeners: Sequence[str], links: Links) -> None:
         self.links = links
@@ -101,22 +107,22 @@ class Machines:
 
     @property
     def unix_s(self) -> float:
-        """The wall clock's time now, the same on all hosts."""
+        """The current wall-clock time, which is the same on all hosts."""
         return self.unix_began_s + self.kernel.now
 
-    # --- what subclasses say
+    # --- Hooks for subclasses
 
     def on_task_started(self, host: Host, id_: AllocationId, spec: JobSpec) -> float:
-        """A container begins on a host: return how long it will run, infinity for ever."""
+        """Handle a container's start, and return its run time in seconds (infinity if it never exits)."""
         raise AssertionError("subclasses must implement on_task_started")
 
     def on_task_ended(self, host: Host, id_: AllocationId, result: Result) -> None:
-        """A container ended."""
+        """Handle a container's exit."""
 
     def on_response(self, response: object, event: Event) -> None:
-        """A machine answered what was submitted."""
+        """Handle a state machine's response to a request."""
 
-    # --- agents
+    # --- Agents
 
     def start_all(self) -> None:
         for host in self.hosts.values():
@@ -134,7 +140,7 @@ class Machines:
                     self.post(host, MemberUp(listener.name, listener.number, 1))
 
     def start(self, host: Host) -> None:
-        """Start a host's agent, with the disk and the containers that are there."""
+        """Start a host's agent from its existing disk and containers."""
         host.boot_epoch += 1
         host.agent = Scheduler(host.config, host.name, host.number, host.boot_epoch, self.links.seed)
         rows = {table: dict(entries) for table, entries in host.disk.items()}
@@ -146,19 +152,19 @@ class Machines:
             self.post(host, ContainerStarted(id_, self.unix_s))
 
     def stop_agent(self, host: Host) -> None:
-        """End a host's agent; its containers run on."""
+        """Stop a host's agent. Its containers keep running."""
         host.agent = None
         host.armed_s = inf
 
     def lose(self, host: Host) -> None:
-        """Lose a host with all that runs there; its disk is as it was when it is started again."""
+        """Crash a host with all of its containers. Its disk is preserved for a restart."""
         self.stop_agent(host)
         host.ended.update(dict.fromkeys(host.running, LOST))
         for each in (host.running, host.due_s, host.frozen_left_s):
             each.clear()
 
     def introduce(self, host: Host) -> None:
-        """Tell a host that is back who is there, and what they published."""
+        """Send the current members and their published values to a host that has rejoined."""
         for other in self.hosts.values():
             if other is not host and other.agent is not None:
                 self.post(host, MemberUp(other.name, other.number, other.boot_epoch))
@@ -166,7 +172,7 @@ class Machines:
                     self.post(host, GossipReceived(other.name, key, value))
 
     def listen(self, host: Host) -> None:
-        """Let a host hear gossip from now on, and all the others know of it."""
+        """Make a host a gossip listener, and announce it to all other hosts."""
         if host not in self.listeners:
             self.listeners.append(host)
             self.introduce(host)
@@ -178,7 +184,7 @@ class Machines:
                 self.post(other, event)
 
     def post(self, host: Host, event: Event) -> None:
-        """Give an event to a host's machine, if its agent runs."""
+        """Deliver an event to a host's state machine, if its agent is running."""
         if host.agent is not None:
             self.figures["events"] += 1
             outcome = host.agent.handle(self.kernel.now, event)
@@ -240,7 +246,7 @@ class Machines:
         self.kernel.after(self.links.latency_s, self.post, self.hosts[to], MessagesReceived(host.name, message))
 
     def publish(self, host: Host, key: str, value: bytes, load: bool) -> None:
-        """Let the listeners hear some time later what a host says of itself."""
+        """Deliver a host's published value to the listeners after the gossip delay."""
         self.kernel.after(self.links.gossip_s, self._gossip, host, key, value)
 
     def _gossip(self, host: Host, key: str, value: bytes) -> None:
@@ -248,7 +254,7 @@ class Machines:
             if listener is not host:
                 self.post(listener, GossipReceived(host.name, key, value))
 
-    # --- containers
+    # --- Containers
 
     def _run(self, host: Host, allocation: Allocation) -> None:
         id_ = allocation.id
@@ -266,12 +272,12 @@ class Machines:
         self.kernel.after(left_s, self._finish_if_due, host, id_)
 
     def _finish_if_due(self, host: Host, id_: AllocationId) -> None:
-        """It has run for as long as it was to, unless it stood still meanwhile."""
+        """Finish a container at its scheduled end, unless freezing has postponed the end."""
         if host.due_s.get(id_, inf) <= self.kernel.now:
             self._end(host, id_, Result(exit_code=0))
 
     def _freeze(self, host: Host, id_: AllocationId) -> None:
-        """What has no end of its own has infinitely much left."""
+        """Freeze a container and save its remaining run time, which is infinite if it has no scheduled end."""
         if id_ in host.running:
             host.frozen_left_s.setdefault(id_, host.due_s.pop(id_, inf) - self.kernel.now)
         reason = "" if id_ in host.running else "the container is not running"

@@ -1,14 +1,15 @@
-"""One queue over several homes: a batch trace played through whole agents' scheduling machines, not through a planner.
+"""Replay a batch trace through complete scheduler state machines, with several homes sharing one queue.
 
-Every node has a real machine, and one processor, or they are those of a cluster with its settings. Jobs are submitted
-to a few of them in turn, gangs and all. Messages take a millisecond and may be lost; what is gossiped is heard some
-time later; the leader may be killed again and again, and hosts may fail with what runs there. Containers are virtual,
-disks never fail, and nothing but the network is modelled. What comes out are the starts, to be compared with those of
-one central planner that knows everything at once (`sim.replay`). A job that a failed host took with it starts again:
-the last start counts.
+Every node runs a real state machine. Nodes have one processor each, or they come from a cluster with its settings.
+Jobs, including gangs, are submitted to a few homes in round-robin order. Messages take a millisecond and can be lost,
+and gossip is delayed. The queue leader can be killed repeatedly, and hosts can fail. Containers are virtual, and disks
+never fail.
 
-Leaner than a fault world (`sim.faults.world`), for a year of a cluster is a million messages: no checkers, no torn
-commits.
+The resulting start times can be compared with those of the central planner in `sim.replay`, whose view is never stale.
+A job that is interrupted by a host failure restarts, and only its last start is recorded.
+
+Unlike a fault simulation (`sim.faults.world`), this has no invariant checkers and no partial commits, because a
+simulated year involves about a million messages.
 """
 
 from __future__ import annotations
@@ -39,45 +40,47 @@ from sim.replay.outages import Outage
 from sim.replay.workload import Details, Workload
 
 ATTEMPTS_MAX = 100
-"""No job of a trace is given up because hosts failed."""
+"""A limit high enough that no job is abandoned because of host failures."""
 TRACE_START_S = 10.0
-"""The agents find each other before the trace begins."""
+"""The delay before the trace starts, in which the agents discover each other."""
 FASTER_MAX = 1_000_000
 ONE_USER = Details("user")
 POLICIES = ("easy", "fcfs", "conservative")
 LEADERS = 3
-"""The live nodes with the lowest numbers: one leads the queue, and the next ones have to know what it knows."""
+"""The number of lowest-numbered live nodes that receive gossip: the queue leader and its successors."""
 
 
 class Interrupted(Exception):
-    """The watcher had enough."""
+    """The `watch` callback stopped the replay."""
 
 
 @dataclass(frozen=True, slots=True)
 class ManyHomesConfig(Links):
-    """What is tried. Times of the trace are divided by `faster`; the machines' own times are not.
-
-    `homes`: how many nodes jobs are submitted to, the first one being number `home_first`; while none of them runs, the
-    others take them. `kill_every`: after so many submissions
-    the leader's agent dies; its death is known after `notice_s`, and it is started again after `down_s`. `outages`, in
-    the trace's time: which host is lost when, and back when; that is known after `notice_s`, too. With `real_gossip`
-    all nodes gossip as agents do, and neither `gossip_s` nor `notice_s` counts. `cluster`: its nodes, in place of
-    `nodes` of one processor; `details`: whose each job is, and what it asks for.
-    """
+    """The configuration of a replay with complete agents."""
 
     nodes: int = 100
     homes: int = 5
+    """The number of nodes that receive submissions. Other nodes are used while all homes are down."""
     home_first: int = 11
+    """The node number of the first home."""
     faster: float = 1.0
+    """The factor by which trace times are divided. The state machines' own intervals are not scaled."""
     kill_every: int = 0
+    """The number of submissions after which the leader's agent is killed, or 0 for never."""
     notice_s: float = 1.0
+    """The time until other nodes detect a killed agent or a failed host."""
     down_s: float = 6.0
+    """The time until a killed agent restarts."""
     queue_policy: str = "easy"
     outages: tuple[Outage, ...] = ()
+    """Host outages, in trace time."""
     real_gossip: bool = False
+    """Whether all nodes run real gossip, in which case `gossip_s` and `notice_s` do not affect membership."""
     cluster: tuple[Node, ...] = ()
+    """The nodes to use instead of `nodes` single-processor nodes."""
     settings: Sequence[tuple[str, AnySetting]] = ()
     details: Callable[[int], Details] = lambda _job: ONE_USER
+    """Returns the owner and resource requests of a job."""
 
 
 class ManyHomes(Machines):
@@ -95,7 +98,7 @@ class ManyHomes(Machines):
         ]
         first = setting.home_first
         homes = [host.name for host in hosts[first - 1 : first - 1 + setting.homes]]
-        # Those that take jobs or may come to lead hear gossip.
+        # Only homes and potential leaders need gossip.
         listeners = dict.fromkeys([*homes, *(host.name for host in hosts[:LEADERS])])
         super().__init__(hosts, list(listeners), setting)
         self._install_settings()
@@ -107,7 +110,7 @@ class ManyHomes(Machines):
         self.refused: set[int] = set()
 
     def _install_settings(self) -> None:
-        """Have all agents know the cluster's settings when they start."""
+        """Write the cluster's settings to every host's disk before the agents start."""
         entries = [SettingEntry(name, 1, 1, value) for name, value in self.setting.settings]
         for host in self.hosts.values():
             host.disk[SETTINGS] |= {each.name: msgspec.msgpack.encode(each) for each in entries}
@@ -117,11 +120,11 @@ class ManyHomes(Machines):
 
     @property
     def starts_s(self) -> list[float | None]:
-        """When the last task of each job started, since the trace began; None: never."""
+        """The start time of each job's last task, relative to the start of the trace, or None if it never started."""
         return [None if at_s is None else at_s - TRACE_START_S for at_s in self.starts]
 
     def run(self) -> None:
-        """Play the whole workload, and then until everything has started and ended."""
+        """Submit the whole workload, and run until every accepted job has started."""
         self.start_all()
         self.kernel.at(TRACE_START_S + self.workload.submit_s[0] / self.setting.faster, self._submit, 0)
         nodes = list(self.hosts.values())
@@ -142,7 +145,7 @@ class ManyHomes(Machines):
     def _has_unstarted_jobs(self) -> bool:
         return any(start_s is None and job not in self.refused for job, start_s in enumerate(self.starts))
 
-    # --- clients
+    # --- Clients
 
     def _submit(self, job: int) -> None:
         work, faster = self.workload, self.setting.faster
@@ -159,7 +162,7 @@ class ManyHomes(Machines):
                 return
 
     def _report_progress(self, submitted: int) -> None:
-        """Tell the watcher of every job that is submitted, and of every hour after the last."""
+        """Call `watch` for each submission and for each hour after the last. Raises Interrupted if it returns False."""
         if self._watch is not None and not self._watch(submitted, self.kernel.now):
             raise Interrupted
 
@@ -184,11 +187,13 @@ class ManyHomes(Machines):
             self.refused.add(job)
 
     def _submission_order(self, job: int) -> Iterator[Host]:
-        """Return the nodes in the order in which a user tries them: the homes from the next on, then any other."""
+        """Return the nodes in the order in which a client tries them: the homes in round-robin order, then all
+        others.
+        """
         offset = job % len(self._homes)
         return chain(self._homes[offset:], self._homes[:offset], self.hosts.values())
 
-    # --- agents and hosts that die
+    # --- Agent and host failures
 
     def _kill_leader(self) -> None:
         leader = next(host for host in self.hosts.values() if host.agent is not None)
@@ -218,10 +223,10 @@ class ManyHomes(Machines):
             self.introduce(host)
         self._announce(host, MemberUp(host.name, host.number, host.boot_epoch))
 
-    # --- gossip
+    # --- Gossip
 
     def _subscribe_next_leaders(self) -> None:
-        """Those that may come to lead now have to hear what is gossiped."""
+        """Make the nodes that could become the next leader gossip listeners."""
         for host in islice((host for host in self.hosts.values() if host.agent is not None), LEADERS):
             self._subscribe(host)
 
@@ -230,7 +235,7 @@ class ManyHomes(Machines):
             self.listen(host)
 
     def _announce(self, host: Host, event: Event) -> None:
-        """All others come to know of a host's coming or going; real gossip finds out by itself."""
+        """Broadcast a membership change after the detection delay. Real gossip detects it without help."""
         if self._real_gossip is None:
             self.kernel.after(self.setting.notice_s, self.broadcast, host, event)
 
@@ -257,10 +262,10 @@ class ManyHomes(Machines):
         else:
             super().publish(host, key, value, load)
 
-    # --- containers
+    # --- Containers
 
     def on_task_started(self, host: Host, id_: AllocationId, spec: JobSpec) -> float:
-        """Note when the last task of a job began."""
+        """Record the time at which a job's last task starts."""
         self._begun_s[id_] = self.kernel.now
         job = self._numbers[id_.job] = int(spec.name[1:])
         self._waits_for[job] -= 1
@@ -287,10 +292,11 @@ def _config(setting: ManyHomesConfig) -> SchedulerConfig:
 
 
 def replay_homes(workload: Workload, processors: int, setting: ManyHomesConfig, watch: Watch | None = None) -> Schedule:
-    """Play the workload on so many one-processor nodes, or on those of the setting's cluster, which have as many
-    together; raises BadValue for what no such cluster can be.
+    """Replay a workload on `processors` single-processor nodes, or on `setting.cluster`, which must have that many in
+    total.
 
-    With `setting.faster` the agents see the trace compressed; the times that come out are the trace's again.
+    With `setting.faster`, the agents see a compressed trace, and the results are converted back to trace time. Raises
+    BadValue for an invalid configuration.
     """
     nodes = len(setting.cluster) or processors
     if not 1 <= nodes <= NODE_NUMBER_MAX:

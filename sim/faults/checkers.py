@@ -1,8 +1,8 @@
-"""The promises, as checkers that look at a fault world from outside, at every commit, message and container.
+"""Invariant checkers that observe every commit, message and container in a fault simulation.
 
-They trust no machine's own account: what a node committed to is summed up from the containers that really run, what a
-task's result should be is what its container really did. A broken promise becomes a `Violation`; the world runs on, so
-that one seed shows all that is wrong with it.
+The checkers do not trust the state machines' own records. A node's load is computed from the containers that are
+actually running, and a task's recorded result is compared with its container's actual result. Each failed check
+produces a `Violation`. The simulation continues afterwards, so one seed reveals all of its violations.
 """
 
 from __future__ import annotations
@@ -38,7 +38,10 @@ if TYPE_CHECKING:
     from sim.faults.world import World
 
 GANG_START_MAX_S = 5.0
-"""A gang whose home died while it started is whole again, or given up, after the first repeated messages."""
+"""The time allowed for a gang to be partially started.
+
+If its home crashed, the first retransmissions complete or abort the gang.
+"""
 
 Disk = dict[str, dict[str, bytes]]
 _task = msgspec.msgpack.Decoder(TaskRecord)
@@ -47,7 +50,10 @@ _held = msgspec.msgpack.Decoder(AllocationRecord)
 
 
 def _without_late_results(old: TaskRecord, new: TaskRecord) -> TaskRecord:
-    """Of an attempt that was cancelled or replaced the measured end may come later, where there was none."""
+    """Return `new` without late results.
+
+    A cancelled or replaced attempt may receive its result after the task has finished.
+    """
     late = old.state is State.CANCELLED and old.result is None
     previous = tuple(
         msgspec.structs.replace(after, result=None) if before.result is None else after
@@ -57,7 +63,7 @@ def _without_late_results(old: TaskRecord, new: TaskRecord) -> TaskRecord:
 
 
 class JobIdentity(NamedTuple):
-    """What tells a job from another one of the same id."""
+    """The fields that distinguish two jobs that have the same ID."""
 
     home: str
     owner: str
@@ -71,7 +77,7 @@ def _tier(spec: JobSpec) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """A broken promise: when, whose, and what was seen."""
+    """A violated guarantee, with the virtual time, the guarantee's name and a description."""
 
     at_s: float
     promise: str
@@ -82,7 +88,7 @@ class Violation:
 
 
 class Checkers:
-    """Sees everything that leaves a trace outside a machine."""
+    """Observes all externally visible effects of the state machines and records violations."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -98,32 +104,35 @@ class Checkers:
         self.frozen_ever = 0
         self.in_ranges = 0
         self._bound: set[tuple[int, int]] = set()
-        """Tasks that were in ranges: their first attempts are written down when they have begun, or may have."""
+        """Tasks that were assigned in ranges.
+
+        Their first attempts are recorded only after they have, or may have, started.
+        """
         self._identities: dict[int, JobIdentity] = {}
         self._homes: dict[int, str] = {}
         self._ran: dict[AllocationId, JobIdentity] = {}
         self.lost: set[int] = set()
-        """Jobs that their home's ledger does not know any more."""
+        """Jobs that are no longer in their home's ledger."""
         self._rolled_back: set[int] = set()
-        """Jobs that stand as they did before: attempts since then are forgotten, and may be made anew."""
+        """Jobs that were rolled back to an older state. Their later attempts are forgotten and may be repeated."""
         self.clashed: set[int] = set()
-        """Numbers that two nodes had at once."""
+        """Node numbers that two nodes held at the same time."""
         self.acknowledged: dict[int, str] = {}
         self.cancelled: dict[int, None] = {}
 
     @property
     def runs(self) -> int:
-        """How many runs of schedules there were."""
+        """The number of scheduled runs that were started."""
         return len(self._runs)
 
     def report_violation(self, promise: str, text: str) -> None:
         self._world.note("world", f"VIOLATION of {promise}: {text}")
         self.violations.append(Violation(self._world.kernel.now, promise, text))
 
-    # --- the ledger
+    # --- Ledger writes
 
     def committing(self, node: str, change: Change, disk: Disk) -> None:
-        """A change is about to become durable."""
+        """Check a change that is about to become durable."""
         if change.table in (JOBS, TASKS):
             job = int(change.key.split(".")[0])
             if home_number(job) == self._world.hosts[node].number:
@@ -149,10 +158,10 @@ class Checkers:
         self._bound.update((record.id.job, index) for index in RangeSequence(record.indices))
 
     def _job_dropped(self, node: str, key: str, disk: Disk) -> None:
-        """Only history is forgotten: jobs of which every task has ended."""
+        """Check that a job is deleted only after all of its tasks have finished."""
         record = _job.decode(disk[JOBS][key])
         rows = [_task.decode(disk[TASKS][f"{key}.{i}"]) for i in record.spec.indices() if f"{key}.{i}" in disk[TASKS]]
-        # Of a job that is cancelled for what it waits for, and forgotten in the same moment, no row says so.
+        # A job that is cancelled by an unmet dependency and deleted in the same commit has no row that shows this.
         doomed = not rows and bool(record.spec.queueing.after)
         is_complete = (
             record.cancelled or doomed or len(rows) + size(record.cancelled_tasks) == len(record.spec.indices())
@@ -165,7 +174,10 @@ class Checkers:
             )
 
     def on_isolated_job_write(self, node: str, change: Put, disk: Disk) -> None:
-        """A home that is cut off, and whose name is another's, writes a job: none but its own directory has it."""
+        """Check a job written by an isolated home whose name has been reused.
+
+        The job exists only in that host's directory.
+        """
         job = int(change.key)
         self._homes.setdefault(job, node)
         self.lost.update({job} if job not in self._rolled_back else ())
@@ -220,7 +232,7 @@ class Checkers:
             self._result_written(AllocationId(job, index, new.attempt), new)
 
     def _preempted(self, key: str, old: TaskRecord, new: TaskRecord, row: bytes | None) -> None:
-        """Nobody of the highest tier gives way, nobody too often, and it costs no try."""
+        """Check that a preemption spares the highest tier, stays within the limit and does not consume a retry."""
         self.preempted += 1
         if self._world.plan.features.freezing:
             self.report_violation("what is frozen loses nothing", f"task {key} is stopped for a higher tier")
@@ -253,10 +265,10 @@ class Checkers:
         if record.state is State.FAILED and real is not None and real.success:
             self.report_violation("one attempt counts", f"{id_} is recorded as failed, but its container succeeded")
 
-    # --- messages
+    # --- Messages
 
     def sending(self, node: str, message: bytes, disk: Disk) -> None:
-        """A message leaves a node, after its changes are durable."""
+        """Check an outgoing message. The changes that it depends on must already be durable."""
         for item in decode(message, 1 << 30):
             if isinstance(item, Admit):
                 self._check_admit(node, item, disk)
@@ -266,7 +278,7 @@ class Checkers:
                 self._check_ended_ack(node, item, disk)
 
     def _was_bound(self, item: BindRange) -> bool:
-        """Its row may be gone again with the same commit."""
+        """Return whether the range was recorded earlier. Its row may have been deleted in the same commit."""
         return (
             self._has_short_history() or (item.id.job, item.request.spec.indices()[item.positions[0][0]]) in self._bound
         )
@@ -301,27 +313,27 @@ class Checkers:
         return self._world.plan.features.short_history
 
     def published(self, node: str, boot_epoch: int, key: str, value: bytes) -> None:
-        """A node gossips something about itself."""
+        """Check a value that a node publishes through gossip."""
         if key == "leader":
             epoch = decode_gossip(value, LeaderStatus).epoch
             holder = self._epochs.setdefault(epoch, (node, boot_epoch))
-            clashes = (
-                epoch % NODE_NUMBER_RADIX in self.clashed
-            )  # real lives are told apart by seconds, not by small counts
+            clashes = epoch % NODE_NUMBER_RADIX in self.clashed  # Real boot epochs are timestamps, not small counters.
             if holder != (node, boot_epoch) and not clashes:
                 self.report_violation(
                     "no epoch twice",
                     f"{node} (boot {boot_epoch}) leads with epoch {epoch}, which {holder} already used",
                 )
 
-    # --- ledgers that are lost, or replaced by older ones
+    # --- Lost and restored ledgers
 
     def record(self, host: Host, job: int) -> JobRecord | None:
         row = host.disk[JOBS].get(str(job))
         return _job.decode(row) if row is not None else None
 
     def ledger_replaced(self, host: Host) -> list[int]:
-        """A host has another ledger: what is promised is what it says. Return the acknowledged jobs that it has."""
+        """Reset the expectations to match a host's replaced ledger, and return the acknowledged jobs that it still
+        contains.
+        """
         homed_here = {job for job, home in self._homes.items() if home == host.name}
         surviving = {job for job in homed_here if str(job) in host.disk[JOBS]}
         self.lost |= homed_here - surviving
@@ -333,7 +345,7 @@ class Checkers:
             self._newest[key] = _task.decode(row).attempt if row is not None else 0
         return [job for job in self.acknowledged if job in surviving]
 
-    # --- containers
+    # --- Containers
 
     def starting(self, node: str, allocation: Allocation, *, in_range: bool = False) -> None:
         id_ = allocation.id
@@ -369,11 +381,11 @@ class Checkers:
         self._check_capacity(node)
 
     def amended(self, node: str, allocation: Allocation) -> None:
-        """A running container takes another amount from now on."""
+        """Record that a running container's resource request has changed."""
         self._count(node, allocation.id, allocation.spec.request)
 
     def frozen(self, node: str, allocation: Allocation, job: int) -> None:
-        """A container stands still from now on, for a job: it has its memory, and no CPU."""
+        """Check a container that is frozen for `job`. It keeps its memory and releases its CPU."""
         self.frozen_ever += 1
         id_, spec = allocation.id, allocation.spec
         row = self._world.hosts[node].disk[ALLOCATIONS].get(str(id_))
@@ -394,7 +406,7 @@ class Checkers:
         self._count(node, id_, Resources(0, spec.request.memory_bytes, spec.request.extra))
 
     def asleep(self, node: str, allocation: Allocation) -> None:
-        """A site's container sleeps: others may have its room."""
+        """Record that a site's container is asleep, which releases its CPU and memory."""
         self._count(node, allocation.id, Resources(extra=allocation.spec.request.extra))
 
     def thawed(self, node: str, allocation: Allocation) -> None:
@@ -424,9 +436,12 @@ class Checkers:
                     )
 
     def _is_satisfied(self, dependency: Dependency, index: int) -> bool:
-        """Judge a dependency by the disk of the other job's home; what was forgotten there has ended. Who took a number
-        without knowing whose it was does not know the other's jobs either, until the two meet. Ids of elements of
-        arrays are not judged: no plan names one."""
+        """Return whether a dependency is satisfied according to the ledger of the other job's home.
+
+        A job that has been deleted there counts as finished. Dependencies on a duplicated node number are not checked,
+        because the two nodes cannot see each other's jobs until they meet. IDs of array elements are not checked
+        either, because no plan uses them.
+        """
         if dependency.job not in self._homes:
             return True
         disk = self._world.hosts[self._homes[dependency.job]].disk
@@ -452,26 +467,26 @@ class Checkers:
                 return ended
 
     def container_ended(self, node: str, id_: AllocationId, result: Result | None) -> None:
-        """A container ended, or died with its host (None)."""
+        """Record that a container has exited. `result` is None if it died with its host."""
         self._results[id_] = result
         self._load[node] = self._load[node] - self._requests[id_]
 
     def on_isolated_container_exit(self, id_: AllocationId, result: Result | None) -> None:
-        """A container ended on a host that is cut off, and whose name is another's."""
+        """Record that a container has exited on an isolated host whose name has been reused."""
         self._results[id_] = result
 
     def removing(self, node: str, id_: AllocationId, result: Result | None) -> None:
-        """What is left of a container is about to be removed."""
+        """Check a container whose remains are about to be removed."""
         if result is None:
             self.report_violation("containers outlive agents", f"{node} removes {id_}, which is still running")
         raw = self._world.hosts[node].disk[ALLOCATIONS].get(str(id_))
         if raw is not None and _held.decode(raw).result is None:
             self.report_violation("acknowledged is durable", f"{node} removes {id_} before its result is durable")
 
-    # --- when all is healed, and time was given for a few rounds of gossip
+    # --- Checks after all faults have healed and gossip has had time to converge
 
     def after_healing(self, healed_s: float) -> None:
-        """No container of an outdated attempt, nor of a cancelled job, has survived."""
+        """Check that no container of an outdated attempt or a cancelled job is still running."""
         for host in self._world.hosts.values():
             for id_, container in host.containers.items():
                 if (
@@ -487,7 +502,7 @@ class Checkers:
         self._check_frozen()
 
     def _check_frozen(self) -> None:
-        """What stands still does so as its node knows, which alone can let it go on."""
+        """Check that each frozen container is tracked by its agent, because only that agent can thaw it."""
         for host in self._world.hosts.values():
             known = host.agent.frozen() if host.agent is not None else {}
             for id_, container in host.containers.items():
@@ -497,7 +512,7 @@ class Checkers:
                     )
 
     def _check_gangs(self) -> None:
-        """Of a gang all members run, or have run, or none: longer than a moment it is never half placed."""
+        """Check that either all ranks of a gang have started or none has, except while the gang is starting."""
         now = self._world.kernel.now
         ranks: defaultdict[tuple[str, int], set[int]] = defaultdict(set)
         fresh: set[int] = set()
@@ -512,7 +527,7 @@ class Checkers:
         for (name, job), started in ranks.items():
             disk = self._world.hosts[name].disk
             if job in fresh or job in self._rolled_back or str(job) not in disk[JOBS]:
-                continue  # of one that stands as it did before, what ended since may lie about unclaimed
+                continue  # A rolled-back job can have unclaimed containers.
             members = set(_job.decode(disk[JOBS][str(job)]).spec.indices())
             rows = {rank: disk[TASKS].get(f"{job}.{rank}") for rank in members}
             started |= {rank for rank, raw in rows.items() if raw is not None and _task.decode(raw).state.final}
@@ -529,10 +544,12 @@ class Checkers:
         record = _task.decode(raw)
         return record.attempt != id_.attempt or record.state.final or not record.node
 
-    # --- at the end, when all is healed and time was given
+    # --- Final checks
 
     def at_end(self) -> None:
-        """All jobs acknowledged are there and have ended, or wait for a reason; nothing is left over."""
+        """Check that every acknowledged job exists and has finished or has a pending reason, and that nothing has
+        leaked.
+        """
         hosts = self._world.hosts
         for job, node in self.acknowledged.items():
             if not hosts[node].lost and job not in self.lost:
@@ -542,7 +559,7 @@ class Checkers:
                 self._check_host(host)
 
     def _check_host(self, host: Host) -> None:
-        """Ends that a lost home or ledger can't take any more are kept; anything else is a leak."""
+        """Check a host for leaks. Only results that belong to a lost home or ledger may remain."""
         for id_, container in host.containers.items():
             is_unclaimable = container.result is not None and id_.job in self.lost
             if not is_unclaimable and not self._world.hosts[container.allocation.home].lost:
@@ -561,7 +578,7 @@ class Checkers:
         self._check_agent(host.name)
 
     def has_unfinished_jobs(self) -> bool:
-        """Whether some acknowledged job that could run has not ended, as its home sees it."""
+        """Return whether any acknowledged, runnable job is unfinished according to its home."""
         views = (self._view(job, node) for job, node in self.acknowledged.items() if job not in self.lost)
         return any(view is not None and self._can_progress(view) for view in views)
 
@@ -569,7 +586,7 @@ class Checkers:
         return view.state is State.RUNNING or (not view.state.final and self._world.is_runnable(view.spec))
 
     def _view(self, job_id: int, node: str) -> JobView | None:
-        """A job as its home shows it; None when the home has dropped it, or has no agent."""
+        """Return the job as its home reports it, or None if the home has deleted it or has no running agent."""
         agent = self._world.hosts[node].agent
         try:
             return agent.job(job_id) if agent is not None else None
@@ -588,7 +605,7 @@ class Checkers:
             self.report_violation("nothing leaks", f"{name} still claims {claim}")
 
     def _has_orphans(self, node: str) -> bool:
-        """Whether containers of a lost home run on a node; they may run on."""
+        """Return whether the node runs containers of a lost home. Such containers may keep running."""
         containers = self._world.hosts[node].containers.values()
         return any(each.result is None and self._world.hosts[each.allocation.home].lost for each in containers)
 

@@ -1,7 +1,7 @@
-"""A virtual disk's commits, of which a power loss takes some of the last that were not synced.
+"""A model of unsynced commits on a virtual disk, some of which a power failure can lose.
 
-Owns the order of commits since the last sync. A commit is synced, and with it all before it, unless it touches only
-what is lost with the host anyway.
+A commit is synced, together with all earlier commits, unless it touches only host-local tables. Those tables describe
+state that is lost with the host anyway.
 """
 
 from __future__ import annotations
@@ -14,22 +14,22 @@ from scheduler.core.records import HOST_LOCAL_TABLES
 from scheduler.model.actions import Change, Put
 
 UNSYNCED_MAX = 1000
-"""Commits that a power loss may take; a real system writes its pages back long before there are more."""
+"""The maximum number of commits that a power failure can lose. A real system writes its pages back much earlier."""
 
 Tables = dict[str, dict[str, bytes]]
 Undo = tuple[str, str, bytes | None]
-"""A table, a key, and what was there before, if anything."""
+"""A table, a key and the previous value, or None if the key was absent."""
 
 
 @dataclass(slots=True)
 class CommitLog:
-    """What would have to be undone, oldest commit first."""
+    """An undo log of the commits since the last sync, oldest first."""
 
     lost: int = 0
     _unsynced: list[list[Undo]] = field(default_factory=list)
 
     def commit(self, disk: Tables, changes: Sequence[Change], before_change: Callable[[Change], None]) -> None:
-        """Write changes as one commit; `about_to` hears of each before it is there."""
+        """Apply `changes` as one commit, calling `before_change` before each change is applied."""
         undo: list[Undo] = []
         for change in changes:
             before_change(change)
@@ -44,7 +44,7 @@ class CommitLog:
             self._unsynced = [*self._unsynced[-UNSYNCED_MAX + 1 :], undo]
 
     def lose_power(self, disk: Tables, rng: random.Random) -> int:
-        """Undo any number of the last commits that were not synced; returns how many."""
+        """Undo a random number of the most recent unsynced commits, and return that number."""
         surviving = rng.randint(0, len(self._unsynced))
         lost, self._unsynced = self._unsynced[surviving:], []
         for table, key, before in (each for commit in reversed(lost) for each in reversed(commit)):
@@ -56,5 +56,5 @@ class CommitLog:
         return len(lost)
 
     def clear(self) -> None:
-        """The disk is gone: there is nothing left to lose."""
+        """Discard the undo log after the disk has been lost or replaced."""
         self._unsynced.clear()

@@ -1,9 +1,11 @@
-"""Two living nodes of one name: a host is cut off, and another one starts under its name.
+"""Simulate two live nodes with the same name: a host is isolated, and a new host starts under its name.
 
-Others hear the one that started last. The former one goes on by itself: it takes jobs and believes everybody else lost.
-When it is in reach again it speaks to others for a moment, under a name that is another's by now; then it hears of that
-and ends, as an agent does (node/agent/agent.py). Of what it has done alone nothing is promised but that the ids of its
-jobs are nobody else's, and that what it ran for other homes keeps their promises.
+The cluster communicates with the new host. The isolated host keeps accepting jobs and considers all other nodes failed.
+When it reconnects, it briefly sends messages under the reused name. It then detects the conflict and exits, as a real
+agent does (node/agent/agent.py).
+
+Only two guarantees apply to the isolated host. Its job IDs do not collide with any others, and the tasks that it ran
+for other homes keep their guarantees.
 """
 
 from __future__ import annotations
@@ -25,16 +27,18 @@ if TYPE_CHECKING:
 
 ISOLATED_JOB = JobSpec("alone", ("true",), Resources(50, 32 << 20))
 DETECTION_S = 1.5
-"""So long it takes to believe that all others are gone; and, in reach again, to hear of the namesake."""
+"""The time that the isolated host needs to declare all other nodes failed and, after reconnecting, to detect the
+conflict.
+"""
 
 
 def begin(world: World, name: str, lasts_s: float, *, copied: bool) -> None:
-    """Cut a host off, and start another one with its name: with an empty directory, or a copy of its own."""
+    """Isolate a host and start another host with its name, using either an empty or a copied data directory."""
     former = world.hosts[name]
     if former.agent is None or world.plan.gossip:
         return
     new = Host(world, name, former.number, former.capacity, former.labels, former.skew_s, former.slow)
-    new.boot_epoch = former.boot_epoch + 10  # real lives are told apart by seconds
+    new.boot_epoch = former.boot_epoch + 10  # Real boot epochs are timestamps.
     in_ranges = (each.work.allocation(index).id for each in former.workers.ranges.values() for index in each.running)
     for id_ in (*(id_ for id_, each in former.containers.items() if each.result is None), *in_ranges):
         world.checks.container_ended(name, id_, None)
@@ -57,13 +61,16 @@ def begin(world: World, name: str, lasts_s: float, *, copied: bool) -> None:
 
 
 def end(former: Host) -> None:
-    """It has heard that its name is taken, and can't start again."""
+    """Stop the former host permanently, as if it had detected that its name is taken."""
     former.crash()
     former.up = False
 
 
 class _IsolatedWorld:
-    """What a host that is cut off sees of its world: itself. It has no endpoint any more, for its name is another's."""
+    """A replacement for `World` in which an isolated host sees only itself.
+
+    The host has no network endpoint, because its name belongs to the new host.
+    """
 
     def __init__(self, world: World, host: Host) -> None:
         self._world = world
@@ -80,31 +87,31 @@ class _IsolatedWorld:
         self.network = self.members = self.checks = self
 
     def __getattr__(self, name: str) -> Any:
-        """Nobody looks at anything else that it does."""
+        """Ignore all other calls from the host."""
         return lambda *_, **__: None
 
     def committing(self, name: str, change: Change, disk: Disk) -> None:
-        """It writes: of its jobs the ids count."""
+        """Check only the IDs of the jobs that the host writes."""
         if isinstance(change, Put) and change.table == JOBS:
             self._world.checks.on_isolated_job_write(name, change, disk)
 
     def container_ended(self, name: str, id_: AllocationId, result: Result | None) -> None:
-        """Its word on what it ran for others may still count; what it began since was for itself."""
+        """Record the results of containers that predate the isolation, because other homes may still accept them."""
         if id_ in self._earlier_allocations:
             self._world.checks.on_isolated_container_exit(id_, result)
 
     def send(self, source: str, target: str, message: bytes) -> None:
-        """It speaks, and is heard once it is in reach again; answers go to its namesake."""
+        """Deliver a message only if the host has reconnected. Replies go to the new host with the same name."""
         if self._is_connected:
             self._world.network.send(source, target, message)
 
     def fail_peers(self) -> None:
-        """It believes everybody else lost."""
+        """Make the host consider all other nodes failed."""
         for other in self._others():
             self._host.post(MemberFailed(other.name))
 
     def reconnect(self) -> None:
-        """It is in reach again, and does not know yet that its name is taken."""
+        """Reconnect the host, which has not yet detected that its name is taken."""
         self._is_connected = True
         for other in self._others():
             if other.agent is not None:

@@ -1,9 +1,10 @@
-"""Homes whose record outlives their host: another host carries it on (node/agent/failover.py).
+"""Simulate failover, in which another host takes over the records of a failed home (node/agent/failover.py).
 
-A record is in etcd, or in its host's own disk, and moves between them while jobs run. A host that is lost for good with
-its record is lost as a home, too. A host may also be cut off from etcd and from all others, and come back: what ran on
-it ran on, its agent could write nothing, and the stand-in gives the record back. Does not model etcd, which is there or
-not as a whole; a home that can't write is one whose agent does not run.
+A home's records are either in etcd or on its host's disk, and they can migrate while jobs run. If a host is permanently
+lost together with its records, the home is lost too. A host can also be isolated from etcd and all other nodes and then
+return. Its containers keep running, its agent cannot write, and the failover host hands the records back.
+
+etcd itself is not simulated. A home that cannot write is modelled as a stopped agent.
 """
 
 from __future__ import annotations
@@ -17,21 +18,21 @@ if TYPE_CHECKING:
     from sim.faults.world import World
 
 LEASE_S = 1.5
-"""For so long at least a home that is silent still holds its record."""
+"""The minimum time for which an unresponsive home keeps ownership of its records."""
 
 
 class Failovers:
-    """Of one world."""
+    """The failover state of one simulation."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self.in_etcd = set(world.plan.nodes) if world.plan.features.protected else set[str]()
-        """The homes whose record is there."""
+        """The homes whose records are in etcd."""
         self.isolated: dict[str, Host] = {}
-        """Hosts that nobody reaches, nor they etcd. What they run goes on."""
+        """Hosts that are isolated from etcd and from all other nodes. Their containers keep running."""
 
     def move(self, host: Host, lasts_s: float) -> None:
-        """The host's record is on its own disk for a while."""
+        """Move a home's records to its own disk for `lasts_s` seconds."""
         if host.agent is not None:
             self.in_etcd.discard(host.name)
             self._world.kernel.after(lasts_s, self._move_back, host.name)
@@ -39,11 +40,11 @@ class Failovers:
     def _move_back(self, name: str) -> None:
         if self._world.hosts[name].agent is not None:
             self.in_etcd.add(name)
-        else:  # only its agent can take it there
+        else:  # Only the home's agent can migrate the records.
             self._world.kernel.after(1.0, self._move_back, name)
 
     def lose(self, host: Host) -> None:
-        """A host is gone for good, and with it what only its disk has."""
+        """Lose a host permanently, including all data that exists only on its disk."""
         host.lose_power()
         if host.name not in self.in_etcd:
             host.lost = True
@@ -53,7 +54,7 @@ class Failovers:
             self._replace(host)
 
     def isolate(self, host: Host, lasts_s: float) -> None:
-        """Cut a host off for a while."""
+        """Isolate a host temporarily."""
         if host.agent is not None and host.name in self.in_etcd and host.name not in self.isolated:
             host.crash()
             self._world.set_host(host.name, up=False)
@@ -62,7 +63,7 @@ class Failovers:
             self._world.kernel.after(LEASE_S + lasts_s, self._fail_back, host.name)
 
     def heal(self) -> None:
-        """All that are cut off are back, and all that are lost are stood in for."""
+        """Reconnect all isolated hosts, and fail over all lost homes."""
         for name in list(self.isolated):
             self._fail_back(name)
         for host in list(self._world.hosts.values()):
@@ -74,7 +75,7 @@ class Failovers:
         self._world.kernel.after(LEASE_S, self._take_over, host)
 
     def _take_over(self, lost: Host) -> None:
-        """Start an agent with the home's name, number and record, and nothing to offer."""
+        """Start an agent with the lost home's name, number and records, but without capacity."""
         world, name = self._world, lost.name
         if world.hosts[name] is not lost or not lost.replaced:
             return

@@ -1,7 +1,8 @@
-"""Who is alive, by the real gossip machines: the same membership, codec and seals that the agents run.
+"""Cluster membership for fault simulations, using the agents' real gossip state machine, codec and encryption.
 
-Does what node/driver/members.py does between gossip and the scheduling machine, for every host of a fault world. Loss,
-delay, cuts and dead hosts hit gossip as they hit everything else. Slower to simulate than the model in members.py.
+This module connects gossip to the scheduler on every simulated host, as node/driver/members.py does in a real agent.
+Packet loss, delays, partitions and dead hosts affect gossip like all other traffic. It is slower to simulate than the
+simplified model in this package.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class GossipMembers:
-    """A gossip machine beside every agent; it lives and dies with it."""
+    """Runs one gossip state machine per agent, which starts and stops with the agent."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -32,7 +33,7 @@ class GossipMembers:
             self._gossip.add(name)
 
     def joined(self, host: Host) -> None:
-        """Where real gossip tells who is alive, every name is one host's."""
+        """Do nothing. With real gossip, a name always belongs to a single host."""
 
     def endpoint(self, name: str) -> tuple[str, int]:
         return self._gossip.nodes[name].address
@@ -42,7 +43,7 @@ class GossipMembers:
         self._gossip.nodes[host.name].boot(others[:2], known_peers=others)
 
     def stopped(self, host: Host) -> None:
-        """An agent ended, with a goodbye if its host has `left`."""
+        """Stop an agent's gossip. The node leaves gracefully if `host.left` is set."""
         node = self._gossip.nodes[host.name]
         if node.running and host.left:
             node.call(node.machine.leave)
@@ -53,7 +54,7 @@ class GossipMembers:
         self._gossip.nodes[host.name].set_state(key, value, load)
 
     def accuse(self, accuser: str, accused: str) -> None:
-        """Real gossip is wrong only by itself."""
+        """Do nothing. False failure reports cannot be injected into real gossip."""
 
     def _observe(self, node: SimNode, effect: object) -> None:
         host, hosts = self._world.hosts[node.name], self._world.hosts

@@ -1,9 +1,11 @@
-"""One host of a fault world: a real scheduling machine, with a disk, containers and a clock that are virtual.
+"""A host in a fault simulation: a real scheduler state machine with a virtual disk, containers and clocks.
 
-Does what an agent's shell does, in the same order: outcomes are committed in groups, then their actions are carried out
-one by one. A crash may fall on any of these steps; it takes all that was not committed, and every action not yet
-carried out. Containers survive their agent and die with their host, and some of what was not synced with them. Clocks:
-each host's monotonic clock has its own zero, its wall clock its own error.
+The host performs the same steps as an agent's driver, in the same order. It commits outcomes in groups and then
+executes their actions one at a time. A crash can occur at any step, and it discards all uncommitted changes and
+unexecuted actions.
+
+Containers survive an agent crash. A host crash kills them and also loses some unsynced commits. Each host's monotonic
+clock has its own origin, and its wall clock has its own error.
 """
 
 from __future__ import annotations
@@ -64,17 +66,15 @@ if TYPE_CHECKING:
 
 STEP_S = 1e-6
 EVENT_BATCH_S = 0.02
-"""What containers do is heard at once after a rest, and then so often, as in node/driver/driver.py."""
+"""Container events are delivered immediately after an idle period, and then batched at this interval, as in
+node/driver/driver.py.
+"""
 MEASURED_EVERY_S = 2.0
 
 
 @dataclass(slots=True)
 class Container:
-    """A virtual container: starting, running, or ended with a result that outlives its agent.
-
-    `run_out` ends it with what it did when it has run for long enough; one that is `frozen` has `left_s` of that before
-    it. `stopping`: the kernel has been asked to end it. `unheard`: it has left a range, and no agent follows it yet.
-    """
+    """A virtual container that is starting, running or exited. Its result survives agent restarts."""
 
     allocation: Allocation
     since_s: float
@@ -82,10 +82,14 @@ class Container:
     started_unix_s: float = 0.0
     frozen: bool = False
     stopping: bool = False
+    """Whether the container has been signalled to stop."""
     untracked: bool = False
+    """Whether the container has left a range and is not yet tracked by an agent."""
     left_s: float = 0.0
+    """The remaining run time of a frozen container."""
     due_s: float = 0.0
     outcome: Result | None = None
+    """The result that the container will have if it runs to completion."""
     result: Result | None = None
     timer: Handle | None = None
     lease: Handle | None = None
@@ -131,20 +135,23 @@ class Host:
     def __post_init__(self) -> None:
         self.ledger, self.workers = HostLedger(self), Workers(self)
 
-    # --- clocks
+    # --- Clocks
 
     def clock(self) -> float:
-        """This host's monotonic clock; never falls, also not by rounding."""
+        """Return the host's monotonic time. It never decreases, even through rounding."""
         self._latest_s = max(self._latest_s, self.world.kernel.now + self.skew_s)
         return self._latest_s
 
     def unix(self) -> float:
-        """This host's wall clock, wrong by its skew; where others look at it, only while it is set wrong."""
+        """Return the host's wall-clock time.
+
+        It is offset by the host's skew. In worlds with wrong clocks, it is offset only while a clock fault is active.
+        """
         off_s = self.ahead_s if self.world.plan.features.wrong_clocks else self.skew_s
         return UNIX_ZERO_S + self.world.kernel.now + off_s
 
     def set_clock(self, ahead_s: float) -> None:
-        """Somebody sets the wall clock, right or wrong."""
+        """Set the wall clock to be `ahead_s` seconds ahead of the true time."""
         if ahead_s != self.ahead_s:
             self.world.note(self.name, f"wall clock is {ahead_s:g} s ahead")
             self.ahead_s = ahead_s
@@ -160,13 +167,13 @@ class Host:
             self.world.kernel.after(MEASURED_EVERY_S, self._measure_periodically, generation)
 
     def timelines(self) -> tuple[Timeline, ...]:
-        """What its card says of it as a home."""
+        """Return the timelines that this home announces in its gossiped status."""
         return self.agent.timelines if self.agent is not None else ()
 
-    # --- the agent's life
+    # --- Agent lifecycle
 
     def start(self) -> None:
-        """Start the agent: restore from disk, then tell it what the runtime found."""
+        """Start the agent, restore its state from disk, and report the existing containers to it."""
         if self.agent is not None or not self.up or self.replaced:
             return
         self.left = False
@@ -208,7 +215,7 @@ class Host:
                 self.post(ContainerStarted(id_, container.started_unix_s))
 
     def crash(self) -> None:
-        """The agent dies as by SIGKILL: what was not committed or carried out is gone."""
+        """Kill the agent as SIGKILL would, discarding uncommitted changes and unexecuted actions."""
         if self.agent is None:
             return
         self.world.note(self.name, "agent dies")
@@ -223,7 +230,7 @@ class Host:
         self.world.network.detach(self.name)
 
     def lose_power(self) -> None:
-        """The host dies: agent and containers with it; the disk stays, but for some of what was not synced."""
+        """Crash the host with its agent and containers. The disk survives, except for some unsynced commits."""
         self.crash()
         lost = self.commits.lose_power(self.disk, self.world.kernel.random("power", self.name, self.boot_epoch))
         if lost:
@@ -241,28 +248,28 @@ class Host:
                 del self.containers[id_]
 
     def lose_disk(self) -> None:
-        """The ledger and what ended containers left behind are gone."""
+        """Erase the ledger and the remains of exited containers."""
         self.world.note(self.name, "disk is lost")
         self.containers.clear()
         self.workers.ranges.clear()
         self.ledger.lose()
 
     def restore_images(self) -> None:
-        """What tasks run in is to be had here again."""
+        """Make container images available on this host again."""
         self.images_unavailable = False
 
     def power_on(self) -> None:
-        """The host boots, unless it is lost for good or cut off; its agent starts."""
+        """Boot the host and start its agent, unless the host is permanently lost or has been replaced."""
         if self.lost or self.replaced:
             return
         self.up = True
         self.world.set_host(self.name, up=True)
         self.start()
 
-    # --- events in, outcomes through the disk, actions out
+    # --- Event handling, commits and actions
 
     def post(self, event: Event) -> None:
-        """Give the agent an event that comes from no user."""
+        """Deliver an event that does not come from a user."""
         if self.agent is None:
             return
         if isinstance(event, ContainerEvent):
@@ -286,7 +293,10 @@ class Host:
                 self.post(ContainerEvents(events))
 
     def request(self, event: Event, on_response: Callable[[object], object]) -> None:
-        """Give the agent a user's event; `answer` is called when what it decided is durable. Refusals are dropped."""
+        """Deliver a user's request, and call `on_response` once the outcome is durable.
+
+        Rejected requests get no response.
+        """
         if self.agent is None:
             return
         try:
@@ -337,7 +347,7 @@ class Host:
         self.world.checks.committing(self.name, change, self.disk)
 
     def _run_steps(self, generation: int, steps: list[Callable[[], object]], position: int) -> None:
-        """Carry out the steps one by one; a crash may fall between any two."""
+        """Execute the steps in order. A crash can occur between any two steps."""
         while position < len(steps):
             if generation != self._generation or self._crash_if_due():
                 return
@@ -370,7 +380,7 @@ class Host:
         if generation == self._generation:
             self.post(event)
 
-    # --- actions
+    # --- Actions
 
     def _execute(self, action: Action) -> None:
         kernel = self.world.kernel
@@ -394,7 +404,7 @@ class Host:
             case _:
                 self._execute_container_action(action)
 
-    # --- containers
+    # --- Containers
 
     def _execute_container_action(self, action: Action) -> None:
         match action:
@@ -444,7 +454,10 @@ class Host:
             container.timer = self.world.kernel.after(delay_s, self._run_container, allocation.id)
 
     def _lease(self, id_: AllocationId, until_s: float | None) -> None:
-        """The supervisor stops the container when its lease has passed, whether there is an agent or not."""
+        """Set a container's lease.
+
+        The supervisor stops the container when the lease expires, even if no agent is running.
+        """
         container = self.containers.get(id_)
         if container is None or container.result is not None or until_s is None:
             return
@@ -462,7 +475,7 @@ class Host:
         self.post(ContainerStarted(id_, container.started_unix_s))
 
     def draw_run(self, allocation: Allocation) -> tuple[float, Result]:
-        """Return for how long an attempt runs that begins now, and how it ends."""
+        """Draw the run time and the result of an attempt that starts now."""
         rng, plan = self.world.kernel.random("run", str(allocation.id)), self.world.plan
         short = allocation.spec.argv == SHORT and rng.random() < 0.97
         run_s = rng.expovariate(1 / (SHORT_RUN_S if short else plan.run_mean_s))
@@ -473,7 +486,7 @@ class Host:
         return run_s, Result(exit_code=code, ended_unix_s=self.unix() + run_s)
 
     def adopt_range_task(self, allocation: Allocation, left_s: float, outcome: Result) -> None:
-        """A task that lasts leaves its range, and is a container like any other."""
+        """Turn a long-running task of a range into a regular container."""
         self.world.note(self.name, f"container {allocation.id} leaves its range")
         container = Container(allocation, self.world.kernel.now, True, self.unix(), untracked=True, outcome=outcome)
         self.containers[allocation.id] = container
@@ -490,7 +503,10 @@ class Host:
         self.world.kernel.after(rng.uniform(0.001, 0.1), self._freeze_container, self._generation, action, fails)
 
     def _freeze_container(self, generation: int, action: FreezeContainer, fails: bool) -> None:
-        """The kernel stops it, whether the agent that asked lives on or not; one that is asked to end does not stop."""
+        """Freeze a container, even if the requesting agent has crashed in the meantime.
+
+        A stopping container is not frozen.
+        """
         container, reason = self.containers.get(action.id), ""
         if container is None or not container.running or container.stopping:
             reason = "the container is not running"
@@ -518,7 +534,10 @@ class Host:
             self.world.checks.thawed(self.name, container.allocation)
 
     def _amend_container(self, allocation: Allocation, revision: int) -> None:
-        """Memory below a quarter of what it had is taken to be in use."""
+        """Update a container's limits.
+
+        Reducing its memory to less than a quarter fails, as if that memory were in use.
+        """
         container = self.containers.get(allocation.id)
         reason = ""
         if container is None or container.result is not None:

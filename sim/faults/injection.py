@@ -1,8 +1,4 @@
-"""What each kind of fault does to a fault world, and how all of it is healed.
-
-Owns how a fault of the plan (plan.py) is carried out, on hosts, network and members. What follows from it is the
-machines' matter.
-"""
+"""Inject the faults of a plan (`plan.py`) into the simulated hosts, network and membership, and heal them."""
 
 from __future__ import annotations
 
@@ -29,7 +25,7 @@ class FaultInjector:
         self._free_numbers = count(max(len(world.hosts) + 1, SHORT_NUMBER_MAX))
 
     def inject(self, fault: Fault) -> None:
-        """Carry out a fault, and plan its end."""
+        """Inject a fault and schedule its end."""
         self._world.note(
             "world", f"{fault.kind} of {', '.join(fault.nodes)} for {fault.lasts_s} s, at step {fault.steps}"
         )
@@ -68,7 +64,7 @@ class FaultInjector:
                 self._inject_node_fault(host, fault)
 
     def _inject_node_fault(self, host: Host, fault: Fault) -> None:
-        """What makes a home another than it was, or a node unfit for work."""
+        """Inject a fault that affects a home's identity or records, or that impairs a node."""
         after = self._kernel.after
         match fault.kind:
             case "host cut off":
@@ -107,19 +103,19 @@ class FaultInjector:
         self._network.partition(*sides)
 
     def _pairs(self, source: str, target: str) -> list[tuple[Endpoint, Endpoint]]:
-        """The endpoints of two hosts' agents, and of what tells them of each other."""
+        """Return the (source, target) endpoint pairs of two hosts, for both agent and membership traffic."""
         endpoint = self._world.members.endpoint
         return [(source, target), (endpoint(source), endpoint(target))]
 
     def _restore_ledger(self, host: Host, backup: LedgerCopy, whole: bool) -> None:
-        """An operator replaces a ledger by an older copy, and starts the agent if the host is up."""
+        """Restore an older copy of a ledger as an operator would, and restart the agent if the host is up."""
         host.crash()
         self._world.note(host.name, "ledger is replaced by an older copy")
         host.ledger.restore(backup, whole=whole)
         host.start()
 
     def _renumber(self, host: Host, number: int) -> None:
-        """A node takes another number: that of one it never heard of, or, when they have met, one of its own."""
+        """Restart a node with another number, either to create a collision with another node or to resolve one."""
         host.crash()
         host.number = number
         host.start()
@@ -129,7 +125,7 @@ class FaultInjector:
         host.start()
 
     def heal(self) -> None:
-        """End all trouble: links, cuts, dead hosts, dead agents, cordons, clocks."""
+        """End all faults: repair links, restart hosts and agents, uncordon nodes and correct clocks."""
         self._world.note("world", "all faults are healed")
         self._network.heal()
         self._network.set_default(Link())

@@ -1,8 +1,8 @@
-"""The ledger of a fault world's host as its agent finds it: whole, emptied, or replaced by an older copy.
+"""The ledger of a simulated host, which can be intact, erased, damaged or replaced by an older copy.
 
-Does what an agent's shell does about job ids at a start (node/agent/home_identity.py), with the same decision: only
-what is seen is virtual. Owns what lies outside the ledger: the newest job's number beside it, and whether this host
-ever started.
+At each start, the host decides whether to begin a new job ID timeline, using the same logic as a real agent
+(node/agent/home_identity.py) on simulated evidence. This module also holds the state that is stored outside the ledger:
+the newest job's sequence number, and whether the host has ever started.
 """
 
 from __future__ import annotations
@@ -33,16 +33,19 @@ if TYPE_CHECKING:
 
 Disk = dict[str, dict[str, bytes]]
 LedgerCopy = tuple[int, Disk]
-"""The newest job's number that lay beside it, and the rows."""
+"""A backup: the newest job sequence number that was stored beside the ledger, and the ledger's rows."""
 
 
 def _has_ended(row: bytes) -> bool:
-    """What a copy says of containers that ran is about another time, or another host: an agent passes over it."""
+    """Return whether an allocation row has a result.
+
+    Agents ignore running allocations in a copied ledger, because they describe another time or another host.
+    """
     return msgspec.msgpack.decode(row, type=AllocationRecord).result is not None
 
 
 class HostLedger:
-    """Of one host; the rows themselves are `host.disk`."""
+    """The ledger metadata of one host. The rows are in `host.disk`."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -51,7 +54,7 @@ class HostLedger:
         self._copied = False
 
     def next_timeline(self) -> BeginTimeline | None:
-        """Return the timeline that this start begins, if there is reason to."""
+        """Return the event that begins a timeline at this start, or None if the current timeline continues."""
         host = self._host
         meta = host.disk[META]
         empty = not self._number
@@ -77,39 +80,45 @@ class HostLedger:
         return None if TIMELINES in meta else BeginTimeline(name)
 
     def committing(self, change: Change) -> None:
-        """A job's row is written: the file beside the ledger follows."""
+        """Update the sequence number that is stored beside the ledger when a job row is written."""
         if isinstance(change, Put) and change.table == JOBS:
             sequence, number = split_job_id(int(change.key))
             self._newest = max(self._newest, sequence if number == self._number else 0)
 
     def lose(self) -> None:
-        """The ledger is gone, with all that lay beside it."""
+        """Erase the ledger and the files beside it."""
         self._newest = self._number = 0
         self._replace_rows({table: {} for table in self._host.disk})
 
     def take_over(self, other: HostLedger) -> None:
-        """Go on with the record of a home that another host had; what was that host's alone is not in it."""
+        """Adopt a home's records from another host, except for the host-local tables."""
         self._newest, self._number = other._newest, other._number
         for table, rows in other._host.disk.items():
             if table not in HOST_LOCAL_TABLES:
                 self._host.disk[table] = dict(rows)
 
     def copy(self) -> LedgerCopy:
-        """Return what is there now, as a backup has it."""
+        """Return a backup of the current state."""
         return self._newest, {table: dict(rows) for table, rows in self._host.disk.items()}
 
     def restore(self, backup: LedgerCopy, *, whole: bool) -> None:
-        """Replace the ledger by an older copy; `whole`: with the files beside it. No agent runs."""
+        """Replace the ledger with an older backup. With `whole`, also restore the files beside it.
+
+        The agent must be stopped.
+        """
         newest, rows = backup
         if whole:
             self._newest, self._copied = newest, True
             rows = {**rows, ALLOCATIONS: {key: row for key, row in rows[ALLOCATIONS].items() if _has_ended(row)}}
-        else:  # its own count of changes tells that it is older than what was last written here
+        else:  # The change counter reveals that the ledger is stale.
             rows = {**rows, META: {**rows[META], MAY_LACK_COMMITS: b"{}"}}
         self._replace_rows(rows)
 
     def damage(self, rng: random.Random) -> None:
-        """Some rows can't be read any more, and an operator accepts the loss. No agent runs."""
+        """Drop random rows, as if they were corrupt and an operator had accepted the loss.
+
+        The agent must be stopped.
+        """
         share = rng.choice((0.02, 0.3, 0.9))
         self._host.world.note(self._host.name, f"ledger is damaged: about {share:.0%} of its rows are lost")
         tables = self._host.disk.items()
@@ -118,7 +127,9 @@ class HostLedger:
         self._replace_rows(surviving)
 
     def _replace_rows(self, rows: Disk) -> None:
-        """Containers that run on are found by what lies in their own directories."""
+        """Replace all rows. Allocations of existing containers are recovered, as a real agent does from their
+        directories.
+        """
         host = self._host
         for table, entries in rows.items():
             host.disk[table] = dict(entries)

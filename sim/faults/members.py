@@ -1,8 +1,8 @@
-"""Who is alive, as a model: each node looks around at its own pace and needs a while to believe that another is gone.
+"""A simplified membership model that replaces gossip in simulations that focus on scheduling.
 
-Stands in for gossip where a world is about scheduling: verdicts come late, at different times at different nodes, and
-can be wrong for a while; published values spread within one look. Tells crashed agents (their host still answers) from
-unreachable hosts, as the real membership does.
+Each node polls the other nodes at its own interval, and declares a node dead only after a delay. Verdicts therefore
+arrive late, at different times on different nodes, and can be temporarily wrong. Published values propagate within one
+poll. Like real gossip, the model distinguishes a crashed agent, whose host still responds, from an unreachable host.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ if TYPE_CHECKING:
 
 ALIVE, FORGOTTEN = "alive", "forgotten"
 FORGET_S = 900.0
-"""Whoever failed or left so long ago is forgotten, as gossip's own bound has it; longer than any cut that heals."""
+"""A node that failed or left is forgotten after this time, as in real gossip.
+
+It is longer than any temporary partition.
+"""
 _VERDICTS: dict[str, type[MemberLeft | MemberDown | MemberFailed]] = {
     "left": MemberLeft,
     "down": MemberDown,
@@ -29,7 +32,7 @@ _VERDICTS: dict[str, type[MemberLeft | MemberDown | MemberFailed]] = {
 
 @dataclass(slots=True)
 class _PeerView:
-    """What one node thinks of another; `doubted_s`: since when it has looked otherwise."""
+    """One node's view of another node. `suspected_s` is the time since which the other node has not appeared alive."""
 
     verdict: str = ""
     boot_epoch: int = 0
@@ -45,27 +48,27 @@ class Members:
             self.joined(host)
 
     def joined(self, host: Host) -> None:
-        """A host is there from now on, and looks around while it has its name for itself."""
+        """Start polling on behalf of a new host. Polling stops when another host takes over its name."""
         rng = self._world.kernel.random("looks", host.name)
         interval_s, timeout_s = rng.uniform(0.1, 0.5), rng.uniform(0.5, 3.0)
         self._world.kernel.after(interval_s, self._poll, host, interval_s, timeout_s)
 
     def endpoint(self, name: str) -> str:
-        """Return the network endpoint through which hosts look at each other: that of their agents."""
+        """Return the network endpoint used for membership, which is the agent's own endpoint in this model."""
         return name
 
     def started(self, host: Host) -> None:
-        """An agent started; others will see it when they look."""
+        """Do nothing. Other nodes detect the started agent at their next poll."""
 
     def stopped(self, host: Host) -> None:
-        """An agent ended; others will see it when they look."""
+        """Do nothing. Other nodes detect the stopped agent at their next poll."""
 
     def published(self, host: Host, key: str, value: bytes, load: bool) -> None:
-        """An agent publishes something; others will hear it when they look."""
+        """Store a published value, which other nodes receive at their next poll."""
         host.published[key] = (self._world.count(), value)
 
     def accuse(self, accuser: str, accused: str) -> None:
-        """Make one node believe, wrongly, that another has failed; it will see its error at its next look."""
+        """Make `accuser` wrongly consider `accused` failed, until its next poll."""
         host = self._world.hosts[accuser]
         view = self._views_of(host).get(accused)
         if host.agent is not None and view is not None and view.verdict == ALIVE:

@@ -1,8 +1,8 @@
-"""What goes wrong in a fault world, and what is asked of it: drawn from one seed, then fixed.
+"""Generate the plan of a fault simulation from a seed: its nodes, faults and client requests.
 
-Swarm testing (Groce et al., ISSTA 2012): each seed draws its own small set of features, for a world in which everything
-goes wrong at once hides the bugs that need some things to go right. The plan is data: it leaves nothing to chance
-later, and can be shown, cut down and replayed.
+Each seed enables its own subset of features, which is known as swarm testing (Groce et al., ISSTA 2012). A simulation
+in which everything fails at once would hide the bugs that appear only when some things work. A plan is plain data, so
+it can be printed, shrunk and replayed.
 """
 
 from __future__ import annotations
@@ -25,28 +25,29 @@ from sim.network import Link
 MIB = 1 << 20
 LICENCE, LICENCES = "tool", 3
 PARTITIONS = {"high": 10, "higher": 20}
-"""Partitions with their tiers, in worlds with preemption."""
+"""The partitions and their tiers in simulations with preemption."""
 PREEMPTED_MAX = 2
 VOLUME = Files(volumes=(Volume(PERSONAL_VOLUMES_ROOT, "/data", "data"),))
-"""What tasks have of the one own volume, in worlds with volumes."""
+"""The mount of the single user volume in simulations with volumes."""
 SHORT, SHORT_RUN_S = ("short",), 0.03
-"""The command of arrays that are worked off in ranges, and how long most of their tasks run."""
+"""The command of arrays that run in ranges, and the mean run time of most of their tasks."""
 SEPARATELY_DRAWN = (
     "preemption", "freezing", "lost_ledgers", "old_ledgers", "shared_numbers", "damaged_ledgers", "wrong_clocks",
     "absent_images", "namesakes", "schedules", "protected", "volumes", "ranges",
 )  # fmt: skip
-"""Features that came after others, and are drawn from sequences of their own: old seeds keep their worlds but for them.
+"""Features that are drawn from separate random streams, so that they do not alter the rest of an existing seed's
+plan.
 """
 CLOCK_OFF_S = 3600.0
 LOSSES = (OnLost.REQUEUE, OnLost.REQUEUE, OnLost.FAIL)
 UNIX_ZERO_S = 1_800_000_000.0
-"""What the worlds' wall clocks show at their beginning, those that are right."""
+"""The time on a correct wall clock at the start of a simulation."""
 CAPACITIES = (Resources(1000, 1024 * MIB), Resources(2000, 1024 * MIB), Resources(1000, 2048 * MIB, (("gpu", 2),)))
 
 
 @dataclass(frozen=True, slots=True)
 class FaultKinds:
-    """Which kinds of trouble a world has. Each is drawn alone."""
+    """The faults and workload features that are enabled in a simulation. Each is drawn separately."""
 
     loss: bool = False
     duplicates: bool = False
@@ -107,9 +108,10 @@ class FaultKinds:
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """Something that goes wrong at a time (virtual seconds), on some nodes, for a while.
+    """A fault that affects some nodes at a virtual time for a given duration.
 
-    `steps`: a crash falls on the n-th step the agent takes from then on; a step is a commit or a single action.
+    For a crash, `steps` is the number of further agent steps after which it occurs. A step is a commit or a single
+    action.
     """
 
     at_s: float
@@ -121,17 +123,17 @@ class Fault:
 
 @dataclass(frozen=True, slots=True)
 class ClientRequest:
-    """Something a client asks of a home: a job (`spec`), or something to be done to an earlier wish's job (`of`).
-
-    `act`: cancel, requeue, or hold (and release a while later). `after`: how the job depends on earlier wishes'.
-    """
+    """A client's request to a home: either a job submission (`spec`) or an action on an earlier request's job."""
 
     at_s: float
     home: str
     spec: JobSpec | None = None
     of: int | None = None
+    """The index of the request that submitted the job to act on."""
     act: str = "cancel"
+    """"cancel", "requeue" or "hold". A held job is released later."""
     after: tuple[tuple[After, int], ...] = ()
+    """The job's dependencies, as (kind, index of an earlier request)."""
 
 
 @dataclass(frozen=True)
@@ -160,9 +162,9 @@ def draw_plan(
     jobs: int | None = None,
     features: FaultKinds | None = None,
 ) -> Plan:
-    """Draw a world; what is given is kept as given."""
+    """Generate a plan from a seed. Arguments that are given override the random choices."""
     rng = random.Random(f"world {seed}")
-    # Drawn in any case, so that naming what would have been drawn anyway gives the same world.
+    # Always draw these values, so that passing the drawn values explicitly reproduces the same plan.
     drawn_nodes, drawn_jobs, homes_share = rng.choice((1, 2, 3, 3, 4, 5, 5, 7)), rng.choice((3, 10, 25)), rng.random()
     count = nodes or drawn_nodes
     names = tuple(f"n{number}" for number in range(1, count + 1))
@@ -185,7 +187,7 @@ def draw_plan(
     drawn = replace(drawn, namesakes=count > 1 and duplicates_rng.random() < 0.2)
     drawn = replace(drawn, schedules=random.Random(f"schedules {seed}").random() < 0.4)
     etcd_rng = random.Random(f"protected {seed}")
-    # What happens to a home's own disk is about records that are there.
+    # Faults that affect a home's disk require its records to be on that disk and not in etcd.
     has_ledger_faults = drawn.lost_ledgers or drawn.old_ledgers or drawn.shared_numbers or drawn.damaged_ledgers
     allows_etcd = not (has_ledger_faults or drawn.namesakes or drawn.disk_losses)
     drawn = replace(drawn, protected=count > 1 and allows_etcd and etcd_rng.random() < 0.5)
@@ -209,7 +211,7 @@ def draw_plan(
             (("zone", rng.choice("ab")), *_freeze_labels(freezing_rng, features), *_volume_labels(features))
             for _ in names
         ),
-        # Long runs only where few jobs are: one node may have to run everything, one after the other.
+        # Use long run times only with few jobs, because a single node may have to run all of them in sequence.
         run_mean_s=rng.choice((0.5, 3.0, 3.0, 20.0 if count_jobs <= 3 else 0.5)),
         fault_phase_s=fault_phase_s,
         recovery_max_s=3000.0,
@@ -231,7 +233,7 @@ def draw_plan(
 
 
 def _with_ranges(rng: random.Random, plan: Plan) -> Plan:
-    """Make some jobs arrays of short tasks, submitted just before something goes wrong; and have workers killed."""
+    """Convert some jobs to arrays of short tasks that are submitted just before a fault, and add worker failures."""
     requests, faults = list(plan.requests), list(plan.faults)
     specs = ((at, each.spec) for at, each in enumerate(requests) if each.spec is not None)
     batch = [(at, spec) for at, spec in specs if spec.gang is None and spec.kind is JobKind.BATCH]
@@ -248,7 +250,7 @@ def _with_ranges(rng: random.Random, plan: Plan) -> Plan:
 
 
 def _freeze_labels(rng: random.Random, features: FaultKinds) -> tuple[tuple[str, str], ...]:
-    """Where tasks can be frozen: on most nodes, if anywhere."""
+    """Return the label that advertises support for freezing. If freezing is enabled, most nodes have it."""
     return ((LIMITS, FREEZE),) if features.freezing and rng.random() < 0.8 else ()
 
 
@@ -310,7 +312,7 @@ def _faults(
     faults = []
     for _ in range(rng.randint(1, 12)):
         kind = rng.choice(kinds)
-        # A home whose disk is gone has lost its jobs: nobody promised otherwise.
+        # Spare the homes: a home that loses its disk loses its jobs, which violates no guarantee.
         victims = names[len(homes) :] if kind == "disk loss" else names
         faults.append(_fault(rng, kind, victims, fault_phase_s))
     return tuple(faults)
@@ -319,7 +321,7 @@ def _faults(
 def _ledger_faults(
     rng: random.Random, features: FaultKinds, names: tuple[str, ...], fault_phase_s: float
 ) -> tuple[Fault, ...]:
-    """What happens to homes' ledgers and numbers."""
+    """Generate faults that affect the ledgers and node numbers of homes."""
     kinds = _enabled_kinds(
         ("ledger loss", features.lost_ledgers),
         ("old ledger", features.old_ledgers),
@@ -336,7 +338,7 @@ def _ledger_faults(
 def _impairment_faults(
     rng: random.Random, features: FaultKinds, names: tuple[str, ...], fault_phase_s: float
 ) -> tuple[Fault, ...]:
-    """What keeps nodes from their work, but for their host's and network's end."""
+    """Generate faults that impair a node while its host and network keep working."""
     kinds = _enabled_kinds(
         ("ledger damage", features.damaged_ledgers),
         ("wrong clock", features.wrong_clocks),
@@ -357,7 +359,7 @@ def _impairment_faults(
 def _duplicate_name_faults(
     rng: random.Random, features: FaultKinds, names: tuple[str, ...], fault_phase_s: float
 ) -> tuple[Fault, ...]:
-    """Hosts that are cut off, and whose names others take."""
+    """Generate faults in which a host is isolated and a new host takes its name."""
     chosen = rng.sample(names, rng.randint(1, min(2, len(names) - 1))) if features.namesakes and len(names) > 1 else []
     return tuple(
         Fault(
@@ -370,7 +372,9 @@ def _duplicate_name_faults(
 def _lost_hosts(
     rng: random.Random, features: FaultKinds, names: tuple[str, ...], fault_phase_s: float
 ) -> tuple[Fault, ...]:
-    """What a protected ledger is for: hosts that are lost one after the other, or cut off, while records move."""
+    """Generate the faults that a highly available ledger must survive: hosts are lost or isolated while records
+    migrate.
+    """
     kinds = ("host loss", "host cut off", "host cut off", "record moves")
     return tuple(
         Fault(rng.uniform(1.0, fault_phase_s), rng.choice(kinds), (name,), rng.choice((0.2, 4.0, 15.0)))
@@ -424,7 +428,7 @@ def _client_requests(
 def _in_tiers(
     rng: random.Random, features: FaultKinds, requests: tuple[ClientRequest, ...]
 ) -> tuple[ClientRequest, ...]:
-    """Put some jobs into the partitions of higher tiers."""
+    """Move some jobs into partitions of higher tiers."""
     if not features.preemption:
         return requests
     moved = []
@@ -440,7 +444,7 @@ def _in_tiers(
 def _with_volume(
     rng: random.Random, features: FaultKinds, requests: tuple[ClientRequest, ...]
 ) -> tuple[ClientRequest, ...]:
-    """Have some jobs use the volume."""
+    """Make some jobs use the volume."""
     if not features.volumes:
         return requests
     return tuple(

@@ -1,8 +1,8 @@
-"""From a fault world that breaks a promise to the few steps that do it, so that one can read what happened.
+"""Reduce a failing fault simulation to a small plan that violates the same guarantee.
 
-Owns the search: delta debugging (Zeller and Hildebrandt, TSE 2002) over the plan's faults and wishes, then features,
-the links' trouble, nodes and arrays, each as long as the same promise is still broken. The plan is data and a world
-draws its chances from its seed alone, so the same plan always shrinks to the same few steps.
+The search uses delta debugging (Zeller and Hildebrandt, TSE 2002) on the plan's faults and client requests. It then
+tries to remove features, link faults, array tasks and nodes. A simplification is kept if the same guarantee is still
+violated. Simulations are deterministic, so the same plan always shrinks to the same result.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Shrunk:
-    """The least plan found, what came of it, and how many worlds it took."""
+    """The result of the smallest failing plan that was found, and the number of simulations that the search ran."""
 
     result: WorldResult
     guarantee: str
@@ -40,7 +40,10 @@ class Shrunk:
 
 
 def shrink(broken: WorldResult, runs_max: int = RUNS_MAX) -> Shrunk:
-    """Return the least plan found that breaks the first promise that `broken` broke; raises ValueError if none was."""
+    """Search for the smallest plan that reproduces the first violated guarantee in `broken`.
+
+    Raises ValueError if `broken` has no violations.
+    """
     if broken.passed:
         raise ValueError(f"Cannot shrink seed {broken.plan.seed}: it violated no guarantee.")
     search = _Search(broken, runs_max)
@@ -53,7 +56,7 @@ def shrink(broken: WorldResult, runs_max: int = RUNS_MAX) -> Shrunk:
 
 
 class _Search:
-    """The least plan so far. A candidate replaces it if the same promise is broken there too."""
+    """Holds the smallest failing plan so far. A candidate replaces it if it violates the same guarantee."""
 
     def __init__(self, broken: WorldResult, runs_max: int) -> None:
         self.plan = broken.plan
@@ -62,13 +65,13 @@ class _Search:
         self._runs_max = runs_max
 
     def size(self) -> int:
-        """A measure of what could still be taken away."""
+        """Return a measure of the plan's size, which is used to detect progress."""
         plan = self.plan
         spans = sum(len(request.spec.array) if request.spec and request.spec.array else 0 for request in plan.requests)
         return _steps(plan) + len(plan.nodes) + len(plan.slow) + len(plan.features.names()) + spans
 
     def round(self) -> None:
-        """Try to take away some of everything."""
+        """Try every kind of simplification once."""
         self._remove_chunks(lambda plan: plan.faults, lambda plan, remaining: replace(plan, faults=tuple(remaining)))
         self._remove_chunks(lambda plan: range(len(plan.requests)), _keep_requests)
         for candidates in (_fewer_features, _smaller_arrays, _fewer_nodes):
@@ -85,7 +88,7 @@ class _Search:
         return False
 
     def _remove_chunks(self, parts: Callable[[Plan], Sequence[T]], keep: Callable[[Plan, list[T]], Plan]) -> None:
-        """Take parts away in ever smaller pieces."""
+        """Remove chunks of items, halving the chunk size after each pass."""
         chunk_size = max(len(parts(self.plan)), 1)
         while chunk_size:
             at = 0
@@ -95,7 +98,7 @@ class _Search:
             chunk_size //= 2
 
     def _simplify(self, candidates: Callable[[Plan], Iterator[Plan]]) -> None:
-        """Take each simpler plan that still breaks the promise, and go on from there."""
+        """Repeatedly adopt the first simpler plan that still violates the guarantee."""
         while any(self._try_plan(plan) for plan in candidates(self.plan)):
             pass
 
@@ -105,8 +108,10 @@ def _steps(plan: Plan) -> int:
 
 
 def _keep_requests(plan: Plan, remaining: list[int]) -> Plan:
-    """Leave out wishes, and with them what was to be done to their jobs or waited for them. Services keep their ends:
-    without it they would run for ever, which breaks a promise, too."""
+    """Keep only the requests at the given indexes, and drop actions and dependencies that refer to removed jobs.
+
+    A service keeps its cancellation. It would otherwise run forever, which is also a violation.
+    """
     ends = {at for at, request in enumerate(plan.requests) if request.of in remaining and _ends_service(plan, request)}
     new_of: dict[int, int] = {}
     requests: list[ClientRequest] = []
@@ -126,7 +131,7 @@ def _ends_service(plan: Plan, request: ClientRequest) -> bool:
 
 
 def _fewer_features(plan: Plan) -> Iterator[Plan]:
-    """Yield plans with one kind of trouble less."""
+    """Yield plans with one kind of fault disabled."""
     yield replace(plan, link=Link())
     if plan.slow:
         yield replace(plan, slow=())
@@ -135,7 +140,7 @@ def _fewer_features(plan: Plan) -> Iterator[Plan]:
 
 
 def _smaller_arrays(plan: Plan) -> Iterator[Plan]:
-    """Yield plans with one array less, or a shorter one."""
+    """Yield plans in which one array is shortened or replaced by a single task."""
     for at, request in enumerate(plan.requests):
         spec = request.spec
         if spec is not None and spec.array is not None:
@@ -146,7 +151,7 @@ def _smaller_arrays(plan: Plan) -> Iterator[Plan]:
 
 
 def _fewer_nodes(plan: Plan) -> Iterator[Plan]:
-    """Yield the plan without its last node, if nothing names that."""
+    """Yield the plan without its last node, if no fault or request refers to that node."""
     last = plan.nodes[-1]
     named = {name for fault in plan.faults for name in fault.nodes} | {request.home for request in plan.requests}
     if len(plan.nodes) > 1 and last not in named:
@@ -197,7 +202,7 @@ def describe_step(step: Step, number: int) -> str:
 
 
 def _excerpt(result: WorldResult, guarantee: str) -> Iterator[str]:
-    """The trace up to the first break of the promise, its middle left out if it is long."""
+    """Yield the trace up to the first violation of the guarantee. The middle of a long trace is omitted."""
     first = next(each for each in result.violations if each.promise == guarantee)
     lines = [line for line in result.trace if float(line.split(maxsplit=1)[0]) <= first.at_s]
     omitted = len(lines) - TRACE_SHOWN

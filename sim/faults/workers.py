@@ -1,7 +1,7 @@
-"""The workers of ranges on one host of a fault world: as node/containers/allocations/ranges/range_runner.py has
-them, in virtual time.
+"""Simulate the range workers of one host, as node/containers/allocations/ranges/range_runner.py runs them.
 
-They go on while their agent is away, and what they wrote down outlives it; a power loss takes the end of that.
+Workers keep running while their agent is down, and their journal survives an agent crash. A power failure loses the end
+of the journal.
 """
 
 from __future__ import annotations
@@ -25,16 +25,18 @@ LASTING, UNTOUCHED, UNKNOWN = "lasting", "untouched", "unknown"
 
 @dataclass(slots=True)
 class _Range:
-    """`journal`: what became of its tasks, in order; the agent has `told` so much of it. `running`: each task's timer,
-    when it will end, and how."""
+    """The state of a range on its executing node."""
 
     work: TaskRange
     waiting: deque[int]
     until_s: float
     slots: int
     running: dict[int, tuple[Handle, float, Result]] = field(default_factory=dict)
+    """Each running task's timer, end time and result."""
     journal: list[tuple[int, TaskOutcome]] = field(default_factory=list)
+    """The outcomes of the tasks, in order."""
     reported: int = 0
+    """The number of journal entries that have been reported to the agent."""
     cause: str = ""
 
 
@@ -58,14 +60,17 @@ class Workers:
             range_.journal.append((range_.waiting.pop(), UNTOUCHED))
 
     def kill_one(self) -> None:
-        """A worker is killed, and its task with it."""
+        """Kill one worker together with its task."""
         range_ = next((each for each in self.ranges.values() if each.running), None)
         if range_ is not None:
             self._lose_task(range_, next(iter(range_.running)))
             self._close_slot(range_)
 
     def recover(self) -> list[RangeProgressed]:
-        """A new agent lets no more tasks begin, and waits until those that run have ended or left their ranges."""
+        """Recover the ranges after an agent restart.
+
+        No further tasks start, and running tasks become regular containers. Return the full progress of each range.
+        """
         for id_, range_ in self.ranges.items():
             self.shorten(id_, 0)
             for index, (timer, _, _) in list(range_.running.items()):

@@ -1,12 +1,12 @@
-"""A fault world: N hosts with real scheduling machines and the real codec, in virtual time, with trouble from one seed.
+"""Run a fault simulation (a "world"): real scheduler state machines and codecs on virtual hosts, with seeded faults.
 
-    result = run_world(seed=7)                    everything drawn from the seed
+    result = run_world(seed=7)               # Draw everything from the seed.
     result = run_world(seed=7, nodes=20, homes=5, traced=True)
-    result = run_world(seed=7, gossip=True)       with the real gossip machines too
+    result = run_world(seed=7, gossip=True)  # Also use the real gossip state machines.
     print(format_world(result))
 
-Trouble lasts for a while; then everything heals, crashed agents start again, and the world gets time to settle. The
-checkers watch all along. The same arguments give the same run.
+A run begins with a fault phase. Afterwards all faults heal, crashed agents restart, and the cluster has time to
+recover. The checkers observe both phases. The same arguments always produce the same run.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ EVENTS_MAX = 1_000_000
 
 @dataclass(frozen=True)
 class WorldResult:
-    """What a world showed: broken promises (none is good), figures, and the trace if one was asked for."""
+    """The violations and statistics of a simulation, and its trace if one was requested."""
 
     plan: Plan
     violations: tuple[Violation, ...]
@@ -93,9 +93,9 @@ class World:
         self._scheduled: list[str] = []
         self.hosts = {name: self._host(position) for position, name in enumerate(plan.nodes)}
         self.volumes = {"user/data": plan.nodes[plan.seed % len(plan.nodes)]} if plan.features.volumes else {}
-        """On which node the volume lies."""
+        """The node that stores each volume."""
         self.isolated_hosts: list[Host] = []
-        """Hosts that were cut off, and whose names are others' now."""
+        """Isolated hosts whose names have been taken by new hosts."""
         self.members: Members | GossipMembers = GossipMembers(self) if plan.gossip else Members(self)
         self.failovers = Failovers(self)
         self.injector = FaultInjector(self)
@@ -108,7 +108,7 @@ class World:
             self, name, position + 1, plan.capacities[position], plan.labels[position], skew_s, name in plan.slow
         )
 
-    # --- what hosts and checkers ask
+    # --- Services for hosts and checkers
 
     def note(self, node: str, event: str) -> None:
         if self.trace is not None and len(self.trace) < TRACE_MAX:
@@ -120,19 +120,21 @@ class World:
                 self.note(sender, f"-> {to}: {describe_item(item)}")
 
     def count(self) -> int:
-        """Return a number never returned before."""
+        """Return the next value of a counter."""
         self._count += 1
         return self._count
 
     def permitted(self, node: str) -> Resources:
-        """The most that may run on a node."""
+        """Return the maximum resources that may be committed on a node."""
         capacity = self.hosts[node].capacity
         cpu = capacity.cpu_milli * self.config.cpu_ratio_permille // 1000
         memory = capacity.memory_bytes * self.config.memory_ratio_permille // 1000
         return Resources(cpu, memory, capacity.extra)
 
     def is_runnable(self, spec: JobSpec) -> bool:
-        """Whether some node could run a task of this job, were it empty, and the jobs it waits for can end."""
+        """Return whether the job could run on the remaining nodes if they were empty, and its dependencies can
+        finish.
+        """
         nodes, tasks = (spec.gang.nodes, spec.gang.tasks_per_node) if spec.gang is not None else (1, 1)
         able = sum(
             fits(spec.request * tasks, self.permitted(host.name))
@@ -147,7 +149,7 @@ class World:
         return all(self._can_end(each.job) for each in spec.queueing.after)
 
     def _can_singleton_start(self, spec: JobSpec) -> bool:
-        """Whether the jobs of the same name, which a singleton waits for, can end."""
+        """Return whether all jobs with the same name can finish, which a singleton job waits for."""
         same = [job for job, other in self._specs.items() if other.name == spec.name]
         bare = [Queueing(licences=self._specs[job].queueing.licences) for job in same]
         plain = [replace_fields(self._specs[job], queueing=each) for job, each in zip(same, bare, strict=True)]
@@ -160,13 +162,13 @@ class World:
         return known and self.is_runnable(self._specs[job])
 
     def spec(self, job: int) -> JobSpec | None:
-        """Return what was asked of a job, if its client heard of it."""
+        """Return a job's spec, or None if its submission was never acknowledged."""
         return self._specs.get(job)
 
-    # --- the run
+    # --- Running the simulation
 
     def run(self) -> None:
-        """Trouble, then calm, then the reckoning."""
+        """Run the fault phase, the recovery phase and the final checks."""
         self.begin()
         self.run_until(self.plan.fault_phase_s)
         self.injector.heal()
@@ -189,7 +191,7 @@ class World:
             self.kernel.at(request.at_s, self._send_request, number, request)
 
     def run_until(self, end_s: float) -> None:
-        """Run on, but not for ever at one instant."""
+        """Advance to `end_s`. Raises RuntimeError if an event storm prevents this."""
         stop = self.kernel.events_run + EVENTS_MAX
         self.kernel.run_until(end_s, until=lambda: self.kernel.events_run >= stop)
         if self.kernel.now < end_s:
@@ -198,7 +200,7 @@ class World:
             )
 
     def _run_recovery(self) -> None:
-        """Until everything ended, and a little longer for the last words; but not for ever."""
+        """Run until all jobs have finished and the final messages have been delivered, up to a time limit."""
         end_s = self.plan.fault_phase_s + self.plan.recovery_max_s
         while self.kernel.now < end_s and self.checks.has_unfinished_jobs():
             self.run_until(self.kernel.now + 5.0)
@@ -207,7 +209,9 @@ class World:
             self.run_until(self.kernel.now + SETTLE_S)
 
     def _has_running_containers(self) -> bool:
-        """Whether anything runs, such as a singleton that came up although another of its name never can."""
+        """Return whether any container is running, such as a singleton that started ahead of an unschedulable job of
+        its name.
+        """
         return any(
             container.result is None and not self.hosts[container.allocation.home].lost
             for host in self.hosts.values()
@@ -215,13 +219,15 @@ class World:
         )
 
     def set_host(self, name: str, *, up: bool) -> None:
-        """Switch off or on all that a host has on the network."""
+        """Take all of a host's network endpoints down or bring them up."""
         for endpoint in (name, self.members.endpoint(name)):
             self.network.set_host(endpoint, up=up)
 
     def ledger_replaced(self, host: Host) -> None:
-        """Jobs are gone, or stand as they did before; their clients ask again for what is not there any more, and
-        operators set what no node remembers."""
+        """React to a lost or rolled-back ledger.
+
+        Clients repeat lost releases and cancellations, and operators restore settings.
+        """
         self._set_all()
         for job in self.checks.ledger_replaced(host):
             record = self.checks.record(host, job)
@@ -233,16 +239,16 @@ class World:
                 self.kernel.after(CLIENT_RETRY_S, self._cancel, job, host)
 
     def _cancel(self, job: int, host: Host) -> None:
-        """Ask until it is acknowledged."""
+        """Cancel a job, retrying until the request is acknowledged."""
         host = self.hosts[host.name]
         if job not in self.checks.cancelled and job not in self.checks.lost:
             host.request(CancelJob(job, host.unix()), lambda _: self._cancelled(job))
             self.kernel.after(CLIENT_RETRY_S, self._cancel, job, host)
 
-    # --- clients
+    # --- Clients
 
     def _set(self, name: str, value: AnySetting) -> None:
-        """An operator sets something for the cluster, and again until somebody has taken it."""
+        """Set a cluster setting, retrying until the node has it."""
         host = self.hosts[self.plan.homes[0]]
         if host.agent is not None and name in dict(host.agent.settings()):
             return
@@ -263,7 +269,7 @@ class World:
         self.kernel.after(0.6, self._set, "preemption/default", preemption)
 
     def _set_schedule(self, number: int = 0) -> None:
-        """A user wants a job to run again and again, and asks one home after the other until one has taken it."""
+        """Create a recurring schedule, trying each home in turn until one accepts it."""
         if not self._scheduled and self.kernel.now < self.plan.fault_phase_s:
             host = self.hosts[self.plan.homes[number % len(self.plan.homes)]]
             spec = JobSpec("tick", ("true",), Resources(100, 1 << 20), files=VOLUME if self.volumes else Files())
@@ -272,7 +278,7 @@ class World:
             self.kernel.after(CLIENT_RETRY_S, self._set_schedule, number + 1)
 
     def _remove_schedule(self) -> None:
-        """Have every node that still has it forget the schedule."""
+        """Remove the schedule, retrying until no node has it."""
         for host in self.hosts.values():
             if host.agent is not None and host.agent.parts.schedules.definitions.all():
                 host.request(ControlSchedule("user/tick", ScheduleStep.REMOVE, host.unix()), lambda _: None)
@@ -280,7 +286,10 @@ class World:
                 return
 
     def _send_request(self, number: int, request: ClientRequest) -> None:
-        """Ask until it is acknowledged; a client doesn't know what became of a request without an answer."""
+        """Send a client request.
+
+        Submissions and cancellations are retried, because their outcome is unknown without a response.
+        """
         if request.spec is not None:
             self._submit(number, request)
         elif request.of in self._jobs:
@@ -305,7 +314,7 @@ class World:
         self.kernel.after(CLIENT_RETRY_S, self._submit, number, request)
 
     def _with_dependencies(self, spec: JobSpec, request: ClientRequest) -> JobSpec:
-        """A client names the jobs whose ids it knows by now."""
+        """Add dependencies on the jobs whose IDs the client has already received."""
         after = tuple(
             Dependency(kind=After.ANY if spec.gang and kind is After.CORRESPONDING else kind, job=self._jobs[of][0])
             for kind, of in request.after
@@ -314,10 +323,10 @@ class World:
         return replace_fields(spec, queueing=replace_fields(spec.queueing, after=after)) if after else spec
 
     def _hold(self, job: int, host: Host) -> None:
-        """Hold a job that is not known to have ended; what is held once is released until that is acknowledged."""
+        """Hold a job during the fault phase, and later release it, retrying until the release is acknowledged."""
         if self.kernel.now < self.plan.fault_phase_s:
             host.request(HoldJob(job), lambda _: self.kernel.after(HOLD_S, self._release, job, host))
-            # It may be held already, and released; or be held without an answer.
+            # The job may have been held and released before, or the hold may succeed without a response.
             self._released.pop(job, None)
             self.kernel.after(HOLD_S + CLIENT_RETRY_S, self._release_unless_done, job, host)
 
@@ -340,7 +349,7 @@ class World:
         self.checks.acknowledged[job] = home
 
     def _cancel_unacknowledged(self) -> None:
-        """Services that were taken, but whose clients never heard of it, would run for ever."""
+        """Cancel jobs whose submission was never acknowledged. Such services would otherwise run forever."""
         for host in self.hosts.values():
             for job in host.agent.jobs() if host.agent is not None else ():
                 if job.id not in self.checks.acknowledged:
@@ -367,7 +376,7 @@ class World:
 
 
 def describe_item(item: Item) -> str:
-    """Write one item of a message in a line: its kind and its facts, without specs and reports."""
+    """Format a message item as one line with its type and fields, omitting bulky fields such as specs and reports."""
     facts = [
         f"{name}={', '.join(map(str, value)) if name == 'ids' else value}"
         for name, value in msgspec.structs.asdict(item).items()
@@ -386,21 +395,22 @@ def run_world(
     gossip: bool = False,
     plan: Plan | None = None,
 ) -> WorldResult:
-    """Run one world; what is not given is drawn from the seed. An exception in a machine is a violation too.
+    """Run one simulation. Parameters that are omitted are drawn from the seed.
 
-    `gossip`: the real gossip machines tell who is alive, rather than a model of them.
+    An exception in a state machine is reported as a violation. With `gossip`, membership comes from the real gossip
+    state machines instead of a model.
     """
     world = World(plan or replace(draw_plan(seed, nodes, homes, jobs), gossip=gossip), traced=traced)
     try:
         world.run()
-    except Exception as error:  # noqa: BLE001  whatever a machine raises here is its bug, to be shown with its seed
+    except Exception as error:  # noqa: BLE001  report any bug with its seed
         where = traceback.format_exc(limit=-6)
         world.checks.report_violation("illegal events change nothing", f"{type(error).__name__}: {error}\n{where}")
     return WorldResult(world.plan, tuple(world.checks.violations), world.figures(), tuple(world.trace or ()))
 
 
 def format_world(result: WorldResult) -> str:
-    """Describe a world's outcome in a few lines, its trace first if there is one."""
+    """Format a summary of a simulation, preceded by its trace if it has one."""
     return "\n".join(_lines(result))
 
 

@@ -1,8 +1,8 @@
-"""Thousands of gossip machines that begin as if they had long known each other, with what is equal kept once.
+"""Initialize thousands of gossip state machines as a converged cluster, sharing identical data between them.
 
-Every node has a table of all others, so all tables together grow with the square of the cluster. Values that never
-change are the same objects in all tables; what a node said of itself is copied only where there is news of it. The
-outcome is that of Gossip.adopt() and of comparing everybody's state, at a fraction of time and memory.
+Every node has a table of all other nodes, so total memory grows quadratically with the cluster size. To reduce it,
+immutable values are shared between all tables, and a node's published state is copied only when it changes. The result
+is the same as that of `Gossip.adopt` followed by a full state exchange, in a fraction of the time and memory.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Key = TypeVar("Key")
 
 
 class _SharedStore(StateStore):
-    """Begins with what everybody knows, and copies a node's part of it when there may be news."""
+    """A copy-on-write state store that starts with the state that all nodes share."""
 
     def __init__(self, common: StateStore) -> None:
         self._owners = common._owners.copy()
@@ -45,7 +45,7 @@ class _SharedStore(StateStore):
 
 
 class _ClusterTemplate:
-    """The table that somebody would have who is none of them."""
+    """The membership table and state of an outside observer, used as a template for each node's own table."""
 
     def __init__(self, cores: Sequence[Core]) -> None:
         self.table, self.state, self.digests = MemberTable(""), StateStore(), Buckets()
@@ -59,7 +59,7 @@ class _ClusterTemplate:
         self.addresses = list(self.table._by_address)
 
     def table_of(self, core: Core) -> MemberTable:
-        """Return the table of one of them, with rows of its own."""
+        """Return a node's membership table, with its own copies of the rows and without the node itself."""
         local, table = self.table._entries[core.identity.name], MemberTable(core.identity.name)
         rows = [_copy(row) for row in self.rows]
         table._entries = _index(self.names, rows, local.position)
@@ -75,7 +75,7 @@ class _ClusterTemplate:
         return table
 
     def copy_digests(self) -> Buckets:
-        """Return a copy of the digests: all have the same."""
+        """Return a copy of the digests, which are the same on all nodes."""
         copy = Buckets()
         copy._digests, copy._buckets = self.digests._digests.copy(), self.digests._buckets.copy()
         copy.root = self.digests.root
@@ -83,7 +83,7 @@ class _ClusterTemplate:
 
 
 def converge(machines: Sequence[Gossip]) -> None:
-    """Let machines that have just started know each other, and what each has published."""
+    """Give newly started state machines full knowledge of each other and of their published state."""
     cores = [machine._core for machine in machines]
     template = _ClusterTemplate(cores)
     for core in cores:

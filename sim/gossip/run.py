@@ -1,14 +1,14 @@
-"""Gossip tried in virtual time: convergence, detection, false deaths and bytes of a cluster of N real machines.
-
-Owns the script of a run and what is measured; sim.gossip.world holds the nodes. A run depends on its arguments alone,
-so the same ones give the same report, byte for byte.
+"""Measure gossip convergence, failure detection, false positives and bandwidth in a simulated cluster.
 
     report = run_gossip(nodes=1000, seed=7, loss=0.01, starved=50)
     print(format_report(report))
 
-The script: rest, then state changes and failures side by side, each thing at times drawn from the seed; starved nodes
-are stopped for `starve_on_s` and run for `starve_off_s` in turn, from the end of the rest to the end. With
-`partition_s` the cluster is first cut in two halves for so long.
+The nodes run real gossip state machines (`sim.gossip.world`). A run starts with an idle period, followed by state
+updates and failures at times drawn from the seed. After the idle period, starved nodes alternate between being paused
+for `starve_on_s` and running for `starve_off_s`. With `partition_s`, the cluster is first split into two halves for
+that long.
+
+The same arguments always produce exactly the same report.
 """
 
 from __future__ import annotations
@@ -28,7 +28,11 @@ STATE_KEY: Final = "note"
 
 @dataclass(slots=True)
 class Spread:
-    """Times in seconds from an event until nodes knew it; `last` is one value an event, `each` one a node and event."""
+    """Propagation times in seconds.
+
+    The `each_*` fields summarize one sample per node and event. The `last_*` fields summarize the slowest node of each
+    event.
+    """
 
     events: int = 0
     missed: int = 0
@@ -41,7 +45,10 @@ class Spread:
 
 @dataclass(slots=True)
 class GossipReport:
-    """What one run measured. False deaths count (observer, victim) pairs: a running agent called `down` or `failed`."""
+    """The measurements of one run.
+
+    A false death is an (observer, victim) pair in which a running agent was declared `down` or `failed`.
+    """
 
     nodes: int
     seed: int
@@ -76,7 +83,7 @@ def _percentile(values: list[float], share: float) -> float:
 
 
 class _Watch:
-    """One event, and who has come to know it."""
+    """Tracks when each node observes one event."""
 
     def __init__(self, kind: str, started_s: float, witnesses: set[str]) -> None:
         self.kind = kind
@@ -107,7 +114,7 @@ class _Run:
         self.false_starved: set[str] = set()
         world.observer = self.observe
 
-    # -- what happens
+    # --- Observation
 
     def observe(self, node: SimNode, notification: object) -> None:
         now_s = self.kernel.now
@@ -132,7 +139,7 @@ class _Run:
             self.report.false_deaths_healthy += 1
             self.false_healthy.add(name)
 
-    # -- the script
+    # --- Scenario
 
     def update(self, number: int) -> None:
         node = self._pick()
@@ -143,7 +150,7 @@ class _Run:
         node.set_state(STATE_KEY, value)
 
     def kill_agent(self) -> None:
-        """End an agent; its host goes on refusing."""
+        """Kill an agent. Its host stays up and refuses packets."""
         node = self._pick()
         if node is not None:
             self.failures[node.name] = self._watch("down", node)
@@ -157,7 +164,7 @@ class _Run:
             node.kill()
 
     def starve(self, node: SimNode) -> None:
-        """Stop a node for a while, again and again."""
+        """Pause a node periodically."""
         if node.running:
             node.starve(self.starve_on_s)
             self.kernel.after(self.starve_on_s + self.starve_off_s, self.starve, node)
@@ -174,10 +181,13 @@ class _Run:
     def _healthy_nodes(self) -> list[SimNode]:
         return [node for node in self.world.nodes.values() if node.running and node.name not in self.starved_names]
 
-    # -- measuring
+    # --- Measurement
 
     def spread(self, kind: str) -> Spread:
-        """Sum up all events of a kind; nodes that ended themselves meanwhile don't count as having missed one."""
+        """Summarize all events of a kind.
+
+        Nodes that were killed in the meantime do not count as having missed an event.
+        """
         watches = [watch for watch in self.watches if watch.kind == kind]
         for watch in watches:
             watch.waiting -= self.failures.keys()
@@ -194,7 +204,7 @@ class _Run:
         )
 
     def sent(self) -> tuple[int, int]:
-        """Return bytes and datagrams sent by all nodes so far."""
+        """Return the total bytes and datagrams that all nodes have sent."""
         nodes = self.world.nodes.values()
         return sum(node.bytes_sent for node in nodes), sum(node.packets_sent for node in nodes)
 
@@ -217,9 +227,10 @@ def run_gossip(
     partition_s: float = 0.0,
     config: GossipConfig | None = None,
 ) -> GossipReport:
-    """Run one cluster and return what was measured. `rules`: "fofoca", or "memberlist" for its LAN defaults.
+    """Simulate one cluster and return the measurements.
 
-    Errors: ValueError naming the argument; InvalidConfig.
+    `rules` is "fofoca", or "memberlist" for memberlist's LAN defaults. Raises ValueError for an invalid argument and
+    InvalidConfig for an invalid configuration.
     """
     if not 2 <= nodes <= 5000:
         raise ValueError(f"nodes: {nodes!r} is not valid. Use a value from 2 to 5000.")
@@ -233,7 +244,7 @@ def run_gossip(
     world = GossipWorld(kernel, network, chosen)
     report = GossipReport(nodes, seed, rules, duration_s, loss, delay_max_s, starved, partition_s)
     run = _Run(report, world, starve_on_s, starve_off_s)
-    # A million table rows make every full collection a pause of its own, and nothing here leaves garbage in cycles.
+    # With a million table rows, every full garbage collection is a long pause, and this code creates no cyclic garbage.
     collecting = gc.isenabled()
     gc.disable()
     try:
@@ -290,7 +301,7 @@ def _run_scenario(run: _Run, duration_s: float, updates: int, agents_killed: int
         run.starved_names.add(name)
         node = run.world.nodes[name]
         kernel.after(run.rng.random() * run.starve_on_s, run.starve, node)
-    # Failures end early enough to be noticed within the run.
+    # Schedule failures early enough to be detected before the run ends.
     window_s = max(1.0, duration_s - started_s - 30)
     for number in range(updates):
         kernel.at(started_s + window_s * (number + run.rng.random()) / updates, run.update, number)

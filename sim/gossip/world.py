@@ -1,8 +1,13 @@
-"""A cluster of real gossip machines in virtual time: real codec, real seals, one seed.
+"""A cluster of real gossip state machines, with the real codec and encryption, on a simulated network.
 
-Owns the nodes' shells: what node/peers/gossip.py does with sockets is done here with sim.network. Faults: an agent is
-killed (its host goes on refusing), a host crashes (silence), a node is starved (nothing of it runs, its kernel still
-accepts connections and buffers packets, as under SIGSTOP), the network loses, delays and parts.
+`SimNode` drives a state machine through `sim.network`, as node/peers/gossip.py does with sockets. These faults can be
+injected:
+
+- An agent is killed, and its host refuses packets.
+- A host crashes and stops responding.
+- A node is starved, as with SIGSTOP. Its code does not run, but its kernel still accepts connections and buffers
+  packets.
+- The network loses or delays packets, or is partitioned.
 """
 
 from __future__ import annotations
@@ -33,16 +38,16 @@ from sim.gossip.converged import converge
 from sim.kernel import Handle, Kernel
 from sim.network import Network, Request
 
-RECEIVE_BUFFER_PACKETS: Final = 256  # Linux's default of 208 KiB, at about 800 bytes a small packet.
+RECEIVE_BUFFER_PACKETS: Final = 256  # Linux's default of 208 KiB, at about 800 bytes per packet.
 DATAGRAM_HEADER_BYTES: Final = 28
-STREAM_HEADER_BYTES: Final = 400  # Ten segments without data: handshake, acknowledgements, closing.
+STREAM_HEADER_BYTES: Final = 400  # Ten empty segments: handshake, ACKs and close.
 CLUSTER_KEY: Final = bytes(range(32))
 
 Observer = Callable[["SimNode", MemberChanged | StateChanged | NameConflict], None]
 
 
 class SimNode:
-    """One node: a machine, its timer, and whether it runs, is starved or was killed."""
+    """A simulated node with its gossip state machine and timer. It can be running, starved or killed."""
 
     def __init__(self, world: GossipWorld, name: str, address: Address) -> None:
         self.world = world
@@ -74,7 +79,7 @@ class SimNode:
         self.perform(self.machine.start(world.kernel.now))
 
     def kill(self) -> None:
-        """End the agent's process without a word; the host stays."""
+        """Kill the agent without a leave message. The host stays up."""
         self.running = False
         self.world.network.detach(self.address)
         if self._timer is not None:
@@ -85,19 +90,19 @@ class SimNode:
         self._requests.clear()
 
     def starve(self, duration_s: float) -> None:
-        """Let nothing of this node run for a while."""
+        """Pause the node for `duration_s` seconds."""
         self._starved = True
         self.world.kernel.after(duration_s, self._wake)
 
     @property
     def healthy(self) -> bool:
-        """Whether it runs and is not starved now."""
+        """Whether the node is running and not starved."""
         return self.running and not self._starved
 
-    # -- inputs
+    # --- Inputs
 
     def call(self, handler: Callable[..., list[Effect]], *arguments: Any) -> None:
-        """Give the machine an input, now or when it is no longer starved."""
+        """Pass an input to the state machine, or buffer it while the node is starved."""
         if not self.running:
             return
         if self._starved:
@@ -133,7 +138,7 @@ class SimNode:
             self.call(handler, *arguments)
         self._arm_timer()
 
-    # -- effects
+    # --- Effects
 
     def perform(self, effects: list[Effect]) -> None:
         network = self.world.network
@@ -185,7 +190,7 @@ class SimNode:
 
 @dataclass
 class GossipWorld:
-    """N nodes on one network. `observer` hears every notification of every node."""
+    """A set of gossip nodes on one network. `observer` receives every notification from every node."""
 
     kernel: Kernel
     network: Network
@@ -201,7 +206,7 @@ class GossipWorld:
         return node
 
     def start_converged(self, count: int) -> list[SimNode]:
-        """Boot `count` nodes that know each other already."""
+        """Boot `count` nodes as an already converged cluster."""
         nodes = [self.add(f"n{number}") for number in range(count)]
         for node in nodes:
             node.boot(())
@@ -209,12 +214,12 @@ class GossipWorld:
         return nodes
 
     def has_converged(self) -> bool:
-        """Whether all running nodes hold the same table."""
+        """Return whether all running nodes have the same membership table."""
         return len({node.machine.digest for node in self.nodes.values() if node.running}) <= 1
 
 
 def event_of(node: SimNode, effect: object, number_of: Callable[[str], int]) -> Event | None:
-    """Return what is news of others to a node's scheduling machine; None for what it need not know."""
+    """Convert a gossip effect about another node to a scheduler event, or return None if it is irrelevant."""
     if isinstance(effect, StateChanged) and effect.name != node.name:
         return to_gossip_event(effect.name, effect.key, effect.value)
     if not isinstance(effect, MemberChanged) or effect.member.name == node.name:

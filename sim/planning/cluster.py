@@ -1,18 +1,20 @@
-"""A cluster to be simulated, from TOML: any mix of node types, with what each costs.
+"""Read and write cluster files, which describe the node types of a simulated cluster and their prices.
+
+A cluster file is TOML:
 
     [[node]]
-    name = "big"            # nodes are called big-1, big-2, ...
+    name = "big"            # Nodes are named big-1, big-2, ...
     count = 40
-    cpu = 64                # cores, or "250m"
-    memory = "256G"         # powers of 1024
+    cpu = 64                # Cores, or millicores such as "250m".
+    memory = "256G"         # Units are powers of 1024.
     gpus = 4
     model = "A100"
-    price = 3.2             # an hour, in any currency
+    price = 3.2             # Per hour, in any currency.
     labels = {rack = "r1"}
-    names = ["n1", "n2"]    # what the first of them are called instead
+    names = ["n1", "n2"]    # Explicit names for the first nodes.
 
-Owns the format, its bounds, and how the nodes of a live cluster are written in it. `processors` is the same cluster as
-a pool of cores, for batch traces.
+This module also converts the nodes of a live cluster to this format. For batch traces, `Cluster.processors` treats the
+cluster as a pool of cores.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ from sim.text_files import Findings, read_text
 NODES_MAX = 1_000_000
 TYPES_MAX = 1000
 CORES_MAX = 4096
-"""As many as a node may plausibly have."""
+"""The largest plausible number of cores on one node."""
 MIB = 1 << 20
 NAME_HINT = "use up to 63 ASCII letters, digits, '.', '_' or '-', starting with a letter or digit"
 _CPU = re.compile(r"(\d+(?:\.\d+)?)(m?)")
@@ -47,7 +49,7 @@ Kind = tuple[int, int, tuple[tuple[str, str], ...]]
 
 
 class NodeType(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Nodes that are alike, and how many there are."""
+    """A group of identical nodes."""
 
     name: Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$")]
     cpu: int | float | str
@@ -74,7 +76,7 @@ class NodeType(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return int(Fraction(match[1]) * 1024 ** " KMGTP".index(match[2].upper() or " "))
 
     def specs(self, count: int | None = None) -> list[NodeSpec]:
-        """Return `count` such nodes (as many as the file says)."""
+        """Return the specs of `count` nodes of this type. The default is the type's own count."""
         cpu_milli, memory_mib = self.cpu_milli, self.memory_bytes // MIB
         number = self.count if count is None else count
         names = [*self.names[:number], *(f"{self.name}-{index}" for index in range(len(self.names) + 1, number + 1))]
@@ -85,7 +87,7 @@ class NodeType(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Cluster(NamedTuple):
-    """Node types in the order of the file."""
+    """The node types of a simulated cluster, in file order."""
 
     types: tuple[NodeType, ...]
 
@@ -95,16 +97,16 @@ class Cluster(NamedTuple):
 
     @property
     def processors(self) -> int:
-        """All whole cores."""
+        """The total number of whole cores."""
         return sum(each.cpu_milli // 1000 * each.count for each in self.types)
 
     @property
     def price(self) -> float:
-        """What all nodes cost an hour."""
+        """The total price of all nodes per hour."""
         return sum(each.price * each.count for each in self.types)
 
     def scaled(self, share: float) -> Cluster:
-        """Return the same with so many times the nodes of each type."""
+        """Return a cluster in which the count of each node type is multiplied by `share`."""
         return Cluster(tuple(each.with_count(round(each.count * share)) for each in self.types))
 
 
@@ -113,9 +115,10 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def read_cluster(path: str | Path, said: Findings | None = None) -> Cluster:
-    """Read a cluster file, or a copy of a live one (live_snapshot.py); raises BadTrace, naming the field that is wrong.
+    """Read a cluster file or a snapshot of a live cluster (see `live_snapshot.py`).
 
-    `said` gets what is doubtful in it.
+    Warnings about implausible values are recorded in `said`, if it is given. Raises BadTrace with the name of the
+    invalid field.
     """
     text = read_text(path, SNAPSHOT_BYTES_MAX)
     if not text.strip():
@@ -139,7 +142,10 @@ def read_cluster(path: str | Path, said: Findings | None = None) -> Cluster:
 
 
 def to_cluster(live: Live) -> Cluster:
-    """Return the living nodes as types for replays: those alike, labels and all, are one; raises BadValue if none."""
+    """Convert the live nodes of a snapshot to a cluster, grouping nodes with equal capacity and labels into one type.
+
+    Raises BadValue if no node is alive.
+    """
     kinds: dict[tuple[Resources, tuple[tuple[str, str], ...]], list[str]] = {}
     for node in live.nodes:
         if live.states.get(node.node) == "alive" and node.report is not None:
@@ -162,7 +168,7 @@ def to_cluster(live: Live) -> Cluster:
 
 
 def _node_type(entry: dict[str, object], taken: set[str]) -> NodeType:
-    """Return an entry of the file; ValueError, naming it."""
+    """Validate a `[[node]]` table. Raises ValueError with the name of the node type."""
     name = entry.get("name", "?")
     try:
         node = msgspec.convert(entry, NodeType)
@@ -185,7 +191,7 @@ def _describe_error(error: msgspec.ValidationError) -> str:
 
 
 def warn_about_node_sizes(types: Iterable[NodeType], findings: Findings) -> None:
-    """Say which amounts no node has: mostly their unit is missing."""
+    """Warn about implausible CPU and memory amounts, which usually lack a unit."""
     for each in types:
         if each.memory_bytes < MIB:
             findings.assume(
@@ -200,7 +206,7 @@ def warn_about_node_sizes(types: Iterable[NodeType], findings: Findings) -> None
 
 
 def parse_node_type(text: str) -> NodeType:
-    """Read `NAME:cpu=64,memory=256G,price=1.2,gpus=4,model=A100`; raises ValueError, naming what is wrong."""
+    """Parse `NAME:cpu=64,memory=256G,price=1.2,gpus=4,model=A100`. Raises ValueError for invalid text."""
     name, _, rest = text.partition(":")
     fields: dict[str, object] = {"name": name}
     for pair in filter(None, rest.split(",")):
@@ -218,10 +224,10 @@ def parse_node_type(text: str) -> NodeType:
 
 
 def format_snapshot(nodes: Iterable[Mapping[str, Any]]) -> tuple[str, list[str]]:
-    """Return the cluster file of those nodes (of `GET /v1/nodes`) that are alive, as TOML, and the names of the others.
+    """Convert the response of `GET /v1/nodes` to a cluster file.
 
-    A node's CPU and memory are what it lets tasks have, `allocatable`. Raises BadValue if none is alive or if there are
-    more kinds than a cluster file may have.
+    Return the TOML text for the nodes that are alive, and the names of the other nodes. Each node's CPU and memory are
+    its `allocatable` resources. Raises BadValue if no node is alive or there are too many node types.
     """
     counts: Counter[Kind] = Counter()
     firsts: dict[Kind, str] = {}
@@ -248,7 +254,7 @@ def format_snapshot(nodes: Iterable[Mapping[str, Any]]) -> tuple[str, list[str]]
 
 
 def format_types(types: Iterable[NodeType]) -> str:
-    """Return them as a cluster file."""
+    """Format node types as a cluster file."""
     return "\n".join(map(_entry, types))
 
 
@@ -265,5 +271,5 @@ def _entry(kind: NodeType) -> str:
 
 
 def _text(value: str) -> str:
-    """A TOML basic string; JSON's escapes are TOML's too."""
+    """Format a TOML basic string. JSON escape sequences are also valid in TOML."""
     return json.dumps(value, ensure_ascii=False)

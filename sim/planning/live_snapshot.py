@@ -1,7 +1,7 @@
-"""A copy of the live cluster in a file: its nodes, and every home's unfinished jobs, as `fofoca sim snapshot` takes it.
+"""The file format of `fofoca sim snapshot`: the nodes of a live cluster and the unfinished jobs of every home.
 
-Owns the file's format and what makes it whole. Knows what `GET /v1/nodes` and `GET /v1/nodes/NAME/snapshot` answer, not
-how they are asked. The structs of jobs, reports and settings are the scheduler's own.
+This module decodes and validates the responses of `GET /v1/nodes` and `GET /v1/nodes/NAME/snapshot`, but makes no
+requests. Jobs, reports and settings use the scheduler's own structs.
 """
 
 from __future__ import annotations
@@ -20,11 +20,15 @@ from sim.text_files import read_text
 
 FORMAT = 1
 SNAPSHOT_BYTES_MAX = 1 << 30
-"""As large as the file may be."""
+"""The maximum size of a snapshot file."""
 
 
 class Live(msgspec.Struct, frozen=True, kw_only=True):
-    """The cluster at one moment. `states` has every node heard of; `missing` those of which nothing is known."""
+    """A snapshot of a live cluster.
+
+    `states` has the membership state of every known node. `missing` lists the nodes from which no snapshot was
+    obtained.
+    """
 
     fofoca_snapshot: int = FORMAT
     taken_unix_s: float
@@ -33,14 +37,14 @@ class Live(msgspec.Struct, frozen=True, kw_only=True):
     nodes: tuple[NodeSnapshot, ...] = ()
 
     def jobs(self) -> Iterator[tuple[str, JobCopy]]:
-        """Yield every unfinished job with its home."""
+        """Yield (home node, job) for every unfinished job."""
         for node in self.nodes:
             for job in node.jobs:
                 yield node.node, job
 
     @property
     def counts(self) -> Mapping[str, int]:
-        """How much there is of everything, for a line to people."""
+        """The numbers of nodes, jobs, tasks and services, for display."""
         tasks = [task for _, job in self.jobs() for _, task in job.tasks]
         running = sum(task.state is State.RUNNING for task in tasks)
         pending = 0
@@ -62,7 +66,7 @@ _decode_live = msgspec.json.Decoder(Live).decode
 
 
 def decode_page(body: bytes) -> NodeSnapshot:
-    """Read one answer of a node; raises BadValue for one of another version."""
+    """Decode one page of a node's snapshot. Raises BadValue if it comes from an incompatible version."""
     try:
         return _decode_page(body)
     except msgspec.DecodeError as error:
@@ -75,7 +79,7 @@ def merge_pages(pages: list[NodeSnapshot]) -> NodeSnapshot:
 
 
 def write_live(path: str | Path, live: Live) -> None:
-    """Write it as JSON; raises OSError."""
+    """Write a snapshot as JSON. Raises OSError if the file cannot be written."""
     Path(path).write_bytes(encode_live(live))
 
 
@@ -84,12 +88,12 @@ def encode_live(live: Live) -> bytes:
 
 
 def read_live(path: str | Path) -> Live:
-    """Read what `write_live` wrote; raises BadTrace, naming what is wrong."""
+    """Read a snapshot that `write_live` wrote. Raises BadTrace if the file is unreadable or invalid."""
     return parse_live(read_text(path, SNAPSHOT_BYTES_MAX), path)
 
 
 def parse_live(text: str, path: str | Path) -> Live:
-    """Return what the text of that file holds, as `read_live` does."""
+    """Parse and validate the text of a snapshot file. `path` is used only in error messages."""
     try:
         check_json_depth(text)
         live = _decode_live(text)

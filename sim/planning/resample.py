@@ -1,9 +1,9 @@
-"""Other weeks that might have been: a trace's days drawn again, to see how sure a result is.
+"""Resample a trace by days, to estimate how robust a simulation result is.
 
-Block bootstrap (Künsch, Annals of Statistics 17, 1989): the trace is cut into blocks of whole days, blocks are drawn
-with replacement until the length is the same, and what arrives in a block keeps its time of day, its size and its
-owner. Bursts within a day survive, so that a bad day may come twice or never. A trace of less than two weeks is cut
-into fourteen equal blocks instead. The same seed gives the same resample.
+This is a block bootstrap (Künsch, Annals of Statistics 17, 1989). The trace is split into one-day blocks, which are
+drawn with replacement until the original length is reached. Each job keeps its time of day, size and owner. Bursts
+within a day are preserved, so a busy day can occur twice or not at all. A trace shorter than two weeks is split into 14
+equal blocks instead. The same seed always produces the same resample.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ BLOCKS_MIN = 14
 
 
 def resample_jobs(workload: Workload, seed: int) -> Workload:
-    """Return a workload of about as many jobs over the same span."""
+    """Return a resampled workload with the same time span and about the same number of jobs."""
     drawn = Workload(f"{workload.name}, resample {seed}")
     jobs = list(workload)
     for start, end, shift_s in _blocks(workload.submit_s, seed):
@@ -30,7 +30,7 @@ def resample_jobs(workload: Workload, seed: int) -> Workload:
 
 
 def resample_visits(visits: Sequence[Visit], seed: int) -> list[Visit]:
-    """Return visits over the same span; each stays as long as it did."""
+    """Return resampled visits with the same time span. Each visit keeps its duration."""
     times = [visit.arrive_s for visit in visits]
     return [
         visit._replace(arrive_s=visit.arrive_s + shift_s, leave_s=visit.leave_s + shift_s)
@@ -40,7 +40,7 @@ def resample_visits(visits: Sequence[Visit], seed: int) -> list[Visit]:
 
 
 def _blocks(times: Sequence[float], seed: int) -> Iterator[tuple[int, int, float]]:
-    """Yield (from, to, shift) of the drawn blocks, in the order of their new places."""
+    """Yield (start index, end index, time shift) for each drawn block, in the new chronological order."""
     if not times:
         return
     first, span_s = times[0], times[-1] - times[0]

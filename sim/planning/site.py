@@ -1,6 +1,6 @@
-"""A site's own weeks again, by the agents' queue: as they were, and with one change each.
+"""Replay a Slurm site's history through the agents' queue, both unchanged and with one change at a time.
 
-Owns which changes are tried, how each is asked, and the page with the answers.
+This module defines the scenarios, phrases each as a question, and builds the report with the answers.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from sim.results.waits import Groups, describe_change, details_of, waits_table
 from sim.traces.batch_trace import BatchTrace
 
 MORE_TYPES_MAX = 3
-"""So many kinds of nodes are tried with one more, those with the most processors first."""
+"""The number of node types for which adding a node is tried. Types with the most processors come first."""
 DAY_S = 86_400
 TUESDAY = 1
 BASELINE = "as it is"
@@ -36,7 +36,7 @@ Settings = Sequence[tuple[str, AnySetting]]
 
 
 class Scenario(NamedTuple):
-    """What is tried; `question`: as one would ask for it, "" for the site as it is."""
+    """A scenario to simulate. `question` describes it in the report, and is "" for the unchanged site."""
 
     name: str
     question: str
@@ -47,7 +47,7 @@ class Scenario(NamedTuple):
 
 
 def build_scenarios(source: BatchTrace, cluster: Cluster, settings: Settings) -> Iterator[Scenario]:
-    """Yield the site as it is, and what is tried beside."""
+    """Yield the unchanged site, followed by the alternative scenarios."""
     now = Scenario(BASELINE, "", cluster, settings)
     yield now
     largest = sorted(cluster.types, key=lambda each: -each.cpu_milli * each.count)[:MORE_TYPES_MAX]
@@ -63,7 +63,7 @@ def build_scenarios(source: BatchTrace, cluster: Cluster, settings: Settings) ->
 
 
 def _outage_scenario(source: BatchTrace, now: Scenario) -> Iterator[Scenario]:
-    """A third of the nodes is down on the first Tuesday, or where there is none on the second day."""
+    """Yield a scenario in which a third of the nodes is down on the first Tuesday, or else on the second day."""
     begin_s = source.begin_unix_s
     first, last = int(begin_s // DAY_S), int((begin_s + source.workload.submit_s[-1]) // DAY_S)
     days = range(first + 1, last + 1) or range(first, first + 1)
@@ -78,12 +78,12 @@ def _outage_scenario(source: BatchTrace, now: Scenario) -> Iterator[Scenario]:
 
 
 def _weekday(day: int) -> int:
-    """Return the weekday of a day since 1970, Monday being 0."""
+    """Return the weekday (Monday is 0) of a day that is counted from the Unix epoch."""
     return (day + 3) % 7
 
 
 def _user_limit_scenario(source: BatchTrace, now: Scenario) -> Iterator[Scenario]:
-    """No user has more than a quarter of the processors at once, or than the largest job needs."""
+    """Yield a scenario that limits each user to a quarter of the processors, or more if the largest job needs it."""
     largest = max(source.workload.needs)
     limit = max(now.cluster.processors // 4, largest + largest // 4 + 8)
     if limit >= now.cluster.processors:
@@ -98,7 +98,7 @@ def _user_limit_scenario(source: BatchTrace, now: Scenario) -> Iterator[Scenario
 
 
 def _preemption_scenario(now: Scenario) -> Iterator[Scenario]:
-    """Partitions of higher tiers take the place of others; where they do, nobody does."""
+    """If the site has several partition tiers, yield a scenario that toggles preemption."""
     tiers = {value.tier: name.partition("/")[2] for name, value in now.settings if isinstance(value, Partition)}
     if len(tiers) < 2:
         return
@@ -112,7 +112,7 @@ def _preemption_scenario(now: Scenario) -> Iterator[Scenario]:
 
 
 def with_added_nodes(settings: Settings, cluster: Cluster) -> Settings:
-    """Return settings whose partitions, where they name nodes of a kind, also have those of it without a name."""
+    """Return settings in which a partition that lists nodes of a type also includes the added nodes of that type."""
     for kind in cluster.types:
         if added := [each.name for each in kind.specs()[len(kind.names) :]]:
             settings = [(name, _with_nodes(each, kind, added)) for name, each in settings]
@@ -132,7 +132,10 @@ def _with_nodes(setting: AnySetting, kind: NodeType, added: Sequence[str]) -> An
 
 
 def hosts_of(cluster: Cluster | None, source: BatchTrace) -> list[Host]:
-    """Return the nodes, with memory if the trace has that of its jobs; without a cluster one for each processor."""
+    """Return the cluster's hosts, or one host per processor if there is no cluster.
+
+    Hosts have memory only if the trace records the memory of its jobs.
+    """
     if cluster is None:
         return [Host(f"n{number}", 1) for number in range(1, source.processors + 1)]
     return [
@@ -161,7 +164,10 @@ def replay_site(source: BatchTrace, change: Scenario, watch: Watch | None = None
 
 
 def replay_all(source: BatchTrace, changes: Sequence[Scenario]) -> Iterator[Schedule]:
-    """Yield how it goes with each change, on all cores. The last one takes longest, and so begins."""
+    """Replay all scenarios in parallel and yield their schedules.
+
+    The last scenario is the slowest, so it starts first.
+    """
 
     def play(run: Parameters) -> dict[str, Schedule]:
         return {"schedule": replay_site(source, changes[run["change"]])}
@@ -171,7 +177,7 @@ def replay_all(source: BatchTrace, changes: Sequence[Scenario]) -> Iterator[Sche
 
 
 def answers_of(changes: Sequence[Scenario], columns: Mapping[str, Groups]) -> list[tuple[str, str]]:
-    """Return what was asked, and what came out."""
+    """Return a (question, answer) pair for each alternative scenario."""
     return [
         (each.question, describe_change(columns[BASELINE], columns[each.name])) for each in changes if each.question
     ]
@@ -181,7 +187,7 @@ def site_report(
     name: str, source: BatchTrace, changes: Sequence[Scenario], schedules: Sequence[Schedule],
     columns: Mapping[str, Groups], notes: Sequence[str],
 ) -> str:  # fmt: skip
-    """Return the page: questions with their answers, then the waits, then how it went as it is."""
+    """Return an HTML report with the questions and answers, the wait times, and details of the unchanged site."""
     waits = [waits_table(columns, columns[BASELINE])]
     return batch_report(
         schedules, name or source.workload.name, notes, waits, source.begin_unix_s, answers_of(changes, columns)

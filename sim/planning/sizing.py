@@ -1,13 +1,13 @@
-"""How few nodes are enough? Bisection over the number of nodes, judged on the trace and on resamples of it.
+"""Find the smallest cluster that meets a set of targets, by bisection over the number of nodes.
 
-Owns the search. A size is good when the targets are met in at least `confidence` of the inputs: the trace itself and
-its resamples (resample.py). More nodes are taken to be no worse, which EASY does not promise (Graham's anomalies,
-1969): so the search ends at a size that is good where the next smaller one is not, says what it tried, and looks at
-some larger ones.
+A size is sufficient if the targets are met in at least the fraction `confidence` of the inputs, which are the trace and
+its resamples (`resample.py`). Bisection assumes that more nodes are never worse, but EASY backfilling does not
+guarantee this (Graham's anomalies, 1969). The search therefore stops at a sufficient size whose predecessor is
+insufficient, reports all trials, and also checks a few larger sizes.
 
-With several node types and prices it looks for the cheapest mix: the cheapest fleet of one type first, then fleets in
-which part of it gives way to another type, each filled up to the fewest that are enough. That is a heuristic: it finds
-what two types do better together, and promises no optimum.
+With several priced node types, the search looks for the cheapest mix. It finds the cheapest fleet of a single type,
+replaces parts of it with each other type, and adds as few nodes of that type as suffice. This heuristic finds
+combinations of two types, but the result is not guaranteed to be optimal.
 """
 
 from __future__ import annotations
@@ -22,16 +22,19 @@ from sim.planning.targets import Target
 NODES_MAX = 1_000_000
 SHARES_TRIED = (0.25, 0.5, 0.75)
 LARGER = (0.0, 0.05, 0.1)
-"""By so much more (a node at least) than is enough it is looked whether that is enough, too."""
+"""The relative increases (at least one node) at which a sufficient size is checked again."""
 
 Figures = Mapping[str, float]
 Fleet = tuple[int, ...]
 Judge = Callable[[Fleet], Sequence[Figures] | None]
-"""What every input's replay was like with so many nodes of each type; None: the fleet can't take the largest task."""
+"""Returns the metrics of every input for the given node counts, or None if the largest task does not fit."""
 
 
 class Trial(NamedTuple):
-    """One size that was tried: `share` of the inputs met the targets; the figures are the trace's own."""
+    """One evaluated cluster size.
+
+    `share` is the fraction of inputs that met the targets. `figures` holds the metrics of the original trace.
+    """
 
     counts: Fleet
     share: float
@@ -39,7 +42,11 @@ class Trial(NamedTuple):
 
 
 class Sizing(NamedTuple):
-    """The answer, its price an hour, all trials in their order, and those of more nodes that were not enough."""
+    """The result of a sizing search.
+
+    `price` is the hourly price of `best`. `trials` lists all trials in order, and `missed` lists larger sizes that
+    failed the targets.
+    """
 
     best: Trial
     price: float
@@ -51,9 +58,9 @@ def size(
     judge: Judge, types: Sequence[NodeType], targets: Sequence[Target], confidence: float, start: int,
     tell: Callable[[Trial], object] = lambda trial: None,
 ) -> Sizing:  # fmt: skip
-    """Return the fewest (cheapest) nodes that meet the targets; `start` is where the search begins.
+    """Find the fewest or cheapest nodes that meet the targets, starting the search at `start` nodes.
 
-    `tell` hears of every trial as it ends. Raises BadValue when no size meets the targets.
+    `tell` is called with each completed trial. Raises BadValue if no size meets the targets.
     """
     if not 0 < confidence <= 1:
         raise BadValue("confidence", confidence, "The value must be greater than 0 and at most 1.")
@@ -72,7 +79,7 @@ def size(
 
 
 def _larger(best: Fleet) -> list[Fleet]:
-    """Return fleets with some nodes more of the type that has most."""
+    """Return slightly larger fleets, with more nodes of the most numerous type."""
     main = max(range(len(best)), key=best.__getitem__)
     counts = dict.fromkeys(best[main] + max(1, round(best[main] * share)) for share in LARGER)
     return [(*best[:main], count, *best[main + 1 :]) for count in counts]
@@ -114,7 +121,7 @@ class _Search:
         return self.trial(fleet).share >= self._confidence
 
     def find_smallest(self, type_index: int, start: int, base_fleet: Fleet | None = None) -> Fleet | None:
-        """Return the fewest nodes of one type that are enough (beside others), None if none are."""
+        """Return `base_fleet` plus the fewest nodes of one type that meet the targets, or None if no count does."""
         base = base_fleet or (0,) * len(self._types)
 
         def fleet(count: int) -> Fleet:
@@ -134,7 +141,7 @@ class _Search:
         return fleet(high)
 
     def mix(self, best: Fleet) -> Fleet:
-        """Let part of the best single type give way to each other type; keep what is cheaper."""
+        """Replace parts of the best single-type fleet with each other type, and return the cheapest result."""
         main = max(range(len(best)), key=best.__getitem__)
         for other in range(len(best)):
             for share in SHARES_TRIED if other != main else ():

@@ -1,8 +1,7 @@
-"""A grid of replays on all cores, kept line by line, so that an interrupted sweep goes on where it stopped.
+"""Run a grid of replays in parallel, and store each result so that an interrupted sweep can resume.
 
-Owns the grid, the pool of processes and the file: one JSON object a line, the parameters under `run`, the figures under
-`figures`. A run whose parameters are in the file already is not run again; a line cut short by a crash is passed over
-and its run repeated.
+The result file has one JSON object per line, with the parameters under `run` and the metrics under `figures`. Runs that
+are already in the file are skipped. A line that was truncated by a crash is discarded, and its run is repeated.
 """
 
 from __future__ import annotations
@@ -28,7 +27,10 @@ _work: Work | None = None
 
 
 def grid(axes: Mapping[str, Sequence[Any]]) -> list[Parameters]:
-    """Return every combination of the axes' values, the last axis fastest; raises BadValue above RUNS_MAX."""
+    """Return every combination of the axes' values. The last axis varies fastest.
+
+    Raises BadValue if the grid is empty or has more than `RUNS_MAX` runs.
+    """
     count = 1
     for values in axes.values():
         count *= len(values)
@@ -38,9 +40,9 @@ def grid(axes: Mapping[str, Sequence[Any]]) -> list[Parameters]:
 
 
 def read_results(path: str | Path) -> dict[str, Mapping[str, Any]]:
-    """Return what a sweep's file has: figures by their run's key; nothing for a file that is not there.
+    """Return the metrics in a result file, by run key. A missing file has no results.
 
-    Raises BadTrace for a file that is no sweep's, so that nothing of somebody's is written over.
+    Raises BadTrace if the file is not a result file, to avoid overwriting unrelated data.
     """
     results: dict[str, Mapping[str, Any]] = {}
     try:
@@ -62,19 +64,22 @@ def read_results(path: str | Path) -> dict[str, Mapping[str, Any]]:
 
 
 def truncate_partial_line(path: str | Path) -> None:
-    """Take off a last line that a crash left without its end; call it after `read_results`."""
+    """Remove a last line that a crash left incomplete. Call this after `read_results` has validated the file."""
     file = Path(path)
     if file.exists() and (content := file.read_bytes()) and not content.endswith(b"\n"):
         os.truncate(file, content.rfind(b"\n") + 1)
 
 
 def key(run: Parameters) -> str:
-    """Return a run's parameters as one text, the same for the same run."""
+    """Return a canonical string for a run's parameters."""
     return json.dumps(run, sort_keys=True, separators=(",", ":"))
 
 
 def sweep(runs: Iterable[Parameters], work: Work, processes: int = 0) -> Iterator[tuple[Parameters, Mapping[str, Any]]]:
-    """Yield (parameters, figures) as runs end. Closing the iterator ends the processes."""
+    """Run `work` for each parameter set in parallel, and yield (parameters, metrics) as runs finish.
+
+    Closing the iterator terminates the worker processes.
+    """
     global _work
     _work = work
     todo = list(runs)
@@ -88,7 +93,9 @@ def sweep(runs: Iterable[Parameters], work: Work, processes: int = 0) -> Iterato
 
 
 def _init_worker_signals() -> None:
-    """Ctrl-C is for the one who reads the results; SIGTERM, which ends a pool's processes, for nobody else to catch."""
+    """Ignore SIGINT, which the parent handles, and restore the default SIGTERM handler so that the pool can terminate
+    its workers.
+    """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
@@ -99,6 +106,6 @@ def _run(run: Parameters) -> tuple[Parameters, Mapping[str, Any]]:
 
 
 def write_result(out: IO[str], run: Parameters, figures: Mapping[str, Any]) -> None:
-    """Append one result, at once on disk's side of the process."""
+    """Append one result and flush it to the operating system."""
     out.write(json.dumps({"run": run, "figures": figures}, separators=(",", ":")) + "\n")
     out.flush()

@@ -1,7 +1,7 @@
-"""What a planner wants of a cluster, as text: `p95_wait<10m`, `utilisation>60%`, `refused<0.1%`.
+"""Parse sizing targets such as `p95_wait<10m`, `utilisation>60%` and `refused<0.1%`.
 
-Owns the little language: a figure's name (its unit `_s` may be left out), one of < <= > >=, a number with a unit of
-time or a percent sign. Which figures there are depends on the replay.
+A target is a metric name, one of the operators < <= > >=, and a number with an optional time unit or percent sign. The
+`_s` suffix of a metric name can be omitted. The available metrics depend on the kind of replay.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Target(NamedTuple):
 
 
 def parse_target(text: str, figures: Collection[str]) -> Target:
-    """Read one target on one of these figures; raises BadValue."""
+    """Parse a target for one of the metrics in `figures`. Raises BadValue for invalid text."""
     match = _TARGET.fullmatch(text)
     if match is None:
         raise BadValue("target", repr(text), EXPECTED)

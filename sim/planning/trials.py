@@ -1,6 +1,6 @@
-"""One replay as a planner sees it: parameters in, figures by name out, the same for batch jobs and for tasks on nodes.
+"""Run single replays for sizing searches and sweeps.
 
-Owns how a search or a sweep turns a trace into runs. Nothing here decides anything.
+Batch traces and task traces have the same interface here: a replay takes parameters and returns metrics by name.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ NODE_FIGURES = (
 
 
 class BatchInputs:
-    """A batch trace and its resamples; number 0 is the trace. `settings`: what the agents' own queue goes by."""
+    """A batch trace (input 0) and its resamples. `settings` configures the agents' queue."""
 
     def __init__(self, source: BatchTrace, settings: Settings = ()) -> None:
         self.workload = source.workload
@@ -39,12 +39,12 @@ class BatchInputs:
 
     @property
     def largest(self) -> int:
-        """Processors of the largest job."""
+        """The processor count of the largest job."""
         return max(self.workload.needs)
 
     @property
     def mean_load(self) -> float:
-        """Processors that would be busy on the mean, were there enough."""
+        """The mean number of busy processors in a cluster of unlimited size."""
         times = self.workload.submit_s
         area = sum(map(float.__mul__, map(float, self.workload.run_s), map(float, self.workload.needs)))
         return area / ((times[-1] - times[0]) or 1.0)
@@ -55,14 +55,17 @@ class BatchInputs:
         return self._inputs[number]
 
     def run(self, number: int, machine: int | Cluster, policy: str, clairvoyant: bool = False) -> dict[str, float]:
-        """Return an input's figures on so many processors, or on nodes. Jobs that are refused are unfinished ones."""
+        """Replay an input on a processor pool or a cluster, and return its metrics.
+
+        Rejected jobs count as unfinished.
+        """
         processors = machine if isinstance(machine, int) else machine.processors
         queue = self.queue(number, machine) if policy == AGENTS else None
         summary = summarise(replay_jobs(self.get(number), processors, policy, clairvoyant, planner=queue))
         return {name: getattr(summary, name) for name in BATCH_FIGURES}
 
     def queue(self, number: int, machine: int | Cluster) -> AgentsQueue:
-        """Return the agents' own queue for an input."""
+        """Create the agents' queue for an input."""
         source = self._source._replace(workload=self.get(number))
         rules = Rules(details_of(source), self._settings, begin_unix_s=source.begin_unix_s)
         if isinstance(machine, int):
@@ -72,7 +75,7 @@ class BatchInputs:
 
 
 class NodeInputs:
-    """Tasks that come and go, and their resamples; number 0 is the trace."""
+    """A trace of tasks with arrival and departure times (input 0) and its resamples."""
 
     def __init__(self, visits: Sequence[Visit]) -> None:
         self.visits = visits
@@ -91,7 +94,10 @@ class NodeInputs:
         ratios: Ratios = NO_OVERCOMMIT,
         usage: Usage | None = None,
     ) -> Mapping[str, float]:
-        """Return an input's figures on these nodes; with a ratio or a use, those of overcommit too."""
+        """Replay an input on the given nodes and return its metrics.
+
+        With `ratios` or `usage`, include overcommit metrics.
+        """
         if ratios == NO_OVERCOMMIT and usage is None:
             return node_figures(visit(specs, self.get(number), policy))
         result = overcommit(specs, self.get(number), policy, ratios, usage)
@@ -112,7 +118,7 @@ class NodeInputs:
 
 
 def node_figures(outcome: Outcome) -> dict[str, float]:
-    """Return an outcome's figures by name; shares from 0 to 1."""
+    """Return an outcome's metrics by name. Fractions range from 0 to 1."""
     return {
         "pods": outcome.pods,
         "refused": outcome.refused / outcome.pods if outcome.pods else 0.0,

@@ -1,11 +1,14 @@
-"""What would change? A copy of the live cluster goes on in virtual time, as it is and as it would be.
+"""Forecast the effect of changes by running a snapshot of a live cluster in virtual time, with and without them.
 
-Every node has a whole agent's machine (`sim.agents.machines`) that is started, like after a stop of all agents, from
-the ledger's rows: what is rebuilt of a snapshot. So nothing here decides: order, places, refusals and moves are those
-of the agents' own code. Owns the rebuilding, the changes and the comparison.
+The snapshot is converted to ledger rows. Each node runs a complete scheduler state machine (`sim.agents.machines`) that
+is restored from those rows, as after a restart of all agents. Ranking, placement, rejections and rescheduling are
+therefore decided by the agents' real code.
 
-Assumed: batch tasks run as long as their time limits, or, without one, as long as the agents plan them; services run
-for ever. A node that is removed is gone with what ran on it; the jobs whose home it is live on, as if it were there.
+The forecast makes these assumptions:
+
+- Batch tasks run until their time limits. Tasks without a limit run for the duration that the agents plan with.
+- Services run forever.
+- A removed node loses its running tasks, but it continues to act as the home of its jobs.
 """
 
 from __future__ import annotations
@@ -57,7 +60,10 @@ class Addition(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Changes:
-    """What is tried. `drain` maps nodes to the deadline of their batch tasks (None: they may end)."""
+    """The changes to simulate.
+
+    `drain` maps each node to the deadline for its batch tasks, or to None to let them finish.
+    """
 
     drain: Mapping[str, float | None] = field(default_factory=dict)
     remove: Sequence[str] = ()
@@ -69,7 +75,11 @@ class Changes:
 
 
 class Wait(NamedTuple):
-    """A job with tasks that wait: in how many seconds the first and the last of them start, None for not so soon."""
+    """The forecast for a job with pending tasks.
+
+    `first_s` and `last_s` are the seconds until the first and last of those tasks start, or None if that is beyond the
+    forecast.
+    """
 
     job: int
     name: str
@@ -82,7 +92,11 @@ class Wait(NamedTuple):
 
 
 class Moved(NamedTuple):
-    """A task that ran and had to go: where it starts anew, or why it does not ("": not within the horizon)."""
+    """A running task that is displaced from node `was`.
+
+    `now` is its new node, or "" if it does not restart within the horizon. `lost` is true if the task fails instead of
+    restarting.
+    """
 
     task: str
     name: str
@@ -94,7 +108,9 @@ class Moved(NamedTuple):
 
 
 class Load(NamedTuple):
-    """A node once things have settled, and on the mean until the horizon: shares of what it lets tasks have."""
+    """The committed fractions of a node's allocatable resources, after the changes have settled and averaged over the
+    forecast.
+    """
 
     node: str
     cpu: float
@@ -105,9 +121,9 @@ class Load(NamedTuple):
 
 
 class Future(NamedTuple):
-    """How the cluster goes on for `until_s`, the span over which means are taken.
+    """The forecast for a cluster over `until_s` seconds, which is also the period of all averages.
 
-    Where that is the horizon, what has not started may still start later.
+    If `until_s` is the horizon, tasks that have not started may still start later.
     """
 
     waits: list[Wait]
@@ -120,14 +136,18 @@ class Future(NamedTuple):
 
 
 class Comparison(NamedTuple):
-    """As it is, and as it would be, over the same span."""
+    """The forecasts without (`now`) and with (`then`) the changes, over the same period."""
 
     now: Future
     then: Future
 
 
 def what_if(live: Live, changes: Changes, horizon_s: float = HORIZON_S, watch: Watch | None = None) -> Comparison:
-    """Return both futures; raises BadValue for what can't be tried. `watch(virtual time, horizon)` ends it by False."""
+    """Forecast the cluster with and without `changes`.
+
+    `watch(virtual time, horizon)` is called periodically, and the forecast stops if it returns False. Raises BadValue
+    for invalid changes.
+    """
     check_changes(live, changes)
     if not 60 <= horizon_s <= 366 * 86_400:
         raise BadValue("horizon", horizon_s, "Use a number of seconds between one minute and one year.")
@@ -140,7 +160,7 @@ def what_if(live: Live, changes: Changes, horizon_s: float = HORIZON_S, watch: W
 
 
 def list_assumptions(live: Live, changes: Changes) -> Iterator[str]:
-    """Yield what a copy leaves open, and how that is taken."""
+    """Yield the assumptions that the forecast makes, for display."""
     specs = [job.record.spec for _, job in live.jobs()] + list(changes.jobs)
     batch = [spec for spec in specs if spec.kind is not JobKind.SERVICE]
     unlimited = sum(spec.time_limit_s is None for spec in batch)
@@ -158,7 +178,7 @@ def list_assumptions(live: Live, changes: Changes) -> Iterator[str]:
 
 
 def check_changes(live: Live, changes: Changes) -> None:
-    """Raise BadValue for a change that makes no sense on this cluster."""
+    """Raise BadValue if a change cannot be applied to this cluster."""
     known = [node.node for node in live.nodes]
     if not known:
         raise BadValue("snapshot", "a cluster without nodes", "The snapshot must contain at least one reachable node.")
@@ -199,7 +219,7 @@ class _Forecast(Machines):
         self._remaining = self._rebuild()
         self._loads = {host.name: _LoadMeter(host) for host in hosts}
 
-    # --- the hosts, as the snapshot has them and as the changes want them
+    # --- Building hosts from the snapshot and the changes
 
     def _host(self, node: NodeSnapshot) -> Host:
         report = node.report
@@ -256,10 +276,10 @@ class _Forecast(Machines):
     def _numbers(self) -> set[int]:
         return {node.report.number for node in self._live.nodes if node.report is not None}
 
-    # --- what runs and what waits, as rows of the ledger
+    # --- Rebuilding the ledgers
 
     def _rebuild(self) -> dict[AllocationId, float]:
-        """Write the homes' and nodes' rows; return how much longer each container runs."""
+        """Write the ledger rows of all homes and nodes, and return the remaining run time of each container."""
         ends = {held.id: held.ends_in_s for node in self._live.nodes for held in node.held}
         remaining: dict[AllocationId, float] = {}
         for home, job in self._jobs.values():
@@ -291,23 +311,26 @@ class _Forecast(Machines):
     def _task(self, task: TaskRecord) -> TaskRecord:
         if self._is_running(task) or phase_of(task) not in LIVE:
             return msgspec.structs.replace(task, boot_epoch=1, leaving="")
-        # Asked for and not yet answered, or on a node of which nothing is known.
+        # The task's admission is unconfirmed, or its node is missing from the snapshot.
         return msgspec.structs.replace(task, state=State.PENDING, node="", admitted=False, leaving="")
 
     def _add_allocation(
         self, home: str, owner: str, id_: AllocationId, spec: JobSpec, node: str, left_s: float, nodes: tuple[str, ...]
     ) -> None:
-        """It runs there; its time limit is what is left of it, so that plans are made of that."""
+        """Record a running allocation on its node.
+
+        Its time limit is set to the remaining time, so that plans use that time.
+        """
         host = self.hosts[node]
         limit_s = None if left_s == inf else left_s
         allocation = Allocation(id_, home, owner, msgspec.structs.replace(spec, time_limit_s=limit_s), nodes)
         host.disk[ALLOCATIONS][str(id_)] = _encode(AllocationRecord(allocation))
         host.running[id_] = None
 
-    # --- the run
+    # --- Running the forecast
 
     def run(self, watch: Watch | None) -> bool:
-        """Let it go on until nothing waits any more, or until the horizon; return whether the watcher let it."""
+        """Run until no task is pending or the horizon is reached. Return False if `watch` stopped the run."""
         self.start_all()
         for id_, left_s in self._remaining.items():
             if left_s < inf:
@@ -327,7 +350,10 @@ class _Forecast(Machines):
         return True
 
     def _notify_removed_nodes(self) -> None:
-        """Nodes ask a home that came back about its tasks at once; a home asks its own node later: say it now."""
+        """Notify each removed node that its own tasks on itself are gone.
+
+        Other nodes exchange task states with a restarted home immediately, but a home checks its own node only later.
+        """
         for name in self._changes.remove:
             ran = (key for key, node in self._ran.items() if node == name and self._jobs[key[0]][0] == name)
             ids = tuple(AllocationId(*key, self._attempts[key]) for key in ran)
@@ -356,7 +382,7 @@ class _Forecast(Machines):
             self._new.append((response, event.spec))
 
     def _is_settled(self) -> bool:
-        """Whether nothing waits, or nothing will ever come free for what waits."""
+        """Return whether no task is pending, or no running task will ever release resources."""
         waits = any(host.agent is not None and any(_waits(host)) for host in self.hosts.values())
         if not waits:
             return True
@@ -374,7 +400,7 @@ class _Forecast(Machines):
         known = self._jobs.get(id_.job)
         return known[1].record.spec if known is not None else dict(self._new)[id_.job]
 
-    # --- containers
+    # --- Containers
 
     def on_task_started(self, host: Host, id_: AllocationId, spec: JobSpec) -> float:
         self._placed.setdefault((id_.job, id_.index), []).append((self.kernel.now, host.name))
@@ -388,12 +414,12 @@ class _Forecast(Machines):
             self._ended.add((id_.job, id_.index))
 
     def start(self, host: Host) -> None:
-        """Start a host's agent; what runs there counts from now on."""
+        """Start a host's agent, and add its running containers to the host's load."""
         super().start(host)
         for id_ in host.running:
             self._loads[host.name].add(self.kernel.now, self._placed_spec(id_).request, 1)
 
-    # --- what came of it
+    # --- Results
 
     def future(self, complete: bool) -> Future:
         known = sorted((job.record for _, job in self._jobs.values()), key=lambda each: each.submitted_unix_s)
@@ -437,7 +463,7 @@ class _Forecast(Machines):
 
 
 class _LoadMeter:
-    """What is committed on a node, over time."""
+    """Integrates the committed resources of a node over time."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -451,7 +477,7 @@ class _LoadMeter:
         self._tasks += sign
 
     def settle(self, now_s: float) -> None:
-        """This is how it is once the changes have been carried out."""
+        """Record the current load as the state after the changes have taken effect."""
         self._advance_to(now_s)
         self._settled = self._held, self._tasks
 

@@ -1,9 +1,12 @@
-"""The agents' own queue as one more planner: partitions, accounts, shares, limits, licences and reservations decide.
+"""Adapt the agents' real queue to the `Planner` interface, including partitions, accounts, fair share, limits, licences
+and reservations.
 
-These are the parts of a queue leader (`scheduler.queue`), with a view that is never late: what it orders runs at once,
-and its claim on the node is the task until that ends. So order, places, backfilling and preemption are those of a
-cluster, without the homes, messages and gossip between (`sim.agents` has these, too, and takes a hundred times as
-long). Who loses a node or is preempted waits again at the old place, and starts anew.
+The planner is built from the components of a queue leader (`scheduler.queue`), but its view of the cluster is never
+stale. A placement takes effect immediately, and its claim on the node represents the task until the job finishes.
+Ranking, placement, backfilling and preemption therefore match a real cluster. Home nodes, messages and gossip are not
+simulated. `sim.agents` includes them and takes about 100 times as long.
+
+A job that loses a node or is preempted returns to its original position in the queue and restarts from the beginning.
 """
 
 from __future__ import annotations
@@ -45,7 +48,7 @@ from sim.replay.processor_pool import PoolOrders, PoolPlan, PoolReleases
 from sim.replay.workload import Details, Workload
 
 USAGE_REPORT_INTERVAL_S = 300.0
-"""How often it is told who used how much: within this time, no share of a week changes notably."""
+"""The interval between fair-share usage updates. A share that is computed over a week barely changes in this time."""
 HOME = "home"
 PLANNER = "planner"
 TOO_LARGE = "request exceeds the capacity of the nodes"
@@ -53,24 +56,28 @@ NO_JOBS: tuple[int, ...] = ()
 
 
 class Rules(NamedTuple):
-    """What decides beside size and order. `begin_unix_s`: when the trace begins; `outages`: of the nodes, by their
-    places."""
+    """The scheduling inputs other than job size and arrival order."""
 
     details: Callable[[int], Details]
+    """Returns the owner, account and other details of a job, given its index in the workload."""
     settings: Sequence[tuple[str, AnySetting]] = ()
     queue_policy: str = "easy"
     begin_unix_s: float = 0.0
+    """The time at which the trace begins."""
     outages: Sequence[Outage] = ()
+    """Node outages. Nodes are identified by their index in the host list."""
 
 
 class _ResolvedJob(NamedTuple):
-    """What jobs that are alike come to. `draws`: what one takes of quotas; `cores`: what it keeps from others."""
+    """The scheduling properties that identical jobs share, after the cluster's settings have been applied."""
 
     spec: JobSpec
     owner: str
     account: str
     draws: Draws
+    """The amounts that one job draws from quotas."""
     cores: int
+    """The number of cores that one job occupies."""
     nodes: int
     tier: int
     constraints: tuple[Constraint, ...]
@@ -78,8 +85,11 @@ class _ResolvedJob(NamedTuple):
 
 
 class AgentsQueue:
-    """A planner (`sim.replay.backfill.Planner`). `preempted`: how often each job had to leave; `failures`: how many
-    nodes failed. As a `pool` its one host is a machine of equal processors."""
+    """A `sim.replay.backfill.Planner` that uses the agents' queue.
+
+    `preempted` counts the preemptions of each job, and `failures` counts node failures. With `pool`, the single host is
+    treated as a pool of identical processors.
+    """
 
     def __init__(self, hosts: Sequence[Host], rules: Rules, *, pool: bool = False) -> None:
         self.wake_s = inf
@@ -109,7 +119,7 @@ class AgentsQueue:
         self._build(Shared(self._config, self._view, Timers(), 1, 1, self._policy), pool=pool)
 
     def _build(self, shared: Shared, *, pool: bool) -> None:
-        """Put the queue leader's parts together."""
+        """Assemble the components of a queue leader."""
         if pool:
             orders = PoolOrders(shared)
             plan: BackfillPlan = PoolPlan(self._view, PoolReleases(self._view, orders.releases))
@@ -125,22 +135,22 @@ class AgentsQueue:
 
     @property
     def name(self) -> str:
-        """Return what schedules are called: the policy, and who had to start anew."""
+        """The label for the resulting schedule: the policy name and the number of failures and preemptions."""
         notes = [f"{self.failures} failure{'s'[: self.failures != 1]}"] if self._rules.outages else []
         if times := self.preempted.total():
             notes.append(f"{times} preempted")
         return ", ".join(["fofoca", *notes])
 
     def waiting_jobs(self) -> Iterable[int]:
-        """Return the jobs that wait."""
+        """Return the jobs that are still waiting."""
         return self._waiting
 
     def refusals(self, work: Workload) -> Counter[str]:
-        """Return how many of these jobs would not be let in, by reason, without playing them."""
+        """Count the jobs that would be rejected at submission, by reason, without running the replay."""
         jobs = zip(work.needs, work.estimate_s, map(self._rules.details, range(len(work))), strict=True)
         return Counter(reason for each in jobs if isinstance(reason := self._resolve_cached(0.0, *each), str))
 
-    # --- events
+    # --- Planner events
 
     def submitted(self, now_s: float, job: int, need: int, estimate_s: float) -> Sequence[int]:
         if not self._jobs:
@@ -158,16 +168,16 @@ class AgentsQueue:
         return self._schedule(now_s)
 
     def ended(self, now_s: float, job: int) -> Sequence[int]:
-        if job in self._interrupted:  # that run had ended before
+        if job in self._interrupted:  # This run was already interrupted.
             self._interrupted -= Counter((job,))
             return NO_JOBS
-        self._report_usage(now_s)  # homes tell later what has just ended
+        self._report_usage(now_s)  # Homes report finished jobs after a delay.
         self._release(now_s, job)
         del self._jobs[job]
         return self._schedule(now_s)
 
     def woken(self, now_s: float) -> Sequence[int]:
-        """A node fails or is back, a reservation begins or ends, or a job has run for long enough to be preempted."""
+        """Handle a timer: a node fails or recovers, a reservation starts or ends, or a job becomes preemptible."""
         while self._changes and self._changes[-1].time_s <= now_s:
             self._apply_outage_change(now_s)
         while self._lost and self._lost[0][0] <= now_s:
@@ -178,10 +188,10 @@ class AgentsQueue:
                 self._enqueue(now_s, job)
         return self._schedule(now_s)
 
-    # --- jobs
+    # --- Jobs
 
     def _resolve_cached(self, now_s: float, need: int, estimate_s: float, details: Details) -> _ResolvedJob | str:
-        """Return what a job comes to here, or why it is refused."""
+        """Return a job's cached scheduling properties, or the reason why the job is rejected."""
         key = need, estimate_s, details
         known = self._resolved.get(key)
         if known is None:
@@ -208,7 +218,7 @@ class AgentsQueue:
         )
 
     def _enqueue(self, now_s: float, job: int, order_seen: int = 0) -> None:
-        """Have a job wait in the queue, unless something keeps it from starting at all."""
+        """Add a job to the waitlist, unless the cluster's settings prevent it from starting."""
         resolved, since_s = self._jobs[job]
         if not resolved.is_open:
             return
@@ -236,7 +246,7 @@ class AgentsQueue:
         self._waitlist.enter(now_s, HOME, pending, 1)
 
     def _place_now(self, now_s: float, job: int, resolved: _ResolvedJob) -> bool:
-        """While nobody waits, homes place by themselves (`scheduler.home.fast_path`)."""
+        """Try to start a job immediately, as a home does while the queue is empty (`scheduler.home.fast_path`)."""
         if self._has_reservations or resolved.draws or not resolved.is_open:
             return False
         request, nodes = resolved.spec.request, resolved.nodes
@@ -248,7 +258,7 @@ class AgentsQueue:
         return True
 
     def _schedule(self, now_s: float) -> list[int]:
-        """Make passes until nothing more can start."""
+        """Run scheduling passes until no more jobs can start, and return the started jobs."""
         started: list[int] = []
         self._preemption.next_s = inf
         if self._waiting:
@@ -259,14 +269,14 @@ class AgentsQueue:
         return started
 
     def _pass_once(self, fx: Effects, started: list[int]) -> bool:
-        """Make a pass, and do what it says; return whether another one may start more."""
+        """Run one scheduling pass and apply its decisions. Return whether another pass could start more jobs."""
         more = self._pass.run(fx)
         for number, id_, nodes in self._orders.take():
             job = _job_of(id_)
             if self._has_reservations and any(
                 self._policy.refusal(self._jobs[job][0].spec, node, fx.now) for node in nodes
             ):
-                self._orders.expire(number)  # it would now run into a reservation, as it did not when it came
+                self._orders.expire(number)  # The job would now overlap a reservation.
                 self._enqueue(fx.now, job, order_seen=number)
                 more = True
                 continue
@@ -295,15 +305,15 @@ class AgentsQueue:
         self._charges.add(now_s, (resolved.account, resolved.owner), resolved.cores * (now_s - run.since_s))
 
     def _stop(self, now_s: float, job: int) -> None:
-        """A job has lost its room: it is to wait at its old place, and the end that it was to have does not count."""
+        """Interrupt a running job and mark it as waiting. The end event that was scheduled for this run is ignored."""
         self._release(now_s, job)
         self._interrupted[job] += 1
         self._waiting[job] = None
 
-    # --- what it goes by
+    # --- Usage, quotas and timers
 
     def _report_usage(self, now_s: float) -> None:
-        """Tell what was used, and rank anew the jobs of those whose share changed."""
+        """Report usage to the fair-share tracker, and rerank the jobs of owners whose share has changed."""
         shares = self._waitlist.shares
         if (
             self._waiting
@@ -322,7 +332,7 @@ class AgentsQueue:
             self._waitlist.quotas.on_quota_usage(HOME, QuotaUsage(name, 1, self._versions, used))
 
     def _set_wake(self) -> None:
-        """While nothing waits or runs, nothing that could happen matters before the next job comes."""
+        """Set the next wake-up time. While no job is waiting or running, nothing matters until the next submission."""
         if not self._jobs:
             self.wake_s = inf
             return
@@ -337,12 +347,12 @@ class AgentsQueue:
             self._reservation_change_s = self._next_reservation_change_s(now_s)
 
     def _next_reservation_change_s(self, now_s: float) -> float:
-        """Return when the next reservation begins or ends."""
+        """Return the next time at which a reservation starts or ends."""
         _, turn_s = self._policy.reservations(now_s) if self._has_reservations else ({}, inf)
         return turn_s if turn_s > now_s else inf
 
     def _apply_outage_change(self, now_s: float) -> None:
-        """An outage begins or ends; outages of a node may overlap."""
+        """Apply the next start or end of an outage. Outages of the same node can overlap."""
         _, delta, index = self._changes.pop()
         before, self._down[index] = self._down[index], self._down[index] + delta
         name = self._hosts[index].name
@@ -351,13 +361,13 @@ class AgentsQueue:
             self._view.set_membership(name, Membership.FAILED)
             for job in [job for job, run in self._running.items() if name in run.nodes]:
                 self._stop(now_s, job)
-                self._lost.append((now_s + self._config.lost_grace_s, job))  # the node might have come back with it
+                self._lost.append((now_s + self._config.lost_grace_s, job))  # The node could still return with the job.
         elif not self._down[index]:
             self._view.set_membership(name, Membership.ALIVE, index + 1)
 
 
 class _OutageChange(NamedTuple):
-    """So many outages more of a node, by its place."""
+    """A change of `delta` in the number of active outages of a node."""
 
     time_s: float
     delta: int
@@ -365,14 +375,14 @@ class _OutageChange(NamedTuple):
 
 
 def _changes_of(outages: Iterable[Outage]) -> list[_OutageChange]:
-    """Return the outages' beginnings and ends, the next one last."""
+    """Return the starts and ends of the outages, sorted so that the earliest is last."""
     changes = [_OutageChange(each.down_s, 1, each.node) for each in outages]
     changes += [_OutageChange(each.up_s, -1, each.node) for each in outages if each.up_s < inf]
     return sorted(changes, reverse=True)
 
 
 def _id_of(job: int) -> int:
-    """Return the id that a home, the first node, gives out: choices among equal nodes go by it."""
+    """Return the ID that the first node would assign to the job. The ID breaks ties between equally good nodes."""
     return make_job_id(job + 1, 1)
 
 
@@ -392,7 +402,7 @@ def _policy_of(rules: Rules, config: SchedulerConfig) -> JobPolicy:
 
 
 def _view_of(hosts: Iterable[Host], config: SchedulerConfig) -> ClusterView:
-    """Return the cluster as one sees it who is none of its nodes."""
+    """Build the cluster view of an observer that is not one of the nodes."""
     view = ClusterView(PLANNER, 0, POLICIES[config.policy], config.near_equal_permille)
     for number, host in enumerate(hosts, 1):
         view.set_membership(host.name, Membership.ALIVE, number)

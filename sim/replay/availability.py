@@ -1,13 +1,14 @@
-"""What is free when: the two shapes of a plan over time that backfilling needs.
+"""Data structures that track future resource availability for backfilling.
 
-`Releases` knows when running jobs are expected to give back what they hold; it only ever grows towards the future and
-answers one question fast: from when on is this much free? (EASY's shadow time.) `Profile` is the free amount as a step
-function of time, with reservations in it, and answers: where is the earliest gap of this width and length?
-(Conservative backfilling; Mu'alem and Feitelson, IEEE TPDS 2001.)
+`Releases` records when running jobs are expected to release resources. The free amount only increases over time, so it
+can quickly find the earliest time at which an amount is free (the shadow time of EASY backfilling). It stores sorted
+entries in bounded blocks with a sum per block. An update moves at most one block's entries, and a query skips most
+blocks.
 
-Both keep sorted lists in blocks of bounded size with a summary for each block, so that an update moves at most one
-block's entries and a question skips most blocks. Amounts are integers, times are numbers of one clock in seconds.
-Neither knows jobs, nodes or policies.
+`Profile` is the free amount as a step function of time, including reservations. It finds the earliest gap of a given
+size and duration, as needed for conservative backfilling (Mu'alem and Feitelson, IEEE TPDS 2001).
+
+Amounts are integers, and times are seconds on a single clock. Neither class depends on jobs, nodes or policies.
 """
 
 from __future__ import annotations
@@ -20,10 +21,11 @@ BLOCK_MAX = 128
 
 
 class Releases:
-    """Amounts that come free at times. `next_s` is the earliest of them, infinity when there is none.
+    """The amounts of a resource that are expected to be released at future times.
 
-    Releases at the same moment are one entry. With n distinct times an update costs O(log n + BLOCK_MAX) machine words,
-    a question O(n / BLOCK_MAX + BLOCK_MAX) additions.
+    `next_s` is the time of the earliest release, or infinity if there is none. Releases at the same time share one
+    entry. With n distinct times, an update costs O(log n + BLOCK_MAX) word moves and a query costs O(n / BLOCK_MAX +
+    BLOCK_MAX) additions.
     """
 
     __slots__ = ("_amounts", "_lasts", "_sums", "_times", "next_s")
@@ -36,7 +38,7 @@ class Releases:
         self.next_s: float = inf
 
     def add(self, time_s: float, amount: int) -> None:
-        """Expect `amount` more to come free at `time_s`."""
+        """Record that `amount` will be released at `time_s`."""
         lasts = self._lasts
         if not lasts:
             self._times, self._amounts, self._lasts, self._sums = [[time_s]], [[amount]], [time_s], [amount]
@@ -60,7 +62,7 @@ class Releases:
             self._split(block)
 
     def remove(self, time_s: float, amount: int) -> None:
-        """Take back an expectation that was added; KeyError when nothing was."""
+        """Remove a previously added release. Raises KeyError if there is no release at `time_s`."""
         block = bisect_left(self._lasts, time_s)
         times = self._times[block] if block < len(self._times) else []
         index = bisect_left(times, time_s)
@@ -78,7 +80,7 @@ class Releases:
             self.next_s = self._times[0][0] if self._times else inf
 
     def expire(self, now_s: float) -> int:
-        """Forget what was due at or before now, and return how much that was."""
+        """Remove all releases that are due at or before `now_s`, and return their total amount."""
         total = 0
         while self.next_s <= now_s:
             times, amounts = self._times[0], self._amounts[0]
@@ -93,9 +95,9 @@ class Releases:
         return total
 
     def earliest(self, amount: int) -> tuple[float, int]:
-        """Return the first time by which at least `amount` has come free, and how much has by then.
+        """Return the earliest time by which at least `amount` is released, and the total released by then.
 
-        (infinity, all there is) when it never will.
+        If the releases never reach `amount`, return infinity and the sum of all releases.
         """
         total = 0
         block = 0
@@ -113,7 +115,7 @@ class Releases:
         raise AssertionError("a block's cached sum does not match its amounts")
 
     def items(self) -> Iterator[tuple[float, int]]:
-        """Yield (time, amount) in order of time."""
+        """Yield (time, amount) pairs in chronological order."""
         for times, amounts in zip(self._times, self._amounts, strict=True):
             yield from zip(times, amounts, strict=True)
 
@@ -131,10 +133,11 @@ class Releases:
 
 
 class Profile:
-    """The free amount over time: `free[i]` from `times[i]` until `times[i + 1]`, the last one for ever.
+    """The free amount as a step function of time.
 
-    A flat pair of lists: with some thousands of steps, moving them in memory is cheaper than any cleverer structure in
-    Python, and the searches below stop early.
+    `_free[i]` applies from `_times[i]` until `_times[i + 1]`, and the last step never ends. Two flat lists are used
+    because, with a few thousand steps, shifting them in memory is faster than any tree in Python, and searches stop
+    early.
     """
 
     __slots__ = ("_free", "_times")
@@ -144,7 +147,7 @@ class Profile:
         self._free: list[int] = [free]
 
     def advance(self, now_s: float) -> None:
-        """Forget the past."""
+        """Discard the steps before `now_s`."""
         past = bisect_right(self._times, now_s) - 1
         if past > 0:
             del self._times[:past], self._free[:past]
@@ -152,7 +155,10 @@ class Profile:
             self._times[0] = now_s
 
     def take(self, start_s: float, end_s: float, amount: int) -> None:
-        """Reserve `amount` (give back when negative) from start to end; steps that become equal are joined."""
+        """Reserve `amount` from `start_s` to `end_s`, or release it if it is negative.
+
+        Equal adjacent steps are merged.
+        """
         if end_s <= start_s:
             return
         free, times = self._free, self._times
@@ -163,11 +169,11 @@ class Profile:
                 del free[edge], times[edge]
 
     def earliest(self, amount: int, duration_s: float, before_s: float = inf) -> float:
-        """Return the start of the earliest gap of that width and length.
+        """Return the start of the earliest gap in which `amount` is free for `duration_s`.
 
-        With `before_s`, only a start before it counts and what lies behind it is taken to fit: so a job that holds a
-        reservation from `before_s` on asks for a better one without giving up the one it has. Returns `before_s` when
-        there is none, infinity without it.
+        With `before_s`, only earlier starts are considered, and the job is assumed to fit from `before_s` onward. A job
+        that holds a reservation at `before_s` can thus search for a better one without releasing it. If there is no
+        such gap, return `before_s`, which defaults to infinity.
         """
         times, free = self._times, self._free
         count = len(times)
@@ -187,15 +193,15 @@ class Profile:
         return before_s
 
     def at(self, time_s: float) -> int:
-        """Return what is free at a time, not earlier than the last `advance`."""
+        """Return the free amount at `time_s`, which must not precede the last `advance`."""
         return self._free[bisect_right(self._times, time_s) - 1]
 
     def steps(self) -> Iterator[tuple[float, int]]:
-        """Yield (from when, how much is free), in order of time."""
+        """Yield (start time, free amount) pairs in chronological order."""
         yield from zip(self._times, self._free, strict=True)
 
     def _split_at(self, time_s: float) -> int:
-        """Return the index of the step that begins at a time; make one if there is none."""
+        """Return the index of the step that starts at `time_s`, splitting a step if necessary."""
         index = bisect_left(self._times, time_s)
         if index == len(self._times) or self._times[index] != time_s:
             self._times.insert(index, time_s)

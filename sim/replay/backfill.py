@@ -1,25 +1,29 @@
-"""Backfilling: which waiting jobs may start now, planned from the users' time estimates.
+"""Backfilling planners for a pool of identical processors.
 
-Owns the rule, for a pool of equal processors (slots). It knows no clock, no nodes and no real run times: what happens
-comes in with its time, and what may start now comes out. After every single event the plan is complete, so that the
-same events in the same order always give the same starts.
+A planner decides which waiting jobs start, based on the users' run time estimates. It has no access to a clock, to
+nodes or to actual run times. Each event carries a timestamp and returns the jobs that start. The plan is complete after
+every event, so the same sequence of events always produces the same starts.
 
-    FCFS           strictly in order of arrival: while the head does not fit, nobody starts.
-    EASY           the head gets a reservation at its shadow time, the first estimated end at which enough is free (all
-                   releases of that same moment counted); what then remains is the extra. Another job may start if it
-                   fits now and either ends by the shadow time, by its estimate, or fits into the extra.
-                   (Lifka, JSSPP 1995.) Candidates are tried in order of arrival, or the shortest estimate first
-                   (SJBF; Tsafrir, Etsion, Feitelson, IEEE TPDS 2007), equal ones in order of arrival.
-    conservative   every job gets a reservation when it arrives, at the earliest gap that delays nobody. When a job ends
-                   early, the waiting ones are moved forward in order of arrival, each to the earliest gap then left.
-                   (Mu'alem, Feitelson, IEEE TPDS 2001.)
+- FCFS starts jobs strictly in arrival order. No job starts while the head of the queue does not fit.
+- EASY (Lifka, JSSPP 1995) gives the head a reservation at its *shadow time*, the first estimated job end at which
+  enough processors are free. All releases at that time count. The processors that the head leaves unused are the
+  *extra*. Another job may start if it fits now and either is estimated to finish by the shadow time or fits into the
+  extra. Candidates are tried in arrival order.
+- SJBF (Tsafrir, Etsion and Feitelson, IEEE TPDS 2007) is EASY with candidates tried shortest estimate first. Ties are
+  broken by arrival order.
+- Conservative backfilling (Mu'alem and Feitelson, IEEE TPDS 2001) gives every arriving job a reservation in the
+  earliest gap that delays no other job. When a job finishes early, each waiting job moves to the earliest remaining
+  gap, in arrival order.
 
-Whoever holds processors past the estimate is no longer counted: an estimate is a limit that somebody enforces, so at
-that moment they are free or about to be.
+A job's processors count as free once its estimate has passed. An estimate is an enforced time limit, so the processors
+are free at that time or shortly afterwards.
 
-EASY does little work an event, for three facts, each of which a test compares with a rule that knows none of them:
-a job that may not start now may not start later either until something *ends* (free and extra only shrink); starting a
-candidate moves neither the head's shadow time nor spoils it; and an arrival can start nobody but itself.
+EASY does little work per event because of three invariants. Tests verify them against a naive implementation.
+
+- A job that cannot start now cannot start until another job ends, because the free and extra processors only decrease
+  until then.
+- Starting a candidate neither moves nor invalidates the head's shadow time.
+- An arrival cannot cause any job other than itself to start.
 """
 
 from __future__ import annotations
@@ -38,11 +42,11 @@ NO_JOBS: tuple[int, ...] = ()
 
 
 class NeverFits(SchedulerError):
-    """The caller's fault: the job needs more than the whole pool, or nothing."""
+    """A job requests no processors, or more than the pool has."""
 
 
 class Reservation(NamedTuple):
-    """When a waiting job starts at the latest, if all estimates hold, and what is left beside it then."""
+    """A waiting job's latest start time, if all estimates hold, and the processors that remain free at that time."""
 
     job: int
     start_s: float
@@ -50,27 +54,28 @@ class Reservation(NamedTuple):
 
 
 class Planner(Protocol):
-    """A machine: events with their times in (never going back), jobs that start now out, in order.
+    """A state machine that receives timestamped events and returns the jobs that start now, in order.
 
-    `wake_s` is when it wants to be woken although nothing happened; infinity for never. Jobs are named by integers.
+    Timestamps must never decrease. Jobs are identified by integers. `wake_s` is the time at which `woken` must be
+    called if no other event occurs, or infinity.
     """
 
     wake_s: float
 
     def submitted(self, now_s: float, job: int, need: int, estimate_s: float) -> Sequence[int]:
-        """Take a job. Raises NeverFits, changing nothing."""
+        """Handle the submission of a job. Raises NeverFits, without changing any state, if the job can never run."""
 
     def ended(self, now_s: float, job: int) -> Sequence[int]:
-        """Take back what a running job held; KeyError when it doesn't run."""
+        """Release the processors of a finished job. Raises KeyError if the job is not running."""
 
     def woken(self, now_s: float) -> Sequence[int]:
-        """It is `wake_s`."""
+        """Handle the clock reaching `wake_s`."""
 
 
 class Fcfs:
-    """First come, first served; the pool and the queue that EASY builds upon.
+    """A first come, first served planner, and the base class of `Easy`.
 
-    The head of the queue is the first in order of arrival that does not fit; while there is none, nobody waits.
+    The head of the queue is the earliest job that does not fit. If there is no head, the queue is empty.
     """
 
     wake_s = inf
@@ -126,7 +131,7 @@ class Fcfs:
         return self._pass(now_s) if self._head is not None else NO_JOBS
 
     def woken(self, now_s: float) -> Sequence[int]:
-        """Nothing is ever planned for a time without an event."""
+        """Start no jobs. This planner never requests a wake-up."""
         return NO_JOBS
 
     def _expire(self, now_s: float) -> bool:
@@ -141,7 +146,7 @@ class Fcfs:
         self._releases.add(end_s, need)
 
     def _pass(self, now_s: float) -> Sequence[int]:
-        """Start all that may, with somebody in the queue."""
+        """Start all jobs that may start now. The queue must not be empty."""
         started = []
         head = self._head
         while head is not None and head.need <= self.free:
@@ -155,7 +160,7 @@ class Fcfs:
         self._head = head
 
     def _next(self) -> WaitingJob | None:
-        """Take the next from behind the head; the queue still lists those that started out of order or left."""
+        """Remove and return the job behind the head, skipping stale entries of backfilled or withdrawn jobs."""
         queue = self._queue
         while queue:
             first = queue.popleft()
@@ -172,12 +177,12 @@ class Fcfs:
         del self._behind[job.job]
 
     def _try_backfill(self, now_s: float, arrival: WaitingJob) -> bool:
-        """Whether a job that arrives behind a waiting head was started."""
+        """Try to start a job that arrives while the head is blocked, and return whether it started."""
         return False
 
 
 class Easy(Fcfs):
-    """EASY backfilling; with `shortest_first`, candidates are tried by estimate (SJBF)."""
+    """An EASY backfilling planner. With `shortest_first`, candidates are tried shortest estimate first (SJBF)."""
 
     def __init__(self, processors: int, shortest_first: bool = False) -> None:
         super().__init__(processors)
@@ -187,13 +192,13 @@ class Easy(Fcfs):
         self._extra = 0
 
     def reservation(self) -> Reservation | None:
-        """Return the head's reservation as of the last event, None when nobody waits."""
+        """Return the head's reservation as of the last event, or None if the queue is empty."""
         if self._head is None:
             return None
         return Reservation(self._head.job, self._plan(), self._extra)
 
     def _plan(self) -> float:
-        """Return the head's shadow time; worked out anew only when something ended since."""
+        """Return the head's shadow time. It is cached until a job ends or the head changes."""
         if self._shadow_s is None:
             assert self._head is not None
             self._shadow_s, released = self._releases.earliest(self._head.need - self.free)
@@ -221,7 +226,7 @@ class Easy(Fcfs):
         return False
 
     def _start_backfilled(self, now_s: float, job: WaitingJob) -> None:
-        """Start a job beside the head's reservation, which stays as it is but for the extra."""
+        """Start a backfilled job. The head keeps its reservation, but the extra may shrink."""
         self._start(now_s, job.job, job.need, job.estimate_s)
         if self._shadow_s is not None and now_s + job.estimate_s > self._shadow_s:
             self._extra -= job.need
@@ -252,7 +257,7 @@ class _PlannedJob:
 
 
 class Conservative:
-    """Conservative backfilling: a reservation for every waiting job, never moved back."""
+    """A conservative backfilling planner. Every waiting job has a reservation, which is never postponed."""
 
     def __init__(self, processors: int) -> None:
         self.processors = processors
@@ -268,7 +273,7 @@ class Conservative:
         return len(self._planned)
 
     def reservations(self) -> list[tuple[int, float]]:
-        """Return (job, promised start) of all that wait, in order of arrival."""
+        """Return (job, reserved start time) for all waiting jobs, in arrival order."""
         return [(job, plan.start_s) for job, plan in self._planned.items()]
 
     def submitted(self, now_s: float, job: int, need: int, estimate_s: float) -> Sequence[int]:
@@ -296,7 +301,7 @@ class Conservative:
         return [*started, *self._move_forward(now_s)]
 
     def woken(self, now_s: float) -> Sequence[int]:
-        """Start the jobs whose promised time has come."""
+        """Start the jobs whose reserved start time has arrived."""
         self._profile.advance(now_s)
         if now_s < self.wake_s:
             return NO_JOBS
@@ -311,7 +316,7 @@ class Conservative:
         return started
 
     def _move_forward(self, now_s: float) -> list[int]:
-        """Move each waiting job to the earliest gap, in order of arrival; return those that start now."""
+        """Move each waiting job to the earliest gap, in arrival order, and return the jobs that start now."""
         profile = self._profile
         started = []
         for job, plan in self._planned.items():
@@ -340,7 +345,7 @@ class Conservative:
             self.wake_s = start_s
 
     def _set_wake(self) -> None:
-        """Find the next promised start; promises that were moved are dropped from the heap here."""
+        """Set `wake_s` to the next reserved start, dropping heap entries of reservations that have moved."""
         starts = self._starts
         while starts and ((plan := self._planned.get(starts[0][2])) is None or plan.start_s != starts[0][0]):
             heappop(starts)

@@ -1,8 +1,7 @@
-"""Waiting jobs in the order in which they may slip into gaps, searchable by size and length.
+"""An ordered collection of backfill candidates that can be searched by size and duration.
 
-Owns the order and the search, not the rule of what may start: EASY backfilling (backfill.py) gives the limits.
-Blocks of bounded size keep the smallest need and the shortest estimate of their jobs, so that a pass over thousands of
-waiting jobs looks into few of them.
+The EASY planner in `backfill.py` supplies the limits for each search. Jobs are stored in bounded blocks. Each block
+caches its smallest processor count and shortest estimate, so a pass over thousands of waiting jobs inspects only a few.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ Key = tuple[float, int]
 
 
 class WaitingJob(NamedTuple):
-    """A job that waits: what it needs, how long it says it runs, and its place in the order of arrival."""
+    """A waiting job with its processor count, run time estimate and arrival sequence number."""
 
     job: int
     need: int
@@ -25,7 +24,7 @@ class WaitingJob(NamedTuple):
 
 
 class _Block:
-    """Up to BLOCK_MAX waiting jobs in order; parallel lists, because a pass reads little else than numbers."""
+    """Up to `BLOCK_MAX` waiting jobs in order. Parallel lists are used because a pass mostly reads the numbers."""
 
     __slots__ = ("estimates", "jobs", "keys", "min_need", "needs", "shortest_s")
 
@@ -53,7 +52,10 @@ class _Block:
 
 
 class Candidates:
-    """Jobs sorted by (order, arrival), where `order` is a number the caller chooses: all equal for arrival order."""
+    """Waiting jobs sorted by (order, arrival).
+
+    The caller chooses `order`. Use the same value for all jobs to sort by arrival.
+    """
 
     __slots__ = ("_blocks", "_firsts", "count")
 
@@ -92,8 +94,8 @@ class Candidates:
         self.count -= 1
 
     def has_job_within(self, free: int) -> bool:
-        """Whether any job needs at most that much."""
-        for block in self._blocks:  # noqa: SIM110 - asked after every end; a generator costs three times as much
+        """Return whether any job needs at most `free` processors."""
+        for block in self._blocks:  # noqa: SIM110 - hot path; a generator is three times slower
             if block.min_need <= free:
                 return True
         return False
@@ -101,8 +103,8 @@ class Candidates:
     def pick(self, now_s: float, free: int, shadow_s: float, extra: int) -> list[WaitingJob]:
         """Remove and return, in order, the jobs that may start now.
 
-        A job may if it needs at most `free`, and either says it ends by `shadow_s` or needs at most `extra`; every one
-        that is picked leaves less for the next.
+        A job may start if it needs at most `free` processors, and either is estimated to finish by `shadow_s` or needs
+        at most `extra`. Each selected job reduces the amounts available to later jobs.
         """
         picked: list[WaitingJob] = []
         index = 0
@@ -134,7 +136,7 @@ class Candidates:
         return picked
 
     def _refresh_block(self, index: int) -> bool:
-        """Bring a block's summary up to date after removals; whether the block is gone for being empty."""
+        """Update a block's summary after removals. Return whether the block was deleted because it is empty."""
         block = self._blocks[index]
         if block.keys:
             block.summarise()

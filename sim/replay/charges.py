@@ -1,7 +1,8 @@
-"""What owners used, as homes charge it to shares (`scheduler.home.usage`): half is forgotten in each half-life, by day.
+"""Track decayed CPU usage per owner, as home nodes do for fair share (`scheduler.home.usage`).
 
-Owns the sums, and which of them are to be told anew. Only how they compare with each other counts: all are told as they
-are worth at the noon of the day, so that the passing of a day changes none of those that used nothing.
+Usage is summed per day and halves with every half-life. Only the ratios between owners matter, so all values are
+expressed as of noon on the current day. The values of idle owners therefore stay constant during a day and need not be
+reported again.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ class Charges:
         self._changed[owner] = None
 
     def changed(self, now_s: float) -> list[Charge]:
-        """Return the charges that are others than told before. Before noon what was used today counts a little less."""
+        """Return the charges that have changed since the last call.
+
+        Before noon, today's usage is weighted slightly less.
+        """
         self._advance_day(now_s)
         morning_s = (self._day + 0.5) * DAY_S - self._begin_unix_s - now_s
         owners: Iterable[Owner] = self._today if morning_s > 0 or self._reported_before_noon else self._changed
@@ -41,7 +45,7 @@ class Charges:
         return charges
 
     def _advance_day(self, now_s: float) -> None:
-        """On another day, add the last one to the earlier ones, all as they are worth at its noon."""
+        """If the day has changed, merge the previous day into the history and decay it to noon of the new day."""
         day = int((self._begin_unix_s + now_s) // DAY_S)
         if day == self._day:
             return

@@ -1,9 +1,11 @@
-"""Batch jobs on processors that fail, under the same planners as `sim.replay.jobs`.
+"""Replay batch jobs on processors that fail, using the planners of `sim.replay.jobs`.
 
-Every processor is a node of its own, as with agents. A job runs on the lowest ones that are free when it starts; one
-that fails takes the whole job with it, which waits again at its old place in the line and then starts anew (its last
-start counts). A job that needs more than is up holds nobody up. The planners know no failures: at each one, and at
-each repair, a new planner is told of what runs and what waits. At equal times failures come last.
+Each processor is a separate node, as in simulations with agents. A job runs on the lowest-numbered free processors. If
+one of them fails, the job returns to its original queue position and later restarts from the beginning. Only its last
+start is recorded. A job that needs more processors than are up does not block the queue.
+
+The planners do not model failures. After each failure or repair, a new planner is built from the running and waiting
+jobs. Failures are processed after other events with the same timestamp.
 """
 
 from __future__ import annotations
@@ -23,11 +25,11 @@ from sim.replay.outages import Outage
 from sim.replay.workload import Workload
 
 BLOCKER = -1
-"""A job that holds what is free until a new planner knows all that waits."""
+"""A placeholder job that occupies the free processors until a new planner has received all waiting jobs."""
 
 
 class _Start(NamedTuple):
-    """A job that runs: `number` tells its starts apart."""
+    """One run of a job. `number` distinguishes it from the job's other runs."""
 
     job: int
     number: int
@@ -44,7 +46,10 @@ def replay_failing(
     clairvoyant: bool = False,
     watch: Watch | None = None,
 ) -> Schedule:
-    """Play the workload as `replay_jobs` does, while processors fail; a job that finds no room again has no start."""
+    """Replay the workload as `replay_jobs` does, with processor failures.
+
+    A job that never restarts has no start time.
+    """
     check_workload(workload, processors, policy)
     if policy not in PLANNERS:
         raise BadValue(
@@ -59,13 +64,13 @@ def replay_failing(
 
 
 class _Run:
-    """The machine and its line; jobs go by their place in the workload."""
+    """The state of a replay. Jobs are identified by their index in the workload."""
 
     def __init__(
         self, workload: Workload, processors: int, outages: Iterable[Outage], policy: str, clairvoyant: bool
     ) -> None:
         self._work, self._policy = workload, policy
-        # Who runs longer than planned would hold what the planner gives to others.
+        # A job that outlasted its estimate would hold processors that the planner assigns to other jobs.
         planned_s = workload.run_s if clairvoyant else map(max, workload.estimate_s, workload.run_s)
         self._planned_s = list(planned_s)
         self._nodes = _Nodes(processors)
@@ -84,7 +89,7 @@ class _Run:
         self.events = self.failures = 0
 
     def play(self, watch: Watch) -> bool:
-        """Play to the end; return whether the watcher let it."""
+        """Run the replay. Return False if `watch` stopped it early."""
         jobs, submit_s = len(self._work), self._work.submit_s
         while self._submitted < jobs or self._running or self._waiting:
             submit_at_s = submit_s[self._submitted] if self._submitted < jobs else inf
@@ -92,7 +97,7 @@ class _Run:
             change_at_s = self._changes[0][0] if self._changes else inf
             at_s = min(submit_at_s, end_at_s, self._planner.wake_s, change_at_s)
             if at_s == inf:
-                break  # what waits needs more than will ever be up
+                break  # The waiting jobs need more processors than will ever be up.
             self.now_s = at_s
             if submit_at_s == at_s:
                 self._submit()
@@ -107,7 +112,7 @@ class _Run:
                 return False
         return True
 
-    # --- jobs
+    # --- Jobs
 
     def _submit(self) -> None:
         job, self._submitted = self._submitted, self._submitted + 1
@@ -137,7 +142,7 @@ class _Run:
         return job in self._running and self._running[job].number == number
 
     def _vacate_next(self) -> None:
-        """Planners give away what is due to come free at this moment, before they hear that it has."""
+        """Free the processors of the next job that ends now. Planners assign them before they receive the end event."""
         assert self._next_end_s() == self.now_s or self._due, "a planner assigned processors that are in use"
         job = heappop(self._ends)[2]
         self._due.append(job)
@@ -157,10 +162,10 @@ class _Run:
         self.ran.extend(RunInterval(start.start_s, self.now_s, node) for node in start.nodes)
         self._nodes.release(start.nodes)
 
-    # --- nodes
+    # --- Nodes
 
     def _apply_outage_change(self) -> None:
-        """A node fails, or one is repaired."""
+        """Apply the next node failure or repair."""
         _, sign, node = heappop(self._changes)
         if sign > 0:
             self.failures += 1
@@ -173,7 +178,7 @@ class _Run:
             self._rebuild_planner()
 
     def _rebuild_planner(self) -> None:
-        """Tell a new planner of all that runs, then of all that waits and could ever start; then let it choose."""
+        """Create a new planner, submit the running jobs and all waiting jobs that fit, and then let it start jobs."""
         now_s, up, needs = self.now_s, self._nodes.up, self._work.needs
         self._planner = planner = PLANNERS[self._policy](max(1, up))
         for each in self._running.values():
@@ -189,7 +194,7 @@ class _Run:
 
 
 class _Nodes:
-    """How many nodes are up, and which of them nobody uses, the lowest first."""
+    """Tracks how many nodes are up and which of them are free."""
 
     def __init__(self, count: int) -> None:
         self.up = count
@@ -201,7 +206,7 @@ class _Nodes:
         return len(self._free)
 
     def take(self, need: int) -> list[int]:
-        """Take the lowest that are free; there are enough."""
+        """Allocate the lowest-numbered free nodes. The caller ensures that enough are free."""
         taken = list(self._free[:need])
         del self._free[:need]
         return taken
@@ -210,7 +215,10 @@ class _Nodes:
         self._free.update(nodes)
 
     def change(self, node: int, sign: int) -> bool:
-        """An outage of an idle node begins or ends; outages may overlap. Return whether the node's state is another."""
+        """Apply the start or end of an outage on an idle node, and return whether the node's state changed.
+
+        Outages can overlap.
+        """
         before, self._down[node] = self._down[node], self._down[node] + sign
         if bool(before) == bool(self._down[node]):
             return False

@@ -1,8 +1,8 @@
-"""A cluster under one policy: takes demands, gives them back, and says what is free.
+"""Place tasks on a set of simulated nodes according to a policy, and track free capacity.
 
-Two kinds behind one face. Scored: for every distinct demand the scores of all nodes are kept, and only those of nodes
-that changed since are worked out anew; right for any policy. Indexed: CPU and memory only, best fit or spread, through
-an index over free amounts; right for many nodes.
+`Fleet` has two implementations. `ScoredFleet` supports every policy. It caches the scores of all nodes for each
+distinct demand and recomputes only those of nodes that have changed. `IndexedFleet` supports only best fit and spread
+over CPU and memory. It uses an index of free capacity and scales to many nodes.
 """
 
 from __future__ import annotations
@@ -22,29 +22,29 @@ Placement = tuple[int, list[int]]
 
 
 class Fleet(Protocol):
-    """Nodes by number; a place is a node and the devices taken there."""
+    """A set of nodes, identified by number. A `Placement` is a node number and the GPUs allocated on that node."""
 
     def place(self, demand: Demand) -> Placement | None:
-        """Take a demand where the policy says; None when it fits nowhere."""
+        """Allocate `demand` on the node that the policy selects. Return None if it fits on no node."""
 
     def release(self, demand: Demand, place: Placement) -> None:
-        """Give back what was placed."""
+        """Release a placed demand."""
 
     def close(self, number: int) -> None:
-        """A node that nothing is placed on is down: offer nothing of it."""
+        """Mark an empty node as down, so that nothing is placed on it."""
 
     def open(self, number: int) -> None:
-        """It is up again, and empty."""
+        """Mark a node as up again, with its full capacity free."""
 
     def set_free(self, number: int, cpu_milli: int, memory_mib: int) -> None:
-        """A node has so much free from now on, whatever was placed there."""
+        """Set a node's free capacity, regardless of the tasks placed on it."""
 
     def nodes(self) -> list[Node]:
-        """Return the nodes with what they have free."""
+        """Return the nodes with their free capacity."""
 
 
 def make_fleet(specs: Sequence[NodeSpec], demands: list[Demand], policy: str, seed: int) -> Fleet:
-    """Return a fleet of empty nodes; raises BadValue for an unknown policy."""
+    """Create a fleet of empty nodes. Raises BadValue for an unknown policy."""
     nodes = [Node(spec) for spec in specs]
     chosen = make_policy(policy, nodes, demands)
     if policy in ("best-fit", "spread") and not any(spec.gpus for spec in specs):
@@ -53,7 +53,9 @@ def make_fleet(specs: Sequence[NodeSpec], demands: list[Demand], policy: str, se
 
 
 class ScoredFleet:
-    """Any policy, any resources: scores by distinct demand, brought up to date from a list of changed nodes."""
+    """A fleet for any policy and resource, which caches scores per demand and updates them from a log of changed
+    nodes.
+    """
 
     def __init__(self, nodes: list[Node], policy: Policy, ties: random.Random) -> None:
         self._nodes = nodes
@@ -97,14 +99,14 @@ class ScoredFleet:
         self._mark_changed(number)
 
     def _blocking_demand(self, number: int) -> Demand:
-        # One more than it has, so that not even a task that asks for nothing fits.
+        # Exceed the capacity by one, so that even a task with an empty request does not fit.
         spec = self._nodes[number].spec
         return Demand(spec.cpu_milli + 1, spec.memory_mib + 1)
 
     def _mark_changed(self, number: int) -> None:
         self._changed.append(number)
         if len(self._changed) > CHANGE_LOG_MAX:
-            # Scores not asked for in so long are cheaper to work out anew.
+            # Recomputing all scores is cheaper than replaying such a long log.
             self._changed.clear()
             self._scores.clear()
 
@@ -125,7 +127,10 @@ class ScoredFleet:
 
 
 class IndexedFleet:
-    """CPU and memory only; the mean share of a node's own CPU and memory left over decides, as with the agents."""
+    """A fleet for CPU and memory only.
+
+    Like the agents, it ranks nodes by the mean fraction of their capacity left free.
+    """
 
     def __init__(self, specs: Sequence[NodeSpec], policy: str) -> None:
         self._specs = specs

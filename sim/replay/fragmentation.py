@@ -1,11 +1,11 @@
-"""How much of a node's GPUs is left in pieces that the expected work cannot use.
+"""Measure how much free GPU capacity on a node is too fragmented for the expected workload.
 
-The measure of Weng et al., "Beware of Fragmentation: Scheduling GPU-Sharing Workloads with Fragmentation Gradient
-Descent" (USENIX ATC 2023). Given the mix of tasks a cluster sees, F(node) is the expected amount of free GPU that a
-random task of the mix cannot take: all that is free where the task does not fit at all (or asks for no GPU), else the
-sum of the devices too small for it. Placing a task where F grows least keeps room usable.
+The measure is from Weng et al., "Beware of Fragmentation: Scheduling GPU-Sharing Workloads with Fragmentation Gradient
+Descent" (USENIX ATC 2023). For a given mix of tasks, F(node) is the expected free GPU capacity that a random task from
+the mix cannot use. If the task does not fit or requests no GPU, all free capacity is unusable. Otherwise, only the
+devices with too little free capacity are unusable. Placing each task where F grows least keeps capacity usable.
 
-Pure: it knows the mix and numbers, neither nodes nor policies. Devices are in thousandths.
+This module does not depend on nodes or policies. GPU amounts are in thousandths of a device.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ DEVICES_MAX = 64
 
 
 class TaskKind(NamedTuple):
-    """A kind of task in the mix: how common it is, and what it asks for. `gpus` devices of `gpu_milli` each."""
+    """A type of task in the mix, with its relative frequency. It requests `gpus` devices with `gpu_milli` on each."""
 
     weight: float
     cpu_milli: int
@@ -29,7 +29,7 @@ class TaskKind(NamedTuple):
 
 
 class Fragmentation:
-    """F for one mix. Tables over (what CPU allows, device size), so that a question costs one step a device."""
+    """Computes F for one task mix. Lookup tables by free CPU and device size make a query cost one step per device."""
 
     def __init__(self, mix: Iterable[TaskKind]) -> None:
         kinds = list(mix)
@@ -48,7 +48,7 @@ class Fragmentation:
             self._many.append(list(accumulate(many)))
 
     def measure(self, cpu_milli: int, devices: Sequence[int]) -> float:
-        """Return F in thousandths of a device, from 0 (all usable by all) to the sum of what is free."""
+        """Return F in thousandths of a device, from 0 (every task can use all capacity) to the total free capacity."""
         level = bisect_right(self._levels, cpu_milli)
         one = self._one[level]
         largest = one[max(devices, default=0)]

@@ -1,16 +1,16 @@
-"""The tightest or the emptiest of many nodes for a request of CPU and memory, without looking at all of them.
+"""An index that finds the fullest or emptiest node for a CPU and memory request without scanning all nodes.
 
-Same meaning as `scheduler.placement.score` over two dimensions: best fit is the node with the least left over, spread
-the one with the most, as the mean share of the node's own capacity; equal ones by the lowest number. Exact: shares are
-compared as integers.
+The results match `scheduler.placement.score` for two dimensions. Best fit selects the node with the least remaining
+capacity, and spread the node with the most, measured as the mean fraction of the node's own capacity. Ties go to the
+lowest node number. Fractions are compared exactly, as integers.
 
-Nodes of equal capacity form a group; a group's nodes lie in buckets by free CPU, eight to a power of two (as in TLSF,
-Masmano et al., ECRTS 2004), sorted within a bucket by what is free in both dimensions together. In a bucket all free
-CPU is nearly alike, so that this order is nearly that of free memory and the first node that fits is a few steps from
-where a binary search lands. A bucket that cannot beat what was found is never opened. Costs grow with the number of
-groups; clusters have few kinds of nodes.
+Nodes with equal capacity form a group. Within a group, nodes are bucketed by free CPU, with eight buckets per power of
+two (as in TLSF; Masmano et al., ECRTS 2004). Each bucket is sorted by combined free CPU and memory. Free CPU is nearly
+constant within a bucket, so this order approximates the order of free memory, and the first node that fits is a few
+steps from the result of a binary search. Buckets that cannot improve on the best result are skipped.
 
-Owns the order of nodes by what is free; knows no jobs, no reports and no labels.
+The cost grows with the number of groups, which is small in real clusters. The index does not depend on jobs, reports or
+labels.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from scheduler.placement.bucket_index import BUCKET_MINIMUMS, bucket_of
 
 
 class NodeFit(NamedTuple):
-    """A node, and what it would have left: `left / whole` is its share over both dimensions."""
+    """A node that fits a request. `left / whole` is the fraction of CPU and memory combined that would remain free."""
 
     node: int
     left: int
@@ -30,9 +30,10 @@ class NodeFit(NamedTuple):
 
 
 class _Group:
-    """The nodes of one capacity. A node's key grows with its free share: cpu x whole memory + memory x whole cpu.
+    """The nodes that have the same capacity.
 
-    `filled` has a bit for every bucket that is not empty.
+    A node's sort key is free CPU x total memory + free memory x total CPU, which grows with its free fraction. `filled`
+    has one bit set for each non-empty bucket.
     """
 
     __slots__ = ("buckets", "cpu", "filled", "memory")
@@ -60,7 +61,7 @@ NOTHING = (1 << 128, -1)
 
 
 class FreeIndex:
-    """Nodes by number, each with a capacity and a free amount; amounts are integers of any unit."""
+    """An index of numbered nodes by free capacity. Amounts are integers in any unit."""
 
     def __init__(self) -> None:
         self._groups: dict[tuple[int, int], _Group] = {}
@@ -68,7 +69,7 @@ class FreeIndex:
         self._free: dict[int, tuple[int, int]] = {}
 
     def add(self, node: int, cpu: int, memory: int) -> None:
-        """Add an empty node of that capacity (both above zero)."""
+        """Add an empty node. Both `cpu` and `memory` must be positive."""
         group = self._groups.setdefault((cpu, memory), _Group(cpu, memory))
         self._group_of[node] = group
         self._free[node] = (cpu, memory)
@@ -78,7 +79,10 @@ class FreeIndex:
         return self._free[node]
 
     def change(self, node: int, cpu: int, memory: int) -> None:
-        """Add to what a node has free (negative: take); the caller has checked that it stays within its capacity."""
+        """Add to a node's free amounts, or subtract if negative.
+
+        The caller ensures that they stay within its capacity.
+        """
         group = self._group_of[node]
         old_cpu, old_memory = self._free[node]
         group.take(node, old_cpu, old_memory)
@@ -87,7 +91,7 @@ class FreeIndex:
         group.put(node, new_cpu, new_memory)
 
     def best_fit(self, cpu: int, memory: int) -> NodeFit | None:
-        """Return the node with the least left over, None when the request fits nowhere."""
+        """Return the node that would have the least capacity left, or None if the request fits on no node."""
         best: NodeFit | None = None
         for group in self._groups.values():
             slot = self._tightest(group, cpu, memory)
@@ -96,7 +100,7 @@ class FreeIndex:
         return best
 
     def spread(self, cpu: int, memory: int) -> NodeFit | None:
-        """Return the node with the most left over, None when the request fits nowhere."""
+        """Return the node that would have the most capacity left, or None if the request fits on no node."""
         best: NodeFit | None = None
         for group in self._groups.values():
             slot = self._emptiest(group, cpu, memory)
@@ -105,7 +109,7 @@ class FreeIndex:
         return best
 
     def _tightest(self, group: _Group, cpu: int, memory: int) -> NodeFit | None:
-        """Open buckets from the fullest that may fit, until none can hold anything tighter than what was found."""
+        """Scan buckets from the fullest that could fit, until no remaining bucket can contain a tighter fit."""
         free, whole_memory = self._free, group.memory
         memory_part = memory * group.cpu
         min_key = needed = cpu * whole_memory + memory_part
@@ -147,7 +151,7 @@ class FreeIndex:
 
 
 def _compare_remaining(first: NodeFit, second: NodeFit) -> int:
-    """Below, at or above zero as the first has less, as much or more left."""
+    """Return a negative, zero or positive number if the first node has less, equal or more capacity left."""
     return first.left * second.whole - second.left * first.whole
 
 

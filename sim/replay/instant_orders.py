@@ -1,6 +1,7 @@
-"""What the queue leader's parts say to homes and nodes, where everybody knows everything at once.
+"""Replacements for the queue leader's messaging components, for simulations without communication delays.
 
-Orders run as they are given, and nobody has to be told of holds or asked why. Owns the claims of what runs.
+Placement orders take effect immediately, and their claims represent the running jobs. Holds and pending reasons are not
+sent anywhere.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from scheduler.settings.shared import Shared
 
 
 class IssuedOrder(NamedTuple):
-    """An order: a job runs on these nodes."""
+    """An issued placement order, which starts `job` on `nodes`."""
 
     number: int
     job: int
@@ -29,8 +30,10 @@ class IssuedOrder(NamedTuple):
 
 
 class InstantOrders(PlacementDirectives):
-    """Orders that are carried out as they are given; their claims stay until the job ends. While nothing runs on a node
-    it is a whole one, as its reports would say."""
+    """Placement orders that take effect immediately and keep their claims until the job finishes.
+
+    A node counts as available for whole-node jobs only while it is idle, as in real node reports.
+    """
 
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
@@ -54,7 +57,7 @@ class InstantOrders(PlacementDirectives):
         self._issued.append(IssuedOrder(number, message.job, message.nodes))
 
     def take(self) -> list[IssuedOrder]:
-        """Return the new orders."""
+        """Return and clear the orders issued since the last call."""
         issued, self._issued = self._issued, []
         return issued
 
@@ -69,7 +72,7 @@ class InstantOrders(PlacementDirectives):
 
 
 class NoHolds(HoldSender):
-    """No other home could take what is held."""
+    """A hold sender that does nothing, because there is no other home that could take held capacity."""
 
     def started(self, job: int, node: str) -> None:
         pass
@@ -81,7 +84,7 @@ class NoHolds(HoldSender):
 
 
 class InstantPass(SchedulingPass):
-    """Nobody reads the reasons."""
+    """A scheduling pass that does not compute pending reasons, because the replay never reads them."""
 
     def _reason(self, entry: WaitlistEntry, placements: dict[str, int]) -> str:
         return ""

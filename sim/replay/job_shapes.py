@@ -1,8 +1,8 @@
-"""What a batch job of a trace is on a cluster's nodes: one task, or a gang of even shares on different nodes.
+"""Convert a batch job from a trace to a job spec: either one task, or a gang with an equal share on each node.
 
-Owns how many nodes it takes: as many as the trace says, or else the fewest with room for a share each. Memory counts
-where the nodes' is known, and GPUs where they have any. The agents' own queue (`agents_queue.py`) and whole agents
-(`sim.agents`) get the same jobs of it.
+A job uses the node count from the trace, or else the fewest nodes on which its shares fit. Memory is considered if the
+nodes' memory is known, and GPUs if the nodes have any. Both `agents_queue.py` and `sim.agents` use this module, so they
+simulate the same jobs.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from scheduler.settings.store import ClusterSettings
 from sim.replay.workload import Details
 
 MIB = 1 << 20
-"""Where nodes' memory is not known, nodes and jobs have so much for each processor, so that it decides nothing."""
+"""If node memory is unknown, nodes and jobs get one MiB per processor, so that memory never affects placement."""
 GPU = "gpu"
 OVERRUN_S = 600.0
-"""Schedulers end a job some time after its limit, and accountings count that as run time."""
+"""Schedulers stop a job some time after its limit, and accounting logs include this delay in the run time."""
 
 
 class Host(NamedTuple):
-    """A node. `memory_mib` 0: nothing is known of it."""
+    """A simulated node. A `memory_mib` of 0 means that its memory is unknown."""
 
     name: str
     processors: int
@@ -44,7 +44,7 @@ class Host(NamedTuple):
 
 
 class JobShapes:
-    """`settings`: of the cluster; a job finds its room among its partition's nodes."""
+    """Builds job specs for a cluster. Each job is sized for the nodes of its partition."""
 
     def __init__(self, hosts: Sequence[Host], settings: ClusterSettings) -> None:
         self._hosts = hosts
@@ -55,7 +55,7 @@ class JobShapes:
         self._capacities: dict[str, Counter[Resources]] = {}
 
     def job(self, need: int, estimate_s: float, details: Details) -> JobSpec | None:
-        """Return the job as its owner would submit it; None: its partition never has room for it."""
+        """Return the spec that the job's owner would submit, or None if the job can never fit in its partition."""
         partition = details.partition if self._partitions else ""
         capacities = self._partition_capacities(partition or self._default)
         nodes, share = self._share(need, details, capacities)
@@ -73,12 +73,15 @@ class JobShapes:
         )
 
     def _limit_s(self, partition: str, estimate_s: float) -> float:
-        """A job that was ended at its partition's longest time had asked for that, and no more."""
+        """Return the job's time limit.
+
+        A slight overrun of the partition's maximum is treated as a request for that maximum.
+        """
         max_s = self._partitions[partition].time_limit_max_s if partition in self._partitions else None
         return max_s if max_s is not None and max_s < estimate_s <= max_s + OVERRUN_S else estimate_s
 
     def _share(self, need: int, details: Details, capacities: Counter[Resources]) -> tuple[int, Resources]:
-        """Return on how many nodes a job runs, and what it has on each; 0 where there are never enough."""
+        """Return the job's node count and its resources per node. The count is 0 if too few nodes are large enough."""
         largest = max((capacity.cpu_milli for capacity in capacities), default=1) // 1000
         for nodes in range(max(1, details.nodes, ceil(need / largest)), capacities.total() + 1):
             cores = ceil(need / nodes)
@@ -90,7 +93,7 @@ class JobShapes:
         return 0, Resources()
 
     def _partition_capacities(self, partition: str) -> Counter[Resources]:
-        """Return what the nodes of a partition have, and how many have it; of one that is not there, as all nodes."""
+        """Count the nodes of a partition by capacity. An unknown partition is treated as containing all nodes."""
         capacities = self._capacities.get(partition)
         if capacities is None:
             value = self._partitions.get(partition)

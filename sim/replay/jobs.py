@@ -1,9 +1,8 @@
-"""Replays batch jobs on a pool of equal processors, with the planner the agents' queue uses.
+"""Replay batch jobs on a pool of identical processors.
 
-Owns the order of events and the starts that come of it. It knows the true run times; the planner is told estimates only
-(the run times themselves, if it is to be clairvoyant). Events are handled one at a time: at equal times submissions
-come first, in the order of the trace, then ends, in the order of their starts, then what the planner wanted to be woken
-for. Nothing is random.
+The replay loop uses the actual run times. The planner receives only the estimates, unless the replay is clairvoyant.
+Events are handled one at a time, and nothing is random. At equal timestamps, submissions come first in trace order,
+then job ends in start order, and then planner wake-ups.
 """
 
 from __future__ import annotations
@@ -21,13 +20,13 @@ from sim.replay.workload import Details, Workload
 
 WATCH_EVERY_EVENTS = 512
 AGENTS = "fofoca"
-"""The policy that stands for the agents' own queue."""
+"""The name of the policy that uses the agents' real queue."""
 
 Watch = Callable[[int, float], bool]
 
 
 class RunInterval(NamedTuple):
-    """A processor's worth of a job ran on a node, by its number from 0."""
+    """An interval in which one processor of a job ran on a node. Nodes are numbered from 0."""
 
     start_s: float
     end_s: float
@@ -35,20 +34,21 @@ class RunInterval(NamedTuple):
 
 
 class Schedule(NamedTuple):
-    """What came out: the starts (None: not before the end), and whether all of the workload was played.
-
-    An interrupted replay stopped at `until_s`; later starts and ends are unknown. `ran`: where, if there were nodes.
-    """
+    """The result of replaying a batch workload."""
 
     workload: Workload
     processors: int
     policy: str
     clairvoyant: bool
     starts_s: list[float | None]
+    """The start time of each job, or None if the job did not start."""
     until_s: float
+    """The time at which the replay stopped. If it was interrupted, later starts and ends are unknown."""
     complete: bool
+    """Whether the whole workload was replayed."""
     events: int
     ran: Sequence[RunInterval] = ()
+    """The nodes on which jobs ran, if nodes were simulated."""
 
 
 def replay_jobs(
@@ -59,29 +59,31 @@ def replay_jobs(
     watch: Watch | None = None,
     planner: Planner | None = None,
 ) -> Schedule:
-    """Play the workload to its end. Raises BadValue for an unknown policy or a pool too small for a job.
+    """Replay a workload and return the resulting schedule.
 
-    `watch(jobs submitted, virtual time)` is called now and then; when it returns False the replay stops there.
-    `planner`: a new one that knows more than the size of the machine.
+    `watch(jobs submitted, virtual time)` is called periodically, and the replay stops if it returns False. Pass an
+    unused `planner` to model more than the number of processors.
+
+    Raises BadValue if the policy is unknown or a job does not fit in the pool.
     """
     check_workload(workload, processors, policy)
     starts: list[float | None] = [None] * len(workload)
     planner = planner or (agents_queue(workload, processors) if policy == AGENTS else PLANNERS[policy](processors))
     now_s, events, complete = _play(workload, planner, clairvoyant, starts, watch or (lambda _done, _now: True))
     if isinstance(planner, AgentsQueue):
-        for job in planner.waiting_jobs():  # what they had begun was lost
+        for job in planner.waiting_jobs():  # Any earlier runs were interrupted.
             starts[job] = None
         policy = planner.name
     return Schedule(workload, processors, policy, clairvoyant, starts, now_s, complete, events)
 
 
 def agents_queue(workload: Workload, processors: int) -> AgentsQueue:
-    """Return the agents' queue without settings, on a machine of so many processors."""
+    """Create a planner that runs the agents' queue, with default settings, on a pool of processors."""
     return AgentsQueue([Host("n1", processors)], Rules(lambda job: Details(f"u{workload.users[job]}")), pool=True)
 
 
 def check_workload(workload: Workload, processors: int, policy: str) -> None:
-    """Raise BadValue for an unknown policy or a pool too small for a job."""
+    """Raise BadValue if the policy is unknown or a job does not fit in the pool."""
     check_policy(policy)
     if workload.needs and not 1 <= min(workload.needs) <= max(workload.needs) <= processors:
         raise BadValue(
@@ -93,7 +95,7 @@ def check_workload(workload: Workload, processors: int, policy: str) -> None:
 
 
 def check_policy(policy: str) -> None:
-    """Raise BadValue unless there is a planner of that name."""
+    """Raise BadValue if `policy` is not the name of a planner."""
     if policy not in (*PLANNERS, AGENTS):
         raise BadValue("policy", policy, f"Use one of {', '.join((*PLANNERS, AGENTS))}.")
 
@@ -101,7 +103,7 @@ def check_policy(policy: str) -> None:
 def _play(
     workload: Workload, planner: Planner, clairvoyant: bool, starts: list[float | None], watch: Watch
 ) -> tuple[float, int, bool]:
-    """The event loop; one function, because a million events pass through it."""
+    """Run the event loop. It is a single function for speed, because it handles millions of events."""
     submit_s, run_s, needs = workload.submit_s, workload.run_s, workload.needs
     estimate_s = run_s if clairvoyant else workload.estimate_s
     ends: list[tuple[float, int, int]] = []

@@ -1,8 +1,8 @@
-"""Nodes and demands of a node-wise replay: CPU, memory, and GPUs of which a task may take a share.
+"""Nodes and resource demands for replays that place tasks on individual nodes.
 
-Owns what fits and what is taken. A demand asks for CPU, memory and `gpus` devices of `gpu_milli` thousandths each: a
-share of one device, or several whole ones. It may name the models it runs on. Amounts are integers; nothing is ever
-below zero or above its capacity.
+A demand requests CPU, memory and `gpus` devices with `gpu_milli` thousandths of each. It uses either a fraction of one
+device or several whole devices, and it can be restricted to certain GPU models. Amounts are integers and always stay
+between zero and the node's capacity.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ WHOLE_MILLI = 1000
 
 
 class Demand(NamedTuple):
-    """What one task asks for; `models` are the GPU models it accepts, empty for any."""
+    """The resources that one task requests. `models` lists the acceptable GPU models, and is empty if any will do."""
 
     cpu_milli: int
     memory_mib: int
@@ -24,7 +24,7 @@ class Demand(NamedTuple):
 
     @property
     def kind(self) -> int:
-        """What it takes of GPUs: 0 nothing, -1 a share of one, or how many whole ones."""
+        """The type of GPU request: 0 for none, -1 for a fraction of one device, or else the number of whole devices."""
         return self.gpus if self.gpu_milli >= WHOLE_MILLI or not self.gpus else -1
 
 
@@ -37,7 +37,10 @@ class NodeSpec(NamedTuple):
 
 
 class Node:
-    """A node's free amounts; `devices` holds what each GPU has left, `kinds` how many tasks of each kind use them."""
+    """The free resources of a node.
+
+    `devices` holds the free capacity of each GPU. `kinds` counts the GPU tasks by `Demand.kind`.
+    """
 
     __slots__ = ("cpu_milli", "devices", "kinds", "memory_mib", "spec")
 
@@ -60,7 +63,7 @@ class Node:
         return sum([free >= demand.gpu_milli for free in self.devices]) >= demand.gpus
 
     def take(self, demand: Demand, devices: Sequence[int]) -> None:
-        """Take a demand that fits, its share from these devices."""
+        """Allocate a demand that fits, using the given GPUs."""
         self._change(demand, devices, 1)
 
     def release(self, demand: Demand, devices: Sequence[int]) -> None:

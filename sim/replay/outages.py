@@ -1,7 +1,8 @@
-"""When which node is down: by a rate, or by a list.
+"""Generate node outages from a failure rate, or read them from a file.
 
-By a rate: each node fails after an exponential time and is repaired after an exponential time, drawn from its own
-stream, so that one node more does not change the others' failures. A list is CSV: `node,down_s,up_s`.
+With a failure rate, each node's time to failure and time to repair are exponentially distributed. Each node has its own
+random stream, so adding a node does not change the failures of other nodes. An outage file is CSV with the columns
+`node,down_s,up_s`.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ _UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
 
 
 class Outage(NamedTuple):
-    """A node, by its number in the list of nodes, is down from one moment to another."""
+    """An interval during which a node is down. `node` is an index into the list of nodes."""
 
     node: int
     down_s: float
@@ -34,7 +35,10 @@ class Outage(NamedTuple):
 def by_rate(
     nodes: int, until_s: float, mean_up_s: float, mean_down_s: float, seed: int, from_s: float = 0.0
 ) -> list[Outage]:
-    """Return all outages that begin before `until_s`, in order; raises BadValue."""
+    """Generate all outages that start before `until_s`, in chronological order.
+
+    Raises BadValue if a mean time is not positive or there would be too many outages.
+    """
     if mean_up_s <= 0 or mean_down_s <= 0:
         raise BadValue("failures", f"{mean_up_s:g},{mean_down_s:g}", "Both mean times must be greater than 0.")
     if nodes * (until_s - from_s) / (mean_up_s + mean_down_s) > OUTAGES_MAX:
@@ -53,7 +57,7 @@ def by_rate(
 
 
 def to_processor_outages(outages: Iterable[Outage], processors: Sequence[int]) -> list[Outage]:
-    """Return the outages of nodes with so many processors each as those of the processors, numbered through."""
+    """Convert node outages to outages of consecutively numbered processors, given each node's processor count."""
     firsts = [0, *accumulate(processors)]
     return [
         outage._replace(node=processor)
@@ -63,7 +67,7 @@ def to_processor_outages(outages: Iterable[Outage], processors: Sequence[int]) -
 
 
 def parse_rate(text: str) -> tuple[float, float]:
-    """Read `every=30d,repair=2h` as (mean time up, mean time down) in seconds; raises BadValue."""
+    """Parse `every=30d,repair=2h` into (mean uptime, mean downtime) in seconds. Raises BadValue for invalid text."""
     seconds = {"every": 0.0, "repair": 3600.0}
     for pair in text.split(","):
         name, _, value = pair.strip().partition("=")
@@ -78,9 +82,9 @@ def parse_rate(text: str) -> tuple[float, float]:
 
 
 def read_outages(path: str | Path, names: Sequence[str], said: Findings | None = None) -> list[Outage]:
-    """Read a list for nodes of these names; raises BadTrace at the first line that makes no sense.
+    """Read an outage file for the nodes in `names`.
 
-    `said` gets what was assumed of the file.
+    Assumptions about the file are recorded in `said`, if it is given. Raises BadTrace at the first invalid line.
     """
     node_indexes = {name: number for number, name in enumerate(names)}
     findings = said or Findings(path, strict=True)

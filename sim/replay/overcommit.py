@@ -1,17 +1,18 @@
-"""Tasks on nodes that promise more than they have, and nodes that fail: what overcommit costs, and what it saves.
+"""Simulate overcommitted and failing nodes, to measure the costs and savings of overcommit.
 
-Tasks arrive and leave at the trace's times (`overcommit`), or come whenever there is room (`fill`), and are placed by
-what they ask for, against what each node permits: a fixed ratio of what it has, or what a rule has learnt
-(`overcommit_rules.py`). What they use is another matter (`usage.py`):
+With `overcommit`, tasks arrive and leave at the times in a trace. With `fill`, a new task arrives whenever there is
+free capacity. The fleet places tasks by their requests, up to each node's permitted capacity. That capacity is either a
+fixed multiple of the physical capacity or learned by a rule (`overcommit_rules.py`). Actual usage comes from a separate
+source (`usage.py`):
 
-    memory  when a node's tasks together use more than it has, the kernel kills: here the task that is furthest above
-            what it asked for (if none is, the largest); it is started again where it fits, a little later
-            each time. A node that learns its memory's ratio has one leave before it comes to that
-    CPU     when they want more than there is, all run slower; the core seconds wanted and not had are the shortage
+- If a node's tasks use more memory than it has, the OOM killer kills the task that exceeds its request the most, or the
+  largest task if none does. The task restarts with exponential backoff. A node that learns its memory ratio evicts a
+  task before memory runs out.
+- If a node's tasks demand more CPU than it has, they all slow down. The unmet core-seconds are the CPU shortage.
 
-A node that fails loses its tasks; after `notice_s` they are started again elsewhere. What had to go and fits nowhere
-waits for room, in the order of arrival, for as long as it would have stayed; what arrives and fits nowhere is refused
-and does not wait. Owns these rules and the measures; which node, the fleet decides. Same seed, same run.
+A failed node loses its tasks, and they restart elsewhere after `notice_s`. Displaced tasks that fit nowhere wait in
+arrival order until their original departure time. A new task that fits nowhere is rejected and does not wait. The same
+seed always produces the same run.
 """
 
 from __future__ import annotations
@@ -37,14 +38,14 @@ WATCH_EVERY = 512
 RATIO_MAX = 100.0
 POINTS = 800
 SAMPLE = 1000
-"""So many of endless tasks tell a policy what is asked for."""
+"""The number of tasks that are sampled from an endless source to give the policy its expected mix of demands."""
 NEARLY_FULL = 0.95
 RESTART_S, RESTART_DOUBLINGS_MAX = 10.0, 6
-"""As the agents' homes do: what is killed again and again comes back more and more slowly."""
+"""Like real home nodes, restart a repeatedly killed task with exponential backoff."""
 
 
 class Ratios(NamedTuple):
-    """How far each resource may be promised beyond what there is: a ratio, or the name of a rule that learns it."""
+    """The overcommit limit for each resource: either a fixed ratio or the name of a rule that learns the ratio."""
 
     cpu: Amount = 1.0
     memory: Amount = 1.0
@@ -57,7 +58,7 @@ NO_OVERCOMMIT = Ratios()
 
 
 class Point(NamedTuple):
-    """At a time: shares of the cluster's CPU and memory that are promised, and that are used."""
+    """The committed and used fractions of the cluster's CPU and memory at one time."""
 
     time_s: float
     cpu_committed: float
@@ -67,7 +68,7 @@ class Point(NamedTuple):
 
 
 class NodeUse(NamedTuple):
-    """A node over the run: shares of what it has, means over time; tasks killed for its memory."""
+    """A node's time-averaged committed and used fractions of capacity, and its number of OOM kills."""
 
     name: str
     cpu_committed: float
@@ -79,18 +80,16 @@ class NodeUse(NamedTuple):
 
 
 class Result(NamedTuple):
-    """How a run went; shares from 0 to 1 (committed ones above 1 where more is promised than there is).
+    """The result of an overcommit simulation.
 
-    `cpu_over`: the share of time in which a node's tasks wanted more CPU than it has; `evicted`: had to leave before
-    memory ran out; `refused`: fitted nowhere when they came, or found no place again before their time was over;
-    `waiting`: had to go, and still waited for room at the end; `away_s`: what all that had to go lost, until they
-    started again; `landed`, when asked for: where each arrival was last.
+    Fractions range from 0 to 1. Committed fractions exceed 1 if the resource is overcommitted.
     """
 
     policy: str
     ratios: Ratios
     tasks: int
     refused: int
+    """The number of tasks that fit nowhere on arrival, or could not restart before their departure time."""
     oom_kills: int
     outages: int
     lost: int
@@ -106,10 +105,15 @@ class Result(NamedTuple):
     curve: list[Point]
     nodes: list[NodeUse]
     cpu_over: float = 0.0
+    """The fraction of time in which a node's tasks demanded more CPU than the node has."""
     evicted: int = 0
+    """The number of evictions that took place before memory ran out."""
     waiting: int = 0
+    """The number of displaced tasks that were still waiting at the end."""
     away_s: float = 0.0
+    """The total time that displaced tasks spent not running."""
     landed: Sequence[Landed] = ()
+    """The last node of each task, if requested."""
 
 
 def overcommit(
@@ -124,7 +128,10 @@ def overcommit(
     watch: Watch | None = None,
     landed: bool = False,
 ) -> Result:
-    """Play visits, in order of arrival; raises BadValue for an unknown policy or a ratio out of bounds."""
+    """Replay `visits`, which must be sorted by arrival, on overcommitted nodes.
+
+    Raises BadValue if the policy is unknown or a ratio is out of range.
+    """
     run = _Run(specs, [visit.demand for visit in visits], policy, ratios, usage or FullUsage(), seed)
     run.landed = [] if landed else None
     run.begin(visits[0].arrive_s if visits else 0.0)
@@ -136,7 +143,10 @@ def fill(
     specs: Sequence[NodeSpec], source: Recordings, until_s: float, policy: str, ratios: Ratios = NO_OVERCOMMIT,
     usage: Usage | None = None, seed: int = 0, watch: Watch | None = None, landed: bool = False,
 ) -> Result:  # fmt: skip
-    """Keep the nodes as full as they permit, from time 0 on; raises BadValue."""
+    """Keep the nodes as full as they permit from time 0 until `until_s`.
+
+    Raises BadValue if the policy is unknown or a ratio is out of range.
+    """
     run = _Run(specs, [source.task(number)[0] for number in range(SAMPLE)], policy, ratios, usage or FullUsage(), seed)
     run.landed = [] if landed else None
     run.begin(0.0)
@@ -145,7 +155,7 @@ def fill(
 
 
 def check_ratios(ratios: Ratios) -> Ratios:
-    """Return them; BadValue."""
+    """Return `ratios` unchanged, or raise BadValue if a ratio is out of range."""
     for name, ratio in zip(ratios._fields, ratios, strict=True):
         if isinstance(ratio, float | int) and not 0 < ratio <= RATIO_MAX:
             raise BadValue(f"{name} ratio", ratio, f"The ratio must be greater than 0 and at most {RATIO_MAX:g}.")
@@ -153,7 +163,7 @@ def check_ratios(ratios: Ratios) -> Ratios:
 
 
 class _Task:
-    """A task that is placed: where, what it uses now, and how that goes on."""
+    """A task's placement, current usage and upcoming usage steps."""
 
     __slots__ = (
         "begun_s",
@@ -180,8 +190,12 @@ class _Task:
 
 
 class _Meter:
-    """What tasks were promised and used, of a node or of all: `values` now, `areas` over time, both in the order CPU
-    promised, CPU used, memory promised, memory used, and CPU that is short (of a node: whether it is)."""
+    """Integrates committed and used resources over time, for one node or for the whole cluster.
+
+    `values` holds the current values, and `areas` holds their integrals. The order is committed CPU, used CPU,
+    committed memory, used memory and CPU shortage. For a single node, the last value is 1 during a shortage and 0
+    otherwise.
+    """
 
     __slots__ = ("areas", "kills", "now_s", "values")
 
@@ -230,7 +244,7 @@ class _Run:
         self._cpu = sum(spec.cpu_milli for spec in specs) or 1
         self._memory = sum(spec.memory_mib for spec in specs) or 1
 
-    # --- the loop
+    # --- Event loop
 
     def begin(self, now_s: float) -> None:
         self.began_s = self.now_s = now_s
@@ -240,12 +254,12 @@ class _Run:
             self._at(now_s + STEP_S, self._learn)
 
     def fill(self, source: Recordings, until_s: float, watch: Watch) -> bool:
-        """Offer the next task as often as it fits, every few minutes."""
+        """Start new tasks at every step until the next task does not fit. Return False if `watch` stopped the run."""
         number, (demand, life_s) = 0, source.task(0)
         every_s = until_s / POINTS
         while self.now_s < until_s:
             lost = self.oom_kills + self.evicted
-            # Whoever came for nothing comes no more just now.
+            # Stop adding tasks for this step once a new task has caused a kill or an eviction.
             while lost == self.oom_kills + self.evicted and self._try_start(_Task(number, demand, self.now_s + life_s)):
                 number += 1
                 demand, life_s = source.task(number)
@@ -288,7 +302,7 @@ class _Run:
             heappush(self._events, (max(when_s, self.now_s), next(self._order), callback))
 
     def _learn(self) -> None:
-        """A step is over: every node learns from it what it may promise."""
+        """Update every node's learned overcommit limits with the usage of the step that has just ended."""
         step = int(self.now_s // STEP_S)
         for node, limits in enumerate(self.limits):
             limits.learn(step, {task.number: (task.cpu, task.memory) for task in self.on_node[node].values()})
@@ -300,12 +314,15 @@ class _Run:
         self._at(self.now_s + STEP_S, self._learn)
 
     def _update_free_capacity(self, node: int) -> None:
-        """Say what a node permits; while memory that it learns to promise is short, it takes nothing new."""
+        """Update a node's permitted free capacity.
+
+        A node that learns its memory ratio accepts nothing while nearly full.
+        """
         if self.limits and not self._closed[node]:
             short = self.ratios.memory == AUTO and self.memory_used[node] > NEARLY_FULL * self.specs[node].memory_mib
             self.fleet.set_free(node, *((0, 0) if short else self.limits[node].free()))
 
-    # --- a task
+    # --- Tasks
 
     def _try_start(self, task: _Task) -> bool:
         placement = self.fleet.place(task.demand)
@@ -329,7 +346,7 @@ class _Run:
         return True
 
     def _record_placement(self, task: _Task, node: str) -> None:
-        """Tasks are numbered as they arrive, so that each one's line is at its number."""
+        """Record a task's node. Tasks are numbered in arrival order, so the task number is the index of its record."""
         assert self.landed is not None
         if task.starts == 1:
             self.landed.append(Landed(self.now_s, task.leave_s, task.demand, node))
@@ -346,7 +363,7 @@ class _Run:
         self._set_usage(task, node, 0.0, 0.0)
         del self.on_node[node][task.number]
         if self.limits:
-            self.fleet.set_free(node, 0, 0)  # what is offered may be more than the fleet would have free
+            self.fleet.set_free(node, 0, 0)  # Keep the release within the fleet's capacity.
         self.fleet.release(task.demand, task.placement)
         self._commit(node, task.demand, -1)
         task.placement = None
@@ -357,7 +374,7 @@ class _Run:
         self._schedule_retry()
 
     def _restart(self, task: _Task) -> None:
-        """Start again what was killed or lost, unless it would have left by now; without room, it waits."""
+        """Restart a killed or lost task, unless its departure time has passed. If it fits nowhere, queue it."""
         if self.now_s >= task.leave_s:
             self.away_s += task.leave_s - task.stopped_s
         elif self._try_start(task):
@@ -369,20 +386,23 @@ class _Run:
             self._at(task.leave_s, partial(self._give_up, task.number))
 
     def _give_up(self, number: int) -> None:
-        """Its time is over: if it still waits, it has found no place again."""
+        """Count a task as rejected if it is still waiting at its departure time."""
         task = self._waiting.pop(number, None)
         if task is not None:
             self.refused += 1
             self.away_s += self.now_s - task.stopped_s
 
     def _schedule_retry(self) -> None:
-        """There may be room again for those that wait, once all that happens now has happened."""
+        """Schedule a retry of the waiting tasks after all other events at the current time."""
         if self._waiting and not self._retry_scheduled:
             self._retry_scheduled = True
             self._at(self.now_s, self._retry_waiting)
 
     def _retry_waiting(self) -> None:
-        """Start what waits and fits, in the order of arrival; of those that ask for the same, one tells for all."""
+        """Start the waiting tasks that fit, in arrival order.
+
+        If a task does not fit, skip all tasks with the same demand.
+        """
         self._retry_scheduled = False
         firsts = [(numbers[0], demand) for demand, numbers in self._waiting_by_demand.items()]
         heapify(firsts)
@@ -403,7 +423,7 @@ class _Run:
                 del self._waiting_by_demand[demand]
 
     def _step(self, task: _Task, start: int, begun_s: float) -> None:
-        """Use what the task's series says from now on."""
+        """Apply the task's next usage step."""
         if task.placement is None or task.starts != start or task.next is None:
             return
         step, task.next = task.next, next(task.steps, None)
@@ -430,7 +450,10 @@ class _Run:
         self.short[node] = short
 
     def _relieve_memory_pressure(self, node: int) -> None:
-        """The kernel kills until the node's memory is enough; one that learns has somebody leave before."""
+        """Simulate the OOM killer until the node's memory suffices.
+
+        A node that learns its memory ratio evicts tasks first.
+        """
         if self.ratios.memory == AUTO:
             self._evict(node)
         while self.memory_used[node] > self.specs[node].memory_mib and self.on_node[node]:
@@ -468,7 +491,7 @@ class _Run:
             meter.values[2] += sign * demand.memory_mib
         self.memory_peak = max(self.memory_peak, self.meter.values[2])
 
-    # --- a node
+    # --- Nodes
 
     def _fail_node(self, outage: Outage, notice_s: float) -> None:
         self.outages += 1
@@ -489,7 +512,7 @@ class _Run:
             self._update_free_capacity(node)
             self._schedule_retry()
 
-    # --- what came of it
+    # --- Results
 
     def _point(self) -> Point:
         committed, used, memory_committed, memory_used, short = self.meter.values

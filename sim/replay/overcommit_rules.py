@@ -1,9 +1,12 @@
-"""How much more a node may promise, by rules that learn: the agents' own, and those that others use.
+"""Rules that learn how far a simulated node can be overcommitted.
 
-A rule expects something of each task and of all together, and what that leaves may be promised; a task that comes needs
-room for all it asks for. The agents' own is `scheduler/overcommit/`. Beside it: a percentile of what each task used of
-late, mean and deviations of what all used together, and the greater of two (Bashir et al., "Take it to the limit",
-EuroSys 2021). A task too young to be judged counts with all it asked for.
+A rule predicts the peak usage of each task and of all tasks together. The capacity above that prediction can be
+committed to new tasks, and a new task needs free capacity for its full request. A task with too little history is
+predicted to use its full request.
+
+`auto` is the agents' own rule, from `scheduler/overcommit/`. For comparison, this module implements the rules of Bashir
+et al., "Take it to the limit" (EuroSys 2021): a percentile of each task's recent usage, the mean plus N standard
+deviations of total usage, and the maximum of several rules.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from sim.replay.nodes import Demand, NodeSpec
 
 STEP_S = 300.0
 HISTORY_STEPS = 24
-"""Two hours."""
+"""The number of steps of usage history to keep (two hours)."""
 HISTORY_STEPS_MIN = 6
 MIB = 1 << 20
 AUTO = "auto"
@@ -35,11 +38,11 @@ EXPECTED = (
 _WORD = re.compile(r"(\d+(?:\.\d+)?)sigma|p(\d+(?:\.\d+)?)", re.ASCII)
 
 Amount = float | str
-"""How much of a resource may be promised: a ratio, or the name of a rule."""
+"""The overcommit limit of a resource: a fixed ratio or the name of a rule."""
 
 
 def parse_amount(text: str) -> Amount:
-    """Read a ratio or the name of a rule; BadValue."""
+    """Parse a ratio or the name of a rule. Raises BadValue for invalid text."""
     text = text.strip().lower()
     try:
         return float(text)
@@ -51,7 +54,10 @@ def parse_amount(text: str) -> Amount:
 
 
 class Rule(Protocol):
-    """For one resource of one node. `base` is expected of all tasks together, beside what `share` expects of each."""
+    """A usage predictor for one resource on one node.
+
+    The predicted peak is `base` plus the sum of `share` over all tasks.
+    """
 
     base: float
 
@@ -60,7 +66,7 @@ class Rule(Protocol):
 
 
 class Percentile:
-    """Each task's own percentile over the last steps."""
+    """Predicts a percentile of each task's recent usage."""
 
     base = 0.0
 
@@ -78,7 +84,7 @@ class Percentile:
 
 
 class Sigmas:
-    """Mean and so many deviations of the sum over the last steps."""
+    """Predicts the mean plus `count` standard deviations of the recent total usage."""
 
     def __init__(self, count: float) -> None:
         self.base = 0.0
@@ -102,7 +108,7 @@ class _UsageHistory:
         self._used: dict[int, deque[float]] = {}
 
     def record(self, used: Mapping[int, float]) -> dict[int, deque[float]]:
-        """Add a step; return the tasks that are old enough to be judged."""
+        """Record one step of usage, and return the histories of the tasks that have enough samples."""
         self._used = {task: self._used.get(task) or deque(maxlen=HISTORY_STEPS) for task in used}
         for task, amount in used.items():
             self._used[task].append(amount)
@@ -110,7 +116,7 @@ class _UsageHistory:
 
 
 def make_rules(text: str) -> list[Rule]:
-    """Return new rules by their names; of several the one that expects most counts. BadValue."""
+    """Create the rules in a `+`-separated list. The highest prediction applies. Raises BadValue for an unknown rule."""
     rules: list[Rule] = []
     for word in text.split("+"):
         match = _WORD.fullmatch(word.strip())
@@ -121,7 +127,7 @@ def make_rules(text: str) -> list[Rule]:
 
 
 class Tally:
-    """What rules expect of the tasks of one node, for one resource; the sums are kept up to date task by task."""
+    """The predictions of several rules for one resource on one node, updated incrementally as tasks start and stop."""
 
     def __init__(self, rules: list[Rule]) -> None:
         self._rules = rules
@@ -147,7 +153,7 @@ class Tally:
 
     @property
     def peak(self) -> float:
-        """What all will want at worst."""
+        """The highest predicted total usage."""
         return max(rule.base + total for rule, total in zip(self._rules, self._sums, strict=True))
 
 
@@ -157,7 +163,11 @@ class Free(NamedTuple):
 
 
 class NodeLimits:
-    """Of one node: the agents' own learning for what is `auto` or a ratio, a tally for each resource with a rule."""
+    """The overcommit limits of one node.
+
+    Resources with `auto` or a fixed ratio use the agents' implementation. Each resource with another rule uses a
+    `Tally`.
+    """
 
     def __init__(self, spec: NodeSpec, cpu: Amount, memory: Amount) -> None:
         self._allocatable = Resources(spec.cpu_milli, spec.memory_mib * MIB)
@@ -182,7 +192,7 @@ class NodeLimits:
             tally.drop(task)
 
     def learn(self, step: int, used: Mapping[int, tuple[float, float]]) -> None:
-        """Take what each task used in a step: millicores and MiB."""
+        """Record each task's usage during a step, as (millicores, MiB)."""
         if self._learns:
             self.agent.learn(step, {task: Use(cpu / 1000, mib * MIB) for task, (cpu, mib) in used.items()},
                               self._allocatable)  # fmt: skip
@@ -201,7 +211,10 @@ class NodeLimits:
 
 
 class UsageGossip:
-    """What nodes that learn tell each other, as their agents do; all hear all, so they share what was heard."""
+    """Simulates the exchange of learned usage between agents.
+
+    Every node receives every digest, so all nodes share one copy of the received data.
+    """
 
     def __init__(self, nodes: Sequence[NodeLimits]) -> None:
         self._nodes = [node.agent for node in nodes]

@@ -1,22 +1,24 @@
-"""Which node is best for a task, and which of its GPUs: pure scorers, higher is better, for a task that fits.
+"""Placement policies that score nodes and select GPUs for a task.
 
-    name            range    prefers, and where it is from
-    best-fit        [0, 1]   the least left over: the mean over CPU and GPU, each as a share of the largest node's. Best
-                             Fit in vector form (Panigrahy et al. 2011), with the weights of Weng et al. 2023
-    spread          [0, 1]   the most left over: worst fit, the mirror of best-fit
-    dot-product     [0, 1]   the least product of demand and free, in whole per cents: the vector product of Tetris
-                             (Grandl et al., SIGCOMM 2014), in the sense that packs (Weng et al. 2023)
-    packing         [0, 1]   devices in use, then nodes with GPUs in use, then idle ones (Weng et al., NSDI 2022)
-    clustering      [0, 1]   nodes with tasks of the same kind only, then with others too, then idle ones, then the
-                             rest; kinds are shares, or so many whole devices (Xiao et al., OSDI 2018; Weng et al. 2023)
-    fragmentation   any      the smallest growth of unusable GPU in whole thousandths of a device, then the best fit:
-                             fragmentation gradient descent (Weng et al., ATC 2023)
-    first-fit       {0}      the first node of the list (Johnson 1974)
-    random          {0}      any node, drawn by the seed
+Scores are pure functions of a node and a task that fits on it. A higher score is better.
 
-A scorer also names the devices it would take. All but spread and fragmentation take the fullest device that suffices.
-Of nodes that score alike the first is taken. Dot-product, packing and clustering score in steps, as published: how
-coarse they are decides how much is left to the order of nodes. To the last two, all nodes suit tasks without GPUs.
+- best-fit (0 to 1) prefers the least remaining capacity, averaged over CPU and GPU, each relative to the largest node.
+  This is vector Best Fit (Panigrahy et al. 2011) with the weights of Weng et al. 2023.
+- spread (0 to 1) prefers the most remaining capacity. This is Worst Fit, the opposite of best-fit.
+- dot-product (0 to 1) prefers the smallest product of demand and free capacity, in whole percent. This is the dot
+  product of Tetris (Grandl et al., SIGCOMM 2014), oriented to pack tasks (Weng et al. 2023).
+- packing (0 to 1) prefers GPUs that are in use, then nodes with a GPU in use, then idle nodes (Weng et al., NSDI 2022).
+- clustering (0 to 1) prefers nodes with only the same kind of task, then mixed nodes that include the kind, then idle
+  nodes, then the rest. A kind is either "a fraction of a GPU" or a number of whole GPUs (Xiao et al., OSDI 2018; Weng
+  et al. 2023).
+- fragmentation (unbounded) prefers the smallest growth of unusable GPU capacity, in whole thousandths of a device, then
+  the best fit. This is fragmentation gradient descent (Weng et al., ATC 2023).
+- first-fit (always 0) selects the first node in the list (Johnson 1974).
+- random (always 0) selects a node at random, using the seed.
+
+All policies except spread and fragmentation select the fullest GPU that suffices. Ties between nodes go to the first
+node. Dot-product, packing and clustering use discrete scores, as published, so their granularity determines how often
+node order decides. Packing and clustering give all nodes the same score for a task without GPUs.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ from sim.replay.nodes import WHOLE_MILLI, Demand, Node
 
 
 class LargestCapacity:
-    """The largest node of a cluster in each dimension: what left-overs are measured by."""
+    """The largest capacity of any node in each dimension, used to normalize scores."""
 
     def __init__(self, nodes: Iterable[Node]) -> None:
         specs = [node.spec for node in nodes]
@@ -38,20 +40,20 @@ class LargestCapacity:
 
 
 class Policy:
-    """A scorer of nodes and a chooser of devices: to this one every node is as good as any.
+    """Base class for policies, which gives every node the same score.
 
-    With `drawn`, equal nodes are drawn by the seed.
+    With `random_ties`, ties between nodes are broken at random, using the seed.
     """
 
     def __init__(self, random_ties: bool = False) -> None:
         self.random_ties = random_ties
 
     def score(self, node: Node, demand: Demand) -> float:
-        """Return how good this node is for a demand that fits; higher is better."""
+        """Return the node's score for a demand that fits on it. A higher score is better."""
         return 0.0
 
     def devices(self, node: Node, demand: Demand) -> list[int]:
-        """Return the devices to take, `demand.gpus` of them."""
+        """Return the indexes of the `demand.gpus` devices to allocate."""
         return fullest_devices(node, demand)
 
 
@@ -77,17 +79,23 @@ class Spread(BestFit):
 
 class DotProduct(BestFit):
     def score(self, node: Node, demand: Demand) -> float:
-        """Return one less the mean product of demand and free, as shares of the largest node, in whole per cents."""
+        """Return 1 minus the mean product of demand and free capacity, relative to the largest node, in whole
+        percent.
+        """
         cpu = demand.cpu_milli / self.largest.cpu_milli * (node.cpu_milli / self.largest.cpu_milli)
         gpu = demand.gpus * demand.gpu_milli / self.largest.gpu_milli * (sum(node.devices) / self.largest.gpu_milli)
         return int(100 * (1.0 - (cpu + gpu) / 2)) / 100
 
 
 class Packing(BestFit):
-    """Range [0, 1]: from 1/2 up only devices in use are taken, from 1/3 up the node has one in use."""
+    """Prefers GPUs that are already in use.
+
+    A score of at least 1/2 means that only GPUs in use are selected. A score above 1/3 means that the node has a GPU in
+    use.
+    """
 
     def score(self, node: Node, demand: Demand) -> float:
-        """Return the class of the node: within it by tenths of the device, idle devices to take, or size."""
+        """Rank the node by class, and within the class by free tenths of the GPU, idle GPUs needed, or node size."""
         if not demand.gpus:
             return 0.0
         idle = node.devices.count(WHOLE_MILLI)
@@ -100,10 +108,14 @@ class Packing(BestFit):
 
 
 class Clustering(BestFit):
-    """Range [0, 1]: quarters say which other kinds are there, and the share of the largest node in use ranks within."""
+    """Groups tasks of the same kind.
+
+    The kinds of task on a node select a quarter of the range from 0 to 1. GPU usage, relative to the largest node,
+    ranks nodes within the quarter.
+    """
 
     def score(self, node: Node, demand: Demand) -> float:
-        """Return the quarter, and how full the node is in steps of a 25th."""
+        """Return the start of the node's quarter plus its fullness in 25 steps."""
         if not demand.gpus:
             return 0.0
         has_same_kind = demand.kind in node.kinds
@@ -113,7 +125,10 @@ class Clustering(BestFit):
 
 
 class Gradient(BestFit):
-    """Minus the growth of fragmentation in thousandths of a device, plus the best fit's [0, 1) to settle equal ones."""
+    """Scores a node by the negated growth of fragmentation, in thousandths of a device.
+
+    The best-fit score breaks ties.
+    """
 
     def __init__(self, largest: LargestCapacity, mix: Fragmentation) -> None:
         super().__init__(largest)
@@ -149,7 +164,7 @@ class Gradient(BestFit):
 
 
 def fullest_devices(node: Node, demand: Demand) -> list[int]:
-    """Return the devices with the least left that suffices, `demand.gpus` of them."""
+    """Return the `demand.gpus` devices that have the least free capacity that still suffices."""
     if not demand.gpus:
         return []
     enough = [(free, index) for index, free in enumerate(node.devices) if free >= demand.gpu_milli]
@@ -159,7 +174,7 @@ def fullest_devices(node: Node, demand: Demand) -> list[int]:
 
 
 def mix_of(demands: Iterable[Demand]) -> Fragmentation:
-    """Return the fragmentation measure for a workload: each kind as common as it is there."""
+    """Return the fragmentation measure for a workload, weighting each kind of task by its frequency."""
     counts: dict[tuple[int, int, int], int] = {}
     for each in demands:
         key = (each.cpu_milli, each.gpus, each.gpu_milli)
@@ -187,6 +202,6 @@ def check_policy(name: str) -> None:
 
 
 def make_policy(name: str, nodes: list[Node], demands: list[Demand]) -> Policy:
-    """Return the policy of that name for a cluster and the workload it expects; raises BadValue for an unknown one."""
+    """Create the named policy for a cluster and its expected workload. Raises BadValue for an unknown name."""
     check_policy(name)
     return POLICIES[name](nodes, demands)

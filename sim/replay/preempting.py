@@ -1,8 +1,8 @@
-"""Preemption where everybody knows everything at once: which jobs leave for the first in the queue.
+"""Select the jobs to preempt for the head of the queue, in a simulation without communication delays.
 
-The queue leader's planner chooses the nodes; which tasks leave there, and which may not, is as nodes and their homes
-have it between them (`scheduler.executor.preemption`, `scheduler.home.requeue`). Frozen is nothing: jobs of traces have
-time limits. May not know what becomes of who leaves.
+The queue leader's planner chooses the nodes. This module chooses the victims on those nodes, by the same rules that
+nodes and homes apply (`scheduler.executor.preemption`, `scheduler.home.requeue`). Jobs are never frozen, because jobs
+in traces have time limits. The caller is responsible for requeuing the victims.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from scheduler.settings.shared import Shared
 
 
 class RunningJob(NamedTuple):
-    """A job that runs by an order: since when, where, and what it has on each node."""
+    """A running job's placement order, start time, nodes, resources per node and tier."""
 
     order: int
     since_s: float
@@ -36,7 +36,7 @@ class RunningJob(NamedTuple):
 
 
 class _Victim(NamedTuple):
-    """Sorted by who leaves first: the lowest tier, then the youngest."""
+    """A preemption candidate. Candidates sort by lowest tier first, then by most recent start."""
 
     tier: int
     minus_since_s: float
@@ -44,8 +44,11 @@ class _Victim(NamedTuple):
 
 
 class InstantPreemption(PreemptionPlanner):
-    """`running` by job, and how often each was `preempted`, belong to the caller. `next_s`: when more jobs may leave,
-    though nothing else happens."""
+    """A preemption planner whose decisions take effect immediately.
+
+    The caller maintains `running` and `preempted` (the preemption count of each job). `next_s` is the time at which
+    more jobs become preemptible without any other event.
+    """
 
     def __init__(
         self,
@@ -67,7 +70,7 @@ class InstantPreemption(PreemptionPlanner):
         return self._settings.preemption.mode is PreemptMode.REQUEUE
 
     def started(self, now_s: float) -> None:
-        """A job runs from now on."""
+        """Record that a job has started, to track when it becomes preemptible."""
         if self.is_enabled:
             self._preemptible_at.append(now_s + self._settings.preemption.run_min_s)
 
@@ -82,7 +85,10 @@ class InstantPreemption(PreemptionPlanner):
         return begun
 
     def take_victims(self) -> Iterable[int]:
-        """Return the jobs that leave for what was begun; who finds too few is forgotten, and tries again."""
+        """Return the jobs to stop for the preemptions that have been initiated.
+
+        A preemption that finds too few victims is dropped and retried later.
+        """
         selected: dict[int, None] = {}
         for queued in self._begun:
             preemption = self._preemptions.get(queued.job)
@@ -98,7 +104,7 @@ class InstantPreemption(PreemptionPlanner):
         self._begun.clear()
         return selected
 
-    # --- inside
+    # --- Internals
 
     def _victims(self, name: str, amount: Resources, selected: Mapping[int, None]) -> list[int] | None:
         node = self._view.get(name)
@@ -119,7 +125,7 @@ class InstantPreemption(PreemptionPlanner):
         return super()._choose(queued, tier, count, now)
 
     def _preemptible(self, tier: int, now_s: float) -> Iterator[tuple[_Victim, tuple[str, ...]]]:
-        """Yield who runs for long enough, and had not to leave as often as is allowed."""
+        """Yield the lower-tier jobs that have run for the minimum time and have not reached the preemption limit."""
         rule = self._settings.preemption
         if not self.is_enabled:
             return
@@ -136,4 +142,4 @@ class InstantPreemption(PreemptionPlanner):
 
 
 Preempted = Counter[int]
-"""How often each job had to leave."""
+"""The number of times that each job was preempted."""

@@ -1,7 +1,8 @@
-"""The agents' queue on a machine of equal processors without nodes: one node that is planned as EASY plans.
+"""Run the agents' queue on a pool of identical processors, modelled as a single node with EASY backfilling.
 
-With a node for each processor the queue leader's own plan comes to the same, but costs more with every processor. Owns
-when how many come free, and how many a job may have beside the reservations of better-ranked ones.
+The queue leader's own plan gives the same result with one node per processor, but its cost grows with the number of
+processors. These classes track when processors are released, and how many a job can use without delaying the
+reservations of higher-ranked jobs.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from sim.replay.instant_orders import InstantOrders
 
 
 class PoolOrders(InstantOrders):
-    """`releases`: of millicores, by the estimates."""
+    """Placement orders that also record, in `releases`, when millicores are estimated to become free."""
 
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
@@ -51,7 +52,7 @@ class PoolReleases(ReleaseEstimates):
         return time_s
 
     def after(self, node: Node, cpu_milli: int) -> tuple[float, int]:
-        """Return when so much is free (-infinity: now), and how much more than that then is."""
+        """Return when `cpu_milli` will be free (-infinity if it is free now), and the surplus at that time."""
         missing = cpu_milli - node.free.cpu_milli
         if missing <= 0:
             return float("-inf"), -missing
@@ -65,7 +66,10 @@ class PoolPlan(BackfillPlan):
         self._pool = releases
 
     def _candidates(self, queued: QueuedJob, end_s: float) -> list[tuple[tuple[bool, int, int], Node, Resources]]:
-        """A job that runs past a reservation's time may have what is left beside it then."""
+        """Return the pool if the job fits.
+
+        A job that runs past a reservation's start can use only the surplus at that time.
+        """
         amount = queued.eq_class.amount
         for node in self.free_nodes.values():
             available = node.free.cpu_milli

@@ -1,7 +1,8 @@
-"""Machines whose use was recorded, every five minutes: as tasks to place, or as how other tasks behave.
+"""Use machine recordings, sampled every five minutes, as a source of tasks or of usage for other tasks.
 
-All were recorded at the same time, and are played so: what all did at noon they do at noon. A recording that is over
-begins again. Owns the draws; reading is `sim/traces/machines.py`'s. Same seed, same machines.
+All machines were recorded simultaneously and are replayed in sync, which preserves the correlation between them. A
+recording loops when it ends. The same seed always selects the same machines. `sim/traces/machines.py` reads the
+recordings.
 """
 
 from __future__ import annotations
@@ -16,12 +17,15 @@ from sim.replay.nodes import Demand
 from sim.replay.usage import STEP_S, Step
 
 LIFE_S, LIFE_S_MAX = 12 * 3600.0, 72 * 3600.0
-"""How long a task lives on the mean that is drawn from these machines, and at most."""
+"""The mean and maximum lifetime of a task that is generated from a recording."""
 
 
 class Machine(NamedTuple):
-    """What one had, and the shares of it that it used; one without memory has used all it had. `relatives`: what those
-    go by that did the same work."""
+    """A recorded machine's capacity and the fractions of it that were used at each step.
+
+    A recording without memory samples counts as using all of its memory. `relatives` holds the keys that group machines
+    with the same workload.
+    """
 
     demand: Demand
     cpu: array[float]
@@ -30,7 +34,7 @@ class Machine(NamedTuple):
 
 
 class Recordings:
-    """Where tasks' use comes from (`usage.Usage`), and tasks without end."""
+    """A source of task usage (`usage.Usage`), and an endless source of tasks."""
 
     def __init__(self, machines: Sequence[Machine], seed: int = 0) -> None:
         self._machines = machines
@@ -40,7 +44,7 @@ class Recordings:
         return len(self._machines)
 
     def of(self, task: int, at_s: float) -> Iterator[Step]:
-        """Yield what the machine that the task draws did from that time of its recording on."""
+        """Yield the usage of the machine that is assigned to the task, starting at time `at_s` of its recording."""
         machine = self._draw(task)[0]
         step = int(at_s // STEP_S)
         age_s = 0.0
@@ -51,7 +55,7 @@ class Recordings:
             age_s = step * STEP_S - at_s
 
     def task(self, number: int) -> tuple[Demand, float]:
-        """Return what a task asks for, and how long it stays."""
+        """Return a task's demand and its lifetime in seconds."""
         machine, rng = self._draw(number)
         return machine.demand, min(LIFE_S_MAX, max(STEP_S, rng.expovariate(1 / LIFE_S)))
 

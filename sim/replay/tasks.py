@@ -1,11 +1,13 @@
-"""Node-wise replay: tasks arrive one after the other; each goes where the policy says, or is refused.
+"""Replay the placement of tasks on individual nodes. Each arriving task is placed by the policy or rejected.
 
-Two ways. `place`: tasks arrive and stay, the experiment of Weng et al. (ATC 2023): the pods of a trace arrive in random
-order, and pods drawn from it again are added until the arrivals ask for a given share of the cluster (of its GPUs, or
-of its CPU where it has none); what is allocated then tells how well a policy keeps room usable. `visit`: tasks arrive
-and leave at the trace's times; at one instant, who leaves goes first; nobody waits.
+With `place`, tasks arrive and never leave, as in the experiment of Weng et al. (ATC 2023). The pods of a trace arrive
+in random order, and more are sampled from the trace until the total demand reaches a given fraction of the cluster's
+GPUs (or its CPU, if it has no GPUs). The allocated fraction at the end shows how well a policy avoids fragmentation.
 
-Owns the arrivals and the measures; which node, the fleet decides. The same seed gives the same run.
+With `visit`, tasks arrive and leave at the times in the trace. Departures are processed before arrivals with the same
+timestamp, and tasks never wait.
+
+The fleet selects the nodes. The same seed always produces the same run.
 """
 
 from __future__ import annotations
@@ -32,7 +34,10 @@ Watch = Callable[[int, float], bool]
 
 
 class Visit(NamedTuple):
-    """A task that comes and goes (`leave_s` infinity: stays). Programs take it apart, so these three are all."""
+    """A task with an arrival and a departure time. `leave_s` is infinity if the task never leaves.
+
+    Callers unpack this tuple, so do not add fields.
+    """
 
     arrive_s: float
     leave_s: float
@@ -40,8 +45,11 @@ class Visit(NamedTuple):
 
 
 class MeasuredVisit(Visit):
-    """One of which more is known. `used`: the shares of its CPU and memory that it needed on the mean;
-    `relatives`: what those go by that behave like it."""
+    """A `Visit` with measured usage.
+
+    `used` holds the mean fractions of the requested CPU and memory that the task used. `relatives` holds the keys that
+    group tasks with similar behaviour.
+    """
 
     used: tuple[float, float] = (1.0, 1.0)
     relatives: Relatives = ()
@@ -55,7 +63,7 @@ class MeasuredVisit(Visit):
 
 
 class Allocated(NamedTuple):
-    """The share of the cluster that is allocated, by resource; 0 where it has none."""
+    """The allocated fraction of each resource in the cluster, or 0 for a resource that the cluster lacks."""
 
     cpu: float
     memory: float
@@ -63,7 +71,10 @@ class Allocated(NamedTuple):
 
 
 class Landed(NamedTuple):
-    """Where an arrival went: a node's name, or "" where it was refused; `leave_s` infinity: it stays."""
+    """The placement of one task.
+
+    `node` is "" if the task was rejected, and `leave_s` is infinity if it never leaves.
+    """
 
     arrive_s: float
     leave_s: float
@@ -72,14 +83,9 @@ class Landed(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """How a run ended and how it went.
+    """The result of a placement replay.
 
-    The main resource is GPUs, or CPU where the nodes have none. `allocated_fraction` is its allocated share: at the end
-    where tasks stay, the mean over time from first to last arrival where they leave. `curve` has a point for each
-    hundredth of the arrivals: (share arrived, or time, and share allocated). `fragmented_fraction`: of what is free of
-    the main resource at the end, the share that a random one of the arrivals could not use (for GPUs the F of
-    sim.replay.fragmentation; for CPU, what is free on nodes where it does not fit). `fill` is each node's allocated
-    share at the end. `tasks`, and where they leave `mean_fill`, each node's mean over time, are there when asked for.
+    The *main resource* is GPUs, or CPU if the nodes have no GPUs.
     """
 
     policy: str
@@ -90,19 +96,32 @@ class Outcome(NamedTuple):
     refused: int
     allocated: Allocated
     allocated_fraction: float
+    """The allocated fraction of the main resource.
+
+    This is the final value if tasks never leave, and otherwise the mean between the first and last arrival.
+    """
     peak_fraction: float
     arrived_fraction: float
     nodes_used: int
     complete: bool
     curve: list[tuple[float, float]]
+    """One point for each percent of the arrivals: (fraction arrived or time, fraction allocated)."""
     fill: list[tuple[str, float]]
+    """The allocated fraction of each node at the end."""
     fragmented_fraction: float = 0.0
+    """The fraction of the free main resource at the end that a random task could not use.
+
+    For GPUs, this is the measure F of `sim.replay.fragmentation`. For CPU, it is the free CPU on nodes where the task
+    does not fit.
+    """
     tasks: Sequence[Landed] = ()
+    """The placement of each task, if requested with `landed`."""
     mean_fill: Sequence[tuple[str, float]] = ()
+    """The time-averaged allocated fraction of each node, if tasks leave and `landed` was requested."""
 
 
 def inflate(pods: Sequence[Demand], specs: Sequence[NodeSpec], percent: float, seed: int) -> list[Demand]:
-    """Return the arrivals: the pods in random order, some left out or drawn again until they ask for that share."""
+    """Return the pods in random order, dropping or resampling pods until their demand is `percent` of the cluster."""
     if not 0 < percent <= ARRIVALS_PERCENT_MAX:
         raise BadValue(
             "arrivals", percent, f"The percentage must be greater than 0 and at most {ARRIVALS_PERCENT_MAX}."
@@ -135,10 +154,12 @@ def place(
     specs: Sequence[NodeSpec], arrivals: Sequence[Demand], policy: str, seed: int = 0, watch: Watch | None = None,
     landed: bool = False,
 ) -> Outcome:  # fmt: skip
-    """Place the arrivals in their order, to stay; raises BadValue for an unknown policy.
+    """Place the tasks in order. The tasks never leave.
 
-    `watch(arrived, time)` is called now and then; when it returns False the replay stops there. `landed`: keep where
-    each arrival went.
+    `watch(arrived, time)` is called periodically, and the replay stops if it returns False. With `landed`, the outcome
+    includes the placement of each task.
+
+    Raises BadValue for an unknown policy.
     """
     return _play(_Run(specs, arrivals, policy, seed), [Visit(0.0, inf, demand) for demand in arrivals], watch, landed)
 
@@ -147,7 +168,10 @@ def visit(
     specs: Sequence[NodeSpec], visits: Sequence[Visit], policy: str, seed: int = 0, watch: Watch | None = None,
     landed: bool = False,
 ) -> Outcome:  # fmt: skip
-    """Play visits, in order of arrival; otherwise like `place`."""
+    """Replay tasks that arrive and leave.
+
+    `visits` must be sorted by arrival. The other parameters are as for `place`.
+    """
     run = _Run(specs, [each.demand for each in visits], policy, seed, timed=True)
     return _play(run, visits, watch, landed)
 
@@ -240,7 +264,7 @@ class _Run:
         )
 
     def _mean_fill(self, nodes: Sequence[Node]) -> list[tuple[str, float]]:
-        """Each node's share of the main resource (of CPU, where it has no GPU) that was allocated, mean over time."""
+        """Return each node's time-averaged allocated fraction of the main resource (of CPU, if the node has no GPU)."""
         areas: dict[str, float] = dict.fromkeys((node.spec.name for node in nodes), 0.0)
         by_gpu = {node.spec.name: self.has_gpus and node.spec.gpus > 0 for node in nodes}
         for arrive_s, leave_s, demand, node in self.tasks:
@@ -255,7 +279,7 @@ class _Run:
 
 
 def compute_fragmentation(nodes: Sequence[Node], demands: Sequence[Demand]) -> float:
-    """Return the share of what is free of the main resource that a random one of these demands could not use."""
+    """Return the fraction of the free main resource that a random one of `demands` could not use."""
     shapes = Counter(demands).most_common(SHAPES_MAX)
     total = sum(weight for _, weight in shapes) or 1
     if any(node.spec.gpus for node in nodes):
@@ -273,12 +297,12 @@ def compute_fragmentation(nodes: Sequence[Node], demands: Sequence[Demand]) -> f
 
 
 def write_csv(out: IO[str], outcome: Outcome | Sequence[Landed]) -> None:
-    """Write a line for each arrival: when, what it asked for, and its node (empty where it was refused)."""
+    """Write one CSV row per task with its times, request and node. The node is empty if the task was rejected."""
     landed = outcome.tasks if isinstance(outcome, Outcome) else outcome
     writer = csv.writer(out, lineterminator="\n")
     writer.writerow(("task", "arrive_s", "leave_s", "node", "cpu_milli", "memory_mib", "gpus", "gpu_milli"))
     for number, (arrive_s, leave_s, demand, node) in enumerate(landed, 1):
-        # A spreadsheet would calculate what begins so.
+        # Prevent spreadsheets from evaluating the name as a formula.
         name = f"'{node}" if node.startswith(("=", "+", "-", "@", "\t", "\r")) else node
         writer.writerow((number, arrive_s, "" if leave_s == inf else leave_s, name, *demand[:4]))
 

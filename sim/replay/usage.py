@@ -1,10 +1,14 @@
-"""What tasks really use, as shares of what they asked for, over their age: from a file, or from a model.
+"""Sources of the actual resource usage of tasks, as fractions of their requests over their lifetime.
 
-A file is CSV with a line for each change: `series,time_s,cpu,memory` (`series` may be left out for a single one): from
-`time_s` after a task's start on, it uses that share of its requested CPU and memory; shares above 1 are bursts. Every
-task draws one series by its own number, and runs through it again from the start when it is over. The model draws each
-task's mean, phase and noise: a day's swing around a mean (Reiss et al., SoCC 2012, find use far below requests, and
-days in it). Owns formats and draws; what use does to a node is another's business. Same seed, same use.
+A usage file is CSV with one row per change and the columns `series,time_s,cpu,memory`. The `series` column is optional
+if there is only one series. From `time_s` after its start, a task uses the given fractions of its requested CPU and
+memory. Fractions above 1 are bursts. Each task selects a series at random, based on its number, and the series loops
+when it ends.
+
+The synthetic model draws a mean, a phase and noise for each task, and applies a daily cycle. Reiss et al. (SoCC 2012)
+found usage far below requests, with daily patterns.
+
+The same seed always produces the same usage. This module does not model the effect of usage on nodes.
 """
 
 from __future__ import annotations
@@ -25,13 +29,13 @@ from sim.text_files import Findings
 
 COLUMNS = ("time_s", "cpu", "memory")
 SHARE_MAX = 100.0
-# Of CPU and of memory: where half of all shares are higher, they are per cent.
+# Limits for CPU and memory. If a column's median exceeds its limit, the values are read as percentages.
 PLAUSIBLE_SHARES = (10.0, 5.0)
 STEP_S = 300.0
 
 
 class Step(NamedTuple):
-    """From this age on, this much of what was asked for."""
+    """The fractions of its requested CPU and memory that a task uses from age `age_s` onward."""
 
     age_s: float
     cpu: float
@@ -40,24 +44,27 @@ class Step(NamedTuple):
 
 class Usage(Protocol):
     def of(self, task: int, at_s: float) -> Iterator[Step]:
-        """Yield a task's steps, the first at age 0, for as long as anybody asks; `at_s` is when it starts."""
+        """Yield the usage steps of a task that starts at `at_s`.
+
+        The first step has age 0, and the sequence can be endless.
+        """
 
 
 def relatives_of(usage: Usage, task: int) -> Relatives:
-    """Return what tasks go by that behave like this one; a source of use may know none."""
+    """Return the keys that group this task with similar tasks, or an empty tuple if the source has none."""
     find: Callable[[int], Relatives] = getattr(usage, "relatives", lambda _task: ())
     return find(task)
 
 
 class FullUsage:
-    """Every task uses all it asked for, all the time."""
+    """A usage source in which every task always uses its full request."""
 
     def of(self, task: int, at_s: float) -> Iterator[Step]:
         yield Step(0.0, 1.0, 1.0)
 
 
 class TraceUsage:
-    """What each task itself used on the mean, as its trace says."""
+    """A usage source in which each task uses its own mean usage from the trace."""
 
     def __init__(self, shares: Sequence[tuple[float, float]], relatives: Sequence[Relatives] = ()) -> None:
         self._shares = shares
@@ -71,19 +78,19 @@ class TraceUsage:
 
 
 class Series:
-    """Recorded series; see the module's header."""
+    """A usage source that assigns one of several recorded series to each task. Create it with `read_series`."""
 
     def __init__(self, series: list[list[Step]], seed: int = 0) -> None:
         self._series = series
         self._seed = seed
 
     def of(self, task: int, at_s: float) -> Iterator[Step]:
-        """Yield the steps of the series the task draws, again and again."""
+        """Yield the steps of the task's series in an endless loop."""
         steps = self._series[self._draw(task)]
         if len(steps) == 1:
             yield steps[0]
             return
-        # The last step lasts as long as the one before it did.
+        # The last step has the same duration as the step before it.
         span_s = steps[-1].age_s + (steps[-1].age_s - steps[-2].age_s)
         begun_s = 0.0
         while True:
@@ -92,7 +99,7 @@ class Series:
             begun_s += span_s
 
     def relatives(self, task: int) -> Relatives:
-        """Return the same for all that draw the same series."""
+        """Return a key that is shared by all tasks with the same series."""
         return (self._draw(task),)
 
     def _draw(self, task: int) -> int:
@@ -100,7 +107,7 @@ class Series:
 
 
 class Model:
-    """A day's swing around each task's own mean; memory moves a quarter as much as CPU."""
+    """A synthetic usage source with a daily cycle around each task's mean. Memory varies a quarter as much as CPU."""
 
     def __init__(self, mean: float = 0.4, swing: float = 0.5, noise: float = 0.2, seed: int = 0) -> None:
         for name, value, high in (("mean", mean, SHARE_MAX), ("swing", swing, 1.0), ("noise", noise, 2.0)):
@@ -123,7 +130,7 @@ class Model:
 
 
 def parse_model(text: str, seed: int = 0) -> Model:
-    """Read `mean=0.4,swing=0.5,noise=0.2`, each of which may be left out; raises BadValue."""
+    """Parse `mean=0.4,swing=0.5,noise=0.2`, in which every item is optional. Raises BadValue for invalid text."""
     values = {}
     for pair in filter(None, text.split(",")):
         name, _, value = pair.partition("=")
@@ -137,7 +144,10 @@ def parse_model(text: str, seed: int = 0) -> Model:
 
 
 def read_series(path: str | Path, strict: bool = False, seed: int = 0) -> tuple[Series, Findings]:
-    """Read recorded series; raises BadTrace for a file that holds none, and with `strict` for the first bad line."""
+    """Read usage series from a CSV file.
+
+    Raises BadTrace if the file contains no series or, with `strict`, at the first bad line.
+    """
     findings = Findings(path, strict)
     rows = read_with_format_detection(findings, lambda: _read_rows(findings)) or findings.refuse(
         "no usage series found"
@@ -154,7 +164,7 @@ def read_series(path: str | Path, strict: bool = False, seed: int = 0) -> tuple[
 
 
 def _read_rows(findings: Findings) -> list[tuple[str, Step]]:
-    """Every good row with the name of its series; shares as the file has them."""
+    """Return each valid row with the name of its series. The values are not scaled."""
     ages: dict[str, float] = {}
     share = partial(_share, findings)
     readers: dict[str, Callable[[str], float]] = {"time_s": findings.time_s, "cpu": share, "memory": share}
@@ -174,7 +184,7 @@ def _read_rows(findings: Findings) -> list[tuple[str, Step]]:
 
 
 def _scales(steps: list[Step], findings: Findings) -> tuple[float, float]:
-    """Return what makes shares of CPU and memory: 1, or 0.01 where they can only be per cent."""
+    """Return the scale factors for CPU and memory: 0.01 if the values must be percentages, and otherwise 1."""
     columns = [step.cpu for step in steps], [step.memory for step in steps]
     if any(median(column) > high for column, high in zip(columns, PLAUSIBLE_SHARES, strict=True)):
         findings.assume(

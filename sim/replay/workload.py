@@ -1,8 +1,10 @@
-"""Batch jobs to be replayed: what a trace reader fills, what a model draws.
+"""Batch workloads and the models that generate synthetic workloads.
 
-Owns the columns of a workload and the models: Lublin and Feitelson's for batch jobs ("The workload on parallel
-supercomputers", JPDC 63, 2003, its one-type parameters) and a Poisson process with a daily cycle for services. Knows
-nothing of machines, policies or files. The same seed gives the same workload, byte for byte.
+Trace readers and models both produce a `Workload`. Batch jobs use the model of Lublin and Feitelson ("The workload on
+parallel supercomputers", JPDC 63, 2003) with its parameters for a single job type. Services use a Poisson process with
+a daily cycle. The same seed always produces exactly the same workload.
+
+This module does not depend on clusters, policies or file formats.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ DAY_S = 86_400
 
 
 class Job(NamedTuple):
-    """One batch job: times in seconds, `need` in processors, `user` a number (-1: unknown)."""
+    """A batch job. Times are in seconds, `need` is a processor count, and `user` is a number (-1 if unknown)."""
 
     id: int
     submit_s: float
@@ -32,8 +34,11 @@ class Job(NamedTuple):
 
 
 class Details(NamedTuple):
-    """What a trace says of a job beside times and processors: whose it is, what it names of the cluster's settings, and
-    what it had in all; "" and 0 where nothing is said."""
+    """Additional fields of a job in a trace: its owner, the cluster settings that it refers to, and its total
+    resources.
+
+    Unknown values are "" or 0.
+    """
 
     user: str
     account: str = ""
@@ -45,7 +50,7 @@ class Details(NamedTuple):
 
 
 class Workload:
-    """Jobs in order of submission, column by column: a million jobs cost a million numbers a column, no objects."""
+    """Batch jobs in submission order, stored in columns to avoid one object per job."""
 
     __slots__ = ("estimate_s", "ids", "name", "needs", "run_s", "submit_s", "users")
 
@@ -65,7 +70,7 @@ class Workload:
         return map(Job, self.ids, self.submit_s, self.run_s, self.estimate_s, self.needs, self.users)
 
     def append(self, job: Job) -> None:
-        """Add a job; call `sort` when they do not come in order of submission."""
+        """Add a job. Call `sort` afterwards if jobs are not added in submission order."""
         self.ids.append(job.id)
         self.submit_s.append(job.submit_s)
         self.run_s.append(job.run_s)
@@ -74,7 +79,7 @@ class Workload:
         self.users.append(job.user)
 
     def sort(self) -> None:
-        """Bring the jobs into order of submission; equal ones stay as they came."""
+        """Sort the jobs by submission time. The sort is stable."""
         times = self.submit_s
         if times == sorted(times):
             return
@@ -85,13 +90,15 @@ class Workload:
 
 
 def peak_processors(ran: Iterable[tuple[float, float, int]]) -> int:
-    """Return the most processors in use at one moment, by start, end and processors of what ran."""
+    """Return the peak number of processors in use, given the (start, end, processors) of each run."""
     changes = sorted(change for start_s, end_s, need in ran for change in ((end_s, -need), (start_s, need)))
     return max(accumulate(change for _, change in changes), default=0)
 
 
-# --- Lublin and Feitelson's model. Sizes: log2 of the size is two-stage uniform. Run times: their log is a mixture
-# of two gammas whose weight depends on the size. Arrivals: the logarithm of the gap is gamma, stretched by the day.
+# --- Lublin and Feitelson's model
+#
+# The log2 of the job size has a two-stage uniform distribution. The log of the run time is a mixture of two gamma
+# distributions, weighted by size. The log of the interarrival time is gamma distributed and scaled by the time of day.
 
 SERIAL_SHARE, POWER_OF_TWO_SHARE = 0.244, 0.576
 SIZE_LOW, SIZE_MIDDLE_BELOW_HIGH, SIZE_LOW_SHARE = 0.8, 2.5, 0.86
@@ -106,11 +113,11 @@ ROUND_ESTIMATES_S = (60, 300, 600, 900, 1800, 3600, 7200, 14_400, 28_800, 43_200
 
 
 def lublin(jobs: int, processors: int, seed: int, load: float = 0.8, users: int = 100) -> Workload:
-    """Draw a batch workload for a machine of that size.
+    """Generate a batch workload for a pool of `processors`, using Lublin and Feitelson's model.
 
-    `load` is the sum of processors x run time over processors x span of submissions; the gaps the model draws are
-    stretched by one factor to meet it. The model has no estimates: they are drawn as users give them, one to five
-    times the run time, rounded up to a round figure. Times are whole seconds.
+    `load` is the total processor time of the jobs divided by the pool's capacity over the submission period. All
+    interarrival times are scaled by one factor to reach it. The model has no estimates, so they imitate user behaviour:
+    one to five times the run time, rounded up to a common limit. All times are whole seconds.
     """
     _check("jobs", jobs, 1 <= jobs <= JOBS_MAX, f"Use a value from 1 to {JOBS_MAX}.")
     _check("processors", processors, processors >= 1, "The value must be at least 1.")
@@ -154,7 +161,7 @@ def _run_s(rng: random.Random, need: int) -> int:
 
 
 def arrivals(rng: random.Random, jobs: int) -> list[float]:
-    """Gaps are drawn as if it were always rush hour, and pass slowly through the hours in which little arrives."""
+    """Generate arrival times. Gaps are drawn at a constant rate and stretched during the quiet hours of the day."""
     weights = day_weights()
     bucket_s = DAY_S / BUCKETS_PER_DAY
     times, bucket, left = [], DAY_START, bucket_s
@@ -173,8 +180,10 @@ def arrivals(rng: random.Random, jobs: int) -> list[float]:
 
 
 def day_weights() -> list[float]:
-    """The share of each half hour, from midnight, in a day's arrivals: a gamma density over half hours that begins in
-    the early morning and reaches past midnight; mean 1."""
+    """Return the relative arrival rate of each half hour from midnight, normalized to a mean of 1.
+
+    The rates follow a gamma density that starts in the early morning and wraps past midnight.
+    """
     shape, scale = DAY_PEAK
     weights = [0.0] * BUCKETS_PER_DAY
     for index in range(DAY_START, DAY_START + BUCKETS_PER_DAY):
@@ -189,11 +198,11 @@ def _estimate_s(rng: random.Random, run_s: int) -> int:
     return ROUND_ESTIMATES_S[index] if index < len(ROUND_ESTIMATES_S) else math.ceil(wanted)
 
 
-# --- services
+# --- Services
 
 
 class Container(NamedTuple):
-    """One container of a service: when it comes, how long it stays (infinity: for ever), what it requests."""
+    """A service container's arrival time, lifetime (infinity if it never leaves) and resource request."""
 
     arrive_s: float
     stay_s: float
@@ -201,7 +210,7 @@ class Container(NamedTuple):
     memory_mib: int
 
 
-# (cpu_milli, memory_mib, weight): the small shapes are the common ones.
+# (cpu_milli, memory_mib, weight). Small sizes are the most common.
 SHAPES = (
     (250, 512, 20), (500, 1024, 20), (500, 4096, 5), (1000, 2048, 15), (2000, 4096, 10), (2000, 16_384, 5),
     (4000, 8192, 10), (4000, 32_768, 3), (8000, 16_384, 6), (8000, 65_536, 2), (16_000, 32_768, 3), (32_000, 65_536, 1),
@@ -211,8 +220,11 @@ SHAPES = (
 def services(
     count: int, per_second: float, mean_stay_s: float, seed: int, day_swing: float = 0.5
 ) -> Iterator[Container]:
-    """Yield container arrivals: a Poisson process whose rate swings by +- `day_swing` over the day (by thinning, Lewis
-    and Shedler 1979), exponential stays, shapes of a public cloud's kind (SHAPES)."""
+    """Yield container arrivals from a Poisson process whose rate varies by +/- `day_swing` over the day.
+
+    Arrivals are generated by thinning (Lewis and Shedler 1979). Lifetimes are exponentially distributed, and sizes
+    resemble those of a public cloud (`SHAPES`).
+    """
     _check("count", count, 0 <= count <= 100 * JOBS_MAX, f"Use a value from 0 to {100 * JOBS_MAX}.")
     _check("per_second", per_second, per_second > 0, "The value must be greater than 0.")
     _check("mean_stay_s", mean_stay_s, mean_stay_s > 0, "The value must be greater than 0.")

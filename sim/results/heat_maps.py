@@ -1,9 +1,11 @@
-"""Where work was, and when: the figures behind the report's heat maps.
+"""Compute the data for the report's heat maps of utilisation by processor and time.
 
-A machine of equal processors has no places of its own; here each job takes the lowest processors that are free when it
-starts, which shows how much of the machine was ever needed. Where nodes ran the work, what they ran is counted. Owns
-the counting; how it is drawn, the report's page does. Sizes are bounded: rows stand for several processors where there
-are many, columns for equal stretches of time.
+A replay on a processor pool does not assign specific processors. For the heat map, each job takes the lowest-numbered
+processors that are free at its start, which shows how much of the pool was ever needed. If nodes were simulated, their
+actual runs are used.
+
+The grid has a bounded size. A row can represent several processors, and columns are equal time intervals. The report's
+page draws the grid.
 """
 
 from __future__ import annotations
@@ -23,7 +25,10 @@ ProcessorRanges = list[tuple[int, int]]
 
 
 class Grid(NamedTuple):
-    """Busy shares from 0 to 1: `shares[row][column]`; `edges` are the rows' first places, and the end of the last."""
+    """Busy fractions from 0 to 1, indexed as `shares[row][column]`.
+
+    `edges` holds the first processor of each row, followed by the end of the last row.
+    """
 
     start_s: float
     end_s: float
@@ -32,18 +37,18 @@ class Grid(NamedTuple):
 
 
 def busy_nodes(ran: Iterable[RunInterval], count: int) -> Grid | None:
-    """Return how busy each of `count` nodes of one processor was over time; None where nothing ran."""
+    """Return the utilisation grid of `count` single-processor nodes, or None if nothing ran."""
     return _grid([(each.start_s, each.end_s, [(each.node, each.node + 1)]) for each in ran], count)
 
 
 def busy_processors(jobs: Sequence[Outcome], processors: int) -> Grid | None:
-    """Return how busy the processors were over time, each job on the lowest free ones; None where nothing ran."""
+    """Return the utilisation grid of a processor pool, or None if nothing ran."""
     assignments = assign_processors(sorted(jobs, key=lambda job: job.start_s), processors)
     return _grid([(job.start_s, job.end_s, pieces) for job, pieces in assignments], processors)
 
 
 def assign_processors(jobs: Iterable[Outcome], processors: int) -> Iterator[tuple[Outcome, ProcessorRanges]]:
-    """Give each job, in order of their starts, the lowest processors that are free: (from, to) of each stretch."""
+    """Assign the lowest free processors to each job, as half-open ranges. `jobs` must be sorted by start time."""
     pool = _Pool(processors)
     held: list[tuple[float, int, ProcessorRanges]] = []
     for index, job in enumerate(jobs):
@@ -55,7 +60,7 @@ def assign_processors(jobs: Iterable[Outcome], processors: int) -> Iterator[tupl
 
 
 class _Pool:
-    """Free processors as stretches, the lowest first."""
+    """The free processors, as sorted half-open ranges."""
 
     def __init__(self, processors: int) -> None:
         self._lows, self._highs = [0], [processors]
@@ -111,7 +116,7 @@ def _grid(assignments: Sequence[tuple[float, float, ProcessorRanges]], count: in
 
 
 def _columns(from_s: float, to_s: float, width_s: float) -> list[tuple[int, float]]:
-    """Return which columns a stretch of time covers, and what part of each."""
+    """Return the columns that a time interval overlaps, with the covered fraction of each."""
     first, last = int(from_s / width_s), min(COLUMNS - 1, int(to_s / width_s))
     return [
         (column, (min(to_s, (column + 1) * width_s) - max(from_s, column * width_s)) / width_s)

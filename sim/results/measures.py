@@ -1,17 +1,16 @@
-"""What a replay was like for those who waited and for those who paid.
+"""Compute waiting time, utilisation and fairness metrics for a batch replay.
 
-Owns the measures and their definitions; knows neither policies nor files but CSV. A job counts once it has ended: in an
-interrupted replay the others are left out and counted as `jobs_unfinished`.
+Only finished jobs are measured. In an interrupted replay, the other jobs are counted as `jobs_unfinished`.
 
-    wait                start - submission
-    turnaround          end - submission
-    bounded slowdown    max(1, turnaround / max(run time, 10 s)): the 10 s keep short jobs from ruling the average
-                        (Feitelson et al., JSSPP 1997)
-    utilisation         processor seconds used / (processors x makespan)
-    makespan            last end - first submission
-    percentile p        the smallest value that at least p per cent of the jobs do not exceed
-    fairness            Jain's index over the users' mean bounded slowdowns: 1 when all fare alike, 1/users when one
-                        bears everything
+- Wait is start - submission.
+- Turnaround is end - submission.
+- Bounded slowdown is max(1, turnaround / max(run time, 10 s)). The 10 s bound prevents short jobs from dominating the
+  mean (Feitelson et al., JSSPP 1997).
+- Utilisation is used processor-seconds / (processors x makespan).
+- Makespan is last end - first submission.
+- Percentile p is the smallest value that at least p percent of the jobs do not exceed.
+- Fairness is Jain's index over the users' mean bounded slowdowns. It is 1 if all users are treated equally, and 1/users
+  if one user bears all the delay.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ SLOWDOWN_BOUND_S = 10
 
 
 class Summary(NamedTuple):
-    """The figures of one replay; times in seconds, utilisation and fairness from 0 to 1."""
+    """The metrics of one replay. Times are in seconds. Utilisation and fairness range from 0 to 1."""
 
     policy: str
     clairvoyant: bool
@@ -69,7 +68,7 @@ class Outcome(NamedTuple):
 
     @property
     def bounded_slowdown(self) -> float:
-        """How much longer it took than alone on the machine."""
+        """The factor by which waiting lengthened the job's turnaround time."""
         return bounded_slowdown(self.wait_s, self.run_s)
 
 
@@ -79,7 +78,7 @@ def bounded_slowdown(wait_s: float, run_s: float) -> float:
 
 
 def outcomes(schedule: Schedule) -> Iterator[Outcome]:
-    """Yield the jobs that ended, in order of submission."""
+    """Yield the finished jobs in submission order."""
     work, starts_s = schedule.workload, schedule.starts_s
     until_s = inf if schedule.complete else schedule.until_s
     columns = (work.ids, work.users, work.needs, work.submit_s, starts_s, work.run_s, work.estimate_s)
@@ -89,7 +88,7 @@ def outcomes(schedule: Schedule) -> Iterator[Outcome]:
 
 
 def summarise(schedule: Schedule) -> Summary:
-    """Return the figures of a replay; all zero where no job ended."""
+    """Compute the metrics of a replay. Time and utilisation metrics are zero if no job finished."""
     ended = list(outcomes(schedule))
     _, owners, needs, submits, starts, runs, _ = zip(*ended, strict=True) if ended else [()] * 7
     waits = list(map(sub, starts, submits))
@@ -121,17 +120,17 @@ def summarise(schedule: Schedule) -> Summary:
 
 
 def mean(values: Sequence[float]) -> float:
-    """Return the mean, exactly summed; 0 for nothing."""
+    """Return the mean, computed with `fsum`, or 0 for an empty sequence."""
     return fsum(values) / len(values) if values else 0.0
 
 
 def percentile(ascending: Sequence[float], percent: float) -> float:
-    """Return the nearest-rank percentile of values in ascending order; 0 for nothing."""
+    """Return the nearest-rank percentile of sorted values, or 0 for an empty sequence."""
     return ascending[max(0, ceil(len(ascending) * percent / 100) - 1)] if ascending else 0
 
 
 def format_wait(seconds: float) -> str:
-    """Write a wait as people say it."""
+    """Format a duration in a readable unit, such as "45 s" or "2.5 h"."""
     for unit, factor in (("days", 86_400), ("h", 3600), ("min", 60)):
         if seconds >= 2 * factor:
             return f"{seconds / factor:.{int(seconds < 20 * factor and unit != 'min')}f} {unit}"
@@ -147,12 +146,12 @@ def _fairness(owners: Sequence[int], slowdowns: list[float]) -> tuple[int, float
 
 
 def jain(values: Sequence[float]) -> float:
-    """Return Jain's fairness index of positive values; 1 for nothing."""
+    """Return Jain's fairness index of positive values, or 1 for an empty sequence."""
     return fsum(values) ** 2 / (len(values) * fsum([each * each for each in values])) if values else 1.0
 
 
 def write_csv(out: IO[str], schedule: Schedule) -> None:
-    """Write a line for each job that ended."""
+    """Write one CSV row per finished job."""
     out.write("job,user,processors,submit_s,start_s,end_s,wait_s,run_s,estimate_s,bounded_slowdown\n")
     for each in outcomes(schedule):
         out.write(
@@ -162,7 +161,7 @@ def write_csv(out: IO[str], schedule: Schedule) -> None:
 
 
 class Step(NamedTuple):
-    """From `time_s` on: how much is busy, how many jobs wait."""
+    """The number of busy processors and waiting jobs from `time_s` onward."""
 
     time_s: float
     busy: int
@@ -170,7 +169,7 @@ class Step(NamedTuple):
 
 
 def timeline(schedule: Schedule, steps_max: int = 800) -> list[Step]:
-    """Return busy processors and waiting jobs over time, as means over equal intervals, `steps_max` at most."""
+    """Return the busy processors and waiting jobs over time, averaged over at most `steps_max` equal intervals."""
     changes: list[tuple[float, int, int]] = []
     for each in outcomes(schedule):
         changes += ((each.submit_s, 0, 1), (each.start_s, each.need, -1), (each.end_s, -each.need, 0))
@@ -192,7 +191,7 @@ def timeline(schedule: Schedule, steps_max: int = 800) -> list[Step]:
 
 
 def _accumulate(areas: list[list[float]], start: float, end: float, width: float, busy: int, waiting: int) -> None:
-    """Add a stretch of time to the intervals it covers."""
+    """Add the load between `start` and `end` to the intervals that this period overlaps."""
     index = int(start / width)
     while start < end and index < len(areas):
         upto = min(end, (index + 1) * width)

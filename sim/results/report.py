@@ -1,8 +1,8 @@
-"""One HTML page about one or several runs: tables, plots that answer to the pointer, and nothing loaded from elsewhere.
+"""Generate self-contained HTML reports with tables and interactive plots for one or more runs.
 
-Owns what is shown; `report.html` beside it owns how. The page holds its data as JSON and draws with a few functions of
-its own, so that it opens offline and can be sent around. Its size is bounded: curves are means over at most 800
-intervals or quantiles, heat maps and charts show an excerpt.
+This module selects the data, and the `report.html` template draws it. The page embeds its data as JSON and loads no
+external resources, so it works offline and can be shared as a single file. Its size is bounded: curves are reduced to
+at most 800 intervals or quantiles, and heat maps and charts show an excerpt.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ PAGE = Path(__file__).with_name("report.html")
 Part = dict[str, Any]
 
 Rows = dict[str, tuple[str, str, str]]
-"""By field: what people read, the unit of the page's, which is better."""
+"""Maps a field to its label, its unit in the page's script, and whether "min" or "max" is better."""
 ROWS: Rows = {
     "jobs": ("jobs finished", "", ""),
     "jobs_unfinished": ("jobs unfinished", "", ""),
@@ -51,10 +51,11 @@ ROWS: Rows = {
 def page(
     title: str, about: str, parts: Iterable[Part], notes: Sequence[str] = (), begin_unix_s: float = 0.0
 ) -> str:  # fmt: skip
-    """Return the page; `notes` say what the input left open, and what of it does not count; `begin_unix_s`: when time
-    begins, so that it has dates.
+    """Render a report page.
 
-    Text of users stands in the data only, where the page's script takes it as text.
+    `notes` lists assumptions about the input and the data that was skipped. `begin_unix_s` is the time at which the run
+    begins, which lets the page show dates. User-supplied strings appear only in the JSON data, and the page's script
+    treats them as plain text.
     """
     data = json.dumps(
         {"title": title, "about": about, "notes": list(notes), "parts": list(parts), "begin": begin_unix_s},
@@ -67,8 +68,11 @@ def batch_report(
     schedules: Sequence[Schedule], title: str, notes: Sequence[str] = (), waits: Sequence[Part] = (),
     begin_unix_s: float = 0.0, answers: Sequence[tuple[str, str]] = (),
 ) -> str:  # fmt: skip
-    """Return the page about one trace under several policies. `answers`: what it begins with, in place of the
-    question how long jobs wait; then only the first schedule is shown by processors. `waits`: tables that follow."""
+    """Return an HTML report that compares several schedules of one trace.
+
+    `answers` holds (question, answer) pairs that replace the default summary of wait times. If it is given,
+    per-processor charts are shown only for the first schedule. `waits` holds tables that follow the summary.
+    """
     names = [_name(each) for each in schedules]
     processors = schedules[0].processors
     summaries = [summarise(each) for each in schedules]
@@ -100,7 +104,7 @@ def batch_report(
 
 
 def _wait_summary(names: Sequence[str], summaries: Sequence[Summary]) -> Part:
-    """Return the question that a replay answers, with what it found."""
+    """Return the report's opening summary of wait times."""
     jobs = f"{summaries[0].jobs:,} jobs wait on {summaries[0].processors:,} processors"
     lines = [
         f"{name}: mean wait {format_wait(each.mean_wait_s)}, 95th percentile {format_wait(each.p95_wait_s)}, "
@@ -124,7 +128,7 @@ PLACED_ROWS: Rows = {
 
 
 def placement_report(runs: Sequence[Placed], title: str, notes: Sequence[str] = ()) -> str:
-    """Return the page about the same arrivals under several policies."""
+    """Return an HTML report that compares placement policies on the same arrivals."""
     names = [run.policy for run in runs]
     about = f"{runs[0].pods:,} arrivals on {len(runs[0].fill):,} nodes; {', '.join(names)}; seed {runs[0].seed}"
     curves = [run.curve for run in runs]
@@ -160,7 +164,7 @@ OVERCOMMIT_ROWS: Rows = {
 
 
 def overcommit_report(runs: Sequence[Overcommitted], title: str, notes: Sequence[str] = ()) -> str:
-    """Return the page about the same tasks under several policies and ratios."""
+    """Return an HTML report that compares policies and overcommit ratios on the same tasks."""
     names = [
         f"{run.policy}, {_ratio_text('CPU', run.ratios.cpu)}, {_ratio_text('memory', run.ratios.memory)}"
         for run in runs
@@ -199,7 +203,7 @@ def _use_text(node: NodeUse) -> str:
 
 
 def _heat_map(title: str, cells: Sequence[tuple[str, float]]) -> Part:
-    """A cell for each node, with what is read when it is pointed at."""
+    """Return a heat map with one cell per node, each with a tooltip."""
     shown = [
         (text if "\n" in text else f"{text}: {share:.0%}", round(min(1.0, share), 3))
         for text, share in cells[:NODES_SHOWN]
@@ -255,7 +259,7 @@ def _plot(
 
 
 def _quantiles(values: list[float]) -> list[tuple[float, float]]:
-    """Return (value, share of the jobs that do not exceed it) at QUANTILES places."""
+    """Return points of the empirical distribution function, as (value, cumulative fraction), at `QUANTILES` steps."""
     values.sort()
     count = len(values)
     indexes = sorted({(count - 1) * step // QUANTILES for step in range(QUANTILES + 1)}) if values else []
@@ -263,7 +267,7 @@ def _quantiles(values: list[float]) -> list[tuple[float, float]]:
 
 
 def _gantt_chart(name: str, jobs: list[Outcome], processors: int) -> Part:
-    """The hours around the longest wait: who held which processors."""
+    """Return a Gantt chart of the processor allocations around the job with the longest wait."""
     worst = max(range(len(jobs)), key=lambda index: jobs[index].wait_s)
     near = jobs[max(0, worst - CHART_JOBS // 2) : worst + CHART_JOBS // 2]
     start, end = min(job.submit_s for job in near), max(job.end_s for job in near)

@@ -1,4 +1,4 @@
-"""How long the jobs of each partition and user waited, as figures, as a table of a report and in a sentence."""
+"""Summarize wait times by partition and user, as statistics, report tables and comparison sentences."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from sim.text_files import Findings
 from sim.traces.batch_trace import BatchTrace
 
 GROUPS_SHOWN = 8
-"""Of partitions, and of users."""
+"""The maximum number of partitions, and of users, in a table."""
 ALL = "all"
 NOTABLE_S, NOTABLE = 60.0, 0.05
-"""By less than this time, and this share of it, a mean wait is the same."""
+"""A mean wait counts as changed only if the difference exceeds both this many seconds and this fraction."""
 
 
 class Waits(NamedTuple):
-    """Of the jobs that are told of, in seconds."""
+    """Wait time statistics for a group of jobs, in seconds."""
 
     jobs: int
     mean_s: float
@@ -27,11 +27,11 @@ class Waits(NamedTuple):
 
 
 Groups = Mapping[str, Waits]
-"""By `all`, `partition NAME` and `user NAME`."""
+"""Statistics by group name: `all`, `partition NAME` or `user NAME`."""
 
 
 def details_of(source: BatchTrace) -> Callable[[int], Details]:
-    """Return what is known of a job, by its place in the workload."""
+    """Return a function that looks up a job's details by its index in the workload."""
     work = source.workload
     return lambda job: source.details.get(work.ids[job]) or Details(f"u{work.users[job]}")
 
@@ -42,7 +42,7 @@ def waits_of(source: BatchTrace, schedule: Schedule) -> Groups:
 
 
 def waits_columns(source: BatchTrace, schedules: Sequence[Schedule]) -> dict[str, Groups]:
-    """Return how long jobs waited by the trace itself, if it says so, and in each schedule."""
+    """Return the wait statistics of each schedule, preceded by the trace's actual waits if it records them."""
     actual = {"in fact": _grouped(source.waits)} if source.waits else {}
     return {**actual, **{each.policy: waits_of(source, each) for each in schedules}}
 
@@ -59,7 +59,7 @@ def _grouped(waits: Iterable[tuple[Details, float]]) -> Groups:
 
 
 def warn_about_long_tail(schedule: Schedule, findings: Findings) -> None:
-    """Say so where means over time count days on which the machine only ran empty."""
+    """Warn if time averages include a long period after the last submission, in which the cluster only drains."""
     work = schedule.workload
     submission_span_s = work.submit_s[-1] - work.submit_s[0]
     span_s = max((each.end_s for each in outcomes(schedule)), default=0.0) - work.submit_s[0]
@@ -72,7 +72,7 @@ def warn_about_long_tail(schedule: Schedule, findings: Findings) -> None:
 
 
 def rows_of(columns: Mapping[str, Groups], baseline: Groups) -> list[list[Any]]:
-    """Return a row for all jobs, for the largest partitions and the users with most jobs: name, jobs, mean waits."""
+    """Return rows of (name, job count, mean waits) for all jobs and for the partitions and users with the most jobs."""
     names = sorted(baseline, key=lambda name: -baseline[name].jobs)
     partitions, users = ([name for name in names if name.startswith(kind)] for kind in ("partition", "user"))
     return [
@@ -86,13 +86,13 @@ def rows_of(columns: Mapping[str, Groups], baseline: Groups) -> list[list[Any]]:
 
 
 def waits_table(columns: Mapping[str, Groups], baseline: Groups) -> dict[str, Any]:
-    """Return the same as a part of a report."""
+    """Return the mean waits as a table for an HTML report."""
     rows = [{"name": name, "values": values, "unit": "", "better": ""} for name, *values in rows_of(columns, baseline)]
     return {"kind": "table", "title": "Mean wait", "columns": ["", "jobs", *columns], "rows": rows}
 
 
 def describe_change(now: Groups, then: Groups) -> str:
-    """Say what a change does to the mean wait: to all, and to the partition for which it does most."""
+    """Describe the effect of a change on the mean wait, overall and for the most affected partition."""
     all_now, all_then = now[ALL], then[ALL]
     if not all_then.jobs:
         return "No job would run."

@@ -1,8 +1,10 @@
-"""The accounting logs of PBS (Torque, OpenPBS) and LSF (lsb.acct), as a batch workload: a line an event.
+"""Read the accounting logs of PBS (Torque, OpenPBS) and LSF (lsb.acct) as a batch workload.
 
-A job counts with the record of its end: PBS's `E`, LSF's `JOB_FINISH`. It ran from its start to its end, on the
-processors that it had; its estimate is its time limit; memory and GPUs are those kept for it. Other records are passed
-over. (PBS Professional Administrator's Guide, "Accounting"; IBM Spectrum LSF, lsb.acct.)
+Each line is an event. Only job completion records are used: `E` in PBS and `JOB_FINISH` in LSF. A job's run time is the
+interval from its start to its end, and its estimate is its time limit. Its processors are those that it was allocated,
+and its memory and GPUs are the reserved amounts.
+
+See "Accounting" in the PBS Professional Administrator's Guide, and lsb.acct in the IBM Spectrum LSF documentation.
 """
 
 from __future__ import annotations
@@ -23,9 +25,9 @@ _PAIR = re.compile(r"([\w.]+)=(\"[^\"]*\"|\S*)")
 _LSF = '"JOB_FINISH"'
 LSF_OTHERS = re.compile(r'"[A-Z_]+" "[\d.]+" \d+ ')
 REQUIREMENT, REQUESTED_HOSTS = 13, 22
-"""Where LSF has what a job asked for, and where its lists of hosts begin."""
+"""The field indexes of an LSF job's resource requirement and of the start of its host lists."""
 PROJECT, INDEX, OPTIONS = 24, 29, 48
-"""Fields behind those lists, counted from the job's status."""
+"""The offsets of the fields after the host lists, relative to the job's status field."""
 RUN_LIMIT_S_MAX = 10 * 366 * 86_400
 _PBS_SIZE = re.compile(r"(\d{1,18})([kmgtp]?)([bw]?)", re.IGNORECASE)
 _TORQUE_GPUS = re.compile(r":gpus=(\d{1,4})")
@@ -39,7 +41,10 @@ def matches_format(head: Sequence[str]) -> bool:
 
 
 def read_accounting(path: str | Path, processors: int = 0, strict: bool = False) -> BatchTrace:
-    """Read a log for a machine of that many processors (0: as large as its jobs show it to be); raises BadTrace."""
+    """Read an accounting log for a pool of `processors`. With 0, the size is inferred from the jobs.
+
+    Raises BadTrace if the file cannot be read.
+    """
     findings = Findings(path, strict)
     rows: list[Row] = []
     reader = _Reader(findings)
@@ -63,7 +68,7 @@ class _Reader:
         self._rows = RowBuilder()
 
     def parse_line(self, line: str) -> Row | None:
-        """Return the job that ended with a line."""
+        """Parse a line, and return its job if it is a completion record."""
         if match := _PBS.fullmatch(line):
             return self._pbs(match[2], match[3]) if match[1] == "E" else None
         if line.startswith(_LSF):
@@ -98,7 +103,9 @@ class _Reader:
         return self._row(job, details, times, need, limit_s)
 
     def _reserved(self, requirement: str, tasks: int, nodes: int) -> tuple[int, int]:
-        """Return the MiB and GPUs of `rusage[mem=8192:ngpus_physical=2]`; of alternatives, the first."""
+        """Return the MiB and GPUs in a requirement such as `rusage[mem=8192:ngpus_physical=2]`, using the first
+        alternative.
+        """
         usage = _RUSAGE.search(requirement)
         amounts = {"mem": 0, "ngpus": 0}
         for name, amount, unit, scope in _RESERVED_AMOUNT.findall(usage[1].partition("||")[0] if usage else ""):
@@ -124,7 +131,7 @@ class _Reader:
 
 
 def _slots(hosts: str) -> int:
-    """Return the processors of `n1/0*16+n2/0*16` (PBS), `n1/0+n1/1` or `n1/0-7+n2/0,2` (Torque)."""
+    """Count the processors in `n1/0*16+n2/0*16` (PBS), or in `n1/0+n1/1` or `n1/0-7+n2/0,2` (Torque)."""
     count = 0
     for part in filter(None, hosts.split("+")):
         _, _, slots = part.partition("/")
@@ -139,12 +146,12 @@ def _slots(hosts: str) -> int:
 
 
 def _mib(unit: str) -> float:
-    """Return what K, M, G, ... are in MiB; "": a byte."""
+    """Return the size in MiB of a unit such as K, M or G. An empty unit means bytes."""
     return float(1024.0 ** (" KMGTP".index(unit.upper() or " ") - 2))
 
 
 def _pbs_memory_mib(pairs: Mapping[str, str], processors: int) -> int:
-    """Return the job's `mem`, or Torque's `pmem` for each processor."""
+    """Return the job's total memory in MiB, from `mem` or from Torque's per-processor `pmem`."""
     for name, times in (("Resource_List.mem", 1), ("Resource_List.pmem", processors)):
         if text := pairs.get(name):
             size = _PBS_SIZE.fullmatch(text)
@@ -155,7 +162,10 @@ def _pbs_memory_mib(pairs: Mapping[str, str], processors: int) -> int:
 
 
 def _pbs_gpus(pairs: Mapping[str, str]) -> int:
-    """Return `ngpus`; with Torque those that it had, or else those of `nodes=2:ppn=8:gpus=2+n7:gpus=1`."""
+    """Return the job's GPU count from `ngpus`.
+
+    For Torque, use the allocated GPUs, or else the request in a value such as `nodes=2:ppn=8:gpus=2+n7:gpus=1`.
+    """
     if count := int(pairs.get("Resource_List.ngpus") or 0) or _slots(pairs.get("exec_gpus", "")):
         return count
     for part in pairs.get("Resource_List.nodes", "").split("+"):
@@ -165,10 +175,10 @@ def _pbs_gpus(pairs: Mapping[str, str]) -> int:
 
 
 def _limit_and_requirement(fields: Sequence[str]) -> tuple[int, str]:
-    """Return the run limit and the effective requirement, of a record's last fields; older versions have neither.
+    """Return the run limit and the effective resource requirement from the last fields of a record.
 
-    What stands before them differs by version. Logs have the limit three fields before the requirement, and not two,
-    as the manual says.
+    Older LSF versions have neither, and the preceding fields vary by version. In real logs, the limit is three fields
+    before the requirement, although the manual documents two.
     """
     index = max((index for index, each in enumerate(fields) if "select[" in each), default=0)
     if index < 3:

@@ -1,4 +1,4 @@
-"""A batch trace of any format the simulator reads: which reader takes it."""
+"""Detect the format of a batch trace and dispatch to its reader."""
 
 from __future__ import annotations
 
@@ -13,10 +13,11 @@ from sim.traces.batch_trace import BatchTrace
 def read_batch(
     path: str | Path, processors: int = 0, strong: bool = False, strict: bool = False, mapping: str | None = None
 ) -> BatchTrace:
-    """Read SWF, Slurm's, PBS's or LSF's accounting, or Fofoca's own history, told apart by how they begin; with a
-    `mapping`, any CSV.
+    """Read a batch trace in SWF, a Slurm, PBS or LSF accounting log, or Fofoca's history.
 
-    Raises BadTrace for what cannot be read, BadValue for a filter the format does not have.
+    The format is detected from the first lines. With `mapping`, any CSV file can be read.
+
+    Raises BadTrace if the file cannot be read, and BadValue if the format does not support the filter.
     """
     head = [] if mapping is not None else first_lines(path)
     is_history = history.matches_format(head)

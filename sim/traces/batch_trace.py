@@ -1,4 +1,4 @@
-"""What a batch trace of any format comes to: the jobs that can run, and the size of their machine."""
+"""The common result of all batch trace readers: the runnable jobs and the size of the cluster."""
 
 from __future__ import annotations
 
@@ -14,39 +14,43 @@ from sim.values import DIGITS_MAX
 
 _NUMBER = re.compile(rf"\d{{1,{DIGITS_MAX}}}")
 SECONDS_SINCE_1970 = 1e8
-"""A smaller time counts from the beginning of a trace."""
+"""Smaller timestamps are relative to the start of the trace."""
 DUPLICATE = "duplicate rows"
 ActualRun = tuple[float, float, int]
-"""From when to when a job really ran, and its processors."""
+"""The actual start time, end time and processor count of a job."""
 
 
 class BatchTrace(NamedTuple):
-    """The jobs that can run, the machine's size, what was wrong, and what was not taken, counted by reason.
-
-    `details`: whose they are, by their ids, where that is known; `begin_unix_s`: the first submission, or 0;
-    `waits`: how long each waited in fact, of those that say it.
-    """
+    """A batch trace that has been read from a file."""
 
     workload: Workload
     processors: int
     bad: Findings
+    """The bad lines and assumptions."""
     left_out: dict[str, int]
+    """The number of skipped jobs, by reason."""
     details: Mapping[int, Details] = {}
+    """The owner and other details of each job, by job ID, if known."""
     begin_unix_s: float = 0.0
+    """The time of the first submission, or 0 if the trace has relative times."""
     waits: Sequence[tuple[Details, float]] = ()
+    """The actual wait times of the jobs that have a recorded start."""
 
     @property
     def knows_memory(self) -> bool:
-        """Whether it says how much memory jobs had."""
+        """Whether the trace records the memory of its jobs."""
         return any(each.memory_mib for each in self.details.values())
 
     def without_memory(self) -> BatchTrace:
-        """Return the same as if nothing were known of it."""
+        """Return a copy of the trace without memory data."""
         return self._replace(details={job: each._replace(memory_mib=0) for job, each in self.details.items()})
 
 
 class Row(NamedTuple):
-    """A job as a file has it. Rows of one `key` are of one run of it; `start_s`: when it began, if that is known."""
+    """A job as recorded in a file.
+
+    Rows with the same `key` describe the same run. `start_s` is the actual start time, if known.
+    """
 
     job: Job
     key: Hashable
@@ -56,7 +60,7 @@ class Row(NamedTuple):
 
 
 class RowBuilder:
-    """Makes rows of what accountings print; users get numbers, and so do jobs whose ids have none."""
+    """Builds rows from accounting records. It assigns numbers to users and to jobs without a numeric ID."""
 
     def __init__(self) -> None:
         self._users: dict[str, int] = {}
@@ -65,7 +69,10 @@ class RowBuilder:
     def make(
         self, job: str, details: Details, submit_s: int, start_s: int | None, run_s: int, limit_s: int, need: int
     ) -> Row:
-        """Return a job that ran; its limit, 0 where there is none, is its estimate unless it ran longer."""
+        """Build the row of a job that ran.
+
+        The estimate is `limit_s` (0 if there is no limit) or the run time, whichever is longer.
+        """
         self._count += 1
         number = _NUMBER.match(job)
         owner = self._users.setdefault(details.user, len(self._users) + 1)
@@ -74,16 +81,16 @@ class RowBuilder:
 
 
 def trace_of_rows(findings: Findings, rows: Iterable[Row], processors: int) -> BatchTrace:
-    """Return jobs as `batch_trace` does, each counted once."""
+    """Deduplicate the rows and build a trace from them with `batch_trace`."""
     unique = deduplicate(findings, rows)
     trace = batch_trace(findings, [row.job for row in unique], processors, [] if processors else actual_runs(unique))
     return with_details(trace, unique)
 
 
 def deduplicate(findings: Findings, rows: Iterable[Row]) -> list[Row]:
-    """Return each run of a job once, the longest row of it: a month's dump has what still ran, the next one its end.
+    """Return the longest row for each run of a job, and report how many jobs have no estimate.
 
-    Also tells of how many no estimate is known.
+    Duplicates occur in monthly dumps: a job is still running in one dump and has finished in the next.
     """
     longest: dict[Hashable, Row] = {}
     rows = list(rows)
@@ -98,14 +105,14 @@ def deduplicate(findings: Findings, rows: Iterable[Row]) -> list[Row]:
 
 
 def with_details(trace: BatchTrace, rows: Sequence[Row]) -> BatchTrace:
-    """Say whose the jobs are, and how long they waited in fact."""
+    """Return the trace with the details and actual wait times of its jobs."""
     known = [(_normalize_names(row.details), row) for row in rows if row.details is not None]
     waits = [(details, row.start_s - row.job.submit_s) for details, row in known if row.start_s is not None]
     return trace._replace(details={row.job.id: details for details, row in known}, waits=waits)
 
 
 def _normalize_names(details: Details) -> Details:
-    """Return names as most systems write them: macOS has accents as letters of their own."""
+    """Normalize names to NFC. macOS writes accents as separate combining characters."""
     names = details.user, details.account, details.partition
     if all(map(str.isascii, names)):
         return details
@@ -114,21 +121,22 @@ def _normalize_names(details: Details) -> Details:
 
 
 def actual_runs(rows: Iterable[Row]) -> list[ActualRun]:
-    """Return when jobs really ran, of those that say it."""
+    """Return the actual run intervals of the jobs that have a recorded start."""
     return [(row.start_s, row.start_s + row.job.run_s, row.job.need) for row in rows if row.start_s is not None]
 
 
 def warn_about_missing_estimates(findings: Findings, count: int, jobs: int) -> None:
-    """Planners plan with estimates: where there are none, they would know the future."""
+    """Warn about jobs without estimates. Planners receive the true run times of these jobs, which is unrealistic."""
     if count:
         which = f"{count} of {jobs}" if count < jobs else f"all {jobs}"
         findings.assume(f"{which} jobs have no estimate or time limit, so planners use their true run times")
 
 
 def batch_trace(findings: Findings, jobs: Sequence[Job], processors: int, ran: Sequence[ActualRun] = ()) -> BatchTrace:
-    """Return jobs as a trace whose times count from the first submission; raises BadTrace if none can run.
+    """Build a trace whose times are relative to the first submission.
 
-    Without a size, the machine is as large as its jobs show it to be: by what ran at once, or else by the largest.
+    If `processors` is 0, the size is the peak number of processors in use, or else the size of the largest job. Raises
+    BadTrace if no job can run.
     """
     findings.hear_last(max((job.submit_s for job in jobs), default=0.0))
     if jobs and not processors:

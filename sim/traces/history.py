@@ -1,8 +1,7 @@
-"""Fofoca's own history, as `fofoca history` writes it: CSV with a line for each task that ended, or SWF.
+"""Write and read the output of `fofoca history`: CSV with one row per finished task, or SWF.
 
-Owns both forms and the way back: the CSV's columns are read through a mapping like any other CSV's. Batch jobs are the
-rows with `batch` 1: a task of an array is a job of its own, a gang is one job with the processors, memory and GPUs of
-all its ranks.
+The CSV is read through a column mapping, like any other CSV. Rows with `batch` set to 1 are batch jobs. Each task of an
+array is a separate job. A gang is one job with the total processors, memory and GPUs of all its ranks.
 """
 
 from __future__ import annotations
@@ -62,7 +61,7 @@ def matches_format(head: Sequence[str]) -> bool:
 
 
 def mapping_of(head: Sequence[str], base: Mapping) -> Mapping:
-    """Return BATCH or TASKS with the columns that files of earlier releases lack, if this one has them."""
+    """Extend `BATCH` or `TASKS` with the columns that earlier releases did not write, if the file has them."""
     if not has_columns(head, ("job_memory_bytes", "job_gpus")):
         return base
     if base is TASKS:
@@ -78,9 +77,9 @@ def write_history(out: IO[str], tasks: Iterable[EndedTask]) -> None:
 
 
 def to_workload(tasks: Iterable[EndedTask], name: str) -> tuple[Workload, list[float]]:
-    """Return the batch jobs that ran, in order of submission, and their real starts, from the first submission on.
+    """Return the batch jobs that ran, in submission order, and their actual start times.
 
-    Raises BadTrace if there is none.
+    Times are relative to the first submission. Raises BadTrace if no batch job ran.
     """
     ran = [each for each in tasks if _is_batch(each) and _run_s(each) > 0]
     ran.sort(key=lambda each: (each.submitted_unix_s, each.job, each.index))
@@ -101,7 +100,10 @@ def to_workload(tasks: Iterable[EndedTask], name: str) -> tuple[Workload, list[f
 
 
 def read_tasks(path: str | Path, mapping: str | None = None, strict: bool = False) -> tuple[list[Visit], Findings]:
-    """Read tasks that come and go: with a mapping any CSV, else Fofoca's history or pods as Alibaba has them."""
+    """Read tasks with arrival and departure times from Fofoca's history or from an Alibaba pod list.
+
+    With `mapping`, any CSV file can be read.
+    """
     if mapping is not None:
         return read_mapped_visits(path, read_mapping(mapping), strict)
     if matches_format(head := first_lines(path)):

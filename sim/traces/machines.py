@@ -1,8 +1,9 @@
-"""Folders of machines' use: a file a machine, a line for every five minutes.
+"""Read directories of machine usage recordings, with one file per machine and one line per five minutes.
 
-PlanetLab's (beloglazov/planetlab-workload-traces): a percentage of one core in each line, and nothing of memory. Files
-are named HOST_SITE_SLICE; what belongs to one slice does the same work on many hosts.
-Bitbrains' (the Grid Workloads Archive's GWA-T-12): CSV with what the machine had and used of cores and memory.
+PlanetLab traces (beloglazov/planetlab-workload-traces) have a percentage of one core on each line and no memory data.
+Files are named HOST_SITE_SLICE, and all machines of a slice run the same workload.
+
+Bitbrains traces (GWA-T-12 in the Grid Workloads Archive) are CSV files with the provisioned and used cores and memory.
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ BITBRAINS = {
 
 
 def read_machines(directory: str | Path) -> tuple[list[Machine], Findings]:
-    """Read all files of a folder; BadTrace where none has a machine. Files that make no sense are counted."""
+    """Read all recordings in a directory.
+
+    Invalid files are counted in the findings. Raises BadTrace if no file contains a machine.
+    """
     findings, machines, samples = Findings(directory), list[Machine](), 0
     paths = sorted(path for path in Path(directory).rglob("*") if path.is_file() and not path.name.startswith("."))
     if len(paths) > MACHINES_MAX:
@@ -46,7 +50,7 @@ def read_machines(directory: str | Path) -> tuple[list[Machine], Findings]:
         except BadTrace as error:
             findings.add(index, f"{path.name}: {error.why}", bool(machines))
             continue
-        for assumption in () if findings.assumed else file_findings.assumed:  # the others will be alike
+        for assumption in () if findings.assumed else file_findings.assumed:  # Other files would repeat them.
             findings.assume(assumption, path.name)
         if machine is None:
             findings.leave_out("no cores or no memory")
@@ -61,7 +65,7 @@ def read_machines(directory: str | Path) -> tuple[list[Machine], Findings]:
 
 
 def _read(findings: Findings) -> Machine | None:
-    """Read one file; its columns are named with their units in brackets, where it has columns."""
+    """Read one recording. Bitbrains files are recognized by the bracketed units in their column names."""
     head = first_lines(findings.path)
     if not any(map(str.strip, head)):
         raise BadTrace(findings.path, "the file is empty")

@@ -1,29 +1,39 @@
-"""Any CSV, through a mapping that says which column means what: Azure's VM table, Google's events, a site's own.
+"""Read any CSV trace through a mapping that assigns a meaning to each column.
 
-The mapping is TOML. A column is a name from the first line, or, without one (`header = false`), a number from 0.
+The mapping is a TOML file. A column is identified by its name in the header or, with `header = false`, by its
+zero-based index. This mapping reads Azure's public VM trace:
 
-    header = false                                                   # Azure's public VM trace
+    header = false
     arrive = {column = 3, unit = "s"}
     leave = {column = 4, unit = "s"}
     cpu = {column = 9, unit = "cores", values = {">24" = 30}}
     memory = {column = 10, unit = "GiB", values = {">64" = 70}}
 
-Tasks come and go (`arrive`, and `leave` or `duration`; `cpu`, `memory`), or are batch jobs (`submit`, `processors`, and
-`run` or else `start` and `end`; `estimate`, `user`; of rows with the same `id`, submission and start, one counts). A
-trace of events has one row for each beginning and end:
+There are three kinds of trace:
 
-    id = ["collection_id", "instance_index"]                         # Google's
+- Tasks use `arrive`, `leave` or `duration`, `cpu` and `memory`.
+- Batch jobs use `submit`, `processors`, either `run` or `start` and `end`, and optionally `estimate` and `user`. Rows
+  with the same `id`, submission time and start time count once.
+- Event traces have one row for each start and each end of a task. A task keeps the request that it had at its start.
+
+This mapping reads Google's event trace:
+
+    id = ["collection_id", "instance_index"]
     event = {column = "type", arrive = ["3"], leave = ["4", "5", "6", "7", "8"]}
     time = {column = "time", unit = "us"}
     cpu = {column = "resource_request.cpus", unit = "cores", scale = 64}
     memory = {column = "resource_request.memory", unit = "GiB", scale = 256}
 
-Tasks with the same texts in the columns `alike = ["owner", "name"]` are taken to behave alike, by nodes that learn.
-`scale` multiplies (shares of the largest machine become amounts), `values` replaces texts, and
-`keep = {column = "priority", values = ["Production"]}` leaves other rows out. `delimiter`, and `decimal` (the sign
-before fractions), are told from the file where they are not said. A time of 2^63 - 1 means after the trace, as in
-Google's. A task keeps what it asked for when it began. Owns the mapping and the reading; what the amounts mean is the
-file's.
+Other keys:
+
+- `scale` multiplies a column, for example to convert fractions of the largest machine to absolute amounts.
+- `values` replaces specific cell values.
+- `keep = {column = "priority", values = ["Production"]}` skips all other rows.
+- `alike = ["owner", "name"]` groups tasks by these columns. Nodes that learn overcommit ratios expect the tasks of a
+  group to behave similarly.
+- `delimiter` and `decimal` (the decimal separator) are detected from the file if they are omitted.
+
+A time of 2^63 - 1 means "after the end of the trace", as in Google's trace.
 """
 
 from __future__ import annotations
@@ -66,18 +76,18 @@ from sim.values import (
 OPEN_EVENTS_MAX = 10_000_000
 AMOUNT_MAX = 1 << 50
 NEVER = float((1 << 63) - 1)
-# The first unit of each kind is meant where none is said.
+# The first unit in each table is the default.
 TIMES = {"s": 1.0, "us": 1e-6, "ms": 1e-3, "min": 60.0, "h": 3600.0, "d": 86_400.0, "date": 0.0}
 CPUS = {"cores": 1000.0, "millicores": 1.0, "percent": 10.0}
 MIB = 1 << 20
 PERCENT = "percent"
 MEMORIES = {"bytes": 1 / MIB, "KiB": 1 / 1024, "MiB": 1.0, "GiB": 1024.0, "TiB": 1048576.0,
             "MB": 1e6 / MIB, "GB": 1e9 / MIB, PERCENT: 10.24}  # fmt: skip
-"""In per cent of as many GiB as `scale` says."""
+"""Factors that convert to MiB. With `percent`, `scale` is the number of GiB that equals 100%."""
 COUNTS = {"": 1.0}
 OF_REQUEST, CORE_S = "of-request", "core-s"
-"""Units of what was used: a share of what the task asked for; seconds of one core over the task's whole life."""
-# As units are written behind numbers, by Kubernetes and others.
+"""Units of usage: a fraction of the task's request, and core-seconds over the task's lifetime."""
+# Unit suffixes as written by Kubernetes and other tools.
 UNIT_SUFFIXES = {"m": "millicores", "%": "percent", "Ki": "KiB", "Mi": "MiB", "Gi": "GiB", "Ti": "TiB",
          "K": "KiB", "M": "MiB", "G": "GiB", "T": "TiB"}  # fmt: skip
 _WITH_UNIT = re.compile(r"(.*\d) ?([A-Za-z%]+)", re.ASCII)
@@ -85,7 +95,7 @@ ROUNDING = 1e-6
 
 
 class Column(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Where a value stands and how it is to be read; `form` is how a date is written, as in `%d.%m.%Y %H:%M`."""
+    """The location and interpretation of a column. `form` is a `strptime` date format, such as `%d.%m.%Y %H:%M`."""
 
     column: str | int
     unit: str = ""
@@ -95,14 +105,14 @@ class Column(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Keep(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Rows whose column has one of these texts are kept."""
+    """A row filter that keeps the rows in which `column` has one of `values`."""
 
     column: str | int
     values: list[str]
 
 
 class Events(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The texts in a column that mean a beginning and an end."""
+    """The values of an event column that mark the start and the end of a task."""
 
     column: str | int
     arrive: list[str]
@@ -110,7 +120,7 @@ class Events(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Mapping(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A mapping as its file has it; `arrive`, `time` with `event`, or `submit` says of which kind the trace is."""
+    """The contents of a mapping file. The presence of `arrive`, `event` or `submit` determines the kind of trace."""
 
     header: bool = True
     delimiter: Annotated[str, msgspec.Meta(max_length=1)] = ""
@@ -155,7 +165,7 @@ REQUIRED_KEYS = {"arrive": ("arrive", "cpu"), "event": ("event", "time", "cpu"),
 
 
 def read_mapping(path: str | Path) -> Mapping:
-    """Read and check a mapping; raises BadTrace, naming what is wrong."""
+    """Read and validate a mapping file. Raises BadTrace with the name of the invalid field."""
     try:
         mapping = msgspec.convert(parse_toml(read_text(path)), Mapping)
     except BadText as error:
@@ -184,7 +194,10 @@ def read_mapping(path: str | Path) -> Mapping:
 
 
 def read_visits(path: str | Path, mapping: Mapping, strict: bool = False) -> tuple[list[Visit], Findings]:
-    """Read tasks that come and go, in order of arrival; raises BadTrace as other readers do."""
+    """Read tasks with arrival and departure times, sorted by arrival.
+
+    Raises BadTrace if the file contains no tasks or, with `strict`, at the first bad line.
+    """
     if mapping.submit is not None:
         raise BadTrace(str(path), "the mapping describes batch jobs; a mapping for tasks needs arrive or event")
     findings = Findings(path, strict, mapping.decimal)
@@ -206,7 +219,10 @@ def read_visits(path: str | Path, mapping: Mapping, strict: bool = False) -> tup
 
 
 def read_jobs(path: str | Path, mapping: Mapping, processors: int = 0, strict: bool = False) -> BatchTrace:
-    """Read batch jobs for a machine of that size (0: as large as they show it to be); raises BadTrace."""
+    """Read batch jobs for a pool of `processors`. With 0, the size is inferred from the jobs.
+
+    Raises BadTrace if the file cannot be read.
+    """
     if mapping.submit is None:
         raise BadTrace(
             str(path), "the mapping describes tasks; a mapping for batch jobs needs submit, run and processors"
@@ -222,7 +238,7 @@ def read_jobs(path: str | Path, mapping: Mapping, processors: int = 0, strict: b
 
 @contextmanager
 def _open(findings: Findings, mapping: Mapping) -> Iterator[tuple[Table, _FieldReaders]]:
-    """The table, and how to read what the mapping names."""
+    """Open the table, and yield it together with the readers for the mapped columns."""
     columns = {name: getattr(mapping, name) for name in (*UNITS, "event", "keep") if getattr(mapping, name) is not None}
     without_unit = [f"{name} ({next(iter(UNITS[name]))})" for name, column in columns.items()
               if len(UNITS.get(name, "")) > 1 and not column.unit and not getattr(column, "form", "")]  # fmt: skip
@@ -251,7 +267,7 @@ Reader = Callable[[Row], float]
 
 
 class _FieldReaders:
-    """How to get each value out of a row; `None` where the mapping has no such column."""
+    """One reader function per mapped field. A reader is None if the mapping or the file lacks the column."""
 
     def __init__(self, mapping: Mapping, columns_by_name: dict[str, int], findings: Findings, separator: str) -> None:
         def reader_for(name: str) -> Reader | None:
@@ -288,7 +304,7 @@ class _FieldReaders:
         self._keep = (columns_by_name[str(mapping.keep.column)], mapping.keep) if mapping.keep else None
 
     def read(self, table: Table, convert: Callable[[Row], Result | None]) -> list[Result]:
-        """Return what `make` makes of the rows that are to be kept; where these are none, `said` hears why."""
+        """Convert the rows that pass the `keep` filter. If no row passes, record the reason in the findings."""
         if self._keep is None:
             return table.read(convert)
         index, texts = self._keep[0], frozenset(map(normalize_category, self._keep[1].values))
@@ -322,7 +338,7 @@ class _FieldReaders:
         return Demand(round(cpu), round(memory), self.round_up("GPUs", gpus), WHOLE_MILLI)
 
     def visit(self, row: Row) -> Visit:
-        """Return the task of a row that has beginning and end."""
+        """Build a task from a row that has both its arrival and its departure."""
         assert self.arrive is not None
         arrive_s = self.arrive(row)
         if self.leave is not None:
@@ -340,14 +356,14 @@ class _FieldReaders:
         return MeasuredVisit(arrive_s, leave_s, demand).with_usage(used, self.relatives(row))
 
     def relatives(self, row: Row) -> Relatives:
-        """Return what those go by that are like a row's task."""
+        """Return the keys that group the row's task with similar tasks."""
         if not self._alike or min(self._alike) < 0:
             return ()
         texts = tuple([row[index] for index in self._alike])
         return self._relatives.setdefault(texts, (hash_key("/".join(texts)),))
 
     def used(self, row: Row, demand: Demand, lasted_s: float = inf) -> tuple[float, float]:
-        """Return what a row's task used on the mean, as shares of what it asked for; all where nothing is said."""
+        """Return the task's mean CPU and memory usage as fractions of its request. A missing value counts as 1."""
         shares = []
         for name, read, requested in (
             ("cpu_used", self.cpu_used, demand.cpu_milli), ("memory_used", self.memory_used, demand.memory_mib)
@@ -359,7 +375,7 @@ class _FieldReaders:
         return shares[0], shares[1]
 
     def round_up(self, noun: str, count: float) -> int:
-        """Return a number of things that come whole alone, rounded up."""
+        """Round a count up to an integer, and record an assumption if it was fractional."""
         rounded = ceil(count - ROUNDING)
         if rounded > count + ROUNDING:
             self.findings.assume(f"fractional {noun} are rounded up", f"{count:g} to {rounded}")
@@ -367,7 +383,7 @@ class _FieldReaders:
 
 
 def _reader(name: str, column: Column, index: int, findings: Findings, separator: str) -> Reader:
-    """Return what reads a column; numbers as they mostly are take the shortest way."""
+    """Return a function that reads one column, with a fast path for plain numbers."""
     units = UNITS[name]
     factor = (units[column.unit or next(iter(units))] or 1.0) * column.scale
     timed = units is TIMES
@@ -390,7 +406,7 @@ def _reader(name: str, column: Column, index: int, findings: Findings, separator
     def read(row: Row) -> float:
         text = row[index].strip()
         value = replacements.get(text, text) if replacements else text
-        if isinstance(value, str):  # not the mapping's own number
+        if isinstance(value, str):  # Not replaced by a number from `values`.
             try:
                 value = plain(value)
             except Ambiguous as error:
@@ -405,7 +421,7 @@ def _reader(name: str, column: Column, index: int, findings: Findings, separator
 
 
 def _plain_reader(name: str, column: Column, findings: Findings, separator: str) -> Callable[[str], float]:
-    """Return what reads most numbers of a column; ValueError where there is more to a text."""
+    """Return a fast parser for the plain numbers of a column. The parser raises ValueError for any other notation."""
     if findings.decimal == "," or column.unit == "date" or column.form:
         return _never_plain
     if not findings.decimal and (separator != "," or UNITS[name] is COUNTS):
@@ -414,7 +430,7 @@ def _plain_reader(name: str, column: Column, findings: Findings, separator: str)
 
 
 def _parse_formatted(name: str, text: str, parse_formatted: Callable[[str], float]) -> float:
-    """Return what a text means that is no plain number; ValueError names the field."""
+    """Parse a value that is not a plain number. Raises ValueError with the field's name."""
     try:
         value = parse_formatted(text)
     except Ambiguous as error:
@@ -427,7 +443,10 @@ def _parse_formatted(name: str, text: str, parse_formatted: Callable[[str], floa
 
 
 def _split_unit(text: str, units: dict[str, float]) -> tuple[str, float]:
-    """Return a number without the unit behind it, and the unit's factor: 0 where there is none."""
+    """Split off a unit suffix, and return the number and the unit's factor.
+
+    The factor is 0 if there is no known suffix.
+    """
     match = _WITH_UNIT.fullmatch(text)
     factor = units.get(UNIT_SUFFIXES.get(match[2], match[2]), 0.0) if match else 0.0
     return (match[1], factor) if match and factor else (text, 0.0)
@@ -438,7 +457,7 @@ def _never_plain(text: str) -> float:
 
 
 def _parse_checked_float(name: str, findings: Findings, text: str) -> float:
-    """As `float` has it, though a point may stand between thousands where commas don't separate columns."""
+    """Parse like `float`, but detect periods that could be thousands separators."""
     if GROUPED.fullmatch(text):
         if findings.points_in_dates or UNITS[name] is COUNTS:
             both = f"{text.replace('.', '')} or {float(text):g}"
@@ -452,7 +471,7 @@ def _parse_checked_float(name: str, findings: Findings, text: str) -> float:
 
 
 class _TaskParser:
-    """Rows that are tasks; of rows with the same `id` and beginning, the first counts."""
+    """Parses rows that each describe one task. Of rows with the same `id` and arrival time, only the first is used."""
 
     def __init__(self, values: _FieldReaders) -> None:
         self._values = values
@@ -471,7 +490,7 @@ class _TaskParser:
 
 
 class _EventParser:
-    """Rows that are beginnings or ends; what never ended stays."""
+    """Pairs start and end events into tasks. A task without an end event never leaves."""
 
     def __init__(self, values: _FieldReaders, event: Events) -> None:
         assert values.time is not None
@@ -484,7 +503,7 @@ class _EventParser:
         self._begun: dict[tuple[str, ...], tuple[float, Demand]] = {}
 
     def parse_row(self, row: Row) -> Visit | None:
-        """Return the task that ends with this row."""
+        """Process an event row, and return the task if the row is its end event."""
         kind = normalize_category(row[self._event_column])
         if kind in self._arrive:
             self._begin(row)
@@ -515,7 +534,7 @@ class _EventParser:
 
 
 JOB_IDS = frozenset(("job", "jobid", "jobidraw", "jobnumber", "id"))
-"""Names of columns that tell jobs apart: where there is one, a row that stands in a file twice is one job."""
+"""Normalized names of job ID columns. If a file has such a column, identical rows count as one job."""
 
 
 class _JobParser:
@@ -573,7 +592,7 @@ class _JobParser:
         return end_s - start_s if isfinite(start_s) else inf
 
     def _key(self, row: Row, submit_s: float, start_s: float) -> Hashable:
-        """Return what rows about one run of a job have in common."""
+        """Return a key that is equal for all rows about the same run of a job."""
         if self._values.id and min(self._values.id) >= 0:
             return (*(row[index].strip() for index in self._values.id), submit_s, start_s)
         return tuple(row) if self._numbered else self._count

@@ -1,8 +1,9 @@
-"""Alibaba's cluster-trace-gpu-v2023 ("openb"): nodes and pods as CSV.
+"""Read the CSV node and pod lists of Alibaba's cluster-trace-gpu-v2023 ("openb").
 
-Nodes: `sn,cpu_milli,memory_mib,gpu,model`. Pods: `cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec`, where
-`gpu_spec` lists accepted models, separated by `|`; `creation_time` and `deletion_time` (seconds) are needed only where
-pods come and go. The columns about GPUs may be left out; others are not looked at. Owns the format only.
+Nodes have the columns `sn,cpu_milli,memory_mib,gpu,model`. Pods have the columns
+`cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec`, where `gpu_spec` is a `|`-separated list of acceptable GPU models.
+`creation_time` and `deletion_time`, in seconds, are required only to replay arrivals and departures. The GPU columns
+are optional, and other columns are ignored.
 """
 
 from __future__ import annotations
@@ -30,7 +31,10 @@ Parsed = TypeVar("Parsed")
 
 
 def read_nodes(path: str | Path, strict: bool = False) -> tuple[list[NodeSpec], Findings]:
-    """Read a node list; raises BadTrace for what is none, and with `strict` for the first bad line."""
+    """Read a node list.
+
+    Raises BadTrace if the file is not a node list or, with `strict`, at the first bad line.
+    """
     findings = Findings(path, strict)
     nodes = _read(findings, NODE_COLUMNS, lambda: lambda row: _node(row, findings))
     warn_about_units(
@@ -40,7 +44,10 @@ def read_nodes(path: str | Path, strict: bool = False) -> tuple[list[NodeSpec], 
 
 
 def read_pods(path: str | Path, strict: bool = False) -> tuple[list[Demand], Findings]:
-    """Read a pod list in its order; raises BadTrace for what is none, and with `strict` for the first bad line."""
+    """Read a pod list in file order.
+
+    Raises BadTrace if the file is not a pod list or, with `strict`, at the first bad line.
+    """
     findings = Findings(path, strict)
     demands = _read(findings, POD_COLUMNS, lambda: _PodParser(findings).demand)
     warn_about_demand_units(demands, findings)
@@ -48,9 +55,9 @@ def read_pods(path: str | Path, strict: bool = False) -> tuple[list[Demand], Fin
 
 
 def read_visits(path: str | Path, strict: bool = False) -> tuple[list[Visit], Findings]:
-    """Read a pod list with its times, in order of creation; like `read_pods` otherwise.
+    """Read a pod list with arrival and departure times, sorted by creation time.
 
-    A pod without a deletion time stays.
+    A pod without a deletion time never leaves. Raises BadTrace as `read_pods` does.
     """
     findings = Findings(path, strict)
     visits = _read(findings, (*POD_COLUMNS, *TIME_COLUMNS), lambda: _PodParser(findings).visit)
@@ -61,7 +68,7 @@ def read_visits(path: str | Path, strict: bool = False) -> tuple[list[Visit], Fi
 
 
 def warn_about_demand_units(demands: Iterable[Demand], findings: Findings) -> None:
-    """Tell of amounts that look as if they were in another unit."""
+    """Warn about demands that appear to be in the wrong unit."""
     shapes = set(demands)
     warn_about_units(
         "task", max(each.cpu_milli for each in shapes), max(each.memory_mib for each in shapes), findings.assume
@@ -71,12 +78,12 @@ def warn_about_demand_units(demands: Iterable[Demand], findings: Findings) -> No
 def _read(
     findings: Findings, columns: Sequence[str], make_parser: Callable[[], Callable[[Row], Parsed]]
 ) -> list[Parsed]:
-    """Read rows of the named columns, in that order."""
+    """Parse each row of the file, passing the values of `columns` in that order."""
 
     def read() -> list[Parsed]:
         parse = make_parser()
         with open_table(findings, {name: (name,) for name in columns}, OPTIONAL_COLUMNS) as table:
-            # One more, empty, stands at the end of each row for the columns that are not there.
+            # Missing columns have index -1, which selects the empty cell that is appended to each row.
             pick = itemgetter(*table.columns.values())
             return table.read(lambda row: parse(pick([*row, ""])))
 
@@ -93,7 +100,7 @@ def _node(row: Row, findings: Findings) -> NodeSpec:
 
 
 class _PodParser:
-    """Makes demands; equal rows share one, for a million pods have few shapes."""
+    """Parses pod rows. Identical rows share one `Demand`, because even a million pods have few distinct requests."""
 
     def __init__(self, findings: Findings) -> None:
         self._findings = findings
@@ -128,7 +135,7 @@ class _PodParser:
 
 
 def _amount(name: str, text: str, findings: Findings) -> int:
-    """Return a whole amount; an empty text is none where the column may be left out."""
+    """Parse an integer amount. An empty value in an optional column is 0."""
     if name in OPTIONAL_COLUMNS and not text.strip():
         return 0
     try:

@@ -1,19 +1,21 @@
-"""What Slurm's accounting prints (`sacct`, best with --parsable2, or --json), as a batch workload.
+"""Read the output of Slurm's `sacct` as a batch workload. `--parsable2` and `--json` work best.
 
-Owns the format: columns are found by name, steps (`123.batch`) are passed over, times are dates or seconds, limits
-`[days-]hours:minutes:seconds`, processors a number of CPUs or what a list of resources (AllocTRES) says of `cpu`:
-those a job had, for with whole nodes or hyperthreads these are more than it asked for. At least a job id, Submit, an
-elapsed time (or Start and End) and processors are needed, such as of
+The output needs a job ID, Submit, an elapsed time (or Start and End) and a processor count. For example:
 
     SLURM_TIME_FORMAT=%s sacct --allusers --parsable2 --duplicates \\
           --format=JobIDRaw,User,Submit,Start,ElapsedRaw,TimelimitRaw,AllocCPUS
 
-Jobs that never ran are left out and counted by reason, as are those larger than the machine. A job's estimate is its
-time limit, raised to the run time where that is longer or missing. Elements of arrays, components of heterogeneous jobs
-and each run of a requeued job (`--duplicates`) are jobs of their own; one that still ran counts with what it had run.
-Times count from the first submission. Dates are local times without a zone: where Slurm's numbers rise while its clock
-falls within the hour that is repeated in autumn, the clock was put back.
-(The columns: sacct(1), "Job Accounting Fields".)
+Columns are located by name (see "Job Accounting Fields" in sacct(1)). Times are dates or seconds, and limits are
+`[days-]hours:minutes:seconds`. The processor count is either a number or the `cpu` entry of a resource list such as
+AllocTRES. Allocated CPUs are preferred, because they exceed the request with whole nodes or hyperthreads.
+
+Job steps such as `123.batch` are ignored. Jobs that never ran or are larger than the cluster are skipped and counted by
+reason. A job's estimate is its time limit, or its run time if that is longer or there is no limit. Array elements,
+components of heterogeneous jobs and each run of a requeued job (`--duplicates`) are separate jobs. A job that is still
+running counts with its elapsed time.
+
+Times are relative to the first submission. Dates are local times without a zone. If job IDs increase while submission
+times decrease within the hour that is repeated in autumn, the reader assumes that daylight saving time has ended.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ from sim.values import DIGITS_MAX, MISSING_TIMES, NO_ZONE, QUOTED_CHARS_MAX, par
 
 HOUR_S = 3600
 SUNDAY = 6
-# The first of each list that the file has is taken.
+# For each field, the first listed column that is present in the file is used.
 COLUMNS = {
     "job": ("jobidraw", "jobid"),
     "submit": ("submit", "eligible"),
@@ -56,7 +58,7 @@ ALLOCATED = COLUMNS["need"][:3]
 SIGNATURE_COLUMNS = frozenset(chain(("jobname", "partition", "state", "exitcode"), *COLUMNS.values())) - set(
     COLUMNS["job"]
 )
-"""What sacct prints beside job ids; other programs write tables with these, too."""
+"""Columns that identify sacct output. A job ID column is not sufficient, because other programs write one too."""
 ADVICE = "; run sacct with --parsable2 and without --noheader"
 _CPUS = re.compile(rf"(?:^|,)cpu=(\d{{1,{DIGITS_MAX}}})(?:,|$)")
 _NODES = re.compile(r"(?:^|,)node=(\d{1,9})(?:,|$)")
@@ -69,7 +71,7 @@ _MIB = {"K": 2**-10, "": 1.0, "M": 1.0, "G": 2.0**10, "T": 2.0**20, "P": 2.0**30
 
 
 def matches_format(head: Sequence[str]) -> bool:
-    """Whether a file that begins with these lines is of sacct, if only of one that printed it for people."""
+    """Return whether the first lines of a file are sacct output, in either the parsable or the default format."""
     jobs = set(COLUMNS["job"])
     lines = [line for line in head if line[:1] not in ";#"]
     cells = (re.split(separator, line) for line in lines for separator in (r"[|,;\t]", r"\s+"))
@@ -79,9 +81,10 @@ def matches_format(head: Sequence[str]) -> bool:
 
 
 def read_sacct(path: str | Path, processors: int = 0, strict: bool = False) -> BatchTrace:
-    """Read a dump for a machine of that many CPUs (0: as large as its jobs show it to be).
+    """Read sacct output for a cluster with `processors` CPUs. With 0, the size is inferred from the jobs.
 
-    Raises BadTrace for a file that cannot be read or holds no job that ran; with `strict` for the first bad line too.
+    Raises BadTrace if the file cannot be read or contains no job that ran. With `strict`, the first bad line also
+    raises BadTrace.
     """
     findings = Findings(path, strict)
 
@@ -106,8 +109,11 @@ def read_sacct(path: str | Path, processors: int = 0, strict: bool = False) -> B
 
 
 class _Reader:
-    """Makes jobs of rows; `steps` counts rows about parts of jobs, `decimals` those that may be jobs whose ids pandas
-    or a spreadsheet wrote as 100.0, and are with `decimal_ids`."""
+    """Converts sacct rows to jobs.
+
+    `steps` counts the rows of job steps. `decimals` counts the steps that could be jobs whose ID pandas or a
+    spreadsheet rewrote as 100.0. With `decimal_ids`, such rows are read as jobs.
+    """
 
     def __init__(self, findings: Findings, table: Table, decimal_ids: bool) -> None:
         self._findings = findings
@@ -143,7 +149,7 @@ class _Reader:
         return self._rows.make(row[columns["job"]].strip(), details, submit_s, start_s, run_s, limit_s, need)
 
     def _details(self, row: Cells, need: int) -> Details:
-        """Whose it is, and what it had beside processors."""
+        """Return the job's owner, account, partition and resources other than processors."""
         user, account, partitions, resources, memory, nodes = (
             row[self._columns[name]].strip() if self._columns[name] >= 0 else ""
             for name in ("user", "account", "partition", "resources", "memory", "nodes")
@@ -166,7 +172,7 @@ class _Reader:
             raise ValueError(f"the row has {len(row)} columns, but the header has {width}{hint}")
 
     def _ran_s(self, row: Cells) -> int:
-        """How long a job ran; without a column for it, from its start to its end."""
+        """Return the job's run time, from the elapsed time column or else from its start and end."""
         text = row[self._columns["run"]].strip()
         if not self._by_end:
             return self._seconds(text)
@@ -186,7 +192,7 @@ class _Reader:
         return count
 
     def _cpus(self, text: str) -> int:
-        """A number of CPUs, or `billing=8,cpu=8,mem=16G,node=1`; a list without them, or none, is no CPUs."""
+        """Parse a CPU count or a list such as `billing=8,cpu=8,mem=16G,node=1`. Return 0 if there is no CPU count."""
         if "=" in text or not text:
             match = _CPUS.search(text)
             return int(match[1]) if match else 0
@@ -196,30 +202,34 @@ class _Reader:
             raise ValueError(f"{text[:QUOTED_CHARS_MAX]!r} is not a number of CPUs") from None
 
     def _seconds(self, text: str) -> int:
-        """`ElapsedRaw` (seconds) or `Elapsed` ([days-]hours:minutes:seconds)."""
+        """Parse `ElapsedRaw` (seconds) or `Elapsed` ([days-]hours:minutes:seconds)."""
         return self._count_of(text) if text[:1].isdigit() and ":" not in text else parse_duration_s(text)
 
     def _limit_s(self, text: str) -> int:
-        """`TimelimitRaw` (minutes) or `Timelimit`; 0 where there is none."""
+        """Parse `TimelimitRaw` (minutes) or `Timelimit` into seconds. Return 0 if there is no limit."""
         if text.casefold() in MISSING_TIMES:
             return 0
         return self._seconds(text) * (1 if ":" in text else 60)
 
     def _time_s(self, text: str) -> int:
-        """A date, or seconds (as SLURM_TIME_FORMAT=%s prints)."""
+        """Parse a date, or Unix seconds as printed with SLURM_TIME_FORMAT=%s."""
         if text.removesuffix(".0").isdigit():
             return self._count_of(text)
         return int(self._findings.moment_s(text))
 
 
 def _memory_mib(match: re.Match[str], need: int, nodes: int) -> int:
-    """Return what `16G`, `4Gn` (on each node) or `2Gc` (for each CPU) come to."""
+    """Return the total MiB for a size such as `16G`, `4Gn` (per node) or `2Gc` (per CPU)."""
     times = {"n": max(1, nodes), "c": need}.get(match[3], 1)
     return ceil(float(match[1]) * _MIB[match[2]] * times)
 
 
 def _correct_for_dst(jobs: Iterable[Job], findings: Findings) -> Iterator[Job]:
-    """Where local times fall while job numbers rise, in an hour that clocks repeat, what follows is an hour later."""
+    """Correct local submission times for the end of daylight saving time.
+
+    If the time decreases while job IDs increase, within an hour that can be repeated, all later jobs are shifted by one
+    hour.
+    """
     before, late_s, repeated = None, 0, -1.0
     for job in jobs:
         if before is not None and before.id < job.id and before.submit_s > job.submit_s:
@@ -232,6 +242,6 @@ def _correct_for_dst(jobs: Iterable[Job], findings: Findings) -> Iterator[Job]:
 
 
 def _can_be_dst_end(local_s: float) -> bool:
-    """Whether summer time may end in this hour: on a Sunday before four, in spring or autumn."""
+    """Return whether daylight saving time could end in this hour: before 04:00 on a Sunday in spring or autumn."""
     when = datetime.fromtimestamp(local_s, UTC)
     return when.weekday() == SUNDAY and when.hour < 4 and when.month in (3, 4, 10, 11)

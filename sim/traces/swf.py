@@ -1,16 +1,16 @@
-"""The Standard Workload Format of the Parallel Workloads Archive: reader and writer.
+"""Read and write the Standard Workload Format (SWF) of the Parallel Workloads Archive.
 
-Eighteen numbers a line, -1 for unknown, comments after `;` (Chapin et al., "Benchmarks and standards for the evaluation
-of parallel job schedulers", JSSPP 1999). Owns the format and which jobs can be replayed; knows no policy.
+Each line has 18 numbers, -1 means unknown, and comments start with `;` (Chapin et al., "Benchmarks and standards for
+the evaluation of parallel job schedulers", JSSPP 1999).
 
-Without a filter, the trace is taken at its word: a job asks for its requested processors (the allocated ones where they
-are missing), runs as long as recorded, and its estimate is the requested time, raised to the run time where that is
-longer or missing. Left out, and counted by reason, is what cannot run: no processors, no run time, no submit time, more
-processors than the machine has; and parts of jobs that were swapped out, where a line tells of the whole job.
+Without a filter, jobs are replayed as recorded. A job uses its requested processors, or its allocated processors if the
+request is missing. Its estimate is the requested time, or the run time if that is longer or the request is missing.
+Jobs that lack processors, a run time or a submit time, or that are larger than the cluster, are skipped and counted by
+reason. So are the partial records of a swapped-out job, if another line describes the whole job.
 
-The strong filter keeps a job if its requested and allocated processors are within the machine, its run time and
-requested time are positive and its submit time is not negative; then its run time is cut at the requested time. (As the
-SC'15 experiments of Gaussier et al. have it.)
+The strong filter follows the SC'15 experiments of Gaussier et al. It keeps a job if its requested and allocated
+processors fit in the cluster, its run time and requested time are positive, and its submit time is not negative. It
+truncates the run time to the requested time.
 """
 
 from __future__ import annotations
@@ -34,17 +34,20 @@ LINES_MAX = 10_000_000
 LINES_PER_WRITE = 10_000
 COMPLETED, CANCELLED = 1, 5
 FOFOCA_HEADER = [";", "Computer:", "fofoca"]
-"""In what `fofoca history` writes. Its first version named the largest job as the machine's size."""
+"""A header line that identifies the output of `fofoca history`.
+
+Its first version wrote the size of the largest job as the cluster size.
+"""
 PARTIAL_STATUSES = frozenset(("2", "3", "4"))
-"""The status of what ran of a job between being swapped out: to be continued, the last that completed, or failed."""
+"""The statuses of the partial records of a swapped-out job: to be continued, last part completed, last part failed."""
 MACHINE = re.compile(r";\s*Max(Procs|Nodes)\s*:\s*(\d{1,3}(?:[ ,.']\d{3})+(?!\d)|\d+)", re.IGNORECASE)
 
 
 def read_swf(path: str | Path, processors: int = 0, strong: bool = False, strict: bool = False) -> BatchTrace:
-    """Read a trace, plain or gzip, for a machine of that size (0: as its header says).
+    """Read a plain or gzip-compressed SWF trace for a pool of `processors`. With 0, the size comes from the header.
 
-    Raises BadTrace for a file that cannot be read, holds no job that can run, or does not say the machine's size; with
-    `strict` also for the first line that is no job.
+    Raises BadTrace if the file cannot be read, contains no runnable job, or does not specify the size. With `strict`,
+    the first bad line also raises BadTrace.
     """
     reader = _Reader(str(path), processors, strong, strict)
     with open_text(reader.bad) as lines:
@@ -68,7 +71,7 @@ class _Reader:
         self.unestimated = 0
 
     def read(self, lines: Iterable[str]) -> None:
-        """The loop every line of every trace passes: as little as possible happens in it."""
+        """Parse all lines. This is the hot loop, so unusual lines are handled by `_parse_slow`."""
         take, append = self.take, self.workload.append
         number = 0
         for number, line in enumerate(islice(lines, LINES_MAX + 1), 1):
@@ -90,7 +93,7 @@ class _Reader:
         self._add_partial_records()
 
     def _add_partial_records(self) -> None:
-        """Parts of jobs that were swapped out count where no line stands for the whole job."""
+        """Add the partial records of swapped-out jobs for which no line describes the whole job."""
         if len(set(self.workload.ids)) < len(self.workload):
             self._drop_repeated()
         wholes = {*self.workload.ids, *self.left_out_ids} if self.parts else set()
@@ -123,7 +126,7 @@ class _Reader:
         return BatchTrace(self.workload, self.processors, self.bad, self.bad.left_out)
 
     def _drop_repeated(self) -> None:
-        """Of equal lines, as joined files may have them, one counts."""
+        """Remove duplicate lines, which can occur in concatenated files."""
         jobs = dict.fromkeys(self.workload)
         if len(jobs) < len(self.workload):
             self.bad.leave_out(DUPLICATE, len(self.workload) - len(jobs))
@@ -132,14 +135,16 @@ class _Reader:
                 self.workload.append(job)
 
     def _parse_slow(self, number: int, line: str, fields: list[str]) -> Job | None:
-        """What is no line of integers: a comment, nothing, times with fractions, or a bad line."""
+        """Parse a line that is not all integers: a comment, a blank line, a job with fractional times, or a bad
+        line.
+        """
         if not fields:
             return None
         if fields[0][0] in ";#":
             self._header(line)
             return None
         if len(fields) == 1:
-            fields = re.split(r"[,;]", line.strip().rstrip(",;").replace('"', ""))  # as a spreadsheet saves it
+            fields = re.split(r"[,;]", line.strip().rstrip(",;").replace('"', ""))  # Saved by a spreadsheet.
             self.has_pipes = self.has_pipes or "|" in line
         try:
             self._machine(len(fields))
@@ -198,7 +203,7 @@ class _Reader:
     def _machine(self, fields: int) -> int:
         if fields != FIELDS:
             raise ValueError(f"the line has {fields} fields, but a job needs {FIELDS}")
-        # Old logs of machines whose nodes have one processor say their nodes only.
+        # Old logs from clusters with single-processor nodes specify only the node count.
         if not self.processors and self.nodes:
             self.processors = self.nodes
             self.bad.assume(f"the header specifies nodes but not processors, so {self.nodes} processors are simulated")
@@ -225,7 +230,7 @@ def _number(text: str) -> float:
 
 
 def _parse_localized(text: str) -> float:
-    """Where blanks part fields, a comma in one stands before a fraction."""
+    """Parse a number that may have a decimal comma, which is possible because fields are separated by whitespace."""
     try:
         return read_number(text)
     except DecimalComma:

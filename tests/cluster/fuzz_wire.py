@@ -1,9 +1,11 @@
-"""Fuzzes what strangers and peers can send: fuzz_wire.py [COUNT] [SEED]; a million inputs by default.
+"""Fuzz the gossip input that outsiders and peers can send.
 
-Inputs are noise, mutated and spliced messages, deep nests and random structures. They go to the decoders, to the
-opener of seals, and, sealed as by a peer that has the key, into a running machine. Only BadPacket may come out of the
-former and nothing at all out of the latter; no input may take longer than a tenth of a second. Prints what to repeat
-on a failure.
+Usage: `fuzz_wire.py [COUNT] [SEED]`. The default is one million inputs.
+
+The inputs are noise, mutated and spliced messages, deep nesting and random structures. Each input goes to the decoders
+and to decryption, which may raise only `BadPacket`. It is also encrypted with the cluster key and passed to a running
+state machine, which must not raise at all. No input may take longer than 0.1 s. If an input raises an unexpected
+exception, the script prints the seed and the input.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ SAMPLES = [
 
 
 def structure(rng: random.Random, depth: int = 0) -> object:
-    """Return a random value, nested a little."""
+    """Return a random value with shallow nesting."""
     kind = rng.randrange(9 if depth < 4 else 6)
     if kind < 2:
         return rng.choice((0, 1, -1, rng.randrange(25), rng.getrandbits(63), 2**64 - 1))
@@ -62,7 +64,7 @@ def structure(rng: random.Random, depth: int = 0) -> object:
 
 
 def generate(rng: random.Random) -> bytes:
-    """Return one input."""
+    """Return one random fuzz input."""
     kind = rng.randrange(6)
     if kind == 0:
         return rng.randbytes(rng.randrange(64))
@@ -82,7 +84,7 @@ def generate(rng: random.Random) -> bytes:
 
 
 class Target:
-    """A machine with a few members, and a peer that holds the key."""
+    """A gossip state machine with a few members, and a peer that has the key."""
 
     def __init__(self, seed: int) -> None:
         ring = KeyRing(KEY)
@@ -95,7 +97,7 @@ class Target:
         self.now_s = 0.0
 
     def feed(self, data: bytes) -> None:
-        """Give one input to everything that reads."""
+        """Pass one input to the decoders, to decryption and to the state machine."""
         for decode in (wire.decode_datagram, wire.decode_frame, self.opener.decrypt):
             with contextlib.suppress(BadPacket):
                 decode(data)
@@ -107,7 +109,7 @@ class Target:
 
 
 def fuzz(count: int, seed: int) -> float:
-    """Feed inputs; return the slowest one's seconds. Errors: whatever should not have come out."""
+    """Feed `count` inputs, and return the CPU seconds of the slowest. Unexpected exceptions propagate."""
     rng = random.Random(seed)
     target = Target(seed)
     slowest_s = 0.0

@@ -1,4 +1,4 @@
-"""A short run of the fuzzer beside it."""
+"""A short run of the gossip fuzzer in this directory."""
 
 import runpy
 from pathlib import Path

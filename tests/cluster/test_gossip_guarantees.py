@@ -1,4 +1,6 @@
-"""The machine's promises, in virtual time: who counts as down, failed, alive; what heals; what nobody can break."""
+"""Tests for the guarantees of gossip in virtual time: failure detection, state propagation, partition healing and
+resistance to bad input.
+"""
 
 import random
 
@@ -34,7 +36,7 @@ def make_world(count: int, seed: int = 1, link: Link | None = None, config: Goss
 
 
 def states(world: GossipWorld, name: str) -> set[Status | None]:
-    """What the running nodes believe of one."""
+    """Return the statuses that the other running nodes have for node `name`."""
     beliefs = [node.machine.member(name) for node in world.nodes.values() if node.running and node.name != name]
     return {None if member is None else member.state for member in beliefs}
 
@@ -49,7 +51,7 @@ def run(world: GossipWorld, seconds: float) -> None:
     world.kernel.run_until(world.kernel.now + seconds)
 
 
-# -- detection
+# -- Failure detection
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -192,7 +194,7 @@ def test_loop_lag_degrades_local_health_and_acks_restore_it() -> None:
     world = make_world(5)
     run(world, 2)
     machine = world.nodes["n1"].machine
-    world.nodes["n1"].starve(3.0)  # its timers ring three seconds late
+    world.nodes["n1"].starve(3.0)  # its timers fire three seconds late
     run(world, 3.1)
     assert machine.counters.stalls >= 1
     assert machine.counters.health >= 1
@@ -200,7 +202,7 @@ def test_loop_lag_degrades_local_health_and_acks_restore_it() -> None:
     assert machine.counters.health == 0
 
 
-# -- identity
+# -- Identity
 
 
 def test_refuted_suspicion_never_causes_failure() -> None:
@@ -321,7 +323,7 @@ def test_removal_of_failed_member_spreads_and_member_can_rejoin() -> None:
     assert states(world, "n3") == {Status.ALIVE}
 
 
-# -- state
+# -- State
 
 
 def test_state_change_reaches_all_nodes_promptly_and_once() -> None:
@@ -384,7 +386,7 @@ def test_state_of_unknown_boot_does_not_make_tables_diverge() -> None:
     one, two, three, last = world.nodes.values()
     last.kill()
     world.network.partition([one.address], [two.address, three.address])
-    # All that anybody gets of the next life: its Alive was lost, its state was not.
+    # Only the state of the next boot arrives. Its `Alive` message was lost.
     one.machine._anti_entropy.on_delta(wire.Delta("n3", last.boot_epoch + 1, (wire.Entry("load", 1, b"lost"),)), "n1")
     run(world, 5)
     world.network.heal()
@@ -421,7 +423,7 @@ def test_joining_node_syncs_full_state_from_at_least_two_peers() -> None:
     assert len(set(contacted)) >= 2
 
 
-# -- healing
+# -- Healing
 
 
 @pytest.mark.parametrize(("count", "seed"), [(2, 1), (5, 2), (24, 3)])
@@ -474,7 +476,7 @@ def test_sixty_nodes_form_cluster_within_a_second_of_last_start() -> None:
     assert all(len(node.machine.members()) == 60 for node in world.nodes.values())
 
 
-# -- what comes from outside
+# -- Untrusted input
 
 
 def test_no_packet_exceeds_size_limit() -> None:
@@ -559,7 +561,7 @@ def test_use_before_start_and_second_start_raise() -> None:
         machine.start(0.0)
 
 
-# -- what changes all the time
+# -- Frequently changing state
 
 
 @pytest.mark.parametrize("count", [2, 8, 32])

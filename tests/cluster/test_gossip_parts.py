@@ -1,4 +1,6 @@
-"""The parts: suspicion time-outs, local health, rumour budgets, versioned state, the ring, settings."""
+"""Tests for the components of gossip: suspicion timeouts, local health, rumour budgets, versioned state, the ring and
+configuration.
+"""
 
 import random
 
@@ -22,7 +24,7 @@ def alive(name: str, boot: int = 1, incarnation: int = 0) -> wire.Alive:
     return wire.Alive(name, "10.0.0.1", 1 + hash(name) % 60000, boot, incarnation, name.encode().ljust(8)[:8], 1, 1)
 
 
-# -- suspicion
+# -- Suspicion
 
 
 @given(st.integers(2, 5000), st.booleans())
@@ -63,7 +65,7 @@ def test_local_health_stays_within_bounds(steps: list[int]) -> None:
         assert 0 <= health.score <= 8
 
 
-# -- rumours
+# -- Rumours
 
 
 @given(st.integers(1, 12), st.lists(st.integers(0, 20), max_size=200))
@@ -97,7 +99,7 @@ def test_rumours_never_exceed_packet_space(sizes: list[int], room: int) -> None:
     assert sum(map(len, spreader.take("p", room, 3))) <= room
 
 
-# -- state
+# -- State
 
 writes = st.lists(st.tuples(st.sampled_from("abc"), st.none() | st.binary(max_size=9)), min_size=1, max_size=12)
 
@@ -154,7 +156,7 @@ def test_buckets_show_exactly_where_tables_differ(digests: dict[int, int], power
     assert differing == ({77 % 2**power} if digests.get(77) != 5 else set())
 
 
-# -- the table
+# -- Member table
 
 
 def test_member_status_follows_transition_table() -> None:
@@ -192,7 +194,7 @@ def test_random_draws_and_ring_track_live_members(steps: list[tuple[int, Status]
     assert sum(entry.live for entry in targets) == min(1, len(live))
 
 
-# -- settings
+# -- Configuration
 
 
 @pytest.mark.parametrize(

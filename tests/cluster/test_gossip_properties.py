@@ -1,4 +1,6 @@
-"""Whatever is said to whom in whatever order: incarnations never fall, and correct nodes agree in the end."""
+"""Property tests for gossip: for any sequence of messages, incarnations never decrease and correct nodes eventually
+agree.
+"""
 
 from hypothesis import settings
 from hypothesis import strategies as st
@@ -13,13 +15,14 @@ NODES = ("n0", "n1", "n2", "n3")
 GHOSTS = ("g0", "g1")
 some_node = st.sampled_from(NODES)
 any_name = st.sampled_from(NODES + GHOSTS)
-# Above the boots that restarts reach within a run, so that lies about the future are told too.
+# The range exceeds the boot epochs that restarts reach in a run, so that messages also make false claims about future
+# boots.
 boots = st.integers(1, 3)
 incarnations = st.integers(0, 4)
 
 
 class Cluster(RuleBasedStateMachine):
-    """Four real nodes, two that never existed, and a peer with the key that says anything of anybody."""
+    """Four real nodes, two nonexistent nodes, and a peer that has the key and sends arbitrary claims about any node."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -56,7 +59,7 @@ class Cluster(RuleBasedStateMachine):
 
     @rule(listener=some_node, about=any_name, boot=boots, version=st.integers(1, 4), value=st.binary(max_size=3))
     def publish_for(self, listener: str, about: str, boot: int, version: int, value: bytes) -> None:
-        # An owner never writes two values under one version, so a version decides its value here, too.
+        # An owner never writes two values under one version, so the version determines the value here as well.
         entry = wire.Entry("k", version, bytes([boot, version]))
         machine = self.world.nodes[listener].machine
         if about in GHOSTS and self.world.nodes[listener].running:

@@ -1,4 +1,4 @@
-"""What a node learns of its name before it says anything, and how it gets the name back when nobody has it."""
+"""Tests for how a node looks up its own name before joining, and how it reclaims a name that no live node has."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def node(name: str, host: str, boot_epoch: int = 5, key: bytes = KEY) -> Gossip:
 
 
 def send_query(member: Gossip, query: bytes) -> bytes:
-    """Send a frame by stream; the reply, empty where the member closes without one."""
+    """Send a frame over a stream and return the reply, or empty bytes if the member closes the stream without one."""
     effects = member.handle_stream(1.0, query, ("10.0.0.9", 1))
     return next((effect.data for effect in effects if isinstance(effect, StreamReply)), b"")
 

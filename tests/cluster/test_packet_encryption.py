@@ -1,4 +1,4 @@
-"""Seals: nobody without the key is heard, nothing is heard twice, keys change while packets fly."""
+"""Tests for packet encryption: authentication, replay protection and key rotation with packets in flight."""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""docs/protocol.md says what the code does: states, messages and settings."""
+"""Tests that docs/protocol.md matches the code's states, messages and settings."""
 
 import typing
 from dataclasses import fields
@@ -13,7 +13,7 @@ TEXT = (Path(__file__).parents[2] / "docs" / "protocol.md").read_text()
 
 
 def state_diagram() -> list[str]:
-    """Return the table of states as the lines of a Mermaid diagram."""
+    """Return the transition table as the lines of a Mermaid diagram."""
     return [
         f"    {'[*]' if old is None else old.name.lower()} --> {'[*]' if new is None else new.name.lower()}: {reason}"
         for (old, new), reason in TRANSITIONS.items()
@@ -21,7 +21,7 @@ def state_diagram() -> list[str]:
 
 
 def message_rows() -> list[str]:
-    """Return one table row a message: kind, name, fields in their order."""
+    """Return one table row per message, with its tag, name and ordered fields."""
     kinds = {*typing.get_args(wire.Datagram), *typing.get_args(wire.Frame)}
     rows = [
         (info.tag, f"| {info.tag} | {kind.__name__} | {', '.join(field.name for field in info.fields)} |")
@@ -32,7 +32,7 @@ def message_rows() -> list[str]:
 
 
 def setting_rows() -> list[str]:
-    """Return how the table of settings must begin each row: name and default."""
+    """Return the expected start of each row in the settings table: the name and the default."""
     return [f"| `{field.name}` | {field.default} |" for field in fields(GossipConfig)]
 
 

@@ -1,4 +1,4 @@
-"""The codec: round trips, bounds, and nothing but BadPacket for anything else."""
+"""Tests for the gossip codec: round trips and size limits. Invalid input raises only `BadPacket`."""
 
 import contextlib
 import time

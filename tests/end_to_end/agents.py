@@ -1,4 +1,7 @@
-"""Agents started by hand on loopback, with plain processes as tasks: no root, no lab (no test module)."""
+"""Helpers that start agents on the loopback interface, with plain processes as tasks.
+
+They need neither root nor a lab.
+"""
 
 from __future__ import annotations
 
@@ -26,11 +29,11 @@ from tests.end_to_end.command_line import eventually
 CPU_MILLI = 1000
 START_TIMEOUT_S = 40.0
 MAX_OUTPUT_CHARS = 3000
-"""Characters of each answer and log that are shown."""
+"""The maximum number of characters to show from each response and log."""
 
 
 class AgentProcess:
-    """One node's agent: a process that a test may kill, pause and start again on the same data."""
+    """An agent process that a test can kill, pause and restart with the same data directory."""
 
     def __init__(self, config: Path, data: Path, url: str) -> None:
         self.token = ""
@@ -48,7 +51,7 @@ class AgentProcess:
             )  # fmt: skip
 
     def children(self) -> list[str]:
-        """Return the numbers of the processes that it started, zombies too."""
+        """Return the PIDs of the agent's child processes, including zombies."""
         assert self._process is not None
         return Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children").read_text().split()
 
@@ -57,7 +60,7 @@ class AgentProcess:
         self._process.send_signal(number)
 
     def kill(self) -> None:
-        """As the kernel would: no word, no order."""
+        """Kill the agent with SIGKILL, so that it cannot shut down cleanly."""
         if self._process is not None:
             self._process.kill()
             self._process.wait(timeout=10)
@@ -74,7 +77,7 @@ class AgentProcess:
         return True
 
     def log(self) -> str:
-        """The end of what the agent said."""
+        """Return the tail of the agent's log."""
         return self.config.with_suffix(".log").read_text()[-MAX_OUTPUT_CHARS:]
 
     def get(self, path: str) -> Any:
@@ -96,11 +99,11 @@ class AgentProcess:
         return task
 
     def node(self, name: str) -> dict[str, Any]:
-        """A node as this one sees it."""
+        """Return this agent's view of the named node."""
         return next(node for node in self.get("/v1/nodes") if node["name"] == name)
 
     def wait(self, job_id: int, timeout_s: float = 30.0) -> dict[str, Any]:
-        """The job's only task, once it is final."""
+        """Wait until the job's only task is in a final state, and return the task."""
 
         def final() -> dict[str, Any] | None:
             with suppress(OSError):
@@ -112,7 +115,7 @@ class AgentProcess:
         return task
 
     def from_metadata(self, path: str) -> bytes:
-        """An answer that is no JSON."""
+        """Send a GET request and return the raw response body."""
         return self._send(urllib.request.Request(self.url + path))
 
     def _request_json(self, request: urllib.request.Request) -> Any:
@@ -126,7 +129,10 @@ class AgentProcess:
 
 
 class Agents:
-    """A cluster of agents in a folder, called n1, n2, ...; `labels` by name of node; `sealed`: each has a key file."""
+    """A cluster of agents named n1, n2 and so on, with their files in one directory.
+
+    `labels` maps a node's name to the value of its `part` label. If `encrypted` is true, each agent has a key file.
+    """
 
     def __init__(
         self, directory: Path, count: int, labels: Mapping[str, str] | None = None, *, encrypted: bool = False
@@ -165,7 +171,7 @@ class Agents:
         self.round_up()
 
     def round_up(self) -> None:
-        """Wait until every node sees every other one alive and knows what it offers."""
+        """Wait until every node sees all nodes as alive and has received their allocatable resources."""
 
         def has_converged() -> bool:
             try:
@@ -177,7 +183,7 @@ class Agents:
         eventually("all agents see each other", has_converged, START_TIMEOUT_S)
 
     def cancel_all(self) -> None:
-        """Cancel what has not ended, and wait until it has."""
+        """Cancel all unfinished jobs and wait until they have stopped."""
         node = next(iter(self.nodes.values()))
 
         def unfinished_jobs() -> list[int]:
@@ -188,7 +194,7 @@ class Agents:
         eventually("all jobs end", lambda: not unfinished_jobs())
 
     def describe(self) -> str:
-        """What each node says of its cluster and its jobs, and the end of its log."""
+        """Return each node's view of the cluster and its jobs, followed by the tail of its log."""
 
         def query(node: AgentProcess, path: str, *keys: str) -> str:
             try:
@@ -206,7 +212,7 @@ class Agents:
         )
 
     def end(self) -> None:
-        """Kill every agent, and with them every container they left."""
+        """Kill all agents and any containers that they leave behind."""
         for node in self.nodes.values():
             with suppress(ProcessLookupError, AssertionError):
                 node.signal(signal.SIGCONT)
@@ -228,7 +234,7 @@ async def _purge(data: Path) -> None:
 
 
 def is_running(pid: int) -> bool:
-    """Whether a process lives, zombies aside."""
+    """Return whether the process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
     except OSError:

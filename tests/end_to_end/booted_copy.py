@@ -1,4 +1,6 @@
-"""This machine as it could be: its files and systemd in a container, where packages come and go (no test module)."""
+"""A disposable copy of this machine, with systemd running in a container, for tests that install and remove
+packages.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,7 @@ lxc.cap.drop = sys_module sys_boot sys_time mac_admin mac_override
 lxc.pty.max = 64
 """
 DATA = "lxc.mount.entry = {folder}/data var/lib/fofoca none bind,create=dir 0 0\n"
-"""A data directory on which containers' layers can lie, as they can't on the overlay."""
+"""Mounts a data directory that can hold container layers, which the overlay file system cannot."""
 ENVIRONMENT = {
     "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
     "HOME": "/root",
@@ -35,19 +37,24 @@ COMMAND_TIMEOUT_S = 300
 
 
 class ShellResult(NamedTuple):
-    """How a command in there ended, and all that it printed."""
+    """The exit code and combined output of a command that ran in the copy."""
 
     code: int
     text: str
 
 
 class BootedCopy:
-    """Reads this machine's root file system and writes beside it; has no network but a bridge that it may be given, and
-    sees no process of the machine."""
+    """A container that boots from an overlay on this machine's root file system.
+
+    The container cannot see the host's processes. It has no network unless it is given a bridge.
+    """
 
     def __init__(self, directory: Path, name: str, shared: Path, bridge: str = "", extra_config: str = "") -> None:
-        """`folder`: for what it writes; `shared`: what it finds in /mnt; `more`: for LXC's configuration. Its end of
-        the `bridge` is eth0."""
+        """Start the container.
+
+        The container's writes are stored in `directory`, and `shared` is mounted at /mnt. The interface eth0 is
+        connected to `bridge`. `extra_config` is appended to the LXC configuration.
+        """
         self._lxc_options = ("-P", str(directory), "-n", name)
         self._delta = directory / "delta"
         self._delta.mkdir()
@@ -69,13 +76,13 @@ class BootedCopy:
         self._running = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
 
     def boot(self) -> None:
-        """Wait until services can be started; what keeps packages from doing so here is no part of the copy."""
+        """Wait until systemd has booted, then remove the host's policy that keeps packages from starting services."""
         up = ("running", "degraded")
         eventually("it has booted", lambda: self("systemctl is-system-running").text.strip() in up, 60)
         self.ok("rm -f /usr/sbin/policy-rc.d /var/lib/man-db/auto-update")
 
     def __call__(self, line: str) -> ShellResult:
-        """Have its root run a line of shell."""
+        """Run a shell command as root in the container."""
         variables = [word for name, value in ENVIRONMENT.items() for word in ("--set-var", f"{name}={value}")]
         argv = ["lxc-attach", *self._lxc_options, "--clear-env", *variables, "--", "sh", "-c", f"exec 2>&1; {line}"]
         done = subprocess.run(
@@ -85,13 +92,13 @@ class BootedCopy:
         return ShellResult(done.returncode, done.stdout)
 
     def ok(self, line: str) -> str:
-        """Do so, and return what it printed; it must end well."""
+        """Run a shell command, assert that it succeeds, and return its output."""
         result = self(line)
         assert result.code == 0, f"{line}\n{result.text}"
         return result.text
 
     def kill(self) -> None:
-        """Pull the plug. Its files are the caller's to remove."""
+        """Kill the container. The caller must remove its files."""
         subprocess.run(["lxc-stop", "--kill", *self._lxc_options], capture_output=True, check=False)
         with suppress(subprocess.TimeoutExpired):
             self._running.wait(10)

@@ -1,4 +1,4 @@
-"""A real Chromium, driven by its DevTools protocol over two pipes (no test module)."""
+"""Drive a real Chromium through the DevTools protocol over two pipes."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from typing import Any
 BROWSER = shutil.which("chromium") or shutil.which("chromium-browser")
 TIMEOUT_S = 40.0
 NETWORK_CHANGED = "net::ERR_NETWORK_CHANGED"
-"""An address came or went on this machine: no fault of the page's."""
+"""Chromium's error when an IP address is added to or removed from this machine. It is not a fault of the page."""
 KEYS = {"Tab": 9, "Enter": 13, "Escape": 27}
 
 
 class Browser:
-    """One page of one browser, with a profile of its own; only this machine can be reached from it."""
+    """A browser with one page and a temporary profile. It can reach only this machine."""
 
     def __init__(self, *, width: int = 1280, height: int = 900, dark: bool = False) -> None:
         assert BROWSER is not None
@@ -64,7 +64,7 @@ class Browser:
         os.close(self._to)
         os.close(self._from)
         deadline = time.monotonic() + TIMEOUT_S
-        while os.path.exists(self._profile):  # its helpers may write there until they have died, too
+        while os.path.exists(self._profile):  # helper processes can write there until they exit
             shutil.rmtree(self._profile, ignore_errors=True)
             assert time.monotonic() < deadline, f"{self._profile} can't be removed"
 
@@ -100,7 +100,7 @@ class Browser:
         return dict(json.loads(message))
 
     def _record_event(self, event: dict[str, Any]) -> None:
-        """Keep what a developer would see in the console as trouble: errors, and what the policy forbade."""
+        """Record the errors that the developer console would show, including Content Security Policy violations."""
         parameters = event.get("params", {})
         if event.get("method") == "Runtime.exceptionThrown":
             self.console_errors.append(json.dumps(parameters["exceptionDetails"]))
@@ -110,7 +110,11 @@ class Browser:
             self.console_errors.append(f"{parameters['entry']['text']} {parameters['entry'].get('url', '')}")
 
     def open(self, url: str) -> None:
-        """Load a page whole: what was on its way while another test made a bridge is dropped by the browser."""
+        """Load a page completely.
+
+        Chromium drops requests in flight when another test creates a bridge, so this method retries after a network
+        change.
+        """
         deadline = time.monotonic() + TIMEOUT_S
         while True:
             before = self._dropped
@@ -120,11 +124,11 @@ class Browser:
                 if self._dropped == before:
                     return
             assert time.monotonic() < deadline, f"{url} never came whole: {failure}"
-            self.call("Page.navigate", url="about:blank")  # to the same address would only be a jump within the page
+            self.call("Page.navigate", url="about:blank")  # the same URL would not reload the page
 
     @contextmanager
     def tab(self, url: str) -> Iterator[None]:
-        """Another tab of the same browser: all that is done meanwhile is done there."""
+        """Open another tab and direct all commands to it until the context exits."""
         page, self._session = self._session, None
         target = self.call("Target.createTarget", url="about:blank")["targetId"]
         self._session = self.call("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]
@@ -136,7 +140,10 @@ class Browser:
             self._session = page
 
     def run(self, script: str) -> Any:
-        """The value of a piece of JavaScript; run by the debugger, so the page's policy does not bind it."""
+        """Evaluate JavaScript and return its value.
+
+        The debugger runs the script, so the page's security policy does not apply.
+        """
         done = self.call("Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True)
         assert "exceptionDetails" not in done, done["exceptionDetails"]
         return done["result"].get("value")
@@ -169,11 +176,11 @@ class Browser:
             self.call("Input.dispatchKeyEvent", type=kind, key=key, windowsVirtualKeyCode=code, **extra)
 
     def resize(self, width: int, height: int) -> None:
-        """As on a screen of this size, also one narrower than any window."""
+        """Emulate a screen of this size, which may be narrower than the smallest window."""
         self.call("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False)
 
     def set_color_scheme(self, name: str) -> None:
-        """`light` or `dark`, as the system would say."""
+        """Emulate the system's color scheme, `light` or `dark`."""
         self.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": name}])
 
     def screenshot(self, path: Path) -> None:

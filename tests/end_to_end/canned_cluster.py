@@ -1,6 +1,6 @@
-"""A cluster that is only told of: the console's page, and prepared answers in place of a node's (no test module).
+"""A fake cluster that serves the console's page with canned API responses.
 
-For what no machine here could run: 200 nodes, some of them in trouble, an array of 100,000 tasks.
+It covers cases that no test machine could run, such as 200 nodes with some failures, or an array of 100,000 tasks.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ GIB = 1 << 30
 CORES, MEMORY_GIB = 64, 256
 PER_RACK = 20
 LARGE, FAILED_TASKS = 12001, (237, 40_404, 99_999)
-"""An array of 100,000 tasks, and which of them failed."""
+"""The ID of an array job with 100,000 tasks, and the indices of its failed tasks."""
 
 
 class CannedCluster:
-    """Serves the page and the answers on loopback while it is entered; `url` leads to it."""
+    """A context manager that serves the page and the canned responses on loopback, at `url`."""
 
     def __init__(self, nodes: int) -> None:
         self.responses = _CannedResponses(nodes)
@@ -46,12 +46,12 @@ class CannedCluster:
 
 
 class _CannedResponses:
-    """What a node would say, by path."""
+    """The API responses of a fake node, by path."""
 
     def __init__(self, nodes: int) -> None:
         self.now = time.time()
         self.silent = threading.Event()
-        """While set, nothing is answered: a node that hangs."""
+        """While this event is set, API requests hang."""
         rng = random.Random(nodes)
         self.nodes = [_node(number, nodes, rng) for number in range(1, nodes + 1)]
         self.names = [node["name"] for node in self.nodes]
@@ -137,7 +137,10 @@ class _CannedResponses:
         } for number, kind in enumerate(kinds)]  # fmt: skip
 
     def _trends(self, query: dict[str, str]) -> dict[str, Any]:
-        """Up to what there is now, with some minutes without the agent; what is lost now was there before."""
+        """Return trends that lead up to the current state, with a gap of some minutes when the agent was down.
+
+        Nodes that are now failed count as alive in the older steps.
+        """
         step_s, count = SPANS[query.get("span", "hours")]
         last = int(self.now // step_s)
         nodes = [node for node in self.nodes if query.get("node", node["name"]) == node["name"]]
@@ -241,6 +244,6 @@ def _handler(responses: _CannedResponses) -> type[BaseHTTPRequestHandler]:
             self.wfile.write(body)
 
         def log_message(self, format: str, *arguments: object) -> None:
-            """Say nothing."""
+            """Suppress request logging."""
 
     return Handler

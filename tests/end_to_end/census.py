@@ -1,13 +1,14 @@
-"""What a node holds of its machine, before and after many containers that die in all ways (no test module).
+"""Check that a node leaks no host resources after many containers are killed in different ways.
 
     tools/census [--containers 500] [--together 40] [--seed N]
 
-A lab of its own with one node of LXC containers. Waves of jobs of all kinds (short, lasting, with scratch space, with
-published ports, with a network shared, secrets, much output); meanwhile SIGKILL hits container's first processes,
-supervisors, lxc-execute and the agent at random, and jobs are cancelled at random. At the end all are cancelled, and
-what there is of control groups, mounts, interfaces, firewall elements, addresses, files, loop devices, locks, processes
-and the agent's descriptors is compared with what there was after a first container of each kind. Exit code 1 and a line
-for each difference if something is left; nothing of the lab stays in any case.
+The check starts a separate lab with one node that runs LXC containers. It submits waves of jobs of all kinds: short,
+long-running, with scratch space, published ports, a shared network, secrets or much output. Meanwhile it cancels jobs
+at random and sends SIGKILL to containers' init processes, supervisors, lxc-execute and the agent.
+
+At the end it cancels all jobs. It then compares the control groups, mounts, interfaces, firewall elements, addresses,
+files, loop devices, locks, processes and the agent's file descriptors with a baseline taken after one container of each
+kind. If they differ, it prints one line per difference and exits with code 1. The lab is always removed.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ FINAL = ("succeeded", "failed", "cancelled", "lost")
 
 
 class Node:
-    """A node of a lab, seen by the machine's root."""
+    """A lab node, inspected from the host as root."""
 
     def __init__(self, lab: CommandLine, name: str = "n1") -> None:
         self.lab = lab
@@ -61,7 +62,7 @@ class Node:
         self.groups = [each.mount / f"fofoca-lab-{lab.lab}" / name for each in cgroups.detect().hierarchies]
 
     def resources_in_use(self) -> Counter[str]:
-        """All of it, a line each; of things that are alike their number."""
+        """Return a description of each host resource that the node uses, with a count for identical descriptions."""
         return Counter(
             [
                 *self.control_groups(),
@@ -80,7 +81,9 @@ class Node:
         )
 
     def control_groups(self) -> Iterator[str]:
-        """Without those for LXC's own processes, which stay once they were needed."""
+        """Yield the node's control groups, except those for LXC's own processes, which persist after their first
+        use.
+        """
         paths = (path for top in self.groups for path, _, _ in os.walk(top))
         yield from (f"group {path}" for path in paths if f"/{cgroups.PIVOT}" not in path)
 
@@ -89,7 +92,7 @@ class Node:
         return subprocess.run(inside, capture_output=True, text=True, timeout=30, check=True).stdout
 
     def mounts(self) -> Iterator[str]:
-        """Other labs' network namespaces are mounted here, too, if they were there first."""
+        """Yield the node's mounts, except network namespaces, which may belong to labs that started earlier."""
         for line in Path(f"/proc/{self.init_pid}/mountinfo").read_text().splitlines():
             mount_point = line.split()[4]
             if not mount_point.startswith("/run/netns/"):
@@ -100,7 +103,9 @@ class Node:
             yield f"interface {each['ifname']}"
 
     def files(self) -> Iterator[str]:
-        """Without what is bounded by itself: output, spare directories, programs for users, the ledger's own."""
+        """Yield the node's files, except those with a size limit of their own: output, spare directories, user programs
+        and the ledger.
+        """
         for path in files_below(self.data):
             name = str(path.relative_to(self.data))
             if not name.startswith(("output/", "programs/", "ledger.", "network/rest-", f"containers/{PREFIX}")):
@@ -118,14 +123,14 @@ class Node:
                     yield f"loop device of {path.read_text().strip()}"
 
     def processes(self) -> Iterator[str]:
-        """All below the node's first one, to which orphans fall; zombies too."""
+        """Yield all descendants of the node's init process, which adopts orphans. Zombies are included."""
         for entry in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):
                 if self.init_pid in ancestors(int(entry.name)):
                     yield f"process {(entry / 'comm').read_text().strip()}"
 
     def agent(self) -> int:
-        """Its pid; 0 while there is none."""
+        """Return the agent's PID, or 0 if no agent is running."""
         for word in Path(f"/proc/{self.init_pid}/task/{self.init_pid}/children").read_text().split():
             with suppress(OSError):
                 if b"\0agent\0" in Path(f"/proc/{word}/cmdline").read_bytes():
@@ -133,7 +138,7 @@ class Node:
         return 0
 
     def descriptors(self) -> Iterator[str]:
-        """Those of the agent but connections, which come and go."""
+        """Yield the agent's file descriptors, except sockets, whose number varies."""
         directory = Path(f"/proc/{self.agent()}/fd")
         for entry in directory.iterdir():
             with suppress(OSError):
@@ -142,13 +147,13 @@ class Node:
                     yield f"descriptor {target}"
 
     def containers(self) -> list[Path]:
-        """Their directories."""
+        """Return the directories of the node's containers."""
         with suppress(OSError):
             return [path for path in (self.data / "containers").iterdir() if not path.name.startswith(".")]
         return []
 
     def started(self) -> int:
-        """How many containers' commands have begun."""
+        """Return the number of containers whose command has started."""
         return sum((path / "running").exists() for path in self.containers())
 
     def pids(self, container: str) -> list[int]:
@@ -162,7 +167,7 @@ class Node:
 
 
 def has_dynamic_state(line: str) -> bool:
-    """What comes and goes in tables: the rules themselves never change."""
+    """Return whether a line of the nftables ruleset holds dynamic state. The rules themselves never change."""
     return "elements" in line or "limit" in line
 
 
@@ -179,7 +184,7 @@ def parent_of(pid: int) -> int:
 
 
 class Storm:
-    """Waves of jobs, and what befalls them."""
+    """Submits waves of jobs and injects faults into them."""
 
     def __init__(self, node: Node, rng: random.Random) -> None:
         self.node = node
@@ -202,7 +207,7 @@ class Storm:
         return []
 
     def warm_up(self) -> None:
-        """One container of each kind, killed in every way, so that all that is made once is there."""
+        """Run and stop one container of each kind, so that all resources that are created only once exist."""
         for kind in self.kinds:
             self.submit(kind, 1)
         long_running = len(self.kinds) - 1
@@ -234,7 +239,10 @@ class Storm:
             self.kills[victim] += 1
 
     def target(self, directory: Path, victim: str) -> int:
-        """Pids in files are those of the node's own namespace, so processes are found by their groups and parents."""
+        """Return the PID to kill.
+
+        PID files refer to the node's PID namespace, so this method finds processes by control group and parent.
+        """
         pids = self.node.pids(directory.name)
         names = {pid: Path(f"/proc/{pid}/comm").read_text().strip() for pid in pids}
         monitors = [pid for pid, name in names.items() if name == "lxc-execute"]
@@ -257,7 +265,7 @@ class Storm:
         self.kills["agent"] += 1
 
     def cancel_all(self) -> None:
-        self.node.lab("cancel", *self.jobs)  # some may have ended
+        self.node.lab("cancel", *self.jobs)  # some may have finished
         self.node.lab("wait", *self.jobs, "--timeout", f"{QUIET_TIMEOUT_S:g}s", timeout_s=2 * QUIET_TIMEOUT_S)
         for job in self.jobs:
             assert all(each in FINAL for each in self.states(job) or ["unknown"]), self.states(job)
@@ -265,7 +273,7 @@ class Storm:
 
 
 def census(lab: CommandLine, containers: int, together: int, seed: int) -> list[str]:
-    """Differences, a line each: what is there more than before the storm, or less."""
+    """Run the check and return one line for each resource that appeared or disappeared."""
     rng = random.Random(seed)
     lab.ok("lab", "up", "--nodes", 1, "--cpu", "8", "--memory", "4G", timeout_s=120)
     node = Node(lab)

@@ -1,4 +1,4 @@
-"""The command line as a user types it, and what a lab of one's own has left behind."""
+"""Helpers that run the `fofoca` command as a user would, and that list the leftovers of a test's lab."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from typing import Any
 FOFOCA = str(Path(sys.executable).with_name("fofoca"))
 COMMAND_TIMEOUT_S = 90
 TIMEOUT_FACTOR = float(os.environ.get("FOFOCA_TEST_PATIENCE", "1"))
-"""How many times longer than usual everything may take: an emulated machine is slow, and a busy one is, too."""
+"""A factor for all timeouts, for use on emulated or busy machines."""
 POLL_S = 0.1
 
 
 @dataclass(frozen=True)
 class CommandResult:
-    """How a command ended."""
+    """The exit code and output of a command."""
 
     code: int
     out: str
@@ -36,7 +36,7 @@ class CommandResult:
 
 @dataclass
 class CommandLine:
-    """`fofoca`, with a lab of its own."""
+    """Runs `fofoca` against a dedicated lab."""
 
     lab: str
     environment: dict[str, str] = field(default_factory=dict)
@@ -50,7 +50,7 @@ class CommandLine:
         return CommandResult(done.returncode, done.stdout, done.stderr)
 
     def start(self, *words: object, output: Path | None = None) -> subprocess.Popen[str]:
-        """`output`: a file for what it prints, however much that is."""
+        """Start the command in the background. Pass an `output` file if its stdout could fill a pipe."""
         with output.open("wb") if output is not None else nullcontext(subprocess.PIPE) as out:
             return subprocess.Popen(
                 [FOFOCA, *map(str, words)], stdout=out, stderr=subprocess.PIPE, text=True,
@@ -85,7 +85,7 @@ class CommandLine:
 
 
 def eventually(description: str, condition: Callable[[], Any], timeout_s: float = 30.0) -> Any:
-    """Ask until the answer is true; the answer. Real clusters need a moment."""
+    """Poll `condition` until it returns a true value, and return that value. Fail after the timeout."""
     deadline = time.monotonic() + timeout_s * TIMEOUT_FACTOR
     while True:
         value = condition()
@@ -96,19 +96,19 @@ def eventually(description: str, condition: Callable[[], Any], timeout_s: float 
 
 
 def stop(process: subprocess.Popen[str]) -> None:
-    """End a process that may still run."""
+    """Kill the process group if the process is still running, and reap the process."""
     if process.poll() is None:
         os.killpg(process.pid, signal.SIGKILL)
     process.communicate(timeout=10)
 
 
 def files_below(top: Path) -> list[Path]:
-    """Every file below a directory; what vanishes while one looks is left out, as `Path.rglob` does not."""
+    """Return all files under a directory. Unlike `Path.rglob`, skip entries that disappear during the walk."""
     return [Path(directory) / name for directory, _, names in os.walk(top) for name in names]
 
 
 def lab_leftovers(lab: str) -> list[str]:
-    """What a lab has left on this machine."""
+    """Return the resources that a lab has left on this machine."""
     from node.lab import cleanup
 
     before = os.environ.get("FOFOCA_LAB")

@@ -1,4 +1,4 @@
-"""A real lab for a module of tests. Nothing is left behind, also on failure."""
+"""Fixtures that give each test module a real lab and remove it afterwards, even if a test fails."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.end_to_end.command_line import CommandLine, lab_leftovers
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Iterator[None]:
-    """With a failure goes what each agent saw and said: it may come once in a hundred runs, and elsewhere."""
+    """Attach each agent's state and log to a failure report, because the failure may be rare and hard to reproduce."""
     report = yield
     agents = getattr(item, "funcargs", {}).get("agents")
     if report.failed and report.when == "call" and isinstance(agents, Agents):
@@ -23,7 +23,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
 
 @pytest.fixture(scope="module")
 def lab_name() -> Iterator[str]:
-    """A name no other test and no user has; whatever is there under it at the end is removed."""
+    """Yield a unique lab name, and remove the lab at the end of the module."""
     name = "t" + os.environ.get("PYTEST_XDIST_WORKER", "main") + str(os.getpid() % 10_000)
     yield name
     CommandLine(name)("lab", "down")

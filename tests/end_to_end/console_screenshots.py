@@ -1,4 +1,4 @@
-"""Pictures of each view of the console, light and dark, wide and narrow, with 4 and with 200 nodes (no test module)."""
+"""Take screenshots of each console view: light and dark, wide and narrow, with 4 and with 200 nodes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ MANUAL_SIZE = (1280, 860)
 
 
 def capture_cluster(directory: Path, nodes: int) -> None:
-    """Of a cluster of so many nodes, by prepared answers."""
+    """Take screenshots of a fake cluster with this number of nodes."""
     with CannedCluster(nodes) as cluster:
         views = {
             "node": f"cluster/{cluster.responses.names[2]}",
@@ -38,7 +38,7 @@ def capture_cluster(directory: Path, nodes: int) -> None:
 
 
 def capture_for_manual() -> None:
-    """The two that docs/console.md shows."""
+    """Take the two screenshots that docs/console.md shows."""
     with CannedCluster(200) as cluster, Browser() as browser:
         browser.resize(*MANUAL_SIZE)
         for name, view in MANUAL.items():

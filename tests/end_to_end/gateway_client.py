@@ -22,7 +22,7 @@ ROOMY = {"X-Application": "roomy;port=8080", "X-Memory-Limit": "64"}
 
 
 def headers(site: str, **more: str) -> dict[str, str]:
-    """Return what a front end says for a site by its key, or by a host name alone, as browsers do."""
+    """Return the headers that a reverse proxy sends for a site key, or that a browser sends for a host name."""
     if ":" not in site:
         return {"Host": site}
     user = site.split(":")[2]
@@ -31,7 +31,7 @@ def headers(site: str, **more: str) -> dict[str, str]:
 
 
 def get(gateway: str, fields: dict[str, str], path: str = "/", started_marker: Path | None = None) -> str:
-    """Return status and body, or what went wrong."""
+    """Return the response's status and body, or a description of the error."""
     connection = http.client.HTTPConnection(gateway, timeout=TIMEOUT_S)
     try:
         connection.request("GET", path, headers=fields)

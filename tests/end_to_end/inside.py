@@ -1,4 +1,4 @@
-"""Runs shell lines in real containers of one runtime, for tests that look out from inside (no test module)."""
+"""Run shell commands in real containers, for tests that check a container's view of the system."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ BASE = 300_000
 
 
 def loop_files(below: Path) -> list[str]:
-    """Files below a folder that loop devices show; other tests' devices may go while one looks."""
+    """Return the backing files of loop devices under a directory.
+
+    Other tests' devices may disappear during the scan.
+    """
     files = []
     for path in Path("/sys/block").glob("loop*/loop/backing_file"):
         with suppress(OSError):
@@ -24,7 +27,7 @@ def loop_files(below: Path) -> list[str]:
 
 
 class ContainerShell:
-    """Runs shell lines in containers of one runtime."""
+    """Runs shell commands in containers of one runtime."""
 
     def __init__(self, runtime: LxcRuntime, image: Path) -> None:
         self.runtime = runtime

@@ -1,4 +1,4 @@
-"""Steady requests to published ports of a lab's nodes, and what became of each."""
+"""Send a steady load of requests to the published ports of a lab's nodes and record the results."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ over.set()
 print(json.dumps({"bad": bad, "seen": sorted({text for _, text in seen}), "statuses": sorted({s for s, _ in seen}),
                   "count": seen.total()}))
 """
-"""Asks every address, each request by a new connection, until its standard input ends."""
+"""A script that sends requests to every address, each on a new connection, until its stdin is closed."""
 
 
 class Load:
-    """Steady requests to a port of these nodes, from the first; or to several ports."""
+    """A steady load that the first of the nodes sends to the given ports of all the nodes."""
 
     def __init__(self, lab: CommandLine, nodes: Sequence[str], ports: Sequence[int] = (8088,)) -> None:
         command = [sys.executable, "-m", "node.cli", "lab", "exec", nodes[0], "--", sys.executable, "-c", LOAD]

@@ -1,7 +1,7 @@
-"""What real agents tell Prometheus, gone on with for an hour of promtool's virtual time (no test module).
+"""Scrape real agents and extrapolate their metrics over an hour of promtool's virtual time.
 
-Counters go on as fast as they went, and waits grow; all else stays as it is. So a metric that has another name or
-another meaning than the alerts think is seen.
+Counters and wait times grow at their observed rate, and all other values stay constant. This exposes alert rules that
+assume the wrong name or meaning for a metric.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ BETWEEN_S = 6.0
 MINUTES = 60
 FIRING = 'count by (alertname, severity) (ALERTS{alertstate="firing"})'
 Series = dict[tuple[str, tuple[tuple[str, str], ...]], tuple[float, bool]]
-"""Of each series its value, and whether it grows with time."""
+"""Maps each series to its value and whether it grows over time."""
 
 
 def scrape(nodes: Mapping[str, str]) -> Series:
-    """All that the agents tell now; `nodes`: their addresses by name."""
+    """Return the current metrics of all agents. `nodes` maps each node's name to its address."""
     series: Series = {}
     for name, address in nodes.items():
         with urllib.request.urlopen(f"http://{address}/metrics", timeout=10) as response:
@@ -44,7 +44,7 @@ def names(series: Series) -> set[str]:
 
 
 def extrapolate_hour(nodes: Mapping[str, str]) -> list[dict[str, str]]:
-    """Scrape twice; return series for promtool that go on in the same way."""
+    """Scrape twice and return promtool input series that continue the observed trend."""
     before, started_s = scrape(nodes), time.monotonic()
     time.sleep(BETWEEN_S)
     after, minutes = scrape(nodes), (time.monotonic() - started_s) / 60
@@ -58,7 +58,10 @@ def extrapolate_hour(nodes: Mapping[str, str]) -> list[dict[str, str]]:
 
 
 def alerts_after_an_hour(series: list[dict[str, str]], directory: Path) -> dict[str, str]:
-    """The severity of each alert that fires then: promtool says what it got in place of nothing."""
+    """Return the severity of each alert that fires after an hour.
+
+    The promtool test expects no alerts, so its failure message lists those that fire.
+    """
     test = {
         "interval": "1m",
         "input_series": series,
@@ -71,7 +74,8 @@ def alerts_after_an_hour(series: list[dict[str, str]], directory: Path) -> dict[
         ],
     }
     path = directory / "hour.test.yml"
-    path.write_text(json.dumps({"rule_files": [str(RULES / "fofoca.rules.yml")], "tests": [test]}))  # YAML, too
+    # JSON is valid YAML
+    path.write_text(json.dumps({"rule_files": [str(RULES / "fofoca.rules.yml")], "tests": [test]}))
     done = subprocess.run(["promtool", "test", "rules", path], capture_output=True, text=True, check=False)
     output = done.stdout + done.stderr
     alerts = dict(re.findall(r'{alertname=\\*"(\w+)\\*", severity=\\*"(\w+)\\*"}', output))

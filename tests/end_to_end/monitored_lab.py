@@ -1,8 +1,9 @@
-"""A lab that a real Prometheus watches, and what can go wrong there (no test module).
+"""A lab that a real Prometheus monitors, and faults to inject into it.
 
     python -m tests.end_to_end.monitored_lab
 
-makes one fault after the other, for ten minutes in all, and prints which alerts told of each, and after how long.
+This command injects one fault after another, which takes ten minutes. It prints the alerts that fired for each fault
+and their delay.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ UNIFIED = Path("/sys/fs/cgroup/cgroup.controllers").exists()
 THRASH_S = 30
 HANG_ATTEMPTS = 4
 QUIET_S = 40.0
-"""So long after a fault is mended its alerts may go on."""
+"""How long alerts may keep firing after their fault is repaired."""
 
 
 class AlertTiming(NamedTuple):
@@ -54,7 +55,10 @@ class AlertTiming(NamedTuple):
 
 
 class MonitoredLab:
-    """n1 is left alone, n2 has a small disk. Alerts are named with the node they are about, where it is one."""
+    """A lab with a Prometheus server. n1 is never disturbed, and n2 has a small disk.
+
+    An alert that concerns a single node is identified by its name followed by the node's name.
+    """
 
     def __init__(self, fofoca: CommandLine, directory: Path, timing: AlertTiming) -> None:
         self.fofoca, self.directory, self.timing = fofoca, directory, timing
@@ -62,7 +66,7 @@ class MonitoredLab:
         self.disk = SmallDisk(fofoca, "n2")
         record = json.loads((Path("/run") / f"fofoca-lab-{fofoca.lab}" / "lab.json").read_text())
         endpoints = {node["name"]: (node["loopback"], node["api_port"]) for node in record["nodes"]}
-        prefix = endpoints["n1"][0].rpartition(".")[0]  # no node of this lab has the last address below it
+        prefix = endpoints["n1"][0].rpartition(".")[0]  # no node of this lab uses the prefix's last address
         self.url_of_n2 = f"http://{endpoints['n2'][0]}:{endpoints['n2'][1]}"
         self._url = f"http://{prefix}.254:{PORT}/api/v1"
         (directory / "fofoca.rules.yml").write_text(timing.rules())
@@ -74,7 +78,7 @@ class MonitoredLab:
             "rule_files": ["fofoca.rules.yml"],
             "scrape_configs": [{"job_name": "fofoca", "static_configs": targets}],
         }
-        (directory / "prometheus.yml").write_text(json.dumps(config))  # which is YAML, too
+        (directory / "prometheus.yml").write_text(json.dumps(config))  # JSON is valid YAML
         self._log = (directory / "log").open("wb")
         self._server = subprocess.Popen(
             ["prometheus", f"--config.file={directory}/prometheus.yml", f"--storage.tsdb.path={directory}/data",
@@ -88,12 +92,12 @@ class MonitoredLab:
         self._log.close()
 
     def all_agents_up(self) -> bool:
-        """Whether all agents answer Prometheus."""
+        """Return whether Prometheus can scrape all agents."""
         samples = self._query("query?query=sum(up)").get("result") or [{"value": [0, "0"]}]
         return bool(samples[0]["value"][1] == str(NODES))
 
     def fired(self, within_s: float) -> set[str]:
-        """The alerts that fired in the last so many seconds."""
+        """Return the alerts that fired in the last `within_s` seconds."""
         query = quote(f'last_over_time(ALERTS{{alertstate="firing"}}[{math.ceil(within_s)}s])')
         alerts = [each["metric"] for each in self._query(f"query?query={query}").get("result", [])]
         return {" ".join(filter(None, (alert["alertname"], alert.get("instance")))) for alert in alerts}
@@ -115,7 +119,7 @@ class MonitoredLab:
 
 
 class Fault(NamedTuple):
-    """What goes wrong, which alerts tell of it, and how it is mended."""
+    """A fault, the alerts that it must trigger, and the functions that inject and repair it."""
 
     description: str
     alerts: frozenset[str]
@@ -124,7 +128,7 @@ class Fault(NamedTuple):
 
 
 def _hang(lab: MonitoredLab) -> None:
-    """First while it has something to write down, then while it starts containers."""
+    """Freeze n2's disk, first while the node writes to its ledger and then while it starts containers."""
     with lab.disk.hanging(2 * lab.timing.long_s + 2):
         lab.submit(*ON_N2, "--", "sleep", 600)
     time.sleep(lab.timing.for_s + 3)
@@ -139,7 +143,7 @@ def _hang(lab: MonitoredLab) -> None:
 
 
 def _put_clock_ahead(lab: MonitoredLab) -> None:
-    """Of n4, by an hour."""
+    """Restart n4 with its clock an hour ahead."""
     (lab.directory / "sitecustomize.py").write_text(AHEAD)
     lab.fofoca.ok("lab", "kill", "--host", "n4")
     CommandLine(lab.fofoca.lab, {"PYTHONPATH": str(lab.directory)}).ok("lab", "start", "n4")
@@ -151,7 +155,10 @@ def _put_clock_right(lab: MonitoredLab) -> None:
 
 
 def _thrash(lab: MonitoredLab) -> None:
-    """It may have so little that it waits for its own pages to be written out; v2 has a limit that slows tasks down."""
+    """Submit a task that causes memory pressure.
+
+    On cgroup v1 the task waits for its own pages to be written back. On cgroup v2 a memory limit throttles it.
+    """
     if UNIFIED:
         words = ("--memory", "64M", "--memory-high", "8M", "--", "dd", "if=/dev/zero", "of=/dev/null", "bs=48M")
     else:
@@ -161,7 +168,7 @@ def _thrash(lab: MonitoredLab) -> None:
 
 
 def _queue(lab: MonitoredLab) -> None:
-    """A job waits for room, and when there is some, the node that took it can't write down where it is to run."""
+    """Make the queue stall. Capacity becomes free for a pending job, but its home node cannot persist the placement."""
     words = (*SMALL, *ON_N3, "--cpu", 2, "--", "sleep", 600)
     before = lab.fofoca.submit(*words)
     lab.fofoca.submit("--node-api", lab.url_of_n2, *words)
@@ -239,7 +246,10 @@ def main() -> None:
 
 
 def _observe_alerts(lab: MonitoredLab, fault: Fault) -> list[str]:
-    """Make a fault, and return the alerts that came and how soon, until a while after the last one that should."""
+    """Inject a fault, and return the alerts that fired with their delays.
+
+    Keep observing for a while to catch unexpected alerts.
+    """
     before, started_s, seen = lab.fired(2), time.monotonic(), dict[str, float]()
     fault.inject(lab)
     while (age_s := time.monotonic() - started_s) < 2 * QUIET_S and not (fault.alerts <= set(seen) and age_s > QUIET_S):

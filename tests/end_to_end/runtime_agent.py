@@ -1,7 +1,9 @@
-"""Stands in for an agent, as a process of its own that tests may kill or put into namespaces (no test module).
+"""A minimal substitute for an agent, run as a separate process that tests can kill or put into namespaces.
 
-runtime_agent.py census ROOT CGROUP_ROOT IMAGE COUNT SEED    lives through COUNT containers with random deaths
-runtime_agent.py start ROOT CGROUP_ROOT IMAGE KIND           starts containers for ever, to be killed meanwhile
+The arguments are one of:
+
+    census ROOT CGROUP_ROOT IMAGE COUNT SEED   Run COUNT containers and kill them in different ways.
+    start ROOT CGROUP_ROOT IMAGE KIND          Start containers until this process is killed.
 """
 
 from __future__ import annotations
@@ -86,7 +88,7 @@ class Census:
             self.pool.release(name, trio.current_time())
 
     def files(self) -> FileMounts:
-        """A volume and a loop device; the image's folder serves as any other would."""
+        """Return mounts with a volume and a loop device. The image's directory serves as an arbitrary volume root."""
         volume = VolumeMount(VolumeRoot("image", self.image), "ana", "", "/volume", writable=False)
         return FileMounts(
             volumes=(volume,), scratch=None if scratch_unavailable_reason() else Scratch(size_bytes=8 << 20)
@@ -100,10 +102,10 @@ class Census:
         await trio.sleep(self.rng.uniform(0.0, 0.1))
         if fate == "removed":
             return
-        if fate == "stopped" or fate.startswith("early"):  # an early shot may have missed
+        if fate == "stopped" or fate.startswith("early"):  # an early kill may have missed
             await self.runtime.stop(name, 10)
         elif fate != "exits":
-            while not self.kill_process(name, fate):  # its target may not be there yet
+            while not self.kill_process(name, fate):  # the target may not exist yet
                 await trio.sleep(0.005)
         exit_status = await self.runtime.wait(name)
         expected = {"exits": 7, "stopped": 143}
@@ -113,7 +115,7 @@ class Census:
             self.failures.append(f"{name}: nobody noticed its supervisor's death: {exit_status}")
 
     def kill_process(self, name: str, fate: str) -> bool:
-        """False if it missed."""
+        """Kill the process that `fate` selects. Return False if there is no such process."""
         directory = self.runtime._directory(name)
         if fate.endswith("supervisor"):
             return supervisor.send_signal(directory, signal.SIGKILL)
@@ -132,7 +134,7 @@ class Census:
         left += [f"file {entry}" for entry in self.runtime._root.iterdir() if not entry.name.startswith(PREFIX)]
         left += [f"mount of {name}" for name in self.runtime._filesystems.staging.names()]
         for path in Path("/sys/block").glob("loop*/loop/backing_file"):
-            with suppress(OSError):  # another test's, just gone
+            with suppress(OSError):  # another test's device was just removed
                 if path.read_text().startswith(str(self.runtime._root)):
                     left.append(f"loop device {path}")
         left += [f"address of {name}" for name in self.pool._held]
@@ -152,9 +154,9 @@ async def census(root: Path, cgroup_root: str, image: Path, number: int, seed: i
         async with trio.open_nursery() as nursery:
             for index in range(number):
                 nursery.start_soon(checker.run_container, f"{index}.1.1", FATES[index % len(FATES)], limit)
-        await trio.sleep(0.2)  # the kernel removes the interfaces of a dead network namespace in its own time
+        await trio.sleep(0.2)  # the kernel removes a dead namespace's interfaces asynchronously
         left = checker.leftovers()
-        runtime._filesystems.staging._maps.close()  # descriptors that are kept on purpose
+        runtime._filesystems.staging._maps.close()  # these descriptors are cached on purpose
         if len(os.listdir("/proc/self/fd")) != descriptors:
             left.append(f"descriptors: {descriptors} before, {os.listdir('/proc/self/fd')} after")
     finally:

@@ -1,4 +1,4 @@
-"""Puts a node of a lab onto a small disk of its own, which can be filled, and can hang (no test module)."""
+"""Move a lab node's data directory to a small disk that tests can fill or freeze."""
 
 from __future__ import annotations
 
@@ -24,14 +24,19 @@ for other in run programs; do
     [ ! -d "$data.large/$other" ] || { mkdir "$data/$other"; mount --bind "$data.large/$other" "$data/$other"; }
 done
 """
-"""In the node's own mount namespace, which ends with the lab; the API's socket stays where others find it, and so do
-copies of the modules that users' programs need where they can't read the checkout's."""
+"""A script that mounts the disk in the node's mount namespace, which is destroyed with the lab.
+
+Two directories stay on the large disk, where other processes expect them. One holds the API socket. The other holds
+copies of the modules that users' programs need if they cannot read the checkout.
+"""
 HANG = 'fsfreeze --freeze "$1"; echo; sleep "$2"; fsfreeze --unfreeze "$1"'
 
 
 class SmallDisk:
-    """Of 64 MiB, with the data directory of one node, whose agent begins anew on it. `can_fill`: no task is ended for
-    what it writes there."""
+    """A 64 MiB disk that holds one node's data directory. The node's agent is restarted on it.
+
+    If `can_fill` is true, no task is stopped for filling the disk.
+    """
 
     def __init__(self, lab: CommandLine, node: str = "n1", *, can_fill: bool = True) -> None:
         directory = Path("/run") / f"fofoca-lab-{lab.lab}"
@@ -52,14 +57,14 @@ class SmallDisk:
 
     @contextmanager
     def hanging(self, seconds: float) -> Iterator[None]:
-        """Have nothing written for so long from now on, and return not before."""
+        """Block all writes to the disk for `seconds`. The context does not exit before that time has passed."""
         hang = subprocess.Popen([*self._inside(HANG), str(seconds)], stdout=subprocess.PIPE)
         assert hang.stdout is not None
         try:
             hang.stdout.readline()
             yield
         finally:
-            hang.communicate(timeout=seconds + 60)  # the disk goes on in any case
+            hang.communicate(timeout=seconds + 60)  # always unfreeze the disk
         assert hang.returncode == 0
 
     def _inside(self, script: str) -> list[str]:

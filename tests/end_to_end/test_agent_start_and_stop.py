@@ -1,4 +1,4 @@
-"""Starting an agent that cannot run says why in one line; a signal ends one at any moment."""
+"""An agent that cannot start prints the reason in one line, and a signal stops an agent at any time."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agents]:
 
 
 def write_config(directory: Path, **changes: str) -> Path:
-    """A configuration on free ports that would do, but for the changes."""
+    """Write a valid configuration with free ports, replace the tables in `changes`, and return its path."""
     (endpoint,) = endpoints(1, isolated=False)
     tables = {
         "node": f'name = "x"\ndata_dir = "{directory / "data"}"',
@@ -45,7 +45,7 @@ def write_config(directory: Path, **changes: str) -> Path:
 
 
 def startup_error(config: Path) -> str:
-    """What the agent says when it will not run: one line, exit code 2."""
+    """Run an agent that must refuse to start with exit code 2, and return its one-line error."""
     done = subprocess.run(
         [sys.executable, "-m", "node.cli", "agent", "--config", str(config)],
         capture_output=True, text=True, timeout=30, check=False,
@@ -135,7 +135,7 @@ for module, name in (os, "pidfd_open"), (os, "memfd_create"), (os, "copy_file_ra
 
 
 def test_tasks_run_and_stop_with_python_built_for_older_systems(tmp_path: Path) -> None:
-    """As conda's are, and uv's."""
+    """The Python builds of conda and uv lack these functions."""
     (tmp_path / "sitecustomize.py").write_text(REMOVE_NEWER_SYSCALLS)
     agents = Agents(tmp_path, 1)
     node = agents["n1"]

@@ -1,4 +1,4 @@
-"""The alerts in packaging/prometheus: each by promtool's own tests, and by a real Prometheus that watches a lab."""
+"""Test the alerts in packaging/prometheus with promtool, and with a real Prometheus that monitors a lab."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_each_alert_fires_for_its_fault_and_none_when_healthy() -> None:
 
 
 def test_alerts_and_dashboard_use_existing_metrics() -> None:
-    """What NodeCollector yields, and what Prometheus adds."""
+    """Each metric must come from `NodeCollector`, apart from the suffixes that Prometheus adds."""
     source = "".join(path.read_text() for path in (RULES.parents[1] / "node").rglob("*.py"))
     source += (RULES.parents[1] / "scheduler" / "core" / "counts.py").read_text()
     for text in ((RULES / "fofoca.rules.yml").read_text(), DASHBOARD.read_text()):
@@ -49,7 +49,7 @@ def test_alerts_and_dashboard_use_existing_metrics() -> None:
 @pytest.mark.root
 @pytest.mark.slow
 def test_extrapolated_metrics_page_only_for_failed_services(fofoca: CommandLine, tmp_path: Path) -> None:
-    """Not for a cluster that is merely full, nor for one user's broken program."""
+    """Neither a full cluster nor one user's broken program pages the operator."""
     fofoca.ok("lab", "up", "--nodes", 2)
     record = json.loads((Path("/run") / f"fofoca-lab-{fofoca.lab}" / "lab.json").read_text())
     nodes = {node["name"]: f"{node['loopback']}:{node['api_port']}" for node in record["nodes"]}
@@ -90,7 +90,9 @@ def test_extrapolated_metrics_page_only_for_failed_services(fofoca: CommandLine,
 @pytest.mark.root
 @pytest.mark.slow
 def test_real_prometheus_alerts_on_lab_faults(fofoca: CommandLine, tmp_path: Path) -> None:
-    """All at once, but for the queue: it is stuck while nothing is placed."""
+    """Inject the faults together, except that the queue's comes first, because it is stuck only while nothing is
+    placed.
+    """
     with monitored_lab(fofoca, tmp_path, AlertTiming(for_s=1, window_s=10, long_s=1)) as lab:
         started_s = time.monotonic()
 

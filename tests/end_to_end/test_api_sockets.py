@@ -1,4 +1,4 @@
-"""The API over real sockets: TCP and unix, connections that are kept, and clients that misbehave."""
+"""Test the API over real TCP and Unix sockets, with persistent connections and misbehaving clients."""
 
 from __future__ import annotations
 
@@ -61,12 +61,12 @@ async def served(tmp_path: Path, connections_max: int = 50, stall_timeout_s: flo
 
 
 async def exchange(port: int, request: bytes, timeout_s: float = 5.0) -> bytes:
-    """Send raw bytes; return what comes back until the server closes (or the time is over)."""
+    """Send raw bytes, and return the bytes received until the server closes the connection or the timeout expires."""
     stream = await trio.open_tcp_stream("127.0.0.1", port)
     response = b""
     async with stream:
         with trio.move_on_after(timeout_s):
-            # As real clients do: an answer that came early is read although the request could not be sent whole.
+            # Like a real client, read an early response even if the request could not be sent completely.
             with suppress(trio.BrokenResourceError):
                 await stream.send_all(request)
             with suppress(trio.BrokenResourceError):
@@ -86,7 +86,7 @@ def make_client(url: str) -> Agents:
 
 
 async def call(method, *arguments, **options):
-    """Call an agent as the command line does, without holding up the server in this process."""
+    """Run a blocking client call in a thread, so that the server in this process can respond."""
     return await trio.to_thread.run_sync(partial(method, *arguments, **options))
 
 
@@ -158,7 +158,7 @@ async def test_client_that_does_not_read_is_disconnected(tmp_path):
         stream = await trio.open_tcp_stream("127.0.0.1", node.port)
         async with stream:
             await stream.send_all(head(path="/v1/images/big/export"))
-            # With one slot alone, the next client is served only once the first one is cut.
+            # There is only one slot, so the next client is served only after the first is disconnected.
             assert b" 200 " in await exchange(node.port, head(connection="close"))
 
 

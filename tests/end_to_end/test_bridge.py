@@ -1,4 +1,4 @@
-"""The bridge of a node's containers, on the real kernel."""
+"""Test the network bridge for a node's containers on the real kernel."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ sh("ip link set lo up; ip link add eth7 type veth peer name far7; ip link set et
 
 
 def run_in_network_namespace(lines: str) -> str:
-    """Run this in a network of its own, in which eth7 leads to others."""
+    """Run Python code in a new network namespace whose uplink is eth7, and return its output."""
     command = ["unshare", "--net", "--mount", sys.executable, "-c", OPEN + lines]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
     assert done.returncode == 0, done.stderr

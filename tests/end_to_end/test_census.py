@@ -1,4 +1,6 @@
-"""Whatever befalls containers, supervisors and the agent, nothing of them is left (tools/census: the same with 500)."""
+"""Killing containers, supervisors and the agent leaks no host resources. tools/census runs the same check with 500
+containers.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every view of the console keeps to WCAG 2.2 AA, light and dark, wide and narrow, as far as axe can tell."""
+"""Every console view passes axe's checks for WCAG 2.2 AA, in light and dark mode and on wide and narrow screens."""
 
 from __future__ import annotations
 
@@ -26,5 +26,5 @@ def test_no_view_violates_wcag(pytestconfig: pytest.Config) -> None:
                 browser.set_color_scheme(color_scheme)
                 violations[view, width, color_scheme] = axe.violations(browser)
         assert {variant: problems for variant, problems in violations.items() if problems} == {}
-        browser.run("document.querySelector('h1').style.color = '#333'")  # on black
+        browser.run("document.querySelector('h1').style.color = '#333'")  # too little contrast on black
         assert any("color-contrast" in each for each in axe.violations(browser)), "axe would not see it"

@@ -1,4 +1,4 @@
-"""The web console in a real browser, against real agents with plain processes as tasks."""
+"""Test the web console in a real browser, against real agents that run plain processes as tasks."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.end_to_end.command_line import eventually
 pytestmark = pytest.mark.skipif(BROWSER is None, reason="no chromium (on Debian: apt-get install chromium)")
 MARKUP = "<img src=x onerror=\"document.title='taken over'\"><script>document.title='taken over'</script>"
 SCREENSHOT_DIR = os.environ.get("FOFOCA_TEST_PICTURES", "")
-"""A folder for screenshots, for people who want to look."""
+"""An optional directory in which the tests save screenshots for manual review."""
 
 
 @pytest.fixture(scope="module")
@@ -33,7 +33,10 @@ def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agents]:
 
 @pytest.fixture(autouse=True)
 def nothing_left(agents: Agents) -> Iterator[None]:
-    """The two nodes have room for two jobs: what a failed test leaves would fail the next one, too."""
+    """Cancel all jobs after each test.
+
+    The nodes have capacity for only two jobs, so leftovers would fail the next test.
+    """
     yield
     agents.cancel_all()
 
@@ -46,7 +49,7 @@ def save_screenshot(browser: Browser, name: str) -> None:
 def log_in(browser: Browser, agents: Agents, view: str = "") -> None:
     browser.open(agents["n1"].url + "/" + (f"console/#/{view}" if view else ""))
     browser.until("!!document.getElementById('token')")
-    for _ in range(3):  # the question may be dropped as another test makes a bridge
+    for _ in range(3):  # the request may be dropped when another test creates a bridge
         browser.run("document.getElementById('token').value = ''")
         browser.run("document.getElementById('token').focus()")
         browser.type(agents["n1"].token)
@@ -129,7 +132,7 @@ def test_console_shows_cluster_and_controls_jobs(agents: Agents) -> None:
             browser.until(f"document.querySelector('h1')?.innerText.toLowerCase() === '{view}'")
         browser.until_text("total")
         save_screenshot(browser, "usage")
-        with browser.tab(f"{n1.url}/console/#/cluster"):  # needs no other log-in, and logs out both
+        with browser.tab(f"{n1.url}/console/#/cluster"):  # shares the login, and logging out affects both tabs
             browser.until_text("2 nodes, 2 alive")
             browser.click("[data-act=logOut]")
             browser.until("!!document.getElementById('token')")
@@ -137,7 +140,7 @@ def test_console_shows_cluster_and_controls_jobs(agents: Agents) -> None:
         assert browser.run("sessionStorage.length") == 0
         assert "ended" not in browser.text()
 
-        browser.run(f"location.hash = '#login={n1.token}'")  # as `fofoca lab console` has it
+        browser.run(f"location.hash = '#login={n1.token}'")  # the URL that `fofoca lab console` uses
         browser.until_text("2 nodes, 2 alive")
         assert n1.token not in browser.run("location.href")
         assert set(browser.console_errors) == {  # whenever a tab loads without a token
@@ -156,7 +159,9 @@ def test_a_new_tab_logs_in_when_the_other_tab_responds_late(agents: Agents) -> N
 
 
 def test_user_input_is_escaped_and_injected_script_does_not_run(agents: Agents) -> None:
-    """The API refuses a job name with markup, so a page that lies beside the real one answers with some."""
+    """The API rejects job names that contain markup, so the test replaces `fetch` with a fake that returns such
+    names.
+    """
     malicious_job = {
         "id": 1001,
         "name": MARKUP,
@@ -192,9 +197,9 @@ def test_user_input_is_escaped_and_injected_script_does_not_run(agents: Agents) 
         browser.run("location.hash = '#/jobs/1001'")
         browser.until_text("<img src=x", "#log")
         browser.until_text("<img src=x", ".card")
-        assert browser.run("document.querySelectorAll('img').length") == 1  # the icon in the head of the page
+        assert browser.run("document.querySelectorAll('img').length") == 1  # the icon in the page header
         assert "taken over" not in browser.run("document.title").replace(MARKUP, "")
-        # The policy is the second wall: markup that got in would be refused by it, and so would foreign addresses.
+        # The Content Security Policy is the second defense. It blocks injected markup and external URLs.
         assert browser.run("try { document.body.innerHTML = '<b>x</b>'; 'taken' } catch { 'refused' }") == "refused"
         broken = "const s = document.createElement('script'); s.textContent = 'x'; document.body.append(s)"
         assert browser.run(f"try {{ {broken}; 'taken' }} catch {{ 'refused' }}") == "refused"

@@ -1,4 +1,4 @@
-"""Tasks that follow each other in one container: each finds it as if it were its own."""
+"""Tasks that run one after another in a reused container each see it as if it were new."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def start_task(runtime: LxcRuntime, wanted: ContainerSpec) -> None:
 
 
 async def run(runtime: LxcRuntime, wanted: ContainerSpec) -> tuple[Exit, str]:
-    """Return how it ended and all that it wrote."""
+    """Run a task and return its exit status and combined output."""
     await start_task(runtime, wanted)
     with trio.fail_after(60):
         exit_status = await runtime.wait(wanted.name)

@@ -1,7 +1,7 @@
-"""
-What scripts rely on, typed as a user types it, on a real lab of three nodes: LXC as root, else plain processes.
+"""Test the command-line behaviour that scripts rely on, on a real lab of three nodes.
 
-The tests share one lab and run in order of the file; those that kill come last, and each brings back what it took.
+The lab uses LXC when run as root, and plain processes otherwise. The tests share the lab and run in file order. Tests
+that kill nodes come last, and each restarts the nodes that it killed.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def rootfs(lab: dict[str, Any], tmp_path_factory: pytest.TempPathFactory) -> Pat
 
 @pytest.fixture(scope="module", autouse=True)
 def image(fofoca: CommandLine, rootfs: Path) -> None:
-    """Nearly every test runs something in it. The lab may have one of this name: the newest wins."""
+    """Import the image that most tests use. If the lab already has an image with this name, the newer one wins."""
     fofoca.ok("image", "import", "busybox", rootfs)
 
 
@@ -75,7 +75,7 @@ def api_of(lab: dict[str, Any], name: str) -> str:
 
 
 def find_remote_job(fofoca: CommandLine, home: str, job_ids: list[int]) -> tuple[int, str]:
-    """A job that runs elsewhere than at its home, and where."""
+    """Wait until all the jobs run, and return the ID and node of one that runs outside its home node."""
 
     def remote_job() -> tuple[int, str] | None:
         tasks = {job_id: fofoca.task(job_id) for job_id in job_ids}
@@ -98,7 +98,7 @@ def last_count(fofoca: CommandLine, job_id: int) -> int:
     return int(lines[-1]) if lines and lines[-1].isdigit() else 0
 
 
-# --- the cluster
+# --- Cluster
 
 
 def test_all_nodes_see_each_other(fofoca: CommandLine, lab: dict[str, Any]) -> None:
@@ -131,7 +131,7 @@ def test_lab_exec_runs_command_in_node_network(fofoca: CommandLine, lab: dict[st
         assert "br0" in interfaces
 
 
-# --- jobs
+# --- Jobs
 
 
 def test_job_runs_and_its_output_is_returned(fofoca: CommandLine) -> None:
@@ -248,7 +248,7 @@ def test_nodes_never_commit_more_than_allocatable(fofoca: CommandLine) -> None:
     assert fullest > 0
 
 
-# --- images
+# --- Images
 
 
 def owned_by_root(entry: tarfile.TarInfo) -> tarfile.TarInfo:
@@ -279,7 +279,7 @@ def test_exported_image_can_be_imported(fofoca: CommandLine, tmp_path: Path) -> 
     fofoca.ok("image", "rm", "again")
 
 
-# --- mistakes
+# --- User errors
 
 
 @pytest.mark.parametrize(
@@ -338,7 +338,7 @@ def test_users_see_only_their_own_jobs(fofoca: CommandLine) -> None:
     assert people["bea"]("image", "rm", "busybox").code == 2
 
 
-# --- what may break
+# --- Failures
 
 
 def test_containers_keep_running_without_agent(fofoca: CommandLine, lab: dict[str, Any]) -> None:
@@ -452,7 +452,7 @@ def test_outdated_attempt_is_stopped_when_partition_heals(fofoca: CommandLine, l
 
 
 def processes_of(fofoca: CommandLine, name: str) -> list[int]:
-    """The counting shells of a node, as this machine numbers them."""
+    """Return the host PIDs of the counter shells that run on a node."""
     script = (
         "import sys; from node.lab import cleanup, status; node = status.node_of(status.running(), sys.argv[1]);"
         "print(*sorted(pid for pid in cleanup.descendants(node.keeper_pid)"

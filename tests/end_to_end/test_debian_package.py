@@ -1,4 +1,4 @@
-"""`make deb` makes a package; installing, upgrading, removing and purging it leave an operator what is his."""
+"""`make deb` builds a package whose installation, upgrade, removal and purge preserve the operator's changes."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ pytestmark = [
 
 
 class Packages(NamedTuple):
-    """Versions, each a file in a folder. `former`: with the scripts that were released."""
+    """Three versions of the package, each a file in one directory. `former` has the released maintainer scripts."""
 
     directory: Path
     former: str
@@ -63,16 +63,16 @@ def version_of(tree: Path) -> str:
 
 
 def repack(tree: Path, version: str, directory: Path) -> str:
-    """Pack what is unpacked in a folder, under another version."""
+    """Build a package from an unpacked tree under a new version, and return that version."""
     control = tree / "DEBIAN" / "control"
     control.write_text(re.sub("(?m)^Version: .*", f"Version: {version}", control.read_text()))
-    path = directory / f"{version}.deb"  # not compressed: that takes longer than all else
+    path = directory / f"{version}.deb"  # uncompressed, because compression is the slowest step
     subprocess.run(["dpkg-deb", "--root-owner-group", "-Znone", "--build", tree, path], check=True, capture_output=True)
     return version
 
 
 def with_released_scripts(tree: Path) -> None:
-    """Its configuration was dpkg's to look after."""
+    """Replace the tree's maintainer scripts with the released ones, which let dpkg manage the configuration file."""
     for path in (tree / "DEBIAN").iterdir():
         if path.name != "control":
             path.unlink()
@@ -86,7 +86,7 @@ def with_released_scripts(tree: Path) -> None:
 
 @pytest.fixture(scope="module")
 def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """What the package holds."""
+    """Build the package and return its unpacked contents."""
     directory = tmp_path_factory.mktemp("package")
     done = subprocess.run([ROOT / "tools" / "make-deb", directory], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
@@ -122,7 +122,7 @@ def install(host: BootedCopy, version: str, *options: str) -> str:
 
 
 def upgrade(host: BootedCopy, packages: Packages) -> str:
-    """Up or down, which scripts don't tell apart."""
+    """Install a different version. The maintainer scripts treat upgrades and downgrades alike."""
     installed_version = host("dpkg-query --show --showformat '${Version}' fofoca").text
     return install(host, packages.present if installed_version == packages.newer else packages.newer)
 
@@ -177,7 +177,7 @@ def test_prepare_host_leaves_an_operators_etcd_enabled(host: BootedCopy, package
 
 @pytest.fixture
 def node(host: BootedCopy, packages: Packages) -> BootedCopy:
-    """It has the package, and its agent is enabled and runs."""
+    """Return a host with the package installed and its agent enabled and running."""
     if host("fofoca version").code != 0:
         install(host, packages.present)
     host.ok("systemctl enable --now --quiet fofoca")
@@ -231,7 +231,7 @@ def test_upgrade_leaves_agent_stopped_or_disabled(node: BootedCopy, packages: Pa
 
 
 def test_upgrade_from_released_package_preserves_service_state_and_config(node: BootedCopy, packages: Packages) -> None:
-    """That one enabled its agent whenever it was installed, and dpkg looked after its configuration."""
+    """The released package enabled its agent on every installation, and let dpkg manage its configuration file."""
     install(node, packages.former, "--force-confold")
     node.ok("systemctl disable --now fofoca; echo '# by hand' >>/etc/fofoca/agent.toml")
     install(node, packages.newer)

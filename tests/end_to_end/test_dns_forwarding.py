@@ -1,4 +1,7 @@
-"""The containers' resolver between real sockets: what is not a task's name goes on to the host's own servers."""
+"""Test the containers' DNS resolver over real sockets.
+
+It forwards names that belong to no task to the host's servers.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ def query(name: str, number: int = 0x1234) -> bytes:
 
 
 async def serve_upstream(nursery: trio.Nursery) -> None:
-    """A server whose answer is the question, with how it was asked behind it."""
+    """Start a server that echoes each query, followed by the name of the transport."""
     datagrams = trio.socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     await datagrams.bind((UPSTREAM, 53))
 
@@ -56,7 +59,7 @@ async def query_udp(message: bytes) -> bytes:
 
 async def query_tcp(message: bytes) -> bytes:
     async with await trio.open_tcp_stream(RESOLVER, 53) as stream:
-        for byte in len(message).to_bytes(2, "big") + message:  # it may arrive in any pieces
+        for byte in len(message).to_bytes(2, "big") + message:  # a query may arrive in arbitrary fragments
             await stream.send_all(bytes([byte]))
         await stream.send_eof()
         response = b""

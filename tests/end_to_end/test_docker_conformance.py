@@ -1,5 +1,6 @@
-"""Programs see in a lab's containers what they see in Docker's, which was asked the same
-(tests/end_to_end/docker/reference)."""
+"""Programs see the same environment in a lab's containers as in Docker, whose results are recorded in
+tests/end_to_end/docker/reference.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +48,7 @@ KNOWN_DIFFERENCES = {
     "a script without `#!` as the command": ["command-without-a-first-line"],
     "a process 1 that does nothing about the stop signal": ["stopped-without-a-trap"],
 }
-"""Rows of the manual's table, and which answers are other ones for that reason."""
+"""Maps each row of the manual's table of differences to the cases whose output differs for that reason."""
 
 
 @pytest.fixture
@@ -66,15 +67,15 @@ def engine(fofoca: CommandLine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
 def test_container_environment_matches_docker_reference(engine: LabEngine, tmp_path: Path) -> None:
     answers, reference = run_cases(engine, tmp_path / "asked"), read_reference(ANSWERS)
-    # Newer releases of systemd want core dumps, which no task has unless it asks.
+    # Newer systemd releases try to enable core dumps, which a task gets only on request.
     answers["systemd"] = re.sub("Failed to set RLIMIT_CORE: .*\n", "", answers["systemd"])
-    # The image has this host's systemd, and Debian 13's resets its terminal first.
+    # The image contains this host's systemd, which on Debian 13 first resets its terminal.
     answers["systemd"] = answers["systemd"].removeprefix("\x1b[!p\x1b]104\x07\x1b[?7h")
     known_to_differ = {question for questions in KNOWN_DIFFERENCES.values() for question in questions}
     assert set(answers) == set(reference)
     differing = {each for each in reference if answers[each] != reference[each]}
     assert {each: (answers[each], reference[each]) for each in differing - known_to_differ} == {}
-    # Of a row some answers may be the same with another release of busybox.
+    # Some of a row's cases may match Docker with another release of BusyBox.
     assert {row for row, questions in KNOWN_DIFFERENCES.items() if differing.isdisjoint(questions)} == set()
 
 

@@ -1,4 +1,4 @@
-"""An etcd that asks for certificates, names and passwords, and one of several members that is gone."""
+"""Test access to an etcd that requires certificates or passwords, or that has an unavailable member."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ PREFIX = "/fofoca/test/homes/n1/"
 
 
 def make_certificates(directory: Path) -> None:
-    """A certificate that signs itself and serves for all: authority, server and client."""
+    """Create one self-signed certificate that serves as the CA, server and client certificate."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "fofoca-test")])
     now = datetime.datetime.now(datetime.UTC)
@@ -102,7 +102,7 @@ async def test_password_is_required_and_expired_session_is_renewed(tmp_path: Pat
 
 
 async def enable_authentication(etcd: EtcdClient) -> None:
-    """Let users in alone: fofoca, who may use /fofoca."""
+    """Enable authentication, with a user `fofoca` that may access /fofoca."""
     for name, password in (("root", "root"), ("fofoca", "secret")):
         await etcd.call("/v3/auth/user/add", {"name": name, "password": password})
         await etcd.call("/v3/auth/role/add", {"name": name})
@@ -168,7 +168,7 @@ async def test_full_etcd_is_unavailable_until_write_succeeds(tmp_path: Path) -> 
                 with trio.fail_after(15):
                     while not ledger.write_error:
                         await trio.sleep(0.1)
-                for _ in range(20):  # two leases long: they are renewed
+                for _ in range(20):  # two lease periods, so the lease must be renewed
                     await trio.sleep(0.2)
                     assert "space" in ledger.write_error
                 assert ledger.held_until_s > trio.current_time()
@@ -187,7 +187,7 @@ async def test_full_etcd_is_unavailable_until_write_succeeds(tmp_path: Path) -> 
 
 
 class Learner(BaseHTTPRequestHandler):
-    """A member that does not vote yet, as etcd 3.6 answers."""
+    """Responds as etcd 3.6 does for a member that does not vote yet."""
 
     def do_POST(self) -> None:
         response = b'{"code": 9, "message": "etcdserver: rpc not supported for learner"}'
@@ -197,7 +197,7 @@ class Learner(BaseHTTPRequestHandler):
         self.wfile.write(response)
 
     def log_message(self, *_: object) -> None:
-        """Nothing to say."""
+        """Suppress request logging."""
 
 
 async def test_learner_member_is_skipped(tmp_path: Path) -> None:

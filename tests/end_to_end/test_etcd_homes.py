@@ -1,4 +1,4 @@
-"""Homes with their record in a real etcd: without etcd, and after the loss of a home."""
+"""Test home nodes that keep their ledger in a real etcd, during an etcd outage and after a home node fails."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def events_of_n1(node: AgentProcess) -> list[tuple[str, str]]:
 
 
 def test_another_node_takes_over_for_failed_home_until_it_returns(agents: Agents, tmp_path: Path) -> None:
-    """n1 stands still, as a host does that is cut off: it comes back in the belief that nothing has happened."""
+    """n1 is paused to imitate a partitioned host, so it resumes with stale state."""
     n1, n2 = agents["n1"], agents["n2"]
     elsewhere = n1.submit(argv=["sleep", "600"], constraints=["node=n2"])
     held = n1.submit(argv=["sh", "-c", "exit 0"], queueing={"hold": True})
@@ -103,7 +103,7 @@ def test_another_node_takes_over_for_failed_home_until_it_returns(agents: Agents
         assert b'fofoca_members{state="failed"} 1.0' in n2.from_metadata("/metrics")
         assert events_of_n1(n2)[-1] == ("node.lost", "still lost: n2 stands in for its jobs")
         assert {job["id"] for job in n2.get("/v1/jobs")} == {elsewhere, held, meanwhile}
-        # New jobs are n2's own, by their number: the stand-in takes none.
+        # New jobs get n2's own node number. The failed home's ledger accepts none during failover.
         assert n2.submit(argv=["true"]) % 1000 != held % 1000
         n2.cancel(elsewhere)
         assert n2.wait(elsewhere)["state"] == "cancelled"
@@ -135,7 +135,7 @@ def test_failed_homes_jobs_are_readable_before_failover(agents: Agents) -> None:
     n1.wait(ended)
     n1.kill()
     states = {runs: "running", ended: "succeeded", waits: "pending"}
-    for _ in range(2):  # it is suspected at first
+    for _ in range(2):  # n1 is only suspected in the first round
         assert {id_: n2.task(id_)["state"] for id_ in states} == states
         assert n2.get(f"/v1/jobs/{waits}/explain")["id"] == waits
         listed = n2.get(f"/v1/jobs?whole=1&ids={','.join(map(str, states))}")
@@ -148,7 +148,7 @@ def test_failed_homes_jobs_are_readable_before_failover(agents: Agents) -> None:
 
 
 def test_jobs_migrate_when_home_changes_ledger_kind(agents: Agents, etcd: RealEtcd) -> None:
-    """n1 goes to its file and back, while n2 and its jobs stay where they are."""
+    """n1 moves its ledger to a file and back to etcd, while n2's stays in etcd."""
     n1 = agents["n1"]
     runs = n1.submit(argv=["sleep", "600"])
     held = n1.submit(argv=["true"], queueing={"hold": True})
@@ -172,7 +172,7 @@ def test_jobs_migrate_when_home_changes_ledger_kind(agents: Agents, etcd: RealEt
 
 
 def restart(node: AgentProcess, config: str = "") -> None:
-    """Let it be killed, and start again with another configuration."""
+    """Kill the agent and start it again, optionally with a different configuration."""
     node.kill()
     node.config.write_text(config or node.config.read_text())
     node.start()
@@ -188,7 +188,7 @@ def address_of_n1(observer: AgentProcess) -> str:
 
 
 def post(node: AgentProcess, path: str) -> bool:
-    """Whether the order was taken."""
+    """Send a POST request and return whether it was accepted."""
     headers = {"authorization": f"Bearer {node.token}"}
     with suppress(OSError):
         request = urllib.request.Request(node.url + path, method="POST", headers=headers)

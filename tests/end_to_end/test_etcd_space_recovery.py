@@ -1,4 +1,4 @@
-"""A real member of the cluster's etcd: one that was full writes again, without anybody's help."""
+"""A real member of the cluster's etcd recovers automatically after it runs out of space."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ HOST = "127.0.0.1"
 
 
 class OneNode:
-    """Gossip of a cluster of one."""
+    """Fake gossip for a cluster with one node."""
 
     def __init__(self) -> None:
         self.published: dict[str, bytes] = {}

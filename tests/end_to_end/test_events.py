@@ -1,4 +1,4 @@
-"""The stream of events on real agents: it outlives them, and who follows it loses nothing when they are killed."""
+"""The event stream of real agents is durable, and a follower misses no events when an agent is killed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Commands, copies, freezing and thawing, through any node of a real lab."""
+"""Test `exec`, `cp`, `freeze`, `thaw` and `run` through any node of a real lab."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
 
 @pytest.fixture(scope="module")
 def task(fofoca: CommandLine) -> Iterator[int]:
-    """A task on n2; the first node asked is n1, also its home."""
+    """Yield a job that runs on n2. Commands go to n1, which is also the job's home node."""
     fofoca.ok("lab", "up", "--nodes", 2)
     id = fofoca.submit(
         "--cpu", "100m", "--memory", "32M", "--constraint", "node=n2", "--image", "busybox", "--", "sleep", "600"
@@ -109,7 +109,7 @@ def test_run_relays_output_and_exit_code(fofoca: CommandLine) -> None:
 
 @pytest.mark.usefixtures("task")
 def test_terminating_run_cancels_its_job(fofoca: CommandLine) -> None:
-    """By SIGTERM: where tests run in the background, SIGINT is ignored by all of them."""
+    """The test sends SIGTERM, because SIGINT is ignored when the tests run in the background."""
     words = [FOFOCA, "run", "--image", "busybox", "--cpu", "100m", "--memory", "32M", "--name", "endless"]
     words += ["--", "sh", "-c", "while :; do echo here; sleep 1; done"]
     process = subprocess.Popen(words, stdout=subprocess.PIPE, env=fofoca.full_environment())

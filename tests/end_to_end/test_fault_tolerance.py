@@ -1,4 +1,4 @@
-"""The manual's table "What survives what", row by row: in a protected cluster, and in one that is not."""
+"""Test each row of the manual's table of failures, with and without high availability."""
 
 from __future__ import annotations
 
@@ -25,23 +25,23 @@ ROWS = {
     "its disk as well, in one that is not": "disk",
     "the network, in two parts": "network",
 }
-"""What the manual says may fail, and the word in the name of the test that has it fail."""
+"""Maps each failure in the manual's table to the word that starts the name of its test."""
 HOME = "n3"
-"""The node that takes jobs, and is lost again and again."""
+"""The node that accepts the jobs and that each test makes fail."""
 LOSS_S = 90.0
-"""Longest until a loss is known and its tasks have started elsewhere."""
+"""The maximum time until a failure is detected and the affected tasks have started elsewhere."""
 
 
 @dataclass
 class Cluster:
-    """A lab of three nodes, and a folder in which its tasks write down that they started."""
+    """A lab of three nodes, and a directory in which its tasks record each start."""
 
     fofoca: CommandLine
     protected: bool
     starts: Path
 
     def submit(self, home: str, *words: str, runs_on: str = "") -> int:
-        """A job that lasts until `finish`."""
+        """Submit a job that runs until `finish` is called."""
         others = [name for name in ("n1", "n2", "n3") if runs_on not in ("", name)]
         if others:
             self.fofoca.ok("cordon", *others)
@@ -55,12 +55,12 @@ class Cluster:
         return job
 
     def started(self, job: int) -> list[int]:
-        """The attempts that began."""
+        """Return the numbers of the attempts that have started."""
         file = self.starts / str(job)
         return [int(line) for line in file.read_text().split()] if file.exists() else []
 
     def state(self, job: int) -> str:
-        """As another node than the home tells it; "" if that knows of no such job."""
+        """Return the job's state as a node other than its home reports it, or "" if that node does not find the job."""
         result = self.fofoca("job", job, "--json")
         return str(result.json["state"]) if result.code == 0 else ""
 
@@ -68,13 +68,13 @@ class Cluster:
         return self.started(job) == [1, 2] and self.state(job) == "running"
 
     def finish(self, *jobs: int) -> None:
-        """Nothing else was lost: all end well."""
+        """Let the jobs exit, and wait until all have succeeded."""
         (self.starts / "end").touch()
         eventually("all end well", lambda: {self.state(job) for job in jobs} == {"succeeded"}, LOSS_S)
         (self.starts / "end").unlink()
 
     def restore_home(self) -> None:
-        """Have the home's host again, with all that belongs to it."""
+        """Restart the home node's host and wait until the cluster has fully recovered."""
         self.fofoca.ok("lab", "start", HOME)
         eventually("all are alive", lambda: {node["state"] for node in self.fofoca.nodes().values()} == {"alive"})
         if self.protected:
@@ -115,7 +115,10 @@ def test_agent_is_lost_and_tasks_keep_running(cluster: Cluster) -> None:
 
 
 def test_network_is_cut_and_outdated_attempts_are_stopped(cluster: Cluster) -> None:
-    """The home is alone; the others start again what it runs for them, but never what must not run twice."""
+    """The home node is isolated.
+
+    The other nodes restart the tasks that it ran for them, except those that must not run twice.
+    """
     of_others = cluster.submit("n1", runs_on=HOME)
     once = cluster.submit("n1", "--on-lost", "fail", runs_on=HOME)
     waits = cluster.submit(HOME, "--hold")

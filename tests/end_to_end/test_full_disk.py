@@ -1,4 +1,4 @@
-"""A node whose disk is filled by one of its containers: it refuses what is new, keeps what is there, and goes on."""
+"""A node whose disk is filled by a container refuses new work, keeps its running tasks, and recovers."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SMALL = ("--image", "busybox", "--cpu", "50m", "--memory", "24M")
 
 
 class SmallNode:
-    """The only node of a lab, with a data directory on a disk of 64 MiB."""
+    """The only node of a lab, with its data directory on a 64 MiB disk."""
 
     def __init__(self, lab: CommandLine, *, can_fill: bool) -> None:
         self.lab = lab

@@ -1,4 +1,4 @@
-"""The request of a front end, as the hosting platform sends it, to any node of a real lab: a container answers."""
+"""A container responds when a hosting platform's reverse proxy sends a request to any node of a real lab."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ command = ["/bin/sh", "-c", '''mkdir -p $HOME/www && echo "$(hostname) jdk {jdk}
 port = 8080
 ready_path = "/"
 """
-"""Busybox in the place of a real Tomcat: what is tried is the way from a front end's words to a container."""
+"""BusyBox replaces a real Tomcat, because the tests cover only the path from the proxy's headers to a container."""
 
 REQUEST = """
 import http.client, json, sys
@@ -58,7 +58,7 @@ def lab(fofoca: CommandLine, tmp_path_factory: pytest.TempPathFactory) -> Iterat
 
 
 def send_request(lab: CommandLine, gateway: str, headers: dict[str, str]) -> tuple[int, dict[str, str], str]:
-    """Send a request from n1, as a front end."""
+    """Send a request from n1, acting as a reverse proxy."""
     done: Any = lab.ok("lab", "exec", "n1", "--", sys.executable, "-c", REQUEST, gateway, json.dumps(headers)).json
     status, fields, body = done
     return status, fields, body
@@ -70,14 +70,14 @@ def test_request_to_any_node_starts_container_that_responds(lab: CommandLine) ->
     assert 0 < int(headers["x-fofoca-start-ms"]) < 60_000
     assert "host shimoo.com.br" in body
 
-    # From now on any door knows the way, by the wish or by the host alone, and nothing is started anew.
+    # Now every gateway can route by the site headers or by the host name alone, without another cold start.
     for gateway in ("10.78.0.1:8650", "10.78.0.2:8650"):
         for request_headers in (HEADERS, {"Host": "Shimoo.com.br:80"}):
             status, headers, same = send_request(lab, gateway, request_headers)
             assert (status, same) == (200, body)
             assert "x-fofoca-cold-start" not in headers
 
-    # A front end that proxies by itself is told the address, and it is the container's.
+    # A reverse proxy that connects directly receives the container's address.
     status, headers, _ = send_request(lab, "10.78.0.1:8650", {**HEADERS, "X-Fofoca-Door": "answer"})
     assert status == 200
     status, headers, same = send_request(lab, headers["x-backend-address"], {"Host": "shimoo.com.br"})

@@ -1,4 +1,4 @@
-"""The examples for front ends in docs/examples/door work, with the real programs, in front of a door."""
+"""The example configurations in docs/examples/door work with the real reverse proxies in front of a gateway."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ async def wait_until_listening(port: int, process: trio.Process) -> None:
 
 @asynccontextmanager
 async def running(command: list[str], ports: list[int]) -> AsyncIterator[None]:
-    """Run a server in the foreground until the test is done with it."""
+    """Run a server in the foreground until the context exits."""
     async with trio.open_nursery() as nursery:
         process = await nursery.start(partial(trio.run_process, command, check=False))
         try:
@@ -83,15 +83,18 @@ async def running(command: list[str], ports: list[int]) -> AsyncIterator[None]:
 
 
 def create_certificate(directory: Path) -> None:
-    """Make one for the site's host name."""
+    """Create a self-signed certificate for the site's host name."""
     files = ["-keyout", str(directory / f"{HOST}.key"), "-out", str(directory / f"{HOST}.crt")]
     key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
     subprocess.run(["openssl", "req", "-x509", *key, *files, "-subj", f"/CN={HOST}"], check=True, capture_output=True)
-    (directory / f"{HOST}.key").chmod(0o644)  # nginx's workers read it
+    (directory / f"{HOST}.key").chmod(0o644)  # nginx's workers must read it
 
 
 def example(name: str, gateway_ports: Sequence[int]) -> str:
-    """Return it for the doors at these ports; one may stand for both of the example."""
+    """Return an example configuration for the gateways at these ports.
+
+    A single port replaces both of the example's gateways.
+    """
     text = (EXAMPLES / name).read_text()
     return text.replace("10.0.0.1:8650", f"127.0.0.1:{gateway_ports[0]}").replace(
         "10.0.0.2:8650", f"127.0.0.1:{gateway_ports[-1]}"
@@ -100,7 +103,7 @@ def example(name: str, gateway_ports: Sequence[int]) -> str:
 
 @asynccontextmanager
 async def nginx(*gateway_ports: int, read_timeout: str = "120s") -> AsyncIterator[tuple[int, int, int]]:
-    """Run the example in front of a door; yields the ports for forwarding, for asking, and for TLS."""
+    """Run the nginx example and yield its ports for forwarding, for address lookups and for TLS."""
     command = program("nginx")
     directory = Path(tempfile.mkdtemp(prefix="fofoca-nginx."))
     directory.chmod(0o755)
@@ -131,7 +134,7 @@ async def nginx(*gateway_ports: int, read_timeout: str = "120s") -> AsyncIterato
 
 @asynccontextmanager
 async def haproxy(*gateway_ports: int) -> AsyncIterator[int]:
-    """Run the example in front of a door; yields its port."""
+    """Run the HAProxy example and yield its port."""
     command = program("haproxy")
     (port,) = free_ports(1)
     text = example("haproxy.cfg", gateway_ports).replace("bind :8080", f"bind 127.0.0.1:{port}")
@@ -143,7 +146,7 @@ async def haproxy(*gateway_ports: int) -> AsyncIterator[int]:
 
 @asynccontextmanager
 async def caddy(*gateway_ports: int) -> AsyncIterator[int]:
-    """Run the example in front of a door, with certificates of its own making; yields its port for TLS."""
+    """Run the Caddy example with certificates from its internal CA, and yield its TLS port."""
     command = program("caddy")
     port, plain = free_ports(2)
     text = example("Caddyfile", gateway_ports).replace("\ttls {", "\ttls internal {")
@@ -167,7 +170,7 @@ async def caddy(*gateway_ports: int) -> AsyncIterator[int]:
 
 @asynccontextmanager
 async def traefik(*gateway_ports: int) -> AsyncIterator[int]:
-    """Run the example in front of a door; yields its port."""
+    """Run the Traefik example and yield its port."""
     command = program("traefik")
     (port,) = free_ports(1)
     text = example("traefik.yml", gateway_ports)
@@ -175,7 +178,7 @@ async def traefik(*gateway_ports: int) -> AsyncIterator[int]:
         (Path(directory) / "fofoca.yml").write_text(text)
         options = [f"--entryPoints.web.address=127.0.0.1:{port}", f"--providers.file.filename={directory}/fofoca.yml"]
         async with running([command, *options], [port]):
-            with trio.fail_after(PATIENCE_S):  # it listens before it has read its routes
+            with trio.fail_after(PATIENCE_S):  # it listens before it has loaded its routes
                 while b"page not found" in (await get(port, host="other.example")).content:
                     await trio.sleep(0.1)
             yield port
@@ -188,7 +191,7 @@ async def get(port: int, path: str = "/", host: str = HOST, **more: object) -> h
 
 
 async def visit(port: int, host: str, path: str = "/a?b=c") -> httpx.Response:
-    """Ask by TLS, whoever vouches for the certificate."""
+    """Send a request over TLS without verifying the certificate."""
     async with httpx.AsyncClient(timeout=PATIENCE_S, trust_env=False, verify=False) as client:
         request = client.build_request(
             "GET", f"https://127.0.0.1:{port}{path}", headers={"Host": host, **SPOOFED_HEADERS}
@@ -199,7 +202,7 @@ async def visit(port: int, host: str, path: str = "/a?b=c") -> httpx.Response:
 
 @asynccontextmanager
 async def platform(**settings: object) -> AsyncIterator[tuple[RunningGateway, Backend]]:
-    """A door whose front end is this host, and an application that is asleep."""
+    """Yield a gateway that trusts this host as a reverse proxy, and the backend of a sleeping site."""
     sites = MemorySites(start_s=0.3)
     async with backend() as application, run_gateway(sites, front_ends=("127.0.0.1/32",), **settings) as gateway:
         sites.ports[KEY] = application.port
@@ -207,7 +210,7 @@ async def platform(**settings: object) -> AsyncIterator[tuple[RunningGateway, Ba
 
 
 async def assert_forwards(port: int, gateway: RunningGateway, application: Backend) -> None:
-    """A visitor's request through a front end starts the site that the front end says, and no other."""
+    """Assert that a request through the proxy starts only the site that the proxy selects."""
     cold = await get(port, "/a?b=c")
     assert (cold.status_code, cold.headers["x-fofoca-cold-start"]) == (200, "1")
     assert cold.json()["target"] == "/a?b=c"
@@ -263,7 +266,7 @@ async def test_nginx_looks_up_address_at_gateway_and_proxies_directly() -> None:
         response = await get(port, "/a?b=c", content=b"x" * 300_000)
         assert response.status_code == 200
         assert (response.json()["target"], response.json()["bytes"]) == ("/a?b=c", 300_000)
-        # The request itself did not go through the door, the question did.
+        # Only the address lookup went through the gateway, not the request itself.
         assert not {"via", "x-fofoca-door", "x-fofoca-token", *HEADERS} & set(application.headers())
         assert gateway.counts.answered == 1
         assert list(gateway.sites.views) == [KEY]
@@ -319,7 +322,7 @@ async def test_websockets_through_nginx_may_idle_longer_than_read_timeout() -> N
 
 
 async def test_response_with_large_headers_passes_through_nginx() -> None:
-    """One that does not would count as the door's failure, and end all sites for a while."""
+    """If nginx rejected the response, it would mark the gateway as failed and take all sites down for a while."""
 
     async def large(_: Backend, connection: h11.Connection, stream: trio.SocketStream) -> None:
         await send_response(connection, stream, b"{}", X_Large="x" * 60_000)
@@ -355,7 +358,7 @@ async def hostile(stream: trio.SocketStream) -> None:
 
 @asynccontextmanager
 async def reverse_proxy(name: str, *gateway_ports: int) -> AsyncIterator[int]:
-    """Run an example; yields the port where it sends requests through the doors."""
+    """Run the named example and yield the port that forwards requests to the gateways."""
     if name == "nginx":
         async with nginx(*gateway_ports, read_timeout="1s") as (port, _, _):
             yield port
@@ -378,7 +381,7 @@ async def test_hostile_site_or_failed_gateway_does_not_take_other_sites_down(nam
         gateway.sites.add(KEY, HOST, application.port)
         gateway.sites.add("b:u:evil:1", "evil.example", bad)
         for path in HOSTILE:
-            with suppress(httpx.TransportError):  # its own visitor may get anything
+            with suppress(httpx.TransportError):  # this site's visitor may get any result
                 await status("evil.example", path)
             assert [await status(HOST) for _ in range(2)] == [200] * 2, path
         gateway.scope.cancel()
@@ -386,7 +389,7 @@ async def test_hostile_site_or_failed_gateway_does_not_take_other_sites_down(nam
 
 
 def test_unmodified_haproxy_example_is_valid() -> None:
-    """What a user copies is what these programs take, but for addresses."""
+    """The file that a user copies must be accepted as it is, apart from its addresses."""
     checked = subprocess.run(
         [program("haproxy"), "-c", "-f", str(EXAMPLES / "haproxy.cfg")], capture_output=True, text=True, check=False
     )
@@ -395,7 +398,7 @@ def test_unmodified_haproxy_example_is_valid() -> None:
 
 
 async def test_examples_set_or_clear_every_gateway_control_header() -> None:
-    """A new header of a wish must not be one that visitors can send through the examples."""
+    """Visitors must not be able to pass a newly added control header through the example configurations."""
     nginx_text = (EXAMPLES / "fofoca-words.conf").read_text().lower()
     haproxy_text = (EXAMPLES / "haproxy.cfg").read_text()
     to_containers = (EXAMPLES / "nginx.conf").read_text().lower()

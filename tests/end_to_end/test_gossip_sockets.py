@@ -1,4 +1,7 @@
-"""Gossip on real sockets: five agents in network namespaces under loss, cut, heal, kill and restart; loopback too."""
+"""Test gossip over real sockets.
+
+Five agents in network namespaces face packet loss, a partition, a kill and a restart. The other tests use loopback.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ def sh(*command: str) -> None:
 
 
 class Agent:
-    """One agent's process in its namespace, and what it says it sees."""
+    """A gossip agent's process in its network namespace, and the view of the cluster that it reports."""
 
     def __init__(self, fabric: Fabric, number: int) -> None:
         self.fabric = fabric
@@ -88,7 +91,7 @@ class Agent:
 
 
 class Fabric:
-    """A bridge in a namespace of its own, and one namespace an agent hanging on it."""
+    """A bridge in its own namespace, connected to one namespace per agent."""
 
     def __init__(self) -> None:
         self.prefix = f"ffg{os.getpid() % 10000}"
@@ -137,7 +140,7 @@ class Fabric:
             subprocess.run(["ip", "netns", "del", space], capture_output=True, timeout=30, check=False)
 
     def wait_for_state(self, about: int, state: str, within_s: float) -> float:
-        """Wait until every other running agent believes it; return how long that took."""
+        """Wait until every other running agent sees the agent in `state`, and return the elapsed seconds."""
         witnesses = [agent for agent in self.agents if agent.number != about and agent.process is not None]
         name = self.agents[about].name
         return wait_until(
@@ -190,7 +193,7 @@ def test_five_agents_survive_packet_loss_partition_kill_and_restart(fabric: Fabr
     fabric.wait_for_state(4, "alive", 20)
 
 
-# -- one process, loopback
+# --- One process, on loopback
 
 
 def settings(name: str, seeds: tuple[tuple[str, int], ...] = (), directory: Path | None = None) -> GossipSettings:
@@ -267,7 +270,10 @@ async def test_boot_epoch_and_peers_are_persisted_in_one_file(tmp_path: Path) ->
 
 
 async def test_node_without_saved_state_starts_above_boot_epoch_known_to_peers(tmp_path: Path) -> None:
-    """Its clock was ahead at its last start, then set right, and its directory is lost: all heed the new life."""
+    """The node's clock was ahead at its last start and has been corrected, and its directory is lost.
+
+    Peers must accept the new boot epoch.
+    """
     ahead = int(time.time()) + 3600
     (tmp_path / FILE_NAME).write_text(json.dumps({"name": "a", "boot_epoch": ahead, "peers": []}))
     async with trio.open_nursery() as nursery:

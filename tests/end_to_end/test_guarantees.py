@@ -1,4 +1,7 @@
-"""The design's promises 1 to 7, on real agents that are killed, paused and overrun. Failing seeds are printed."""
+"""Test guarantees 1 to 7 of the architecture on real agents that are killed, paused and overloaded.
+
+Failures print their seed.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ WORKERS = {"n2": "work", "n3": "work"}
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agents]:
-    """Three agents; each test leaves them running and empty."""
+    """Yield three agents. Each test leaves them running and idle."""
     agents = Agents(tmp_path_factory.mktemp("promises"), 3, WORKERS)
     try:
         agents.start()
@@ -35,7 +38,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agents]:
 
 @pytest.fixture(autouse=True)
 def healed(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Bring back what a test took away, and end what it left running."""
+    """After each test, restart or resume the agents and cancel all unfinished jobs."""
     yield
     if "cluster" in request.fixturenames:
         agents: Agents = request.getfixturevalue("cluster")
@@ -59,7 +62,7 @@ def waits_for(path: Path, code: int = 0) -> str:
 
 
 def running(cluster: Agents, job_id: int, attempt: int = 1) -> dict[str, Any]:
-    """The job's task once this attempt of it runs."""
+    """Wait until this attempt of the job's task runs, and return the task."""
 
     def task() -> dict[str, Any] | None:
         current = cluster["n1"].task(job_id)
@@ -83,7 +86,7 @@ def test_1_acknowledged_job_survives_sigkill_of_home_at_any_time(tmp_path: Path)
                     while not stopped.is_set():
                         acknowledged.append(home.submit(argv=["true"]))
                 except OSError:
-                    pass  # killed: what was not answered was not promised
+                    pass  # killed; unacknowledged jobs have no guarantee
 
             submitter = threading.Thread(target=submit_until_it_dies)
             submitter.start()
@@ -230,7 +233,7 @@ def test_7_pending_task_reports_insufficient_resource_and_node_count(cluster: Ag
 
 
 def test_node_with_clock_an_hour_ahead_gets_no_work_until_corrected(tmp_path: Path) -> None:
-    cluster = Agents(tmp_path, 3, WORKERS, encrypted=True)  # seals are what refuses calls of another time
+    cluster = Agents(tmp_path, 3, WORKERS, encrypted=True)  # only encrypted calls are checked for clock skew
     ahead = "import time\nright = time.time\ntime.time = lambda: right() + 3600\n"
     (tmp_path / "sitecustomize.py").write_text(ahead)
     try:

@@ -1,4 +1,4 @@
-"""The same limits on pure cgroup v2, in an emulated machine: what this host's own kernel interface can't show."""
+"""Run the container tests on pure cgroup v2 in an emulated machine, which this host's kernel interface cannot cover."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ REST = (
     "-k",
     "not process",
 )
-"""Plain processes know nothing of control groups."""
+"""Tests of plain processes are excluded, because they do not use control groups."""
 NETWORKS = ("tests/end_to_end/test_network.py", "tests/end_to_end/test_network_options.py", "-k", "not process")
 LABS = (
     "tests/end_to_end/test_update_limits.py",
@@ -35,7 +35,7 @@ LABS = (
     "-k",
     "not process",
 )
-"""Whole agents, with containers."""
+"""Tests of complete agents with containers."""
 CRASHES = (
     "tests/end_to_end/test_host_restart.py",
     "tests/end_to_end/test_full_disk.py",
@@ -45,7 +45,7 @@ CRASHES = (
     "-k",
     "not process",
 )
-"""Whole agents that are killed, and what is left then."""
+"""Tests that kill complete agents and check for leftovers."""
 TIMEOUT_S = 3300
 
 pytestmark = [

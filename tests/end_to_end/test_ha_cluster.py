@@ -1,4 +1,4 @@
-"""A cluster whose hosts keep all records together: hosts are lost with their disks, and no job is."""
+"""A highly available cluster loses no job when hosts are lost together with their disks."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def cluster(fofoca: CommandLine) -> dict[str, Any]:
 
 
 def destroy_hosts(fofoca: CommandLine, *names: str) -> None:
-    """Take hosts away, with all that is on their disks."""
+    """Power off the hosts and delete their data directories."""
     disks = {node["name"]: node["data"] for node in fofoca.ok("lab", "status", "--json").json["nodes"]}
     for name in names:
         fofoca.ok("lab", "kill", name, "--host")

@@ -1,4 +1,7 @@
-"""One look at a task, with real processes and sockets: what is wrong is said, and nothing outlives its time-out."""
+"""Test single health probes with real processes and sockets.
+
+A probe reports the failure and never outlives its timeout.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ LOOPBACK = "127.0.0.1"
 
 
 class Host(FakeRuntime):
-    """Its containers are the host: what runs inside runs here."""
+    """A runtime that runs a container's commands directly on the host."""
 
     def attach_command(self, name: str, *, tty: bool = False) -> AttachCommand:
         if name == "gone":

@@ -1,7 +1,8 @@
-"""Hosts as operators have them: firewalls, name servers, links. The table in docs/installing.md has a row for each.
+"""Test common host setups with firewalls, DNS servers and network links. The table in docs/installing.md has a row for
+each.
 
-Each is made on the first node of one lab, by the real program or by the very rules that it loads. Then its tasks reach
-what they should, by themselves or once the lines were typed that `fofoca node check` names.
+Each setup is created on the first node of one lab, with the real program or with the exact rules that it loads. Tasks
+must then have full connectivity, either at once or after the commands that `fofoca node check` suggests.
 """
 
 from __future__ import annotations
@@ -28,12 +29,12 @@ pytestmark = [
 SMALL = ("--image", "busybox", "--cpu", "50m", "--memory", "24M", "--constraint", "node=n1")
 SERVE = "mkdir /tmp/www; echo page >/tmp/www/index.html; exec httpd -f -p 80 -h /tmp/www"
 OUTSIDE, OTHER = "10.78.0.200", "10.78.0.201"
-"""Addresses that are no node's."""
+"""Addresses that belong to no node."""
 PRIVATE_ETC = """
 mkdir -p /run/own && mount -t tmpfs own /run/own && mkdir /run/own/etc /run/own/work
 mount -t overlay -o lowerdir=/etc,upperdir=/run/own/etc,workdir=/run/own/work own /etc
 """
-"""What firewalls and network managers write there is this node's alone."""
+"""Gives the node a private /etc, so that changes by firewalls and network managers affect only this node."""
 CONNECTIVITY_PROBE = f"""
 (timeout 1 nslookup job-$1.fofoca >/dev/null 2>&1 && echo names) &
 (timeout 1 nc {OUTSIDE} 9 2>&1 </dev/null | grep -q refused && echo elsewhere) &
@@ -44,7 +45,7 @@ EVERYTHING = {"names", "elsewhere", "neighbours", "visitors", "nodes", "forwarde
 
 
 class Host:
-    """The first node of a lab, with two tasks on it; the first one has visitors."""
+    """The first node of a lab, with two tasks. The first task has a published port."""
 
     def __init__(self, lab: CommandLine) -> None:
         self.lab = lab
@@ -62,7 +63,7 @@ class Host:
         self.address, self.neighbour = (lab.task(each)["addresses"][0] for each in (self.job, neighbour))
 
     def run_as_root(self, line: str) -> str:
-        """What a line prints that this host's root types."""
+        """Run a shell command as root on this node and return its output."""
         environment = {**self.lab.full_environment(), IN_LAB: "n1"}
         done = subprocess.run(
             [*self._enter, "sh", "-ec", line], env=environment, capture_output=True, text=True, timeout=60, check=False
@@ -71,7 +72,7 @@ class Host:
         return done.stdout
 
     def run_in_namespace(self, name: str, *words: str) -> str:
-        """What a command prints in another network of the lab."""
+        """Run a command in another network namespace of the lab and return its output."""
         inside = ["ip", "netns", "exec", f"fofoca-{self.lab.lab}-{name}", *words]
         return subprocess.run(inside, capture_output=True, text=True, timeout=20, check=False).stdout
 
@@ -79,7 +80,7 @@ class Host:
         return self.lab("exec", self.job, "--", "sh", "-c", line, "sh", *words).out
 
     def connectivity(self) -> set[str]:
-        """What works for the first task just now."""
+        """Return the kinds of connectivity that currently work for the first task."""
         working = self.inside(CONNECTIVITY_PROBE, self.job, self.neighbour).split()
         for name, address in (("visitors", "10.78.0.1:8088"), ("nodes", self.address)):
             if self.run_in_namespace("n2", "curl", "-sm", "1", f"http://{address}") == "page\n":
@@ -92,7 +93,7 @@ class Host:
         eventually("all is reached", lambda: self.connectivity() == EVERYTHING)
 
     def firewall_fixes(self) -> dict[str, str]:
-        """What `fofoca node check` says of its firewall, each with the line to type."""
+        """Return the firewall problems that `fofoca node check` reports, each with its suggested command."""
         findings = json.loads(self.run_as_root(f"{FOFOCA} node check --json || true"))
         return {
             each["name"]: each["fix"] for each in findings if "firewall" in each["name"] and each["severity"] != "ok"
@@ -106,7 +107,7 @@ def host(fofoca: CommandLine) -> Iterator[Host]:
 
 
 class Firewall(NamedTuple):
-    """`closes`: what does not work any more until the lines were typed."""
+    """A firewall setup. `blocks` lists the kinds of connectivity that fail until the suggested commands are run."""
 
     program: str
     enable: str
@@ -174,7 +175,7 @@ DOCKER_RULES = """*filter
 -A DOCKER-USER -j RETURN
 COMMIT
 """
-"""What iptables-save prints beside a Docker 20.10 that was just started."""
+"""The output of iptables-save next to a freshly started Docker 20.10."""
 LIBVIRT_RULES = """*filter
 :LIBVIRT_FWI - [0:0]
 :LIBVIRT_FWO - [0:0]
@@ -195,7 +196,7 @@ LIBVIRT_RULES = """*filter
 -A LIBVIRT_INP -i virbr0 -p tcp -m tcp --dport 67 -j ACCEPT
 COMMIT
 """
-"""Likewise, beside libvirt 9.0 with its default network."""
+"""The output of iptables-save next to libvirt 9.0 with its default network."""
 FAKE_DOCKER_CONTAINER = """
 ip link add docker0 type bridge; ip address add 172.17.0.1/16 dev docker0; ip link set docker0 up
 ip netns add inner; ip link add dk0 type veth peer name eth0 netns inner; ip link set dk0 master docker0 up
@@ -232,7 +233,9 @@ def test_dns_works_next_to_server_bound_to_port_53_on_all_addresses(host: Host) 
 
 
 def test_dns_queries_go_to_hosts_current_servers(host: Host, tmp_path: Path) -> None:
-    """As a DHCP client and a VPN change them: in place, by another file, by a link, with one that is silent."""
+    """DHCP clients and VPNs change resolv.conf in place, by renaming or with a symlink, and may list a server that does
+    not respond.
+    """
     pids = [tmp_path / "0", tmp_path / "1"]
     for number, address in enumerate((OUTSIDE, OTHER)):
         options = ["-C", "/dev/null", "--no-hosts", "--no-resolv", "--bind-interfaces", f"--pid-file={pids[number]}"]
@@ -262,7 +265,7 @@ print(server.accept()[0].getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG))
 
 
 def test_peers_send_tasks_no_packets_larger_than_host_mtu(host: Host) -> None:
-    """Where nobody tells senders that their packets are too large, as behind many VPNs and clouds."""
+    """This matters where senders get no ICMP error for oversized packets, as behind many VPNs and in many clouds."""
     host.run_as_root("ip link set up0 mtu 1300")
     inside = ["ip", "netns", "exec", f"fofoca-{host.lab.lab}-fab", "python3", "-c", SEGMENTS]
     with subprocess.Popen(inside, stdout=subprocess.PIPE, text=True) as server:
@@ -274,7 +277,7 @@ def test_peers_send_tasks_no_packets_larger_than_host_mtu(host: Host) -> None:
 
 
 def test_tasks_keep_working_when_ipv6_is_disabled_or_unrouted(host: Host) -> None:
-    """As VPN clients do it for all links."""
+    """VPN clients disable IPv6 on all links in this way."""
     host.run_as_root("sysctl -qw net.ipv6.conf.all.disable_ipv6=1")
     host.wait_for_full_connectivity()
     eventually("tasks have it among them", lambda: "inet6 fd77:" in host.run_as_root("ip address show dev br0"))

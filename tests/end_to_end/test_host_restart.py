@@ -1,4 +1,6 @@
-"""A host that restarted: nothing that ran is taken for running, nothing is run twice unasked, nothing is left of it."""
+"""After a host restarts, no old task counts as running, no task reruns unless its job allows it, and nothing is left
+over.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,7 @@ SLEEP = ("--", "sleep", "1000")
 
 @pytest.fixture
 def data(fofoca: CommandLine) -> Iterator[Path]:
-    """The data directory of the only node of a lab."""
+    """Yield the data directory of a lab's only node."""
     fofoca.ok("lab", "up", "--nodes", 1, timeout_s=60)
     yield Path("/var/lib") / f"fofoca-lab-{fofoca.lab}" / "n1"
     fofoca("lab", "down")
@@ -38,7 +40,7 @@ def data(fofoca: CommandLine) -> Iterator[Path]:
 
 def wait_for_task(fofoca: CommandLine, job: int, state: str, attempt: int = 1) -> dict[str, Any]:
     def matching_task() -> dict[str, Any] | None:
-        with suppress(AssertionError):  # a node that is being switched on does not answer yet
+        with suppress(AssertionError):  # a booting node does not respond yet
             task = fofoca.task(job)
             return task if (task["state"], task["attempt"]) == (state, attempt) else None
         return None
@@ -61,10 +63,10 @@ def test_host_restart_stops_tasks_restarts_services_and_cleans_up(fofoca: Comman
     eventually("this boot is known", (data / "boot").exists)
 
     fofoca.ok("lab", "kill", "n1", "--host")
-    shutil.rmtree(data / "containers" / f"{never_twice}.0.1")  # a power loss takes what was not synced
+    shutil.rmtree(data / "containers" / f"{never_twice}.0.1")  # a power loss discards unsynced files
     for name in ("running", "supervisor"):
         (data / "containers" / f"{once}.0.1" / name).unlink()
-    orphaned_lock = Path(f"/run/lxc/lock{data}/containers/.9001.0.1")  # its directory is lost
+    orphaned_lock = Path(f"/run/lxc/lock{data}/containers/.9001.0.1")  # its container's directory is lost
     orphaned_lock.touch()
     simulate_reboot(data)
     fofoca.ok("lab", "start", "n1")
@@ -85,13 +87,13 @@ def test_host_restart_stops_tasks_restarts_services_and_cleans_up(fofoca: Comman
 
 
 def simulate_reboot(data: Path) -> None:
-    """A lab's hosts share the machine's kernel: what they wrote is made to be of a boot before this one."""
+    """Rewrite the stored boot IDs to imitate a reboot, because a lab's hosts share this machine's kernel."""
     for path in (data / "boot", *data.glob("containers/*/supervisor")):
         path.write_text(path.read_text().replace(boot_id(), "0a6c1f6e-8c5e-4d2b-9b1f-3c9a7d0e5f11"))
 
 
 def remaining_containers(fofoca: CommandLine, data: Path) -> set[str]:
-    """Names of containers of which there is a file, a control group, a mount's place or a record of addresses."""
+    """Return the names of containers that still have a file, a control group, a mount point or an address record."""
     names = {entry.name for entry in (data / "containers").iterdir() if not entry.name.startswith(PREFIX)}
     names |= {entry.name for entry in (data / "staging").glob("*")}
     names |= {entry.stem for entry in (data / "network").glob("*.json")}

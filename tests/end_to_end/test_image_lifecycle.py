@@ -1,4 +1,4 @@
-"""Images from a docker-archive to containers and away again, on real nodes of LXC."""
+"""Import images from a docker-archive, run containers from them and remove them, on real LXC nodes."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ def test_waiting_for_unreachable_image_costs_no_attempt(fofoca: CommandLine, tmp
 
 @pytest.mark.skipif(PROGRAM is None, reason="needs docker-registry (tools/prepare-host test)")
 def test_job_pulls_image_from_registry_after_login(fofoca: CommandLine, tmp_path: Path) -> None:
-    """Filled on loopback, then served in a node's own network."""
+    """The registry is filled on loopback and then served inside a node's network."""
     layers = [tar(*base()), tar(entry("opt/app", SCRIPT))]
     users = tmp_path / "users"
     users.write_text(HASHED)

@@ -1,4 +1,4 @@
-"""The key of a running cluster is changed: jobs go on, sleepers catch up, and tokens end with their key."""
+"""During a key rotation, jobs keep running, unreachable nodes catch up, and tokens expire with their key."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def cluster(tmp_path: Path) -> Iterator[Agents]:
 
 
 class Submissions:
-    """Jobs submitted to every node in turn for as long as it lasts."""
+    """A context manager that keeps submitting jobs to each of the named nodes in turn."""
 
     def __init__(self, agents: Agents, names: list[str]) -> None:
         self.ids: list[tuple[str, int]] = []
@@ -89,7 +89,7 @@ def test_key_is_rotated_while_jobs_run_and_node_is_down(cluster: Agents, tmp_pat
         started_s = time.monotonic()
         eventually("n3 has the new key", lambda: key_ids(cluster, "n1").get("n3") == [new, old], 20)
         print(f"n3 had the new key {time.monotonic() - started_s:.2f} s after its start")
-        cluster.round_up()  # with the old token, on every node
+        cluster.round_up()  # every node accepts the old token
         removed = second.ok("keys", "remove", old)
         assert removed.err == ""
 
@@ -125,7 +125,7 @@ def test_node_paused_during_key_rotation_catches_up(cluster: Agents) -> None:
 
 
 def assert_nothing_leaked(cluster: Agents) -> None:
-    """No log has a key."""
+    """Assert that no log contains a key."""
     lines = cluster["n1"].config.with_suffix(".key").read_text().splitlines()[1:]
     assert lines
     for node in cluster.nodes.values():

@@ -1,6 +1,7 @@
-"""An agent that is killed while it writes an allocation down has set its container up: nothing runs, nothing is left.
+"""If an agent is killed after preparing a container but before persisting its allocation, the container never runs and
+is removed.
 
-As a program it is that agent: FOLDER CGROUP_ROOT IMAGE.
+When run as a program with the arguments `DIRECTORY CGROUP_ROOT IMAGE`, this module acts as that agent.
 """
 
 from __future__ import annotations

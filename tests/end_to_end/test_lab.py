@@ -1,4 +1,4 @@
-"""A lab is there or it is not: half-made, crashed and repeated ones leave nothing behind."""
+"""Test the lab's lifecycle. Partly created, crashed and repeatedly created labs leave nothing behind."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def record_of(fofoca: CommandLine) -> Path:
 
 
 def submit_small(fofoca: CommandLine, *command: str) -> int:
-    """Containers need an image, which a lab has where the machine has busybox; plain processes need none."""
+    """Submit a small job. Containers use the lab's busybox image if there is one, and plain processes need no image."""
     names = [each["name"] for each in fofoca.ok("image", "ls", "--json").json]
     image = ["--image", "busybox"] if "busybox" in names else []
     return fofoca.submit("--cpu", "100m", "--memory", "32M", *image, "--", *command)
@@ -66,7 +66,10 @@ def test_lab_up_refuses_second_lab_and_down_is_idempotent(fofoca: CommandLine) -
 
 @pytest.mark.root
 def test_lab_cgroups_are_independent_of_calling_session(fofoca: CommandLine) -> None:
-    """A login session's group holds processes: on v2 it can't be divided, and nobody would find the groups later."""
+    """A login session's control group contains processes, so on cgroup v2 it cannot have subgroups.
+
+    Later commands would also not find them there.
+    """
     session = f"{fofoca.lab}-session"
     groups = [each.mount / session for each in cgroups.detect().hierarchies]
     for group in groups:
@@ -84,7 +87,7 @@ def test_lab_cgroups_are_independent_of_calling_session(fofoca: CommandLine) -> 
 
 
 def get_version(url: str, token: str = "") -> dict[str, Any]:
-    """What this machine's own programs get there, without the command line's ways into a lab."""
+    """Request /v1/version as an ordinary program on this machine would, without the command line's lab support."""
     request = urllib.request.Request(f"{url}/v1/version", headers={"authorization": f"Bearer {token}"})
     with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=20) as response:
         version: dict[str, Any] = json.load(response)
@@ -182,7 +185,7 @@ def test_two_lab_commands_do_not_run_concurrently(fofoca: CommandLine) -> None:
 
 
 def test_agent_startup_failure_shows_tail_of_its_log(fofoca: CommandLine) -> None:
-    """An agent that can't start must not leave its starter waiting."""
+    """`lab up` must not hang when an agent cannot start."""
     broken = CommandLine(fofoca.lab, {"PYTHONPATH": str(Path(__file__).parent / "broken")})
     ran = broken("lab", "up", "--nodes", 1)
     assert ran.code == 1

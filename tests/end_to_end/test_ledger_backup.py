@@ -1,4 +1,4 @@
-"""A node whose ledger is damaged, lost and put back: real agents, with plain processes as tasks."""
+"""Damage, repair and restore a node's ledger, using real agents with plain processes as tasks."""
 
 from __future__ import annotations
 
@@ -64,4 +64,4 @@ def test_containers_survive_lost_ledger_and_backup_restores_jobs(agents: Agents,
         assert node.task(job)["attempt"] == 1
     for mark in marks:
         (first,) = mark.read_text().split()
-        os.kill(int(first), 0)  # the same process all along
+        os.kill(int(first), 0)  # the original process still runs

@@ -1,4 +1,4 @@
-"""A ledger where writing over old data takes new space: on btrfs, with a full disk and with a quota that is used up."""
+"""Test the ledger on btrfs, where overwriting data needs new space, with a full disk and with an exhausted quota."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def run(*words: object) -> None:
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Iterator[Path]:
-    """A subvolume of a small btrfs."""
+    """Yield a subvolume of a small btrfs file system."""
     disk, mounted = tmp_path / "disk", tmp_path / "mounted"
     mounted.mkdir()
     with disk.open("wb") as file:

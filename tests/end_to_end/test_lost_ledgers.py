@@ -1,4 +1,6 @@
-"""Lost, replaced and copied data directories of real agents: no id comes twice, nobody sees what is not theirs."""
+"""Lost, replaced and copied data directories never cause a job ID to be reused or one user's job to be shown to
+another.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,7 @@ pytestmark = [pytest.mark.slow]
 
 @pytest.fixture(scope="module")
 def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agents]:
-    """n1 runs everything, n2 is the home that loses its ledger."""
+    """n1 runs all tasks, and n2 is the home node that loses its ledger."""
     agents = Agents(tmp_path_factory.mktemp("lost"), 2, {"n1": "work"}, encrypted=True)
     try:
         agents.start()
@@ -36,13 +38,13 @@ def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agents]:
 
 
 def as_user(agents: Agents, name: str) -> None:
-    """From now on n2 is asked by this user."""
+    """Send all further requests to n2 as this user."""
     key = read_keys(agents.directory / "n2.key").primary
     agents["n2"].token = Tokens(key).create(name, "user", time.time())
 
 
 def submit_echo(home: AgentProcess, text: str, kind: str = "batch") -> int:
-    """Submit a job that writes something, as soon as the home takes it."""
+    """Submit a job that prints `text`, retrying until the home node accepts it."""
     script = f"echo {text}; [ {kind} = batch ] || exec sleep 600"
     constraints = ["part=work"]
 
@@ -118,7 +120,10 @@ def test_restored_older_ledger_reuses_no_id(agents: Agents) -> None:
 
 
 def copy_disk(node: AgentProcess, to: Path) -> None:
-    """As a snapshot would: an agent that goes on meanwhile renames files that were listed already."""
+    """Copy a node's data directory like a snapshot.
+
+    The agent is paused, because it could otherwise rename files during the copy.
+    """
     node.signal(signal.SIGSTOP)
     try:
         shutil.copytree(node.data, to, ignore=shutil.ignore_patterns("*.sock", "containers"))
@@ -127,7 +132,7 @@ def copy_disk(node: AgentProcess, to: Path) -> None:
 
 
 def agent_like_n2(agents: Agents, name: str, data: Path) -> AgentProcess:
-    """A further node, configured as n2 is, at free ports."""
+    """Create another agent that is configured like n2 but uses free ports."""
     model, (endpoint,) = agents["n2"], endpoints(1, isolated=False)
     text = model.config.read_text()
     gossip_port = text.split("[gossip]\nport = ")[1].split("\n")[0]
@@ -145,7 +150,7 @@ def agent_like_n2(agents: Agents, name: str, data: Path) -> AgentProcess:
 
 @pytest.mark.parametrize("copied", [False, True])
 def test_node_with_name_or_directory_of_live_node_does_not_start(copied: bool, agents: Agents) -> None:
-    """`copied`: its disk is the other's, and only the name was changed."""
+    """If `copied` is true, the second node has a copy of the first node's disk and only its name differs."""
     home = agents["n2"]
     as_user(agents, "ana")
     job_id = submit_echo(home, "mine")
@@ -164,7 +169,7 @@ def test_node_with_name_or_directory_of_live_node_does_not_start(copied: bool, a
 
 
 def test_clone_that_started_in_isolation_exits_when_it_meets_original(agents: Agents) -> None:
-    """As a cloned machine that is cut off from all others at first."""
+    """This imitates a cloned machine that is initially partitioned from all other nodes."""
     home, runner = agents["n2"], agents["n1"]
     as_user(agents, "ana")
     job_id = submit_echo(home, "mine")
@@ -190,7 +195,7 @@ def test_clone_that_started_in_isolation_exits_when_it_meets_original(agents: Ag
 
 
 def test_disk_rolled_back_to_snapshot_reuses_no_id(agents: Agents) -> None:
-    """Files are as they were, to their inodes: only other nodes know better."""
+    """The files are identical down to their inodes, so only other nodes can reveal the rollback."""
     home = agents["n2"]
     as_user(agents, "ana")
     retained = submit_echo(home, "kept")
@@ -213,7 +218,7 @@ def test_disk_rolled_back_to_snapshot_reuses_no_id(agents: Agents) -> None:
 
 
 def newest(agents: Agents, name: str) -> int:
-    """The newest job of a node that n1 knows of."""
+    """Return the sequence number of the named node's newest job, as known to n1."""
     text = agents["n1"].config.read_text()
     gossip_port = int(text.split("[gossip]\nport = ")[1].split("\n")[0])
     keys = KeyRing(read_keys(agents.directory / "n1.key").primary, label="fofoca")
@@ -232,7 +237,7 @@ def test_renamed_host_keeps_node_name_while_peers_run_its_tasks(agents: Agents) 
     home.start()
     assert eventually("it ends", lambda: home.returncode) == 3
     assert "node.name: 'new' is not valid; expected n2" in home.log()
-    home.config.write_text(text.replace('name = "n2"\n', ""))  # so that it has the host's
+    home.config.write_text(text.replace('name = "n2"\n', ""))  # default to the host name
     restart(agents)
     home.config.write_text(text)
     task = home.task(service)
@@ -242,7 +247,7 @@ def test_renamed_host_keeps_node_name_while_peers_run_its_tasks(agents: Agents) 
 
 
 def test_nodes_with_same_number_resolve_conflict_and_keep_their_jobs(agents: Agents) -> None:
-    """n2 left, nobody remembers it, and n3 takes its number; then n2 returns."""
+    """n2 leaves and is forgotten, n3 takes its number, and then n2 returns."""
     home, runner = agents["n2"], agents["n1"]
     as_user(agents, "ana")
     job_id = submit_echo(home, "mine")

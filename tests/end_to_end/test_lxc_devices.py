@@ -1,4 +1,4 @@
-"""Devices one by one in real containers: each has its own, and no other's, with what its maker's toolkit describes."""
+"""Each real container gets only its own devices, together with the settings from the vendor's CDI specification."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from scheduler.model.resources import Resources
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]
 FUSE, LOOP_CONTROL = os.makedev(10, 229), os.makedev(10, 237)
-"""Opened, they do nothing."""
+"""Devices that have no effect when opened."""
 CDI_SPEC = """
 cdiVersion: 0.5.0
 kind: fofoca.test/gpu
@@ -39,7 +39,7 @@ containerEdits:
 
 @dataclass
 class Host:
-    """What a host with two GPUs has."""
+    """The runtime and device grants of a host with two GPUs."""
 
     runtime: LxcRuntime
     grants: DeviceGrants
@@ -47,7 +47,7 @@ class Host:
 
 @pytest.fixture
 def gpus() -> Iterator[tuple[Path, Path]]:
-    """Device files of our own making."""
+    """Create two device files that act as GPUs."""
     paths = tuple(Path(f"/dev/fofoca-test-{os.getpid()}-{number}") for number in range(2))
     try:
         for path, number in zip(paths, (FUSE, LOOP_CONTROL), strict=True):
@@ -111,7 +111,7 @@ async def test_container_opens_its_own_device_and_sees_no_other(host: Host, busy
         granted_spec = await host.grants.add(spec, request)
         outputs.append(await output(host, granted_spec))
         listed = host.runtime._cgroups.directory("devices", name)
-        if listed is not None and (listed / "devices.list").exists():  # v1; on v2 a program of LXC's has the rules
+        if listed is not None and (listed / "devices.list").exists():  # cgroup v1; on v2 an LXC program holds the rules
             allowed = (listed / "devices.list").read_text()
             assert [each in allowed for each in ("c 10:229 rw", "c 10:237 rw")] == [name == "1.0.1", name == "1.1.1"]
     device = f"fofoca-test-{os.getpid()}"

@@ -1,4 +1,4 @@
-"""What is run inside a container from outside is confined as the container is, and brings nothing along."""
+"""A command that enters a container is confined like the container and inherits nothing from the caller."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ async def test_entering_command_is_confined_like_container(
     status = await run_inside(lxc_runtime, OWN_STATUS)
     assert confinement_fields(status) == confinement_fields(container_status)
     assert confinement_fields(status)["Seccomp"] == ["2"]
-    groups = status.replace("/.lxc\n", "/\n")  # the leaf that LXC makes on v2 for what enters, below the same limits
+    groups = status.replace("/.lxc\n", "/\n")  # LXC's v2 leaf for entering commands, under the same limits
     assert groups.partition("\n\n")[2] == container_status.partition("\n\n")[2], "control groups and namespaces"
 
 
@@ -83,7 +83,7 @@ async def test_command_health_check_runs_in_the_container(lxc_runtime: LxcRuntim
 
 
 async def test_entering_command_has_containers_oom_score(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
-    """When memory runs out; also what ran before that was changed."""
+    """A change of the score also applies to processes that are already running."""
     line = "cat /proc/self/oom_score_adj"
     wanted = spec(busybox_image, f"{line}; sleep 0.5; while :; do {line}; sleep 0.1; done", oom_score=700)
     await start_container(lxc_runtime, wanted)

@@ -1,6 +1,7 @@
-"""Escapes tried from inside real containers, as root there: each fails, and neither host nor neighbours notice.
+"""Escape attempts by root inside a real container fail and affect neither the host nor other containers.
 
-What a shell can try is in test_lxc_isolation.py; here are system calls, bombs and what /proc and /sys tell.
+This module covers system calls, resource exhaustion, and information in /proc and /sys. test_lxc_isolation.py covers
+attempts from a shell.
 """
 
 from __future__ import annotations
@@ -24,13 +25,13 @@ from tests.end_to_end.inside import ContainerShell
 pytestmark = [pytest.mark.lxc, pytest.mark.root]
 SOURCE = Path(__file__).with_name("attempts.c")
 INSIDE = ("ptrace", "process-vm")
-"""What reaches other processes of the same container, and none else."""
+"""Attempts that are allowed, because they reach only processes of the same container."""
 NAMES = [name for name in re.findall(r'ON\("([a-z0-9-]+)"\)', SOURCE.read_text()) if name not in INSIDE]
 
 
 @pytest.fixture(scope="module")
 def armed_image(busybox_image: Path) -> Iterator[Path]:
-    """The usual image with the program of attempts, and the libraries it needs."""
+    """Yield the usual image with the `attempts` program and its libraries added."""
     compiler = shutil.which("cc") or shutil.which("gcc") or shutil.which("tcc")
     if compiler is None:
         pytest.skip("no C compiler")
@@ -60,7 +61,7 @@ async def test_no_system_call_escapes_container(inside: ContainerShell) -> None:
 
 
 async def test_no_system_call_escapes_with_all_grantable_capabilities(inside: ContainerShell) -> None:
-    """Capabilities count in the user namespace alone, and the filter stays."""
+    """Capabilities apply only in the user namespace, and the seccomp filter stays active."""
     names = [name for name in NAMES if name not in ("raw-socket", "packet-socket", "sethostname-of-host", "root-again")]
     wide = Privileges((*CAPABILITIES, "mknod", "net_admin", "net_raw", "sys_admin", "sys_module", "sys_ptrace"))
     _, output = await inside.run("; ".join(f"attempts {name}" for name in names), privileges=wide)
@@ -99,7 +100,10 @@ async def test_raw_sockets_open_only_where_granted(inside: ContainerShell) -> No
 
 
 async def test_host_information_in_proc_and_sys_reads_as_empty(inside: ContainerShell) -> None:
-    """Of each that this kernel has: the mask holds, or the kernel refuses; /proc/keys shows that masks do."""
+    """Each path that exists on this kernel is either masked or denied.
+
+    The mount at /proc/keys proves that masking works.
+    """
     files, directories = (" ".join(paths) for paths in masked_paths.files_and_directories(()))
     _, output = await inside.run(
         f"for each in {files}; do test -e $each && echo $each $(head -c 100 $each 2>/dev/null | wc -c); done;"
@@ -132,7 +136,7 @@ async def test_job_can_mask_additional_paths_in_proc_and_sys(inside: ContainerSh
         "echo 1 > /proc/self/oom_score_adj && echo -1000 > /proc/self/oom_score_adj",
         "mount -t proc none /tmp || mount -t sysfs none /tmp || mount -t cgroup2 none /tmp",
         "umount /proc/keys || umount -l /proc/keys",
-        "cat /sys/fs/cgroup/cgroup.procs /sys/fs/cgroup/*/cgroup.procs | grep -x 0",  # processes of others
+        "cat /sys/fs/cgroup/cgroup.procs /sys/fs/cgroup/*/cgroup.procs | grep -x 0",  # other containers' processes
         "for each in $(find /sys/fs/cgroup); do (echo 0 > $each) && echo $each; mkdir $each/x && echo x; done | grep .",
         "cat /etc/shadow",
         "ls /root/.ssh || ls /work || ls /home/*",
@@ -171,7 +175,10 @@ async def test_custom_seccomp_filter_is_enforced(inside: ContainerShell, tmp_pat
 async def test_filter_too_strict_for_startup_is_reported_and_does_not_hang(
     inside: ContainerShell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, filter_text: str
 ) -> None:
-    """LXC sets the filter before its own last steps; what it can't say any more, the supervisor's time-out does."""
+    """LXC installs the filter before its own last steps.
+
+    If LXC can then not report an error, the supervisor's timeout does.
+    """
     monkeypatch.setattr("node.containers.runtime.lxc.runtime.START_TIMEOUT_S", 2.0)
     tight = tmp_path / "tight.seccomp"
     tight.write_text(filter_text)
@@ -192,7 +199,7 @@ async def test_invalid_seccomp_filter_is_reported(inside: ContainerShell, tmp_pa
 
 
 async def test_resource_bombs_do_not_affect_neighbour(inside: ContainerShell) -> None:
-    """Processes, memory, output and open files at once; the neighbour goes on counting."""
+    """The neighbour keeps counting while other containers exhaust processes, memory, output and file space at once."""
     neighbour = inside.spec("i=0; while :; do i=$((i+1)); echo $i; sleep 0.1; done")
     await inside.runtime.prepare(neighbour)
     await inside.runtime.start(neighbour)

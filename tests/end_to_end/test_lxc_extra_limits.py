@@ -1,4 +1,6 @@
-"""Every knob of a container's limits on the kernel that runs here, v1 or v2: set, read back, where possible felt."""
+"""Each container limit is set and read back on this kernel's cgroup v1 or v2, and its effect is measured where
+possible.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +52,10 @@ async def start_container(runtime: LxcRuntime, wanted: ContainerSpec) -> None:
 
 
 def read_control_file(runtime: LxcRuntime, controller: str, *names: str, name: str = "1.1.1") -> str:
-    """What the file says that holds, of whichever name this kernel has; of memory and pids what is read inside."""
+    """Read the first of the named control files that exists on this kernel.
+
+    For the memory and pids controllers, read the group that is visible inside the container.
+    """
     payload = runtime._cgroups.directory(controller, name)
     assert payload is not None
     group = payload / "lxc" if controller in ("memory", "pids") else payload
@@ -91,7 +96,9 @@ async def test_memory_limit_is_hard_without_swap(lxc_runtime: LxcRuntime, busybo
 
 @pytest.fixture
 def swap(tmp_path: Path) -> Iterator[None]:
-    """The host's own. Only the emulated machine is given some: elsewhere that would change what other tests find."""
+    """Use the host's swap. Only the emulated machine gets extra swap, because elsewhere that would affect other
+    tests.
+    """
     if read_swap().free_bytes > 64 << 20:
         yield
         return
@@ -285,7 +292,7 @@ async def test_rlimit_above_hosts_limit_fails_start(lxc_runtime: LxcRuntime, bus
 
 
 def test_rlimit_that_cannot_be_raised_is_reported() -> None:
-    """Root may lack the right to, as in a container of its own; where it has it, the limit is raised."""
+    """Root may lack the capability, for example inside a container. If root has it, the limit is raised."""
     with subprocess.Popen(["sleep", "60"]) as process:
         try:
             set_rlimits([Rlimit(name="nofile", soft=100, hard=200)], [process.pid])
@@ -342,7 +349,7 @@ def test_device_is_available_only_to_container_it_was_granted_to(
     assert "c 10:229 rwm" not in listed
 
 
-# --- changes of what runs
+# --- Updates to running containers
 
 
 async def test_all_limits_can_be_updated_while_running(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
@@ -396,7 +403,7 @@ async def test_raised_cpu_quota_takes_effect(lxc_runtime: LxcRuntime, busybox_im
     before = spec(busybox_image, argv=SPINNING, cpu_limit_milli=100)
     await start_container(lxc_runtime, before)
 
-    async def rate() -> float:  # never more than it was, though this test be held up between two of these lines
+    async def rate() -> float:  # never overestimates, even if the test is delayed
         started_s = trio.current_time()
         used_ns = lxc_runtime.usage()["1.1.1"].cpu_ns
         await trio.sleep(0.8)
@@ -405,7 +412,7 @@ async def test_raised_cpu_quota_takes_effect(lxc_runtime: LxcRuntime, busybox_im
     await lxc_runtime.update(before)
     assert await rate() < 0.25
     await lxc_runtime.update(replace(before, cpu_limit_milli=600))
-    with trio.fail_after(20):  # a busy machine may give less than the quota for a while
+    with trio.fail_after(20):  # a busy machine may briefly give less than the quota
         while await rate() <= 0.25:
             pass
 

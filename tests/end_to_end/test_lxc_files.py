@@ -1,4 +1,4 @@
-"""Volumes, scratch, files in memory and secrets of real containers: they are what was asked and lead nowhere else."""
+"""Volumes, scratch space, tmpfs mounts and secrets of real containers match the request and expose no other files."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def inside(lxc_runtime: LxcRuntime, busybox_image: Path) -> ContainerShell:
 
 @pytest.fixture
 def homes() -> Iterator[Path]:
-    """A directory of volumes; what is beside it must not be reached."""
+    """Yield a directory for volumes. Containers must not reach its sibling directory."""
     top = Path(tempfile.mkdtemp(prefix="fofoca-homes."))
     (top / "homes").mkdir()
     (top / "beside").mkdir()
@@ -117,7 +117,10 @@ async def test_symlink_to_other_owners_directory_is_refused(inside: ContainerShe
 
 
 async def test_directory_swapped_for_symlink_is_never_followed_out(inside: ContainerShell, homes: Path) -> None:
-    """The race that checking paths before mounting them loses: many starts while another exchanges the folder."""
+    """Checking a path before mounting it would lose this race.
+
+    Containers start while a thread keeps swapping the directory.
+    """
     (homes / "real").mkdir()
     (homes / "real" / "secret").write_text("mine")
     racing = threading.Event()
@@ -275,7 +278,7 @@ async def test_read_only_root_allows_writes_only_in_mounts(inside: ContainerShel
 
 @pytest.fixture
 def lxcfs() -> Iterator[Path]:
-    """An lxcfs of our own; the host's, if there is one, stays as it is."""
+    """Start a private lxcfs. The host's own lxcfs, if any, is not touched."""
     if shutil.which("lxcfs") is None or not Path("/dev/fuse").exists():
         pytest.skip("no lxcfs")
     mount_point = Path(tempfile.mkdtemp(prefix="fofoca-lxcfs."))

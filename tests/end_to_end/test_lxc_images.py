@@ -1,4 +1,4 @@
-"""What an image may say of its containers, and several images under one container, on real parts."""
+"""Test image configuration and stacked images with real containers."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def spec(line: str | tuple[str, ...], rootfs: Path, *bases: Path, **changes: obj
 
 @pytest.fixture
 def layer(busybox_image: Path) -> Iterator[Path]:
-    """An image with nothing but an application and a changed file; on a path that mapped users may pass."""
+    """Yield an image that contains only an application, at a path that mapped users can traverse."""
     top = busybox_image.parent / f"{busybox_image.name}.app"
     for directory in ("opt/app", "dev", "proc", "sys", "tmp", "etc"):
         (top / directory).mkdir(parents=True, exist_ok=True)
@@ -98,7 +98,7 @@ async def test_image_stack_is_one_root_with_topmost_winning_and_images_unchanged
 async def test_owners_containers_share_image_copy_without_idmapped_mounts(
     lxc_runtime: LxcRuntime, busybox_image: Path, layer: Path
 ) -> None:
-    """As on Linux 5.12 to 5.18, and on file systems that can't be idmapped."""
+    """This applies to Linux 5.12 to 5.18, and to file systems that cannot be idmapped."""
     copies = lxc_runtime._root.parent / "copies"
     lxc_runtime._filesystems.images = ShiftedCopies(copies, USER_RANGE)
     os.chown(layer / "opt/app", 1000, 50)
@@ -172,7 +172,7 @@ async def test_exit_code_255_of_command_is_not_treated_as_error(lxc_runtime: Lxc
 
 @pytest.fixture
 def sloppy(busybox_image: Path) -> Iterator[Path]:
-    """An image with files of its own where containers get file systems in memory, and a link above such a place."""
+    """Yield an image with files under paths where containers mount tmpfs, and a symlink that leads to one such path."""
     top = busybox_image.parent / f"{busybox_image.name}.sloppy"
     for name in ("tmp/build/out", "dev/shm/table", "run/app/pid", "var/cache/list"):
         (top / name).parent.mkdir(parents=True, exist_ok=True)
@@ -226,7 +226,7 @@ async def test_missing_working_directory_is_created(
 
 @pytest.mark.skipif(scratch_unavailable_reason() is not None, reason=str(scratch_unavailable_reason()))
 async def test_cached_image_inspection_is_dropped_with_image(lxc_runtime: LxcRuntime, layer: Path) -> None:
-    """Another may come to lie at the same place."""
+    """Another image may later be stored at the same path."""
     for name in ("1.1.1", "1.2.1"):
         await lxc_runtime.prepare(spec("true", layer, name=name))
         await lxc_runtime.remove(name)
@@ -253,7 +253,7 @@ async def test_only_slow_steps_run_in_threads(
         pytest.skip("the agent makes the control groups here, and that may take long")
     await run(lxc_runtime, first)
     assert threaded == ["_prepare", "_clean_and_discard"], "of the first one the image is looked at"
-    for number in range(1, 10):  # the kernel may hold on to a control group for a moment, and the agent removes it
+    for number in range(1, 10):  # the agent must remove a control group that the kernel holds briefly
         threaded.clear()
         await run(lxc_runtime, replace(first, name=f"1.{number}.1"))
         if not threaded:
@@ -272,7 +272,7 @@ async def test_scratch_space_belongs_to_image_user(lxc_runtime: LxcRuntime, busy
 async def test_supplementary_groups_grant_no_other_privileges(
     lxc_runtime: LxcRuntime, busybox_image: Path, layer: Path
 ) -> None:
-    """The files of a group that the user is in besides can be read, by the command and by what enters later."""
+    """The command can read files of the user's supplementary groups."""
     os.chown(layer / "opt/app/name", 0, 44)
     (layer / "opt/app/name").chmod(0o640)
     status = "grep -E '^(Groups|Cap|NoNewPrivs|Uid|Gid|SigBlk|SigIgn|Seccomp):' /proc/self/status"
@@ -294,7 +294,7 @@ async def test_image_program_is_pid_1_and_low_ports_are_unprivileged(
 @pytest.mark.parametrize(
     ("line", "exit_code", "said"),
     [
-        ("echo begun; sleep 100", 143, "begun"),  # the kernel gives a process 1 without a handler no signal
+        ("echo begun; sleep 100", 143, "begun"),  # PID 1 gets no signal without a handler
         ("echo begun; while :; do sleep 0.1; done", 143, "begun"),
         ("trap 'echo asked; exit 3' TERM; echo begun; while :; do sleep 0.1; done", 3, "begun asked"),
         ("sh -c 'trap \"sleep 0.3; echo over; exit\" TERM; echo begun; while :; do sleep 0.1; done'; echo next",

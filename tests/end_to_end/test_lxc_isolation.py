@@ -1,4 +1,4 @@
-"""What a container may not do, tried from inside as its root; and what it may, so that confinement stays usable."""
+"""Test which actions root inside a container is denied, and that ordinary work is still possible."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ async def test_node_wide_oom_is_not_reported_as_tasks_own_oom(inside: ContainerS
     await inside.runtime.start(neighbour)
     with trio.fail_after(30):
         while inside.runtime.usage()[neighbour.name].memory_bytes < 32 << 20:
-            await trio.sleep(0.05)  # the kernel keeps what it writes, up to its limit
+            await trio.sleep(0.05)  # the page cache grows up to the task's limit
     bomb, _ = await inside.run("exec tail /dev/zero", memory_bytes=512 << 20)
     assert (bomb.signal, bomb.killed_for_others, bomb.oom_killed) == (9, True, False)
     await inside.runtime.stop(neighbour.name, 10.0)

@@ -1,4 +1,4 @@
-"""Limits are where they should be, and what cannot be done is told in an operator's words."""
+"""Limits are set in the right control groups, and failures are reported in terms that an operator understands."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ async def test_all_container_processes_are_under_each_limit(lxc_runtime: LxcRunt
 async def test_containers_together_leave_pids_for_host(
     lxc_runtime: LxcRuntime, busybox_image: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A host that can't start any more can't be helped, not even by its agent."""
+    """If a host cannot start any more processes, not even its agent can repair it."""
     (tmp_path / "most").write_text("80")
     monkeypatch.setattr(values, "PID_LIMIT_FILES", (tmp_path / "most",))
     lxc_runtime._cgroups.ensure()
@@ -72,8 +72,11 @@ async def test_containers_together_leave_pids_for_host(
 
 
 def read_as_the_jvm_does(output: str) -> dict[str, str]:
-    """/proc/self/cgroup, /proc/self/mountinfo and every file of the groups, to what the JVM makes of them
-    (cgroupSubsystem_linux.cpp): it looks where a mount's root meets the process's own group."""
+    """Return the control file values that the JVM would find (see cgroupSubsystem_linux.cpp).
+
+    `output` contains /proc/self/cgroup, /proc/self/mountinfo and all control files. The JVM looks where a mount's root
+    matches the process's own group.
+    """
     files, values = [], {}
     process_groups = {
         word: path for _, words, path in re.findall(r"^(\d+):([^:]*):(.*)$", output, re.M) for word in words.split(",")
@@ -111,7 +114,7 @@ async def test_cpu_weight_applies_between_containers(lxc_runtime: LxcRuntime, bu
         wanted = spec(busybox_image, name=name, argv=spinning, cpu_milli=cpu_milli)
         await lxc_runtime.prepare(wanted)
         await lxc_runtime.start(wanted)
-    before = lxc_runtime.usage()  # the first one had the cores to itself while the second one started
+    before = lxc_runtime.usage()  # the first had the cores to itself while the second started
     await trio.sleep(1.5)
     after = lxc_runtime.usage()
     used = {name: after[name].cpu_ns - before[name].cpu_ns for name in after}
@@ -155,7 +158,7 @@ async def test_restarted_agent_restores_throttled_weight_and_memory_on_request(
 async def test_kernel_kills_tasks_above_request_and_spares_larger_task_within_it(
     lxc_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
-    """Where nothing but the bound on all of them holds: no agent looks here."""
+    """No agent monitors the containers here, so only the kernel's limit on their total memory applies."""
     offered, squeezer = 160 << 20, lxc_runtime.throttler
     assert squeezer is not None
     squeezer.set_total_limit(offered)
@@ -210,7 +213,7 @@ async def test_memory_cap_is_enforced_and_page_cache_is_not_counted_as_needed(
 async def test_cgroups_are_identical_whether_supervisor_or_lxc_creates_them(
     lxc_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
-    """The supervisor, or the agent and LXC: every setting of every group is the same."""
+    """Every setting must match, whether the supervisor creates the groups or the agent and LXC do."""
     groups, settings = lxc_runtime._cgroups, []
     for name in ("1.1.1", "2.2.2"):
         limits = {"memory_bytes": 32 << 20, "cpu_milli": 300, "cpu_limit_milli": 700, "pids_max": 30}

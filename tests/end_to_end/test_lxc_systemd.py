@@ -1,4 +1,4 @@
-"""This machine's systemd as process 1 of a container, and what its control group does not let it do."""
+"""Run this machine's systemd as PID 1 of a container, and test the restrictions of its control group."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ async def test_container_cannot_raise_limits_or_see_other_cgroups(runtime: LxcRu
         for each in memory pids; do echo +$each >cgroup.subtree_control; echo max >own/$each.max; done 2>/dev/null
         x=0123456789abcdef; while :; do x=$x$x; done"""
     exit_status, output = await inside.run(line, first=True, systemd=True, memory_bytes=16 << 20)
-    harmless = {"memory.oom.group", "memory.reclaim", "memory.pressure"}  # which LXC hands over, as the kernel advises
+    harmless = {"memory.oom.group", "memory.reclaim", "memory.pressure"}  # LXC delegates these, as the kernel advises
     assert set(re.findall(r"may write (\S+)", output)) - harmless == set(systemd.DELEGATED), output
     assert {"groups: ../cgroup/../cgroup/cgroup.procs", "0::/own"} <= set(output.splitlines()), output
     assert not re.search(r"controllers:.* io\b", output)

@@ -1,4 +1,4 @@
-"""Memory bombs of every shape on a real node, beside neighbours who keep to what they asked for: these never notice."""
+"""Memory bombs of every kind on a real node never affect tasks that stay within their memory request."""
 
 from __future__ import annotations
 
@@ -23,14 +23,16 @@ BOMBS = {
 }
 GREEDY = ("--memory", "32M", "--limit-memory", "4G", "--shm-size", "4G", "--cpu", "0.2", "--attempts", "1")
 FILES = "dd if=/dev/zero of=/x bs=1M count=30 2>/dev/null"
-"""The kernel keeps what it can of them, up to the task's limit."""
+"""Writes files, which the kernel caches up to the task's memory limit."""
 SHORT_ONES = f"0-4%{math.ceil(5 / TIMEOUT_FACTOR)}"
-"""A slow machine sets fewer up at once: a node's limit for each set-up does not grow with the tests' patience."""
+"""A slow machine starts fewer tasks at once, because the node's setup timeout does not scale with the tests' timeout
+factor.
+"""
 QUIET = "dd if=/dev/zero of=/dev/shm/x bs=1M count=24; while :; do echo well; usleep 200000; done"
 
 
 def holding(size: str) -> str:
-    """A process with so much memory of its own, for good."""
+    """Return a shell command that holds `size` of private memory forever."""
     return f"echo well; dd if=/dev/zero bs={size} count=1 2>/dev/null | sleep infinity"
 
 
@@ -43,7 +45,10 @@ def lab(fofoca: CommandLine) -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def empty_node(fofoca: CommandLine) -> Iterator[None]:
-    """Each test fills the node, so what a failed one leaves would keep the next from starting."""
+    """Cancel all jobs after each test.
+
+    Each test fills the node, so leftovers would keep the next test from starting.
+    """
     yield
     if left := [job["id"] for job in fofoca.ok("jobs", "--json").json if job["state"] in ("pending", "running")]:
         fofoca.ok("cancel", *left)
@@ -82,7 +87,9 @@ def test_tasks_within_request_survive_concurrent_memory_bombs(fofoca: CommandLin
 
 
 def agent_of(fofoca: CommandLine) -> psutil.Process:
-    """The process of the only node's agent; its keeper's and its tasks' supervisors' say other things."""
+    """Return the process of the only node's agent, which is the newest process that has its configuration file as an
+    argument.
+    """
     config = f"/run/fofoca-lab-{fofoca.lab}/n1.toml"
     processes = [each for each in psutil.process_iter(["cmdline"]) if config in (each.info["cmdline"] or ())]
     return max(processes, key=lambda each: each.create_time())
@@ -90,7 +97,7 @@ def agent_of(fofoca: CommandLine) -> psutil.Process:
 
 @pytest.mark.parametrize("away", ["stopped", "killed"])
 def test_kernel_kills_only_bombs_while_agent_is_down(fofoca: CommandLine, away: str) -> None:
-    """The largest process by far is one that keeps to it; another could have more, but has not."""
+    """By far the largest process stays within its request. Another task has a higher limit but does not use it."""
     homes = Path(f"/var/lib/fofoca-lab-{fofoca.lab}/homes/{away}")
     homes.mkdir(parents=True, exist_ok=True)
     (homes / "go").unlink(missing_ok=True)
@@ -109,7 +116,7 @@ def test_kernel_kills_only_bombs_while_agent_is_down(fofoca: CommandLine, away: 
     bombs = [fofoca.submit(*small, "--", "sh", "-c", wait + bomb) for bomb in BOMBS.values()]
     for id_ in (*quiet.values(), *bombs):
         eventually(f"{id_} runs", lambda id_=id_: fofoca("logs", id_).out, 30)  # type: ignore[misc]
-    time.sleep(1.0 * TIMEOUT_FACTOR)  # for the agent to have seen what they hold
+    time.sleep(1.0 * TIMEOUT_FACTOR)  # let the agent observe their memory usage
     agent = agent_of(fofoca)
     if away == "killed":
         fofoca.ok("lab", "kill", "n1")

@@ -1,4 +1,4 @@
-"""Containers' network between owners and hosts: two nodes, two owners, real bridges, rules and routes."""
+"""Test container networking with two nodes and two owners, using real bridges, firewall rules and routes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SLEEP = "sleep 1000"
 
 
 class Owners:
-    """A lab of two nodes, and two users of it."""
+    """A lab with two nodes and two users."""
 
     def __init__(self, lab: CommandLine) -> None:
         self.lab = lab
@@ -40,7 +40,7 @@ class Owners:
         return CommandLine(self.lab.lab, {"FOFOCA_TOKEN": token, "FOFOCA_API": "http://10.78.0.1:8642"})
 
     def run(self, user: str, node: str, line: str, *options: str) -> int:
-        """Submit a task that runs a shell line on a node."""
+        """Submit a task that runs a shell command on a node."""
         return self.in_lab(
             "submit", *SMALL, "--constraint", f"node={node}", *options, "--", "sh", "-c", line, user=user
         )
@@ -51,7 +51,9 @@ class Owners:
         return int(done.stdout)
 
     def command(self, *words: str, user: str) -> subprocess.CompletedProcess[str]:
-        """Run the command line as that user, inside the first node's network: the lab's is not the machine's."""
+        """Run `fofoca` as the user inside the first node's network, because the lab's network is separate from the
+        machine's.
+        """
         from tests.end_to_end.command_line import FOFOCA
 
         environment = {"ann": self.ann, "bob": self.bob}[user].full_environment()
@@ -59,7 +61,7 @@ class Owners:
         return subprocess.run(inside, env=environment, capture_output=True, text=True, timeout=60, check=False)
 
     def wait_until_running(self, job: int, user: str = "ann") -> dict[str, object]:
-        """Wait until a job's only task runs; its address and ports."""
+        """Wait until a job's only task runs and has an address, and return the task."""
 
         def running() -> dict[str, object] | None:
             task = json.loads(self.command("job", str(job), "--json", user=user).stdout)["tasks"][0]
@@ -69,7 +71,7 @@ class Owners:
         return task
 
     def outcome(self, user: str, node: str, line: str, *options: str) -> int:
-        """The exit code of a short task."""
+        """Run a short task and return its exit code."""
         print(line)
         job = self.run(user, node, line, *options)
 
@@ -83,7 +85,7 @@ class Owners:
         return self.command("logs", str(job), user=user).stdout
 
     def host(self, node: str, *words: str) -> subprocess.CompletedProcess[str]:
-        """Run a command in a node's network, as the host itself."""
+        """Run a command in a node's network namespace, as the host."""
         inside = ["ip", "netns", "exec", f"fofoca-{self.lab.lab}-{node}", *words]
         return subprocess.run(inside, capture_output=True, text=True, timeout=20, check=False)
 
@@ -95,14 +97,14 @@ def owners(fofoca: CommandLine) -> Iterator[Owners]:
 
 
 def connect(address: object, port: int = 80) -> str:
-    """A shell line that succeeds if something answers there within some seconds."""
+    """Return a shell command that succeeds if a server responds at the address within a few seconds."""
     once = f"nc -w 1 {address} {port} </dev/null | grep -q served && exit 0"
     return f"for i in 1 2 3 4 5 6; do {once}; sleep 0.3; done; exit 9"
 
 
 @pytest.fixture(scope="module")
 def server(owners: Owners) -> tuple[str, str, int]:
-    """Ann's service on n1: its address, its IPv6 address, its published port."""
+    """Start Ann's server on n1 and return its IPv4 address, IPv6 address and published port."""
     task = owners.wait_until_running(owners.run("ann", "n1", SERVE, "--publish", "80", "--publish", "8099:80"))
     addresses, ports = task["addresses"], task["ports"]
     assert isinstance(addresses, list)
@@ -136,7 +138,7 @@ def test_published_port_is_reachable_from_hosts_and_other_owners(owners: Owners,
 
 
 def wait_until_served(owners: Owners, node: str, port: int) -> None:
-    """Its server takes one connection at a time."""
+    """Wait until the node reaches the published port. The server accepts only one connection at a time."""
 
     def response() -> str:
         return owners.host(node, "busybox", "nc", "-w", "2", "10.78.0.1", str(port)).stdout
@@ -245,7 +247,8 @@ def test_job_dns_names_resolve_across_nodes_only_for_owner(owners: Owners) -> No
     owners.wait_until_running(alive)
     lookup = f"nslookup task-0.job-{alive}.fofoca | grep -q Name: && exit 0; sleep 1"
     lookup = f"for t in 1 2 3; do {lookup}; done; exit 9"
-    # There is no IPv6 between these nodes, so wget, which tries the first address only, must not be told of one.
+    # These nodes have no IPv6 route between them, and wget tries only the first address. DNS must therefore return no
+    # IPv6 address.
     ipv6_lookup = f"nslookup task-0.job-{alive}.fofoca | grep -c fd77: | grep"
     assert owners.outcome("ann", "n1", f"sleep 2; {ipv6_lookup} -x 0") == 0
     assert owners.outcome("ann", "n2", f"{ipv6_lookup} -x 1") == 0
@@ -255,7 +258,9 @@ def test_job_dns_names_resolve_across_nodes_only_for_owner(owners: Owners) -> No
 
 @pytest.mark.parametrize("option", ["--rate-in", "--rate-out"])
 def test_bandwidth_limit_is_enforced(owners: Owners, option: str) -> None:
-    """One megabyte at 200 KiB a second, less the burst, takes seconds; without a rate it takes none."""
+    """One megabyte at 200 KiB/s takes several seconds even with the burst allowance, and almost no time without a
+    limit.
+    """
     serve = "head -c 1000000 /dev/zero >/tmp/zeros; httpd -f -p 81 -h /tmp"
     rate = (option, "200K")
     sender = owners.wait_until_running(owners.run("ann", "n1", serve, *(rate if option == "--rate-out" else ())))
@@ -282,7 +287,7 @@ def test_open_task_is_reachable_by_other_owners_but_cannot_reach_them(
 @pytest.mark.parametrize(
     "taken",
     [
-        "nft flush ruleset",  # as Debian's nftables.conf begins
+        "nft flush ruleset",  # Debian's nftables.conf begins with this
         "ip route flush proto 247; ip address flush dev br0; echo 0 >/proc/sys/net/ipv4/ip_forward",
         "ip link set up0 down; ip link delete br0; ip link set up0 up",
     ],

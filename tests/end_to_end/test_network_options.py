@@ -1,7 +1,7 @@
-"""What a task asks of its network beyond having one, on a real node; and that nothing of it stays, however tasks end.
+"""Test a task's network options on a real node, and that no network state remains however tasks stop.
 
-Some of it nobody inside could try (containers have no raw sockets and busybox no UDP): the host's root does so in the
-container's network namespace.
+Containers have no raw sockets and BusyBox has no UDP client, so some checks run as the host's root in the container's
+network namespace.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ for _ in range(8):
 
 
 class Host:
-    """The only node of a lab, and what its root does beside the tasks."""
+    """The only node of a lab, with helpers that run commands there as root."""
 
     def __init__(self, lab: CommandLine) -> None:
         self.lab = lab
@@ -66,7 +66,7 @@ class Host:
         eventually("the node is back", lambda: self.lab("nodes").code == 0)
 
     def start(self, *options: object, argv: tuple[str, ...] = SLEEP) -> tuple[int, dict[str, Any]]:
-        """The id and the task of a job that runs."""
+        """Submit a job, wait until it runs, and return its ID and task."""
         job = self.lab.submit(*SMALL, *options, *argv)
 
         def running() -> dict[str, Any] | None:
@@ -78,7 +78,7 @@ class Host:
         return job, task
 
     def pids(self, container: str) -> list[int]:
-        """The processes of a container, its own init first."""
+        """Return the PIDs of a container, starting with its init process."""
         for top in ("pids", ""):
             path = Path("/sys/fs/cgroup") / top / f"fofoca-lab-{self.lab.lab}" / "n1" / container
             groups = sorted(each for each in files_below(path) if each.name == "cgroup.procs")
@@ -102,7 +102,7 @@ class Host:
         raise AssertionError(f"no process of job {job} has a network of its own")
 
     def here(self, *words: str) -> str:
-        """Run a command in the node's own network."""
+        """Run a command in the node's network namespace."""
         inside = ["ip", "netns", "exec", f"fofoca-{self.lab.lab}-n1", *words]
         return subprocess.run(inside, capture_output=True, text=True, timeout=20, check=True).stdout
 
@@ -148,7 +148,10 @@ def test_unknown_network_is_explained(host: Host) -> None:
 
 
 def test_task_traffic_has_its_class_at_uplink(host: Host) -> None:
-    """The queue there is the operator's: nftables' own counter stands for it, since not every kernel has one."""
+    """The operator owns the uplink's queueing discipline.
+
+    An nftables counter replaces it here, because not every kernel has one.
+    """
     count = (
         "table inet ffcount { chain c { type filter hook postrouting priority 10;\n"
         "meta priority 1:20 counter\n meta priority != 1:20 ip saddr 10.77.0.0/16 counter\n }\n }"
@@ -183,7 +186,7 @@ def test_published_udp_port_responds(host: Host) -> None:
 
 
 def test_container_cannot_spoof_addresses(host: Host) -> None:
-    """Packets leave a container under its own addresses alone, even where it could forge others."""
+    """Packets leave a container only with its own addresses, even if it is able to forge others."""
     one, task = host.start()
     two, other = host.start()
     target, eth0 = other["addresses"][0], interface(host, one, "eth0")
@@ -212,7 +215,9 @@ def test_container_cannot_spoof_addresses(host: Host) -> None:
 
 
 def test_thirty_killed_or_cancelled_containers_leave_no_network_state(host: Host) -> None:
-    """Cancelled, their processes or all of their supervision killed, and the agent killed meanwhile."""
+    """Some containers are cancelled, others lose their command or all their processes, and the agent is killed in
+    between.
+    """
     seed = random.randrange(1 << 32)
     print(f"seed {seed}")
     rng = random.Random(seed)
@@ -251,7 +256,7 @@ def _states(host: Host, job: int) -> set[str]:
 
 
 def _kill(host: Host, container: str, *, everything: bool) -> None:
-    """Kill the command alone, or LXC's own processes with it."""
+    """Kill only the container's command, or also LXC's own processes if `everything` is true."""
     pids = host.pids(container)
     for pid in pids if everything else pids[-1:]:
         with suppress(ProcessLookupError):

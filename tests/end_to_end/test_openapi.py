@@ -1,4 +1,4 @@
-"""The API keeps the word of its description: a real agent, asked by schemathesis in all the ways that it names."""
+"""Check with schemathesis that a real agent's API conforms to its OpenAPI description."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ pytestmark = [pytest.mark.slow]
 SEED, EXAMPLES = "20261223", "4"
 SCHEMATHESIS = str(Path(FOFOCA).with_name("schemathesis"))
 EXCLUDED_OPERATIONS = (
-    "post_nodes_name_uncordon", "post_node_accepting",  # the node is cordoned, so that no invented command runs
-    "put_registries_host",  # would call hosts of invented names
-    "post_keys",  # could end the token that it shows
+    "post_nodes_name_uncordon", "post_node_accepting",  # the node stays cordoned, so no generated command runs
+    "put_registries_host",  # would contact generated host names
+    "post_keys",  # could invalidate the test's token
 )  # fmt: skip
 CHECKS = (
     "not_a_server_error,status_code_conformance,content_type_conformance,response_headers_conformance,"

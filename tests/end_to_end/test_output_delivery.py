@@ -1,4 +1,6 @@
-"""What a task writes arrives whole through a real agent, however little that keeps; or what is missing is said."""
+"""A task's output arrives complete through a real agent, however small its log limit, or the missing part is
+reported.
+"""
 
 from __future__ import annotations
 
@@ -110,7 +112,7 @@ def test_stdout_write_error_is_reported(words: tuple[str, ...], fofoca: CommandL
 
 
 def test_run_works_with_closed_standard_streams(fofoca: CommandLine, agents: Agents) -> None:
-    """The numbers of closed streams would go to connections, and output with them."""
+    """Otherwise sockets would reuse the closed file descriptors and receive the output."""
     line = f"{FOFOCA} run --name closed {' '.join(SMALL)} -- echo hello <&- >&-"
     done = subprocess.run(["sh", "-c", line], stderr=subprocess.PIPE, env=fofoca.full_environment())
     assert (done.returncode, done.stderr) == (0, b"")

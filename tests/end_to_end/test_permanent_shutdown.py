@@ -1,4 +1,4 @@
-"""What a node that is taken down for good leaves on its host: nothing, but for what is others' own."""
+"""A node that is shut down permanently removes its own state from the host and leaves everything else unchanged."""
 
 import shutil
 import subprocess

@@ -1,4 +1,4 @@
-"""Installed by pip from the repository, as pipx and uv do, Fofoca runs a job far from the checkout."""
+"""Fofoca runs a job outside the checkout after pip installs it from the repository, as pipx and uv do."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""What podman writes is what we read: one image in every form it knows."""
+"""Fofoca reads an image in each of the formats that Podman can save."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ CMD ["world"]
 
 
 class Podman:
-    """One with a storage of its own."""
+    """Runs Podman with private storage."""
 
     def __init__(self, directory: Path) -> None:
         self._options = ["--root", f"{directory}/root", "--runroot", f"{directory}/run", "--storage-driver", "vfs"]
@@ -45,7 +45,7 @@ class Podman:
 
 @pytest.fixture
 def podman(tmp_path: Path) -> Iterator[Podman]:
-    storage = Path(tempfile.mkdtemp(prefix="fofoca-podman."))  # podman takes no long paths
+    storage = Path(tempfile.mkdtemp(prefix="fofoca-podman."))  # Podman rejects long paths
     podman = Podman(storage)
     try:
         _make_image(podman, tmp_path)

@@ -1,4 +1,6 @@
-"""The queue on real agents with plain processes: dependencies, holds, licences, accounting, draining, leases."""
+"""Test the queue on real agents with plain processes: dependencies, holds, licences, accounting, draining and
+leases.
+"""
 
 from __future__ import annotations
 
@@ -117,7 +119,7 @@ def test_service_leaves_drained_node_without_downtime(agents: Agents, tmp_path: 
 
 
 def test_single_task_runs_under_lease(agents: Agents) -> None:
-    """Its node holds a lease file that is renewed; without its home's agent it would not be."""
+    """The task's node has a lease file, which is renewed only while the home node's agent is running."""
     n2 = agents.nodes["n2"]
     job = n2.submit(argv=["sleep", "60"], on_lost="single")
     eventually("it runs", lambda: state(n2, job) == "running")

@@ -1,4 +1,4 @@
-"""The report draws itself in a real browser, offline, without a complaint in its console."""
+"""The simulator's report renders offline in a real browser, with no console errors."""
 
 from __future__ import annotations
 

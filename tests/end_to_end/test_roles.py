@@ -1,4 +1,4 @@
-"""Every request by every role, on a real node: each may do what docs/http-api.md says, no more and no less."""
+"""Send every request as every role to a real node, and check that the permissions match docs/http-api.md exactly."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
 PAGE = Path(__file__).parents[2] / "docs" / "http-api.md"
 REQUESTS = [f"{method} {path}" for path, handlers in ROUTES.items() for method in handlers]
 LAST = ("requeue", "DELETE ")
-"""What ends things comes when all else has been asked of them."""
+"""Destructive requests, which are sent after all others."""
 REFUSED = (403, 404)
 LOST = "DELETE /v1/nodes/{name}/tasks/{id}"
-"""Answered of jobs whose record is lost; of no other it tells whether it is there."""
+"""This request applies only to jobs whose record is lost, and does not reveal whether any other job exists."""
 UNKNOWN_SESSION = f"{'0' * 32}~n1"
 NONEXISTENT = {
     "id": "900001",
@@ -54,7 +54,7 @@ LISTINGS = {
     "GET /v1/advice": '"owner":"{}"',
     "GET /v1/nodes/{name}/history": '"owner":"{}"',
 }
-"""Lists, and how they tell that something is somebody's."""
+"""Maps each listing request to the pattern that shows that an entry belongs to a user."""
 BODIES: dict[str, Any] = {
     "PATCH /v1/jobs/{id}": {},
     "POST /v1/jobs/{id}/signal": {"signal": "CONT", "whom": "all"},
@@ -67,12 +67,18 @@ BODIES: dict[str, Any] = {
     "POST /v1/sites/{key}/busy": {"for_s": 1},
     "POST /v1/sessions/{session}": {},
 }
-"""Where a body is read before it is known whose the thing is. All others get one that is never taken."""
+"""Valid bodies for the requests that parse their body before they check ownership.
+
+All other requests get an invalid body.
+"""
 
 
 @dataclass(frozen=True)
 class Caller:
-    """Of one role, and what is theirs; `others`: the same kinds of things of somebody else's, for this caller alone."""
+    """A client with one role, and its resources.
+
+    `others` holds resources of the same kinds that belong to another user and that only this caller accesses.
+    """
 
     name: str
     agents: Agents
@@ -81,12 +87,12 @@ class Caller:
 
 
 def site(key: str, user: str) -> dict[str, Any]:
-    """What makes one."""
+    """Return the request body that creates a site."""
     return {"backend": key, "user": user, "application": "demo;port=8080", "domains": [f"{key.replace(':', '-')}.br"]}
 
 
 def documented() -> list[tuple[list[str], dict[str, str]]]:
-    """The rows of the page's table: patterns of requests, and what each role may."""
+    """Return the rows of the manual's table, each with its request patterns and the permission of each role."""
     table = re.search(r"^\| request \|(.*)\|\n\|[-|]+\n((?:\|.*\n)+)", PAGE.read_text(), re.MULTILINE)
     assert table is not None
     roles = [word.strip(" `") for word in table[1].split("|")]
@@ -119,7 +125,7 @@ def callers(fofoca: CommandLine) -> Iterator[dict[str, Caller]]:
         return shown, id_of(token)
 
     def create_resources(name: str, role: str, title: str, number: int) -> dict[str, str]:
-        """Something of every kind, and a token that is not needed any more."""
+        """Create one resource of every kind, and a spare token."""
         mine, _ = agents(name, role)
         volume = {"name": title, "target": "/data"}
         job = str(mine.post("/v1/jobs", {**JOB, "files": {"volumes": [volume]}}).json()["id"])
@@ -147,7 +153,7 @@ def callers(fofoca: CommandLine) -> Iterator[dict[str, Caller]]:
             name, agents(name, role)[0], own, create_resources(OTHER, "user", f"eves-{role}", number)
         )
     eve = agents(OTHER, "user")[0]
-    eve.post("/v1/jobs", {**JOB, "memory_bytes": 1 << 50})  # which waits
+    eve.post("/v1/jobs", {**JOB, "memory_bytes": 1 << 50})  # stays pending
     ends = eve.post("/v1/jobs", {**JOB, "argv": ["true"]}).json()["id"]
     eventually("it has ended", lambda: eve.get(f"/v1/jobs/{ends}").json()["state"] == "succeeded")
     yield made
@@ -165,7 +171,10 @@ def test_each_role_has_documented_permissions(callers: dict[str, Caller]) -> Non
 
 
 def _permission(caller: Caller, request: str, cell: str) -> str:
-    """What a caller may, in the page's words; `cell` tells apart what can't be."""
+    """Return the caller's permission for a request, in the table's terms.
+
+    `cell` resolves cases that a response cannot distinguish.
+    """
     if request in LISTINGS:
         return _listing_permission(caller, request, cell)
     if not _resource_kind(request):
@@ -174,7 +183,7 @@ def _permission(caller: Caller, request: str, cell: str) -> str:
     if theirs[0] not in REFUSED:
         return "all"
     if theirs[0] == 404 and cell == "all" and theirs != _send(caller, request, NONEXISTENT, OTHER):
-        return "all"  # it is there, and has no script, say
+        return "all"  # it exists but has no script, for example
     if theirs != (nothing := _send(caller, request, NONEXISTENT, OTHER)):
         return f"know of others' ({theirs}, and {nothing} for what is not there)"
     if not caller.own:
@@ -188,12 +197,12 @@ def _listing_permission(caller: Caller, request: str, cell: str) -> str:
     if status == 403:
         return "no"
     if text == "[]" and request == "GET /v1/advice":
-        return cell  # what tasks need is known after minutes
+        return cell  # advice is available only after minutes
     return "all" if LISTINGS[request].format(OTHER) in text.replace(" ", "") else "own"
 
 
 def _resource_kind(request: str) -> str:
-    """The part of the path that names what is somebody's."""
+    """Return the kind of user-owned resource that the request's path refers to, or "" if there is none."""
     if match := NAMED_RESOURCE.search(request):
         return match[1]
     if request == "POST /v1/sites":
@@ -202,7 +211,7 @@ def _resource_kind(request: str) -> str:
 
 
 def _send(caller: Caller, request: str, resources: dict[str, str], owner: str = "") -> tuple[int, str]:
-    """Ask for a thing; the status, and the answer without what it is called."""
+    """Send a request for a resource. Return the status, and the response with the resource's name masked."""
     method, path = request.split()
     name = resources.get(_resource_kind(request), "nothing").format(owner or caller.name)
     target = re.sub(r"{[\w:]+}", name, path.replace("/nodes/{name}/history", "/nodes/n1/history"))

@@ -1,4 +1,6 @@
-"""Agents killed between any two steps, supervisors and lxc-execute killed at random: nothing is lost, nothing left."""
+"""Killing agents between any two steps, or supervisors and lxc-execute at random, loses no state and leaks no
+resources.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,7 @@ ISOLATED_HOST = """
 mkdir "$1" && mount --rbind /sys/fs/cgroup "$1" && mount -t sysfs sysfs /sys && mount --rbind "$1" /sys/fs/cgroup
 shift; ip link set lo up; exec "$@"
 """
-"""A network namespace needs its own /sys, and that needs the control groups mounted again."""
+"""A new network namespace needs its own /sys, under which the control groups must be mounted again."""
 
 
 @pytest.fixture
@@ -40,7 +42,7 @@ def root() -> Iterator[Path]:
 
 
 def find_leftovers(root: Path, cgroup_root: str) -> list[str]:
-    """What is left on the host of a runtime that has been purged."""
+    """Return the resources that a purged runtime has left on the host."""
     leftovers = [
         f"process {path}" for path in Path("/proc").glob("[0-9]*/cmdline") if os.fsencode(root) in content(path)
     ]

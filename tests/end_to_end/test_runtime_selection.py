@@ -1,4 +1,4 @@
-"""Opening a runtime: what is chosen, and what is said where it can't be."""
+"""Test which runtime `open_runtime` selects, and its errors when a runtime is unavailable."""
 
 from __future__ import annotations
 
@@ -48,8 +48,8 @@ async def test_missing_lxc_is_reported_with_fix(monkeypatch: pytest.MonkeyPatch,
 async def test_node_that_used_containers_never_falls_back_to_processes(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """They would run as root, with all that the agent may."""
-    (tmp_path / SHARED_FILTER).touch()  # what a runtime of containers leaves until it is purged
+    """Its tasks would otherwise run as root, with all of the agent's privileges."""
+    (tmp_path / SHARED_FILTER).touch()  # a container runtime leaves this until it is purged
     supervisor.build(tmp_path / "bin")
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(UnavailableError, match=r"lxc-execute is not installed.*runtime\.kind"):
@@ -60,16 +60,14 @@ async def test_node_that_used_containers_never_falls_back_to_processes(
 @pytest.mark.lxc
 @needs_lxc
 async def test_agent_never_stops_another_agents_containers(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
-    """Their control groups may have the same name, as by default, or one be below the other's, as in the manual."""
+    """Two agents' control groups may have the same name, as by default, or be nested, as in the manual."""
     directories = [Path(tempfile.mkdtemp(prefix="fofoca-other.")) for _ in "ab"]
     for each in directories:
         each.chmod(0o711)
     groups = lxc_runtime._cgroups.root
     above = await open_runtime("lxc", directories[0], f"{groups}-above")
     below = await open_runtime("lxc", directories[1], f"{groups}-above/n1")
-    unique_name = (
-        f"{os.getpid()}.1.1"  # its agent is found by its name, which other tests' containers must not have meanwhile
-    )
+    unique_name = f"{os.getpid()}.1.1"  # must be unique, since the owning agent is found by this name
     try:
         for name, runtime in ((unique_name, lxc_runtime), ("2.1.1", below)):
             spec = ContainerSpec(name=name, argv=("sleep", "600"), rootfs=busybox_image, user_base=300_000)

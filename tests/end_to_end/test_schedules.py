@@ -1,4 +1,4 @@
-"""Schedules on a lab of three nodes: their contract with programs, and runs that go on without their keeper."""
+"""Test schedules on a lab of three nodes: the interface that programs rely on, and failover of their controller."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A service has one address for its life: programs that look its name up once go on working."""
+"""A service keeps one address for its lifetime, so programs that resolve its name only once keep working."""
 
 from __future__ import annotations
 
@@ -69,18 +69,18 @@ def deploy(lab: CommandLine, version: int) -> None:
 
 
 def inside(lab: CommandLine, line: str, *options: str) -> str:
-    """What a command in a container prints."""
+    """Run a shell command in a container and return its output."""
     return lab.ok("run", "-q", "--image", "busybox", *SMALL, *options, "--", "sh", "-c", line).out
 
 
 def address(lab: CommandLine) -> str:
-    """The one address that the name has."""
+    """Return the single address that the service's name resolves to."""
     (address,) = re.findall(r"Address: *(\S+)", inside(lab, "nslookup web.fofoca").partition("Name:")[2])
     return str(address)
 
 
 def request_from_host(lab: CommandLine, node: str) -> CommandResult:
-    """What a program of the host itself gets at the address that `service show` prints."""
+    """From a node's host network, request the address that `service show` prints."""
     (printed,) = re.findall(r"^address: (\S+) ", lab.ok("service", "show", "web").out, re.MULTILINE)
     return lab("lab", "exec", node, "--", "curl", "-sm", "5", f"http://{printed}:8080")
 
@@ -104,7 +104,9 @@ def test_proxies_that_resolve_once_lose_no_request_during_rollout(lab: CommandLi
 
 @pytest.mark.parametrize("filtered", [1, 0])
 def test_address_balances_over_instances_from_any_container_of_owner(lab: CommandLine, filtered: int) -> None:
-    """`filtered`: whether the host's rules see what stays on a bridge, as with Docker beside the agent."""
+    """`filtered` sets whether the host's firewall sees bridged traffic, as it does when Docker runs next to the
+    agent.
+    """
     deploy(lab, 3)
     service_address, line = address(lab), "for i in $(seq 8); do wget -qO- http://web:8080; done"
     for node in ("n1", "n2"):

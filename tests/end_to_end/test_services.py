@@ -1,4 +1,6 @@
-"""A service on a lab of three nodes: its contract with programs, and no failed request whatever becomes of it."""
+"""Test a service on a lab of three nodes: the interface that programs rely on, and that changes and failures drop no
+request.
+"""
 
 from __future__ import annotations
 
@@ -158,9 +160,9 @@ def test_image_health_check_gates_dependents_and_stops_nothing(lab: CommandLine,
 
 @pytest.fixture
 def type_line(fofoca: CommandLine, tmp_path: Path) -> Iterator[Callable[[str], str]]:
-    """Types a newcomer's lines in a checkout, with a lab of his own, and returns what each prints.
+    """Yield a function that runs a new user's shell command in a checkout with a separate lab, and returns its output.
 
-    What goes on in the background prints to the file `behind`.
+    Background commands write their output to the file `behind`.
     """
     (tmp_path / ".venv").mkdir()
     (tmp_path / ".venv/bin").symlink_to(Path(FOFOCA).parent)

@@ -1,4 +1,4 @@
-"""What is simulated is what runs: one workload on real agents and on virtual hosts ends up on the same nodes."""
+"""The simulator matches the real system: a workload is placed on the same nodes by real agents and by virtual hosts."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from tests.end_to_end.command_line import eventually
 pytestmark = [pytest.mark.slow]
 
 MIB = 1 << 20
-# cpu_milli, MiB: sizes that fill the nodes unevenly, so that each choice depends on those before it.
+# (cpu_milli, MiB) pairs that fill the nodes unevenly, so that each placement depends on the previous ones.
 WORKLOAD = [(300, 64), (500, 200), (200, 300), (600, 100), (100, 300), (400, 50), (250, 150), (150, 64), (100, 128)]
 
 
 class Simulated(Machines):
-    """The same cluster in virtual time; tasks stay where they start."""
+    """The same cluster in virtual time. Its tasks never finish."""
 
     def __init__(self, nodes: list[dict[str, Any]]) -> None:
         config = SchedulerConfig(lost_grace_s=1.0)
@@ -44,15 +44,15 @@ class Simulated(Machines):
         self.placements: list[str] = []
 
     def on_task_started(self, host: Host, id_: AllocationId, spec: JobSpec) -> float:
-        """Note where it is."""
+        """Record the task's node."""
         self.placements.append(host.name)
         return inf
 
     def on_response(self, response: object, event: Event) -> None:
-        """The job's id is of no interest here."""
+        """Ignore the response, because the job's ID is not needed."""
 
     def play(self, home: str) -> list[str]:
-        """Submit the workload, one job after the other, each when the former one runs."""
+        """Submit each job once the previous one runs, and return the nodes that were chosen."""
         self.start_all()
         self.kernel.run_until(20.0)
         for number, (cpu_milli, mib) in enumerate(WORKLOAD, 1):

@@ -1,4 +1,6 @@
-"""A lab's own history is a trace, and a copy of it tells what would happen: both from real agents."""
+"""Feed the simulator from real agents, with a lab's history as a trace and a snapshot of the lab for what-if
+analysis.
+"""
 
 from __future__ import annotations
 

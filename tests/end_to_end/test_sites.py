@@ -1,4 +1,6 @@
-"""Sites in a real lab: one container however many ask, asleep when nobody does, there while its node drains."""
+"""Test sites in a real lab: one container for concurrent requests, sleeping when idle, and availability during drains
+and failures.
+"""
 
 from __future__ import annotations
 
@@ -50,13 +52,13 @@ def site(lab: CommandLine, key: str) -> dict[str, Any]:
 
 
 def site_at(lab: CommandLine, node: str, key: str) -> dict[str, Any]:
-    """The site as this node's API tells it."""
+    """Return the site as this node's API reports it."""
     shown: dict[str, Any] = lab.ok("lab", "exec", node, "--", "fofoca", "site", "show", key, "--json").json
     return shown
 
 
 def request_site(lab: CommandLine, key: str, **fields: object) -> dict[str, Any]:
-    """POST /v1/sites as a front end that speaks JSON; the site once it is awake."""
+    """Send POST /v1/sites as a reverse proxy that uses the JSON API, and return the site once it is awake."""
     user = key.split(":")[2]
     body = {"backend": key, "user": user, "application": "demo;port=8080", "domains": [f"{user}.br"],
             "memory_mib": 16, "cpu_percent": 10, **fields}  # fmt: skip

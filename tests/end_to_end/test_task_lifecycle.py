@@ -1,4 +1,4 @@
-"""The life of tasks on real containers, through any node of a lab: health, freezing, signals, output that goes on."""
+"""Test health checks, freezing, signals and log following with real containers, through any node of a lab."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def task(fofoca: CommandLine, id: int) -> dict[str, Any]:
 
 
 def wait_for_task(fofoca: CommandLine, id: int, **wanted: object) -> dict[str, Any]:
-    """Wait until the task has these fields; return it."""
+    """Wait until the task has these field values, and return it."""
 
     def matching_task() -> dict[str, Any] | None:
         current = task(fofoca, id)
@@ -133,7 +133,7 @@ def written(bursts: int) -> bytes:
 
 
 def test_output_is_followed_through_every_node_during_log_rotation(fofoca: CommandLine, tmp_path: Path) -> None:
-    """Seven times three megabytes, of which the node keeps 16: followers that keep up miss nothing."""
+    """The task writes 3 MiB seven times and the node retains 16 MiB. Followers that keep up miss nothing."""
     id = fofoca.submit(*SMALL, "--constraint", "node=n2", "--", "sh", "-c", WRITER)
     home = fofoca.ok("job", id, "--json").json["home"]
     nodes = {node["name"]: node["api"] for node in fofoca.ok("lab", "status", "--json").json["nodes"]}
@@ -210,13 +210,13 @@ def test_lower_tier_is_frozen_for_higher_tier_and_finishes_in_same_attempt(
 
 
 def _two_thirds_cpu(fofoca: CommandLine, node: str) -> int:
-    """So much CPU that two of it don't fit on a node."""
+    """Return a CPU request so large that two such tasks do not fit on the node."""
     (row,) = [each for each in fofoca.ok("nodes", "--json").json if each["name"] == node]
     return int(row["allocatable"]["cpu_milli"] * row["permitted"]["cpu"] * 2 / 3)
 
 
 def _is_frozen(lab: str, job: int) -> bool:
-    """Whether the kernel says that all processes of a job's container in this lab stand still."""
+    """Return whether the kernel reports the job's container in this lab as frozen."""
     hierarchies = [Path("/sys/fs/cgroup"), *Path("/sys/fs/cgroup").iterdir()]
     states = []
     for root in (hierarchy / f"fofoca-lab-{lab}" for hierarchy in hierarchies):

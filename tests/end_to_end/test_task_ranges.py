@@ -1,4 +1,4 @@
-"""Arrays whose short tasks real workers take from ranges: each is what it would be alone, whatever is killed."""
+"""Short array tasks that real workers run from ranges behave like individual tasks, even when processes are killed."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Arrays:
         return self.fofoca.ok("logs", f"{job}.{index}", *words).out
 
     def workers(self, job: int) -> list[int]:
-        """Those of a job's ranges, also where they supervise a task that lasts by now."""
+        """Return the PIDs of the job's range workers, including workers that now supervise a long-running task."""
         pids = []
         for path in Path("/proc").glob("[0-9]*/cmdline"):
             with suppress(OSError):

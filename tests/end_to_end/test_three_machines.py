@@ -1,4 +1,7 @@
-"""Three fresh machines are set up as the manual says: one is lost with its disk, no job is, and the manual tells so."""
+"""Set up three fresh machines by following the manual, then lose one with its disk.
+
+No job is lost, as the manual states.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ pytestmark = [
 
 @pytest.fixture
 def machines(tmp_path: Path) -> Iterator[list[BootedCopy]]:
-    """They hear each other, and nobody else: their bridge has no address on this machine."""
+    """Yield three machines that can reach only each other, because their bridge has no address on this machine."""
     bridge, shared = f"ft{os.getpid()}", tmp_path / "shared"
     shared.mkdir()
     subprocess.run([released.REPOSITORY / "tools" / "make-deb", shared], capture_output=True, check=True)
@@ -63,12 +66,14 @@ def address(number: int) -> str:
 
 
 def options(number: int) -> str:
-    """All are called as this machine is, and have no default route."""
+    """Return explicit name and address options. The copies share this machine's host name and have no default route."""
     return f"--name n{number} --address {address(number)}"
 
 
 def fix_errors(machine: BootedCopy) -> set[str]:
-    """Type the lines that `fofoca node check` names for its errors, until there are none; return the errors' names."""
+    """Run the fixes that `fofoca node check` suggests until it reports no errors, and return the names of the
+    errors.
+    """
     fixed: set[str] = set()
     while errors := [
         each for each in json.loads(machine("fofoca node check --json").text) if each["severity"] == "error"
@@ -81,7 +86,7 @@ def fix_errors(machine: BootedCopy) -> set[str]:
 
 
 class Operator:
-    """Types each line of the manual on the hosts that the page names for it."""
+    """Runs each command of the manual on the hosts that the page specifies."""
 
     def __init__(self, machines: list[BootedCopy]) -> None:
         self._machines = machines
@@ -92,7 +97,7 @@ class Operator:
         if line.startswith("apt install"):
             return self._on_all(f"cd /mnt && {line} --yes --no-install-recommends -o DPkg::Options::=--force-unsafe-io")
         if line == "fofoca node check":
-            # They are containers that allow none inside, which only a trial shows.
+            # The machines are containers that do not allow nested ones, which only a trial run reveals.
             assert all("a container, tried" in names for names in self._in_parallel(fix_errors))
             return self._on_all(line)
         if line.startswith("fofoca cluster create"):

@@ -1,4 +1,4 @@
-"""Limits as a user asks for them and changes them, on a lab of two nodes: what the kernel says, and who refuses."""
+"""Request and update limits on a lab of two nodes, and check the kernel's values and the refusals."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def running(fofoca: CommandLine, *options: str) -> int:
 
 
 def read_limit(fofoca: CommandLine, job: int, *names: str, index: int = 0) -> str:
-    """What a task reads of its limits, of whichever file this version has."""
+    """Return a limit as the task sees it, from whichever of the named files this cgroup version has."""
     task = f"fofoca-lab-{fofoca.lab}/{fofoca.task(job, index)['node']}/{job}.{index}.1/payload/lxc"
     hierarchies = (GROUPS / name.partition(".")[0] for name in names)
     files = [

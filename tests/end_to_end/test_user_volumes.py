@@ -1,4 +1,7 @@
-"""Users' own volumes: made by naming them, found again by whatever names them later, and never looked for elsewhere."""
+"""A user's volume is created on first use and found by later jobs that name it.
+
+It is never recreated on another node.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,7 @@ def user(lab: CommandLine, name: str) -> CommandLine:
 
 
 def run_with_volume(cli: CommandLine, volume: str, line: str) -> str:
-    secret = ("--secret", "word=$HOME")  # sealed before a node is looked for
+    secret = ("--secret", "word=$HOME")  # encrypted before a node is chosen
     return cli.ok("run", "--image", "busybox", "--volume", f"{volume}:/data", *secret, "--", "sh", "-c", line).out
 
 
@@ -166,7 +169,7 @@ def test_volume_created_on_both_sides_of_partition_loses_no_files(lab: CommandLi
     def twice(node: str) -> tuple[str, ...]:
         return "--image", "busybox", "--volume", "twice:/data", "--constraint", f"node={node}", "--", "sh", "-c"
 
-    lab.ok("run", "--image", "busybox", "--constraint", "node=n2", "--", "true")  # both halves need the image
+    lab.ok("run", "--image", "busybox", "--constraint", "node=n2", "--", "true")  # both sides need the image
     lab.ok("lab", "cut", "n1")
     try:
         eventually(

@@ -1,4 +1,4 @@
-"""Volumes, secrets and choices of confinement from the command line to the container, on a real node of LXC."""
+"""Volume, secret and confinement options reach the container from the command line, on a real LXC node."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def homes() -> Iterator[Path]:
 
 @pytest.fixture(scope="module", autouse=True)
 def lab(fofoca: CommandLine, homes: Path) -> dict[str, Any]:
-    """One node, restarted with what its operator allows."""
+    """Start one node and restart it with additional volumes, a seccomp directory and an allowed capability."""
     fofoca.ok("lab", "up", "--nodes", 1)
     status: dict[str, Any] = fofoca.ok("lab", "status", "--json").json
     if status["runtime"] != "lxc":

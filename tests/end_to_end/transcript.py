@@ -1,8 +1,9 @@
-"""Types the manual's transcripts line by line, and compares what comes with what stands there (no test module).
+"""Run the manual's transcripts command by command and compare the output with the page.
 
-A transcript has `$ COMMAND`, which goes on after a backslash at a line's end, and then what it prints. Numbers may be
-others, blanks wider, lines may lie between, and `...` stands for anything. A job's id on the page stands for the one
-that was really given. `$ cat FILE.sh` makes a file that is not there yet.
+A transcript consists of `$ COMMAND` lines, each followed by its output. A backslash at the end of a line continues the
+command. The real output may have different numbers, wider spacing and additional lines, and `...` matches any text. A
+job ID on the page is replaced by the ID that the cluster assigned. The first `$ cat FILE.sh` for a file creates that
+file.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ ID_DIGITS_MIN = 4
 
 
 def run_transcript(page: str, run: Callable[[str], str], write: Callable[[str, str], object]) -> int:
-    """Type a page's commands; `run` returns what one prints, `write` makes a file. Return how many there were."""
+    """Run a page's commands and return their number. `run` returns a command's output, and `write` creates a file."""
     ids: dict[str, str] = {}
     created: set[str] = set()
     steps = list(_steps(page))
@@ -36,14 +37,14 @@ def run_transcript(page: str, run: Callable[[str], str], write: Callable[[str, s
 
 
 def commands_of(page: str, section: str) -> list[str]:
-    """Return the lines that a section without transcripts has a newcomer type."""
+    """Return the commands in a section that lists commands without their output."""
     text = (ROOT / page).read_text().partition(f"## {section}\n")[2].partition("\n## ")[0]
     lines = "\n".join(line.removeprefix("    ") for line in text.splitlines() if line.startswith("    "))
     return lines.replace("\\\n", "").splitlines()
 
 
 def _steps(page: str) -> Iterator[tuple[str, list[str]]]:
-    """Yield the commands of a page with what each is said to print."""
+    """Yield each command of a page with its expected output."""
     blocks = re.findall(r"(?:^    .*\n)+", (ROOT / page).read_text(), re.MULTILINE)
     for block in (each.replace("\n    ", "\n").removeprefix("    ").replace("\\\n", "") for each in blocks):
         for part in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]:

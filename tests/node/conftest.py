@@ -1,4 +1,4 @@
-"""What outlives an agent with containers that exist in time alone, for tests of who starts them."""
+"""Fixtures for testing `AllocationRunner` with fake containers that run in virtual time."""
 
 from __future__ import annotations
 
@@ -50,7 +50,10 @@ async def no_script(home: str, job: int) -> str:
 
 
 class Disk:
-    """What outlives an agent: containers, images, addresses, outputs. `agent` gives the next agent's hands."""
+    """The host state that outlives an agent: containers, images, addresses and output.
+
+    Each call of `create_runner` simulates the start of a new agent on this state.
+    """
 
     def __init__(self, directory: Path, store: ImageStore, digest: str) -> None:
         self.directory = directory
@@ -112,14 +115,14 @@ class Disk:
 
 
 class FakeNftables:
-    """Takes rules for a kernel that is not there."""
+    """A fake nftables backend that accepts rules without applying them."""
 
     def run(self, text: str) -> None:
         assert text
 
 
 async def run_inline(work: Callable[..., Any], *arguments: Any, **_: Any) -> Any:
-    """Stand in for a thread, for which virtual time would not wait."""
+    """Run `work` inline instead of in a thread, because virtual time does not wait for threads."""
     await trio.lowlevel.checkpoint()
     return work(*arguments)
 

@@ -1,4 +1,4 @@
-"""What tests of a node's shell stand on: a machine with its ledger, peers on a wire in memory (no test module)."""
+"""Test helpers for the scheduler driver: a state machine with its ledger, and peers on an in-memory network."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SPEC = JobSpec(name="job", argv=("exit", "0"), request=Resources(100, GIB))
 
 
 class Wire:
-    """Carries bodies between peers in memory; an address in `cut` does not answer."""
+    """An in-memory transport between peers. Addresses in `cut` are unreachable."""
 
     def __init__(self, delay_s: float = 0.0) -> None:
         self.delay_s = delay_s
@@ -54,7 +54,7 @@ class Wire:
 
 
 class CountingLedger(MemoryLedger):
-    """Remembers how many changes each commit had."""
+    """A ledger that records the number of changes in each commit."""
 
     def __init__(self, commit_delay_s: float = 0.0) -> None:
         super().__init__(commit_delay_s=commit_delay_s)
@@ -62,7 +62,7 @@ class CountingLedger(MemoryLedger):
 
     @property
     def durable(self) -> Content:
-        """What a crash now would leave."""
+        """The content that would survive a crash at this point."""
         return self._copy()
 
     async def commit(self, changes: Sequence[Change]) -> None:
@@ -72,7 +72,10 @@ class CountingLedger(MemoryLedger):
 
 @dataclass
 class Node:
-    """One node without a runtime: what its machine wants done is noted, and only messages to itself are delivered."""
+    """A node without a runtime.
+
+    It records the scheduler's actions and delivers only the messages addressed to itself.
+    """
 
     ledger: MemoryLedger
     effects: SchedulerDriver = field(init=False)
@@ -100,7 +103,7 @@ class Node:
 
 @asynccontextmanager
 async def running(ledger: MemoryLedger) -> AsyncIterator[Node]:
-    """A node with an empty ledger and four cores, its effects under way."""
+    """Run the driver of a node that has four cores and an empty ledger."""
     node = Node(ledger)
     node.effects.enqueue(node.effects.machine.restore(trio.current_time(), 0.0, {}))
     node.effects.post(ResourcesMeasured(NODE, NODE, Resources()))

@@ -1,4 +1,4 @@
-"""The page about limits has the numbers that the code has."""
+"""Tests that the limits in the documentation match the constants in the code."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a single part of a node's machine is tried with (no test module)."""
+"""Helpers for testing one component of the scheduler in isolation."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from scheduler.settings.store import ClusterSettings
 def make_shared(
     config: SchedulerConfig, timers: Timers | None = None, settings: ClusterSettings | None = None
 ) -> Shared:
-    """What the parts of a node n1 share, that has met nobody."""
+    """Build the shared state of a node n1 that has no peers yet."""
     view = ClusterView("n1", 1, POLICIES[config.policy], config.near_equal_permille)
     rules = JobPolicy(config, settings or ClusterSettings(), WallClock())
     return Shared(config, view, timers or Timers(), 1, 7, rules)

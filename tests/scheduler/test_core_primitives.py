@@ -1,4 +1,6 @@
-"""The parts that all machines lean on: alarms, repetition, ranks, settings, specs, and the codec."""
+"""Tests for the scheduler's building blocks: timers, retransmission, ranks, configuration, spec validation and the
+codec.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,7 @@ from scheduler.queue.rank import rank
 MIB = 1 << 20
 SPEC = JobSpec("job", ("true",), Resources(100, MIB))
 
-# --- alarms
+# --- Timers
 
 
 @given(st.lists(st.tuples(st.integers(0, 4), st.one_of(st.none(), st.integers(0, 20))), max_size=60))
@@ -66,11 +68,11 @@ def test_rescheduling_timer_does_not_grow_heap():
     assert len(timers._heap) < 200
 
 
-# --- repetition
+# --- Retransmission
 
 
 class RetransmitHarness:
-    """A Repeat, its clock, and what it said."""
+    """A `Retransmitter` with a fake clock and a record of its transmissions."""
 
     def __init__(self, window: int = 1000, wait_s: float | None = None) -> None:
         self.config = SchedulerConfig(window=window, retry_s=1.0, retry_max_s=8.0)
@@ -165,7 +167,7 @@ def test_nothing_is_sent_to_unreachable_peer_until_it_returns():
     assert sender.sent == [(100, [1])]
 
 
-# --- order
+# --- Ranks
 
 
 def test_rank_orders_by_priority_then_age_then_id():
@@ -173,7 +175,7 @@ def test_rank_orders_by_priority_then_age_then_id():
     assert [each.job for each in sorted(ranks)] == [1003, 1001, 1004, 1002]
 
 
-# --- settings
+# --- Configuration
 
 
 @pytest.mark.parametrize(
@@ -191,7 +193,7 @@ def test_invalid_config_is_rejected_with_field_name(wrong):
     assert caught.value.field in {*wrong, "retry_max_s", "left_grace_s", "restart_max_s"}
 
 
-# --- specs
+# --- Spec validation
 
 
 @pytest.mark.parametrize(
@@ -231,7 +233,7 @@ def test_spec_may_request_more_than_any_node_has():
     validate(msgspec.structs.replace(SPEC, request=Resources(1_000_000, 1 << 50), array=ArrayRange(0, 999_999, 1, 7)))
 
 
-# --- the codec
+# --- Codec
 
 IDS = st.builds(AllocationId, st.integers(0, 1 << 40), st.integers(0, 1 << 30), st.integers(1, 1 << 20))
 ITEMS = st.one_of(

@@ -1,4 +1,6 @@
-"""Several whole nodes without any trouble: what a user sees from submission to end, and why something waits."""
+"""Tests for a job's path from submission to completion in a simulated cluster without fault injection, including the
+reasons for pending jobs.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,10 @@ SPEC = JobSpec("job", ("true",), Resources(250, 64 * MIB))
 
 
 def plan(nodes: int, run_mean_s: float, **config: object) -> Plan:
-    """A world without trouble and without clients: nodes with 1000m and 1024M each, zone a, b, a, ..."""
+    """Plan a simulation without faults or clients.
+
+    Each node has 1 core and 1024 MiB, and the zones alternate between a and b.
+    """
     drawn = draw_plan(1, nodes=nodes, homes=nodes, jobs=1, features=FaultKinds())
     return replace(
         drawn,
@@ -39,7 +44,7 @@ def plan(nodes: int, run_mean_s: float, **config: object) -> Plan:
 
 
 class Cluster:
-    """A world that has found itself, with a client's hands on it."""
+    """A simulated cluster that has already formed, with helpers for acting as a client."""
 
     def __init__(self, nodes: int = 3, run_mean_s: float = 2.0, **config: object) -> None:
         self.world = World(plan(nodes, run_mean_s, **config))
@@ -187,7 +192,7 @@ def test_leader_failure_stops_neither_submission_nor_placement():
 
 
 def replace_spec(**fields: object) -> JobSpec:
-    """The usual spec with other facts."""
+    """Return the default spec with the given fields replaced."""
     return JobSpec(**{"name": "job", "argv": ("true",), "request": SPEC.request, **fields})
 
 
@@ -223,7 +228,7 @@ def test_placement_by_home_is_explained_with_runners_up():
 
 
 def test_node_lists_jobs_that_it_runs_for_other_homes() -> None:
-    """While their home is away it is all that is known of them."""
+    """While a home is unreachable, this list is the only information about its jobs."""
     cluster, job_ids = Cluster(run_mean_s=500.0), list[int]()
     array = msgspec.structs.replace(SPEC, array=ArrayRange(0, 2))
     cluster.world.hosts["n1"].request(SubmitJob("user", array, ZERO_UNIX_S + 10**7), job_ids.append)
@@ -246,7 +251,9 @@ def test_unsatisfiable_dimension_is_listed_before_temporary_shortage():
 
 
 def test_queue_positions_at_homes_match_leader():
-    """Also after a job has overtaken all others, and behind the first hundred, whose homes hear of it in turns."""
+    """This also holds after a job overtakes all others, and beyond the first hundred positions, which homes receive in
+    batches.
+    """
     cluster = Cluster(run_mean_s=1e6)
     for _ in range(12 + 110):
         cluster.submit("n2")

@@ -1,4 +1,4 @@
-"""The agents' own queue as a planner: it starts what a cluster would start, by the cluster's settings."""
+"""Used as a planner, the agents' queue starts the same jobs as a real cluster with the same settings."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ EIGHT = [Host(f"n{number}", 1) for number in range(1, 9)]
 
 
 def workload(jobs: Iterable[tuple[float, float, int]]) -> Workload:
-    """Jobs by submission, run time and processors."""
+    """Build a workload from (submission time, run time, processors) tuples."""
     work = Workload("by hand")
     for number, (submit_s, run_s, need) in enumerate(jobs, 1):
         work.append(Job(number, submit_s, run_s, run_s, need, number))
@@ -64,7 +64,7 @@ def starts(
 
 @pytest.mark.parametrize("seed", range(2))
 def test_single_user_on_one_processor_nodes_matches_easy_backfilling(seed: int) -> None:
-    """And so is the schedule of whole agents (`test_replay_homes.py`)."""
+    """`test_replay_homes.py` shows the same for the schedule of complete agents."""
     work = lublin(jobs=1_000, processors=16, seed=seed, load=0.8)
     hosts = [Host(f"n{number}", 1) for number in range(1, 17)]
     starts_s = starts(work, [Details("ana")] * len(work), hosts=hosts)
@@ -73,7 +73,7 @@ def test_single_user_on_one_processor_nodes_matches_easy_backfilling(seed: int) 
 
 
 def test_user_with_less_usage_starts_first() -> None:
-    """Ana's first job fills the cluster for an hour; of the two that then wait, hers came first."""
+    """Ana's first job fills the cluster for an hour. Her other jobs were submitted before Ben's."""
     work = workload([(0, 3600, 8), (1, 3600, 8), (2, 3600, 8), (3, 3600, 8)])
     ana, ben = Details("ana"), Details("ben")
     assert starts(work, [ana] * 4) == [0, 3600, 7200, 10_800]
@@ -139,7 +139,7 @@ def test_charges_are_proportional_to_those_reported_by_homes() -> None:
         assert shares(reported) == pytest.approx(shares(homes))
 
 
-# --- as whole agents do it
+# --- Comparison with complete agents
 
 MIXED = (Host("n1", 8, (), 65_536), Host("n2", 16, (), 262_144), Host("g1", 4, (("gpu", "a100"),), 131_072, 4))
 TIERS: tuple[tuple[str, AnySetting], ...] = (
@@ -152,7 +152,10 @@ TIERS: tuple[tuple[str, AnySetting], ...] = (
 
 
 def mixed(jobs: int, seed: int) -> tuple[Workload, list[Details]]:
-    """Jobs of three partitions with memory and GPUs; no two events fall together, whose order agents don't promise."""
+    """Return jobs for three partitions, with memory and GPUs.
+
+    No two events are simultaneous, because agents do not guarantee the order of such events.
+    """
     work, rng = lublin(jobs, processors=16, seed=seed, load=1.2), random.Random(seed)
     work.submit_s = [submit_s + index * 0.3719 % 1 for index, submit_s in enumerate(work.submit_s)]
     work.sort()
@@ -207,7 +210,7 @@ def test_incremental_reservations_match_recomputed_ones(
 
 
 def test_job_on_failed_node_is_requeued_at_its_old_position() -> None:
-    """As `test_replay_outages.py` has it: jobs 1 and 2 fill the machine, and n4 fails with job 2."""
+    """As in `test_replay_outages.py`, jobs 1 and 2 fill the machine, and n4 fails while it runs job 2."""
     work = workload([(0, 500, 2), (10, 500, 2), (20, 500, 2)])
     queue = AgentsQueue(EIGHT[:4], Rules(lambda _job: Details("ana"), outages=(Outage(3, 100.0, 400.0),)))
     schedule = replay_jobs(work, 4, "fofoca", planner=queue)
@@ -222,7 +225,7 @@ def test_job_that_never_fits_again_has_no_start_time() -> None:
 
 
 def test_higher_tier_preempts_youngest_job_after_minimum_run_time() -> None:
-    """Both nodes are full; the urgent job comes when the younger one has run for 20 seconds."""
+    """Both nodes are full. The urgent job arrives when the younger job has run for 20 seconds."""
     work = workload([(0, 5000, 8), (100, 5000, 8), (120, 50, 8)])
     details = [Details("ana"), Details("ana"), Details("ben", "", "urgent")]
     hosts = [Host("n1", 8), Host("n2", 8)]
@@ -240,7 +243,7 @@ def test_processor_pool_is_planned_like_one_processor_nodes() -> None:
     assert replay_jobs(work, 16, "fofoca", planner=pool).starts_s == starts(work, details, hosts=nodes)
 
 
-# --- the command
+# --- Command line
 
 
 def test_trace_is_replayed_on_cluster_nodes_with_settings(tmp_path: Path) -> None:
@@ -304,7 +307,7 @@ def test_sacct_trace_provides_users_accounts_and_partitions(tmp_path: Path) -> N
 
 
 def four_at_once(directory: Path, tres: str, *settings: Mapping[str, object]) -> list[str]:
-    """Return the words for four jobs of an hour that come together, under these settings."""
+    """Return the arguments that simulate four simultaneous one-hour jobs under these settings."""
     rows = (f"{job}|ana|batch|0|3600|60|cpu=2,{tres}" for job in range(1, 5))
     (directory / "dump").write_text("\n".join(("JobID|User|Partition|Submit|ElapsedRaw|TimelimitRaw|AllocTRES", *rows)))
     (directory / "settings.json").write_text(json.dumps(settings))

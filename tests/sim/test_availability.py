@@ -1,4 +1,4 @@
-"""Releases and Profile against lists and sums."""
+"""Compare `Releases` and `Profile` with naive lists and sums."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The fragmentation measure against its definition."""
+"""Compare the fragmentation measure with its definition."""
 
 from __future__ import annotations
 
@@ -19,7 +19,11 @@ KINDS = st.builds(
 
 
 def reference_measure(mix: list[TaskKind], cpu_milli: int, devices: list[int]) -> float:
-    """The paper's words: everything where a task cannot run or wants no GPU, else the devices too small for it."""
+    """Compute the measure as the paper defines it.
+
+    All free GPU capacity is unusable for a task that cannot run or needs no GPU. Otherwise only the devices with too
+    little free capacity are.
+    """
     total = 0.0
     for kind in mix:
         enough = [free for free in devices if free >= kind.gpu_milli]

@@ -1,4 +1,4 @@
-"""The index finds what a look at every node would."""
+"""`FreeIndex` finds the same node as a scan of all nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Fofoca's own history goes out as CSV or SWF and comes back as a trace."""
+"""Fofoca's task history can be exported as CSV or SWF and read back as a trace."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The one reader of traces and tables: what editors, spreadsheets and shells do to a file changes nothing in it.
+"""The reader for traces and tables returns the same data however an editor, spreadsheet or shell saved the file.
 
-Where a file can be read in two ways, the message has the value and what to do; what was assumed is told.
+If a value is ambiguous, the error shows the value and a fix. Every assumption is reported.
 """
 
 from __future__ import annotations

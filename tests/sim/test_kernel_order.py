@@ -1,4 +1,4 @@
-"""The simulator's clock: order, cancelling, streams of randomness that don't disturb each other."""
+"""Test the simulation kernel's event order, cancellation and independent random streams."""
 
 from hypothesis import given
 from hypothesis import strategies as st

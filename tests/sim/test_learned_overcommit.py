@@ -1,4 +1,4 @@
-"""What nodes may promise by rules that learn, played over recorded machines."""
+"""Test learned overcommit rules on the usage recordings of machines."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ HEADER = (
 
 
 def recordings(count: int = 60, seed: int = 1) -> Recordings:
-    """Machines of one core that use a tenth of it, more at noon."""
+    """Return recordings of one-core machines that use a tenth of the core on average, with a daily peak."""
     rng = random.Random(seed)
     machines = []
     for _ in range(count):

@@ -1,4 +1,4 @@
-"""The simulated network: what arrives, what is lost, what is refused and how requests fail."""
+"""Test delivery, loss, refusal and request failures in the simulated network."""
 
 from collections.abc import Hashable
 from typing import Any
@@ -10,7 +10,7 @@ from sim.network import REFUSED, SILENT, UNREACHABLE, Link, Network
 
 
 class Pair:
-    """Two endpoints that note what reaches them; b answers requests."""
+    """Two endpoints that record what they receive. Endpoint b responds to requests."""
 
     def __init__(self, link: Link | None = None) -> None:
         self.kernel = Kernel(1)

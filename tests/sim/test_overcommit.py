@@ -1,4 +1,6 @@
-"""More is promised than there is: what use, kills and failures make of it, and that nothing is lost on the way."""
+"""Test simulated overcommit with varying usage, OOM kills and node failures, and that tasks and resources are
+conserved.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +57,10 @@ def test_memory_shortage_kills_and_cpu_shortage_throttles() -> None:
 
 
 def test_task_furthest_above_its_request_is_killed() -> None:
-    """The second task grows beyond its request and beyond the node; the first stays within and lives."""
+    """The second task grows beyond its request and the node's capacity.
+
+    The first stays within its request and survives.
+    """
     grows = Series([[Step(0.0, 0.1, 0.5)], [Step(0.0, 0.1, 0.5), Step(10.0, 0.1, 12.0), Step(1e9, 0.1, 12.0)]], seed=0)
     drawn = [next(islice(grows.of(number, 0.0), 1, 2), Step(0, 0, 0)).memory for number in range(20)]
     calm, wild = drawn.index(0), drawn.index(12)
@@ -74,7 +79,10 @@ def test_failed_nodes_tasks_restart_after_delay() -> None:
 
 
 def test_displaced_task_waits_for_capacity_until_its_original_end_time() -> None:
-    """Two services fill two nodes; one node is down for 1000 s. A task that ends meanwhile is given up."""
+    """Two services fill two nodes, and one node is down for 1000 s.
+
+    A task whose end time passes in the meantime is dropped.
+    """
     whole = Demand(8000, GIB)
     visits = [Visit(0.0, inf, whole), Visit(0.0, inf, whole), Visit(90_000.0, inf, Demand(1, 1))]
     run = overcommit(nodes(2), visits, "best-fit", outages=[Outage(1, 1000.0, 2000.0)], landed=True)

@@ -1,4 +1,4 @@
-"""The fast planners against rules written down as plainly as possible, and the properties every plan must have."""
+"""Compare the fast planners with naive reference implementations, and check the invariants of every schedule."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ class Job(NamedTuple):
 
 
 def replay(jobs: list[Job], planner: Planner) -> list[float]:
-    """Play the events, submissions before ends, ends in order of start; return every start."""
+    """Replay the jobs and return their start times.
+
+    At equal times, submissions come before completions, and completions follow the order of their starts.
+    """
     starts = [inf] * len(jobs)
     ends: list[tuple[float, int, int]] = []
     arrivals = sorted(range(len(jobs)), key=lambda index: jobs[index].submit)
@@ -49,7 +52,7 @@ def replay(jobs: list[Job], planner: Planner) -> list[float]:
 
 
 class ReferencePlanner:
-    """The rules, word for word: nothing is kept between events but who waits and who runs."""
+    """A literal implementation of the rules. Its only state is the pending and running jobs."""
 
     wake_s = inf
 
@@ -110,7 +113,7 @@ class ReferencePlanner:
 
 
 class ReferenceConservative:
-    """Reservations as a list; the earliest gap by trying every moment at which anything ends."""
+    """Naive conservative backfilling, which finds the earliest gap by trying the end time of every reservation."""
 
     def __init__(self, processors: int) -> None:
         self.processors = processors
@@ -171,7 +174,9 @@ REFERENCE_PLANNERS: dict[str, Callable[[int], Planner]] = {
 
 @st.composite
 def workloads(draw: st.DrawFn) -> list[Job]:
-    """Few distinct times and sizes, so that ties, exact fits and coinciding ends are the rule."""
+    """Generate jobs with few distinct times and sizes, so that ties, exact fits and simultaneous completions are
+    common.
+    """
     rows = draw(
         st.lists(
             st.tuples(st.integers(0, 4), st.integers(1, 12), st.integers(0, 12), st.integers(1, 8)),

@@ -1,4 +1,4 @@
-"""Conservation and determinism of batch replays, and how they are stopped."""
+"""Test the conservation, determinism and interruption of batch replays."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ FIGURES = Path(__file__).with_name("lublin-400.txt")
 
 
 def peak_busy(schedule: Schedule) -> int:
-    """The most processors ever held at once; at one instant, ends count before starts."""
+    """Return the peak number of busy processors. At equal times, completions count before starts."""
     changes = []
     for each in outcomes(schedule):
         if each.run_s > 0:
@@ -52,7 +52,7 @@ def test_all_jobs_finish_and_never_exceed_machine_capacity(
 
 @pytest.mark.parametrize("policy", PLANNERS)
 def test_small_trace_gives_expected_figures(policy: str) -> None:
-    """The figures were worked out by the plain rules of the backfilling tests."""
+    """The expected figures come from the reference planners of the backfilling tests."""
     trace = read_swf(SMALL)
     result = summarise(replay_jobs(trace.workload, trace.processors, policy))
     figures = dict(each.split() for each in FIGURES.read_text().splitlines())

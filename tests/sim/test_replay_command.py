@@ -1,4 +1,4 @@
-"""`fofoca sim run`: the contract of its options, output and exit codes."""
+"""Test the options, output and exit codes of `fofoca sim run`."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ def test_bad_lines_are_reported_and_rest_is_replayed(tmp_path: Path) -> None:
 
 
 def test_progress_is_shown_on_terminal_and_interrupt_prints_partial_results(tmp_path: Path) -> None:
-    """A trace that conservative backfilling chews on for long: all jobs at once, none alike."""
+    """The trace is slow for conservative backfilling, because all jobs arrive at once and no two are alike."""
     trace = tmp_path / "long.swf"
     shapes = ((job, 500 + job * 7 % 9000, 1 + job % 60) for job in range(30_000))
     rows = (f"{job} 0 -1 {run} 1 -1 -1 {need} 20000 -1 1 1 -1 -1 -1 -1 -1 -1\n" for job, run, need in shapes)

@@ -1,4 +1,4 @@
-"""A batch trace through whole agents' machines while hosts fail: every job runs to its end all the same."""
+"""Replay batch traces through complete agent state machines. Every job finishes even when hosts fail."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def small() -> Workload:
 
 
 def test_jobs_of_failed_host_restart_when_capacity_is_free() -> None:
-    """Job 2 has a rank on n4, which is down from 100 to 400: it starts again when n4 is back."""
+    """Job 2 has a rank on n4, which is down from 100 s to 400 s. The job restarts when n4 is back."""
     config = ManyHomesConfig(homes=2, home_first=1)
     calm = replay_homes(small(), 4, config)
     hit = replay_homes(small(), 4, ManyHomesConfig(homes=2, home_first=1, outages=(Outage(3, 100.0, 400.0),)))
@@ -38,7 +38,7 @@ def test_jobs_of_failed_host_restart_when_capacity_is_free() -> None:
 
 
 def test_central_planner_and_agents_produce_same_schedule() -> None:
-    """docs/simulation.md says so: who plans with the fast planner gets what the agents would do."""
+    """docs/simulation.md states that the fast planner predicts the agents' schedule."""
     work = lublin(jobs=1_000, processors=16, seed=5, load=0.8)
     agents = replay_homes(work, 16, ManyHomesConfig(homes=1)).starts_s
     planner = replay_jobs(work, 16, "easy").starts_s
@@ -86,7 +86,7 @@ def test_replay_can_be_stopped_after_last_submission() -> None:
     ("lost", "homes"), [((0, 1, 2), 2), ((7, 8, 9), 2), ((0, 1, 2, 3, 4, 5), 3)], ids=["leaders", "homes", "most"]
 )
 def test_surviving_nodes_lead_queue_and_accept_jobs(lost: tuple[int, ...], homes: int) -> None:
-    """Nodes fail for good in an idle hour; what is submitted later starts at once on the others."""
+    """Nodes fail permanently while the cluster is idle. Jobs submitted later start immediately on the other nodes."""
     work = Workload("later")
     for number in range(6):
         work.append(Job(number + 1, 1000 + 700 * number, 600, 600, 4 if number % 2 else 1, 1))
@@ -106,7 +106,7 @@ def test_failure_list_applies_with_and_without_homes(tmp_path: Path) -> None:
 
 
 def test_real_gossip_detects_failed_and_returning_node() -> None:
-    """The same jobs start as with modelled gossip, and n4, lost at 100 s, is used again once it is back at 400 s."""
+    """Jobs start as with modelled gossip. n4 fails at 100 s and is used again after it returns at 400 s."""
     outages = (Outage(3, 100.0, 400.0),)
     modelled = replay_homes(small(), 4, ManyHomesConfig(homes=2, home_first=1))
     real = replay_homes(small(), 4, ManyHomesConfig(homes=2, home_first=1, real_gossip=True))

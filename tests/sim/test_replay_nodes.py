@@ -1,4 +1,4 @@
-"""Node-wise replay: the published figures, conservation, and policies that do what they say."""
+"""Test node-level replay: the published figures, conservation of resources, and the behaviour of each policy."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_every_pod_is_placed_or_refused_and_no_node_is_overfull(policy: str, see
 @pytest.mark.parametrize("policy", POLICIES)
 @pytest.mark.parametrize("seed", range(4))
 def test_cached_scores_choose_same_node_as_full_scan(policy: str, seed: int) -> None:
-    """A policy that draws among equals is compared by what it could have drawn."""
+    """For a policy that breaks ties randomly, the reference draws from the same candidates."""
     specs, pods = cluster(seed)
     arrivals = inflate(pods, specs, 150, seed)
     nodes = [Node(spec) for spec in specs]

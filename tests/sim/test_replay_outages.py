@@ -1,4 +1,4 @@
-"""Processors fail under the planner that knows everything: the same starts as through agents, and nothing is lost."""
+"""When processors fail, the central planner starts jobs at the same times as the agents and loses no job."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ def test_failure_after_last_job_or_on_unused_processor_changes_nothing(policy: s
     work = lublin(jobs=300, processors=16, seed=3, load=0.9)
     calm = replay_jobs(work, 16, policy).starts_s
     assert replay_failing(work, 16, [Outage(0, 1e9, inf)], policy).starts_s == calm
-    # Told anew of everything in mid-run, EASY and FCFS go on as they would have; the moment changes no node for long.
+    # EASY and FCFS make the same decisions when their state is rebuilt in mid-run. The second outage only triggers the
+    # rebuild.
     if policy in ("fcfs", "easy"):
         middle_s = work.submit_s[150] + 0.25
         wider = replay_failing(work, 17, [Outage(16, 0.0, inf), Outage(16, middle_s, inf)], policy)
@@ -36,7 +37,9 @@ def test_failure_after_last_job_or_on_unused_processor_changes_nothing(policy: s
 
 
 def test_lost_job_is_requeued_at_its_old_position() -> None:
-    """Jobs 1 and 2 fill the machine; n4 fails at 100 s with job 2, which starts before job 3 once n4 is back."""
+    """Jobs 1 and 2 fill the machine. n4 fails at 100 s while running job 2, which restarts before job 3 once n4 is
+    back.
+    """
     work = work_of((0, 500, 600, 2), (10, 500, 600, 2), (20, 500, 600, 2))
     hit = replay_failing(work, 4, [Outage(3, 100.0, 400.0)])
     assert hit.starts_s == [0, 400, 500]

@@ -1,4 +1,4 @@
-"""The published figures for KTH-SP2, to all printed digits."""
+"""Replays of KTH-SP2 reproduce the published figures to all printed digits."""
 
 from __future__ import annotations
 

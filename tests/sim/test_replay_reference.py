@@ -1,4 +1,4 @@
-"""Odd traces, from text to starts, against a reading and a replay written down a second time, as plainly as can be."""
+"""Compare the parsing and replay of unusual traces with an independent, naive implementation."""
 
 from __future__ import annotations
 
@@ -27,7 +27,9 @@ def line(id: int, submit: int, run: int, allocated: int, requested: int, limit: 
 
 
 def odd_lines(seed: int, count: int = 60) -> list[str]:
-    """Many equal times, unknown fields, jobs of no time, too wide ones, run times beyond the request; not in order."""
+    """Return unsorted SWF lines with many equal times, unknown fields, zero-length jobs, oversized jobs and overrun
+    estimates.
+    """
     rng = random.Random(seed)
     lines = []
     for number in range(1, count + 1):
@@ -59,9 +61,10 @@ def reference_parse(lines: list[str], machine: int, strong: bool) -> list[Refere
 
 
 def reference_replay(jobs: list[ReferenceJob], machine: int, policy: str, clairvoyant: bool) -> dict[int, int]:
-    """One event at a time, a whole pass after each; at one instant submissions, then ends in the order of starts.
+    """Replay one event at a time, with a full scheduling pass after each, and return the start times by job ID.
 
-    What has reached its estimated end when an event comes is free from then on.
+    At equal times, submissions come first, then completions in the order of their starts. A job that has reached its
+    estimated end at an event counts as free from then on.
     """
     coming, running, waiting = list(jobs), [], []
     starts: dict[int, int] = {}

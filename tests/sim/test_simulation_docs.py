@@ -1,4 +1,4 @@
-"""The examples of docs/simulation.md run, and the public names are there."""
+"""The examples in docs/simulation.md run, and the documented public names exist."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_public_names_are_importable_and_documented() -> None:
     for each in pkgutil.iter_modules(sim.__path__):
         importlib.import_module(f"sim.{each.name}")
     for name in sim.__all__:
-        # A module of the same name would hide it from `from sim import NAME`.
+        # A module with the same name would shadow it in `from sim import NAME`.
         assert not isinstance(getattr(sim, name), ModuleType), name
         assert getattr(sim, name).__doc__, name
     with pytest.raises(AttributeError, match="module 'sim' has no attribute 'nothing'"):

@@ -1,4 +1,4 @@
-"""Files as schedulers, clusters and spreadsheets write them all come to the same jobs and pods."""
+"""Files from other schedulers, from Kubernetes and from spreadsheets are all read as the same jobs and pods."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from sim.traces.openb import read_nodes, read_visits
 
 START_UNIX_S = 1_770_000_000  # 2026-02-02 02:40:00 UTC
 JOBS = [Job(71, 0, 1800, 3600, 8, 1), Job(72, 600, 90_000, 172_800, 12, 2)]
-"""The first starts after 5 s, the second when that has ended."""
+"""The first job starts after 5 s, and the second starts when the first has finished."""
 
 
 def pbs(at_s: int, kind: str, job: int, more: str = "") -> str:
@@ -168,7 +168,7 @@ processors = {column = "Cores"}
 
 
 def sheet(form: Callable[[int, int], str], separator: str, cores: str) -> str:
-    """Two jobs of 5 and 13 February, an hour each."""
+    """Return a spreadsheet with two one-hour jobs, on 5 and 13 February."""
     rows = [[form(day, hour) for hour in (8, 9, 10)] for day in (5, 13)]
     lines = [["Job", "Submitted", "Began", "Ended", "Cores"], ["1", *rows[0], "16"], ["2", *rows[1], cores]]
     return "\n".join(separator.join(line) for line in lines) + "\n"

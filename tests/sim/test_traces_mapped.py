@@ -1,4 +1,4 @@
-"""Any CSV is read through a mapping; mistakes in either are named."""
+"""Any CSV file can be read through a mapping, and errors in either are reported."""
 
 from __future__ import annotations
 
@@ -58,7 +58,9 @@ def test_events_are_paired_by_id_and_shares_are_scaled(tmp_path: Path) -> None:
 
 
 def test_example_mappings_read_their_trace_formats() -> None:
-    """Rows as the published formats have them: restarts, updates, missing amounts, ends after the trace, buckets."""
+    """The rows follow the published formats, with restarts, updates, missing amounts, buckets and end times after the
+    trace.
+    """
     names = "google-2011", "google-2019", "azure-2017", "azure-2019", "alibaba-2018"
     examples = {name: _example(name) for name in names}
     instances = [Visit(100_000, 100_050, Demand(1500, 1003)), Visit(100_030, 100_060, Demand(500, 492))]

@@ -1,4 +1,4 @@
-"""What sacct prints becomes a batch workload; what makes no sense is counted with its line."""
+"""The output of sacct is read as a batch workload, and invalid lines are counted with their line numbers."""
 
 from __future__ import annotations
 
@@ -62,7 +62,9 @@ def test_raw_columns_are_in_seconds_and_minutes(tmp_path: Path) -> None:
 
 
 def test_real_dump_with_edge_cases_is_read_correctly() -> None:
-    """Steps, arrays, heterogeneous jobs, jobs without limits, requeued, cancelled, running and pending ones."""
+    """The dump has steps, arrays, heterogeneous jobs, jobs without limits, and requeued, cancelled, running and pending
+    jobs.
+    """
     trace = read_sacct(FULL)
     assert [(job.id, job.submit_s, job.run_s, job.estimate_s, job.need, job.user) for job in trace.workload] == [
         (8801, 0, 3730, 14_400, 16, 1),

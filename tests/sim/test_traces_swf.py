@@ -1,4 +1,4 @@
-"""The SWF reader: what counts as a job, what is left out, what is a bad line."""
+"""Test which lines the SWF reader accepts as jobs, omits, or counts as bad."""
 
 from __future__ import annotations
 

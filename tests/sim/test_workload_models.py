@@ -1,4 +1,6 @@
-"""The models: same seed, same workload; the load asked for; the shape the paper describes."""
+"""The workload models are deterministic, produce the requested load, and have the distributions that the paper
+describes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The source files' syntax trees: several tests walk all of them."""
+"""Cached syntax trees of the source files, which several tests walk."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from pathlib import Path
 
 @cache
 def parsed(path: Path) -> ast.Module:
-    """Return a file's tree; parsed once."""
+    """Return a file's syntax tree. Each file is parsed only once."""
     return ast.parse(path.read_text())
 
 
 @cache
 def imports(path: Path) -> tuple[tuple[int, str], ...]:
-    """Line and full name of every import, those inside functions included; those for type checkers too."""
+    """Return the line and full name of every import, including those inside functions and those for type checkers."""
     imports = []
     for node in ast.walk(parsed(path)):
         if isinstance(node, ast.Import):

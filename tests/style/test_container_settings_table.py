@@ -1,4 +1,4 @@
-"""docs/knobs.md names everything a job can ask of a container, and no test or option that is not there."""
+"""docs/knobs.md lists every container setting of a job, and refers only to tests and options that exist."""
 
 from __future__ import annotations
 

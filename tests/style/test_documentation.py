@@ -1,4 +1,4 @@
-"""What the documents say is what the programs do."""
+"""The documentation matches the programs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ FRONT = ("README.md", "docs/concepts.md", "docs/using.md", "docs/running.md", "d
 
 
 def test_cli_reference_is_up_to_date() -> None:
-    """`python -m node.cli.manual` writes docs/cli.md anew."""
+    """`python -m node.cli.manual` regenerates docs/cli.md."""
     assert (ROOT / "docs" / "cli.md").read_text() == manual.markdown()
 
 
@@ -38,11 +38,13 @@ def test_readme_make_targets_exist() -> None:
 
 
 def extra_arguments(command: click.Command, typed: list[str]) -> list[str]:
-    """Words after those that a command takes; "..." and what stands in brackets are the page's own."""
+    """Return the arguments beyond those that a command accepts. "..." and bracketed words are placeholders and are
+    ignored.
+    """
     words = [word for word in typed if "..." not in word and not re.match(r"[\[(]|.*[\])]$", word)]
     try:
         _, left, _ = command.make_parser(click.Context(command)).parse_args(words)
-    except click.UsageError:  # an option without its value, as prose names it; unknown ones are told already
+    except click.UsageError:  # prose may omit an option's value; unknown options are reported elsewhere
         return []
     return left if not isinstance(command, click.Group) else []
 
@@ -83,7 +85,7 @@ def test_links_between_documents_resolve() -> None:
 
 
 def anchors(page: Path) -> set[str]:
-    """Where links to a page's headings may lead, as code hosts name them."""
+    """Return the anchors of a page's headings, as code hosting sites generate them."""
     seen: Counter[str] = Counter()
     text = re.sub(r"^```.*?^```", "", page.read_text(), flags=re.MULTILINE | re.DOTALL)
     names = set()
@@ -129,7 +131,7 @@ def test_exit_codes_are_documented() -> None:
 
 
 def test_every_exit_code_and_api_error_has_troubleshooting_entry() -> None:
-    """A new one is a row in docs/messages.md."""
+    """Each new exit code or API error needs a row in docs/messages.md."""
     from node.api.framework.problems import _PROBLEM_TYPES
     from node.cli import exit_codes
 
@@ -142,6 +144,6 @@ def test_every_exit_code_and_api_error_has_troubleshooting_entry() -> None:
 
 
 def test_commands_on_front_pages_are_in_transcripts() -> None:
-    """Tests type those (tests/end_to_end/transcript.py). The README's `make` is the Makefile's, see above."""
+    """Transcripts are run by tests (tests/end_to_end/transcript.py). The README's `make` commands are checked above."""
     for page in FRONT[1:]:
         assert not re.findall(r"(?m)^    (?:fofoca|apt|journalctl|systemctl) .*", (ROOT / page).read_text()), page

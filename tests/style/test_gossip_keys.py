@@ -1,4 +1,4 @@
-"""What nodes gossip is told apart by its key alone, so no two parts may use the same one."""
+"""Gossiped state is identified only by its key, so no two components may use the same key."""
 
 from __future__ import annotations
 

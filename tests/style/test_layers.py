@@ -1,4 +1,4 @@
-"""Imports point one way, and the deciding packages stay pure."""
+"""Imports follow the layer order, and the state machine packages stay pure."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MAY_IMPORT = {
     "node": {"scheduler", "cluster"},
 }  # fmt: skip
 ONLY_HERE_SIM = "node/cli/"
-# A folder imports only from those to its left; "." are the files directly below the package.
+# A subpackage may import only from those to its left. "." stands for the modules directly in the package.
 ORDER = {
     "scheduler": """model < core < overcommit < placement < settings < queue | home | executor < sites < services
         < schedules < .""",
@@ -33,10 +33,10 @@ ORDER = {
     "node/gateway": "sites < proxy",
     "node/api": "schema < framework < console | storage | tasks < jobs < workloads < cluster",
 }
-# Where the released manual imports names from: thin modules that lead to the new places.
+# Thin compatibility modules for the import paths that the released manual used.
 OLD_PATHS = {"scheduler/backfill.py", "scheduler/model/__init__.py"}
 PURE = ("scheduler", "cluster")
-# Whatever brings in time, chance or the outside world.
+# Modules that provide time, randomness or I/O.
 IMPURE_NAMES = """asyncio fcntl http httpx logging multiprocessing os pathlib psutil secrets select selectors signal
 socket ssl subprocess sys tempfile threading time trio urllib"""
 IMPURE = frozenset(IMPURE_NAMES.split())
@@ -108,7 +108,7 @@ def test_pure_packages_import_no_clock_randomness_or_io(package: str) -> None:
 
 @pytest.mark.parametrize("package", PURE)
 def test_pure_packages_use_only_injected_randomness(package: str) -> None:
-    """`random.Random` is a type and a stream made of a seed; the module's own functions share one hidden stream."""
+    """`random.Random` is allowed as a type and as a seeded stream. The module's functions share hidden global state."""
     violations = []
     for path in modules(package):
         for node in ast.walk(parsed(path)):
@@ -135,7 +135,7 @@ def test_http_client_library_has_few_importers() -> None:
 
 
 def test_cli_startup_imports_nothing_heavy() -> None:
-    """Modules that every command loads import nothing heavy at their top."""
+    """Modules that every command loads must not import heavy libraries at module level."""
     heavy = {"rich", "trio", "httpx", "msgspec", "cryptography", "starlette", "psutil", "asyncio"}
     light = [
         *(ROOT / "node" / "base" / "client").glob("*.py"),
@@ -159,7 +159,10 @@ def test_cli_startup_imports_nothing_heavy() -> None:
 
 
 def import_graph(package: str) -> dict[str, set[str]]:
-    """The modules of a package that each of its modules imports, late imports included; not those for type checkers."""
+    """Map each module of a package to the package's modules that it imports.
+
+    Imports inside functions count, but imports for type checkers do not.
+    """
     names = {".".join(path.relative_to(ROOT).with_suffix("").parts): path for path in modules(package)}
     needs = {}
     for name, path in names.items():
@@ -180,7 +183,7 @@ def is_type_checking_block(node: ast.AST) -> bool:
 
 @pytest.mark.parametrize("package", PACKAGES)
 def test_no_import_cycles(package: str) -> None:
-    """A late import only hides the circle: what both need gets a module below them."""
+    """An import inside a function only hides a cycle. Move the shared code into a lower module instead."""
     try:
         TopologicalSorter(import_graph(package)).prepare()
     except CycleError as error:

@@ -1,4 +1,4 @@
-"""What comments and pages name as a file of this project is there."""
+"""The project files and modules that comments and pages mention exist."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 NAMED = re.compile(r"(?<![\w./$-])((?:[\w-]+/)*[\w-]+\.(?:py|c|md))(?![\w(])")
 FOREIGN = re.compile(r"^(kernel|doc)/|^(app|main|manage|train|tool|who|program)\.\w+$")
-"""Files of Linux and LXC, and programs of users."""
+"""Matches files of Linux and LXC, and example programs of users."""
 
 
 PACKAGES = ("cluster", "node", "scheduler", "sim")
@@ -18,7 +18,7 @@ MODULE = re.compile(r"(?<![\w./:-])((?:cluster|node|scheduler|sim)(?:\.[a-z_]\w*
 
 
 def test_mentioned_modules_exist() -> None:
-    """Or they are a name in one, or a setting of agents."""
+    """A dotted name may also refer to a name inside a module, or to an agent setting."""
     settings = (ROOT / "docs/config.md").read_text()
     missing = []
     for file in (file for package in PACKAGES for file in (ROOT / package).rglob("*.py")):

@@ -1,4 +1,4 @@
-"""Small functions, small files, a header on every module, nothing left for later."""
+"""Check source conventions: size limits, module docstrings, no unfinished work, and pinned requirements."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_no_source_has_unfinished_work_markers() -> None:
 
 
 def test_no_variable_is_named_found_who_or_what() -> None:
-    """Such names say that there is a value, not which. A field may be: `fofoca node check --json` has one."""
+    """Such names do not describe their value. Fields are exempt, because `fofoca node check --json` has one."""
     nodes = [(path, node) for path in SOURCES for node in ast.walk(parsed(path))]
     names = [(path, node.lineno, node.id) for path, node in nodes if isinstance(node, ast.Name) and is_read(node)]
     names += [(path, node.lineno, node.arg) for path, node in nodes if isinstance(node, ast.arg)]
@@ -102,7 +102,7 @@ def test_every_requirement_is_pinned_with_hash() -> None:
 
 
 def test_every_project_dependency_is_pinned() -> None:
-    """Environments are made of the pins alone."""
+    """Environments are built from the pins alone."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     dependencies = {re.split(r"[^A-Za-z0-9._-]", each)[0].lower() for each in project["dependencies"]}
     pinned = re.findall(r"^([a-z0-9._-]+)==", (ROOT / "requirements/run.txt").read_text(), re.MULTILINE)
@@ -118,7 +118,7 @@ def test_development_pins_include_runtime_pins() -> None:
 
 
 def test_only_declared_packages_are_at_top_level() -> None:
-    """What git tracks at the top is what we mean to ship; nothing else is importable by accident."""
+    """Git must track only the intended top-level packages, so that nothing else is importable by accident."""
     tracked = subprocess.run(
         ["git", "ls-files"], cwd=ROOT, capture_output=True, text=True, check=False
     ).stdout.splitlines()

@@ -1,4 +1,4 @@
-"""The wheel holds exactly the four packages, with everything that belongs to them."""
+"""The wheel contains exactly the four packages, with all their files."""
 
 from __future__ import annotations
 

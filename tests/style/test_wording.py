@@ -1,4 +1,4 @@
-"""The part of the manual's wording that a program can check. Generated pages are mended in their help texts."""
+"""Check the manual's wording rules that a program can verify. Fix a generated page in its help texts."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 PAGES = [*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md")]
 NO_PROSE = re.compile(r"^```.*?^```|^(?:    |- `[^`\n]*`$)[^\n]*", re.MULTILINE | re.DOTALL)
-"""Blocks of code, and the messages that docs/messages.md lists."""
+"""Matches code blocks, and the messages that docs/messages.md lists."""
 QUOTED = re.compile(r"`[^`]*`|'\w+;[\w;]+'")
 END = re.compile(r"(?<=[.?!])[*)]*\s|\||\n\n|\n\s*(?:-|\d+\.) ")
 NAMELESS = re.compile(r"(?<![\w-])(?:whoever|somebody|(?:for|to|of|meanwhile) who|he|him|his)(?![\w-])", re.IGNORECASE)
 
 
 def sentences() -> Iterator[tuple[str, str]]:
-    """Every sentence with its page; a table's cell ends one."""
+    """Yield every sentence with its page's name. The end of a table cell also ends a sentence."""
     for page in PAGES:
         for sentence in END.split(QUOTED.sub("CODE", NO_PROSE.sub("", page.read_text()))):
             yield page.name, " ".join(sentence.split())
@@ -27,7 +27,7 @@ def test_no_sentence_has_more_than_one_semicolon() -> None:
 
 
 def test_prose_uses_nouns_instead_of_vague_pronouns() -> None:
-    """A user, a task or a node is not `whoever`, `somebody` or `he`."""
+    """A user, a task or a node must not be called `whoever`, `somebody` or `he`."""
     assert not [each for each in sentences() if NAMELESS.search(each[1])]
 
 

@@ -1,4 +1,7 @@
-"""The released code, unpacked once into pytest's cache, compiled. Skipped with a word where history is missing."""
+"""Fixtures that unpack the released code into pytest's cache once.
+
+Tests are skipped if the git history lacks the commit.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from tests.upgrade import released
 
 @pytest.fixture(scope="session", params=released.COMMITS, ids=lambda commit: commit[:7])
 def released_code(request: pytest.FixtureRequest, pytestconfig: pytest.Config) -> Path:
-    """The folder is named after the commit."""
+    """Return the directory with the released code. It is named after the commit."""
     cache = pytestconfig.cache
     assert cache is not None
     directory = cache.mkdir("released")
@@ -24,7 +27,7 @@ def released_code(request: pytest.FixtureRequest, pytestconfig: pytest.Config) -
         error = released.export(staging, request.param)
         if not error:
             staging.chmod(0o755)
-            with suppress(OSError):  # another worker was first
+            with suppress(OSError):  # another worker was faster
                 staging.rename(code)
         shutil.rmtree(staging, ignore_errors=True)
         if error:

@@ -1,4 +1,4 @@
-"""A real lab whose nodes run the released or the present code, each as it is told (no test module)."""
+"""A real lab in which each node runs either the released code or the current code."""
 
 from __future__ import annotations
 
@@ -21,11 +21,14 @@ SWITCH = Path(__file__).with_name("switch")
 NODES = ("n1", "n2", "n3")
 START_TIMEOUT_S = 60.0
 LATER_SETTINGS = ("[host]", "socket =", "network =", "orphan_grace_s =", "overcommit =")
-"""Lines of a present lab's configuration that the released agent refuses."""
+"""Lines in a current lab's configuration that the released agent rejects."""
 
 
 class MixedLab:
-    """`fofoca` and `old_fofoca` are both versions' command lines."""
+    """A lab with nodes of mixed versions.
+
+    `fofoca` is the current command line, and `old_fofoca` is the released one.
+    """
 
     def __init__(self, name: str, released_code: Path, links: Path, nodes: tuple[str, ...] = NODES) -> None:
         self.nodes = nodes
@@ -35,12 +38,15 @@ class MixedLab:
         self._released = released_code
         self._links = links
         self._configurations: dict[str, str] = {}
-        """As they were before nodes went back to the released code."""
+        """The nodes' configurations from before their rollback to the released code."""
         self._starting = CommandLine(name, {**released.environment(SWITCH), "LINKS_TO_CODE": str(links)})
 
     def up(self, *options: object, present: frozenset[str] = frozenset()) -> None:
-        """`present`: the nodes that begin with the present code. `options` are those of `lab up`, which is the present
-        one if all nodes are."""
+        """Start the lab.
+
+        `present` lists the nodes that start with the current code. `options` are passed to `lab up`, which runs the
+        current code only if all nodes do.
+        """
         names = {*present, "others"} if present == set(self.nodes) else present
         for name in (*self.nodes, "others"):
             (self._links / name).symlink_to(released.REPOSITORY if name in names else self._released)
@@ -61,13 +67,13 @@ class MixedLab:
         return lab
 
     def run_present_on(self, names: frozenset[str]) -> None:
-        """Restart, one after the other, the agents whose code is to change."""
+        """Make exactly these nodes run the current code, restarting the affected agents one at a time."""
         for name in sorted(names ^ self.present):
             self.change_release(name)
             eventually("all nodes see each other", self.has_converged, START_TIMEOUT_S)
 
     def change_release(self, name: str) -> None:
-        """Upgrade one node, or let it go back; return when its agent has been started."""
+        """Upgrade or roll back one node, and return once its agent has been started."""
         node, rolls_back = self.node(name), name in self.present
         self.stop_agent(name)
         link, configuration = self._links / name, Path(node.config)
@@ -83,31 +89,31 @@ class MixedLab:
         self.start_agent(name)
 
     def stop_agent(self, name: str) -> None:
-        """End a node's agent in order; its containers run on."""
+        """Stop a node's agent gracefully. Its containers keep running."""
         node = self.node(name)
         os.kill(status.agent_pid(node), signal.SIGTERM)
         eventually(f"{name}'s agent has ended", lambda: not status.agent_pid(node))
 
     def start_agent(self, name: str) -> None:
-        """Start it again; return when it is there."""
+        """Start a node's agent again and wait until its process exists."""
         node = self.node(name)
 
         def started() -> int:
-            os.kill(node.keeper_pid, signal.SIGUSR1)  # ignored until the former one is buried
+            os.kill(node.keeper_pid, signal.SIGUSR1)  # ignored until the previous agent is reaped
             return status.agent_pid(node)
 
         eventually(f"{name}'s agent is there", started)
 
     def start(self, name: str) -> None:
-        """Bring back a node that was killed, with the code that it runs. The command is the present one."""
+        """Restart a killed node with its own version of the code, using the current `lab start` command."""
         others = self._links / "others"
         others.unlink()
         others.symlink_to(released.REPOSITORY)
-        self._starting.ok("lab", "start", name, "--")  # its last word would choose the code, as an agent's does
+        self._starting.ok("lab", "start", name, "--")  # otherwise the last argument would select the code
         self.lab = self._read()
 
     def has_converged(self) -> bool:
-        """Whether every node sees every other one alive and willing."""
+        """Return whether every node sees all nodes as alive and accepting tasks."""
         return all(self._sees_all(name) for name in self.nodes)
 
     def _sees_all(self, name: str) -> bool:
@@ -129,7 +135,7 @@ class MixedLab:
         return f"unix://{self.node(name).api_socket}"
 
     def client(self, name: str, token: str | None = None) -> Agents:
-        """One node's API, for the administrator unless another token is given."""
+        """Return a client for one node's API, with the administrator's token by default."""
         return Agents([parse_address(self.url(name))], token or self.lab.token)
 
     def job(self, via_node: str, job: int) -> dict[str, Any]:
@@ -137,14 +143,14 @@ class MixedLab:
         return response
 
     def submit(self, home: str, **fields: Any) -> int:
-        """A small job of ana's."""
+        """Submit a small job as Ana."""
         body = {"cpu_milli": 20, "memory_bytes": 16 << 20, **fields}
         if self.in_containers:
             body["image"] = "busybox"
         return int(self.client(home, self.ana).post("/v1/jobs", body).json()["id"])
 
     def explain(self, via_node: str, job: int) -> str:
-        """Why it waits, once that is known."""
+        """Wait until the reason why the job is pending is available, and return it."""
 
         def reasons() -> list[dict[str, str]]:
             reasons: list[dict[str, str]] = (

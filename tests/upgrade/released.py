@@ -1,4 +1,4 @@
-"""Released commits as they run: their code from git's history, this environment's interpreter (no test module)."""
+"""Run released commits, with their code from the git history and this environment's interpreter."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ COMMITS = (
     "c555c3f4b73d4ba602bae843605ef66643f644cd",
     "496f1687d35733768e19d14aa077a19621dc0477",
 )
-"""The eldest first; docs/upgrading.md names them too."""
+"""The released commits, oldest first. docs/upgrading.md lists them too."""
 PACKAGES = ("cluster", "node", "scheduler", "sim")
 REPOSITORY = Path(__file__).parents[2]
 
 
 def export(directory: Path, commit: str = COMMITS[0]) -> str:
-    """Write the released packages into a folder; return why that can't be done, if it can't."""
+    """Write a commit's packages into a directory. Return an error message, or "" on success."""
     try:
         archive = subprocess.run(
             ["git", "-C", str(REPOSITORY), "archive", commit, *PACKAGES], capture_output=True, timeout=60, check=False
@@ -40,5 +40,7 @@ def reservation(code: Path) -> dict[str, dict[str, Any]]:
 
 
 def environment(code: Path) -> dict[str, str]:
-    """Have a Python process run the code in a folder, and not what lies where it is started; compiled once."""
+    """Return the environment that makes Python import from `code` instead of the working directory, and cache the
+    bytecode.
+    """
     return {"PYTHONPATH": str(code), "PYTHONSAFEPATH": "1", "PYTHONDONTWRITEBYTECODE": ""}

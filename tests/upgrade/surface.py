@@ -1,6 +1,6 @@
-"""Prints what programs and people can name of the code on the path, as JSON: a row each, with what they may count on.
+"""Print the public interface of the code on the import path as JSON, with one row of guaranteed properties per name.
 
-Run in the released code and in the present one alike, so it knows the layouts of both (no test module).
+This script runs with both the released and the current code, so it supports both module layouts.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Rows = Iterator[tuple[str, dict[str, Any]]]
 
 
 def import_first(*modules: str) -> Any:
-    """Import the module that this code has: the present one goes first."""
+    """Import the first of these modules that exists. List the current name first."""
     for name in modules[:-1]:
         with suppress(ImportError):
             return import_module(name)
@@ -32,7 +32,7 @@ def import_first(*modules: str) -> Any:
 
 
 def commands(command: click.Command, path: str = "fofoca") -> Rows:
-    """Each command's options by each of their names, and its arguments by their places."""
+    """Yield each command's options under all their names, and its arguments by position."""
     context = click.Context(command)
     position = 0
     for each in command.params:
@@ -55,14 +55,14 @@ def commands(command: click.Command, path: str = "fofoca") -> Rows:
 
 
 def requests() -> Rows:
-    """Each method of each path."""
+    """Yield each method of each API path."""
     for path, methods in import_module("node.api.app").ROUTES.items():
         for method in methods:
             yield f"{method} {re.sub('{[^}]*}', '{}', path)}", {}
 
 
 def documents() -> Rows:
-    """The fields of what is sent to nodes, and of what they answer."""
+    """Yield the fields of API requests and responses."""
     yield from struct(
         import_first("node.api.schema.job_schema", "node.api.job_schema", "node.api.schemas").JobBody, "sent job"
     )
@@ -76,7 +76,7 @@ def documents() -> Rows:
 
 
 def file_formats() -> Rows:
-    """The fields of what people write into files, and into the cluster's settings."""
+    """Yield the fields of user-written files and of the cluster's settings."""
     catalogue = import_first("node.gateway.proxy.catalogue", "node.door.catalogue")
     yield from struct(catalogue.App, "written application")
     yield from struct(import_module("sim.traces.mapped").Mapping, "written mapping")
@@ -86,13 +86,13 @@ def file_formats() -> Rows:
 
 
 def struct(kind: type[msgspec.Struct], path: str) -> Rows:
-    """A struct, and its fields."""
+    """Yield a row for a struct and for each of its fields."""
     yield path, {}
     yield from fields(types.type_info(kind), path, ())
 
 
 def fields(kind: types.Type, path: str, above: tuple[type, ...]) -> Rows:
-    """The fields of a struct, and of those in it."""
+    """Yield the fields of a struct and of its nested structs."""
     parts = kind.types if isinstance(kind, types.UnionType) else (kind,)
     for part in parts:
         if isinstance(part, types.ListType | types.VarTupleType):
@@ -108,7 +108,7 @@ def fields(kind: types.Type, path: str, above: tuple[type, ...]) -> Rows:
 
 
 def kinds(kind: types.Type) -> Iterator[str]:
-    """What a value may be, as JSON has it."""
+    """Yield the JSON types or values that a field may have."""
     if isinstance(kind, types.UnionType):
         for each in kind.types:
             yield from kinds(each)
@@ -122,7 +122,7 @@ def kinds(kind: types.Type) -> Iterator[str]:
 
 
 def settings() -> Rows:
-    """Each setting with values that are sound: its default, its bounds, its choices."""
+    """Yield each setting with valid sample values, taken from its default, bounds and choices."""
     config, declared = (
         import_first("node.base.config.agent", "node.config.agent", "node.config"),
         import_first("node.base.config.section", "node.config.section", "node.settings"),
@@ -139,7 +139,7 @@ def settings() -> Rows:
 
 
 def accepts(section: Any, table: dict[str, Any]) -> bool:
-    """Whether this is a sound section of a file."""
+    """Return whether the table is valid for this configuration section."""
     try:
         section.read(table)
     except import_first("node.base.errors", "node.errors").InvalidConfig:
@@ -148,13 +148,13 @@ def accepts(section: Any, table: dict[str, Any]) -> bool:
 
 
 def library() -> Rows:
-    """What `sim` exports, with the names and the order of what it is called with, and what its values have."""
+    """Yield the exports of `sim`, with their parameters' names and order, and their members."""
     sim = import_module("sim")
     for name in sim.__all__:
         exported = getattr(sim, name)
         try:
             parameters = list(inspect.signature(exported).parameters.values())
-        except ValueError:  # an exception without any of its own
+        except ValueError:  # an exception without its own signature
             parameters = []
         called = [
             {"name": each.name, "kind": each.kind.name, "needed": each.default is each.empty} for each in parameters

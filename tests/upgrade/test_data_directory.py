@@ -1,4 +1,4 @@
-"""What an agent of a released version has stored opens whole: jobs, outputs, settings, images, history, keys."""
+"""The current agent reads everything that a released agent stored: jobs, output, settings, images, history and keys."""
 
 from __future__ import annotations
 
@@ -43,14 +43,17 @@ API_PATHS = (
 )
 KEYED = {"name": "keyed", "argv": ["true"]}
 VOLATILE_FIELDS = {"reason", "waits_for", "last_used_unix_s"}
-"""Fields that tell of the moment at which one asks."""
+"""Fields whose values depend on the time of the request."""
 START_TOLERANCE_S = 1.0
-"""A task has started when its agent hears of it; a restarted agent has the moment from the container's files."""
+"""The tolerance for start times.
+
+A running agent records when it is notified, and a restarted agent reads the container's files.
+"""
 
 
 @dataclass
 class Stored:
-    """An agent's data directory, and what the released agent said of it before it ended."""
+    """An agent with its data directory, and the released agent's API responses from before it stopped."""
 
     agent: AgentProcess
     responses: dict[str, Any]
@@ -64,7 +67,7 @@ def call_api(agent: AgentProcess, method: str, path: str, body: bytes | Any = No
 
 
 def submit_all(agent: AgentProcess) -> dict[str, int]:
-    """One job of each kind, by name; all that can end have ended."""
+    """Submit one job of each kind and return their IDs by name. Jobs that can finish have finished."""
     ended = {
         "succeeded": agent.submit(name="succeeded", argv=["sh", "-c", "echo out; echo err >&2"]),
         "failed": agent.submit(name="failed", argv=["sh", "-c", "echo why; exit 3"], env={"A": "é 'b'"}),
@@ -92,7 +95,7 @@ def submit_all(agent: AgentProcess) -> dict[str, int]:
 
 
 def archive() -> bytes:
-    """An image of one file."""
+    """Return an image archive with one file."""
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as files:
         entry = tarfile.TarInfo("etc/motd")
@@ -102,7 +105,7 @@ def archive() -> bytes:
 
 
 def collect_responses(agent: AgentProcess, jobs: dict[str, int]) -> dict[str, Any]:
-    """All answers that should outlast the agent, of these jobs."""
+    """Return all API responses for these jobs that must be the same after an upgrade."""
     responses = {path: agent.get(path) for path in (*API_PATHS, *(f"/v1/jobs/{job}" for job in jobs.values()))}
     responses["/v1/jobs"] = [job for job in responses["/v1/jobs"] if job["id"] in jobs.values()]
     for name in ("succeeded", "failed"):
@@ -114,7 +117,7 @@ def collect_responses(agent: AgentProcess, jobs: dict[str, int]) -> dict[str, An
 
 
 def differences(old: Any, new: Any, path: str = "") -> Iterator[str]:
-    """What is gone or has changed; answers may have got more fields."""
+    """Yield each value that is missing or has changed. New fields are allowed."""
     if isinstance(old, dict) and isinstance(new, dict):
         for key in old.keys() - VOLATILE_FIELDS:
             yield from differences(old[key], new.get(key, "nothing"), f"{path} {key}")
@@ -126,7 +129,7 @@ def differences(old: Any, new: Any, path: str = "") -> Iterator[str]:
 
 
 def is_equivalent(old: Any, new: Any, field: str) -> bool:
-    """Sentences may say more than they did."""
+    """Return whether two values match. Start times may differ slightly, and reasons may have gained a suffix."""
     return bool(
         old == new
         or (field == "started_unix_s" and abs(new - old) < START_TOLERANCE_S)
@@ -135,7 +138,7 @@ def is_equivalent(old: Any, new: Any, field: str) -> bool:
 
 
 def settled_differences(stored: Stored) -> list[str]:
-    """Once an agent that was just started has found out what runs."""
+    """Return the differences that remain after a restarted agent has had time to recover its running tasks."""
     differing: list[str] = []
 
     def nothing_differs() -> bool:
@@ -181,7 +184,7 @@ def stop_agent(agent: AgentProcess, number: signal.Signals) -> None:
 
 
 def restart_as_current(agent: AgentProcess, number: signal.Signals) -> None:
-    """End whichever release runs, and go on with ours."""
+    """Stop the running agent, whichever release it is, and start the current one."""
     stop_agent(agent, number)
     agent.environment = {}
     agent.start()

@@ -1,4 +1,6 @@
-"""A protected cluster in which one host still runs a released commit: the others' jobs survive a host, and it helps."""
+"""In an HA cluster with one host on a released commit, the other hosts' jobs survive a host failure and the old host
+still serves them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""What nodes tell each other of services is read by the code of the second release, whatever options they use."""
+"""The second release can decode the messages about services that nodes exchange, or the new option is marked as
+unsupported.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +45,7 @@ SAMPLES: dict[str, Any] = {
 
 
 def spec_using(option: Option) -> JobSpec:
-    """A service's spec with an option that the first release does not know."""
+    """Return a service's spec with an option that the first release does not support."""
     part, _, field = option.field.partition(".")
     old = getattr(WEB, part)
     usual = getattr(old, field)

@@ -1,4 +1,4 @@
-"""A cluster is upgraded node by node, and one node goes back, while it works: each claim holds in every mixture."""
+"""Upgrade a working cluster node by node, then roll one node back. Every test must pass with every mix of versions."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ GATEWAYS = [f"10.78.0.{number}:8650" for number in (1, 2, 3)]
 
 @dataclass(frozen=True)
 class Baseline:
-    """What the released nodes said of things that no upgrade changes."""
+    """The released nodes' responses about state that an upgrade must not change."""
 
     settings: list[dict[str, Any]]
     images: list[tuple[str, ...]]
@@ -65,7 +65,7 @@ def images_at(lab: MixedLab, node: str) -> list[tuple[str, ...]]:
 
 
 def visit(lab: MixedLab) -> Counter[str]:
-    """What the site answers at all doors."""
+    """Return the site's responses from all gateways."""
     if not lab.in_containers:
         return Counter()
     words = ["lab", "exec", "n1", "--", sys.executable, gateway_client.__file__, "many", 6, SITE, *GATEWAYS]
@@ -95,7 +95,7 @@ def lasting(lab: MixedLab, released_code: Path) -> Baseline:
 
 @pytest.fixture(scope="module")
 def work(request: pytest.FixtureRequest, lab: MixedLab, lasting: Baseline) -> Workload:
-    """What was submitted before the last step of the upgrade."""
+    """Submit the workload, then perform the next step of the upgrade."""
     work = Workload(lab)
     work.submit()
     lab.run_present_on(request.param)
@@ -103,7 +103,7 @@ def work(request: pytest.FixtureRequest, lab: MixedLab, lasting: Baseline) -> Wo
 
 
 def test_running_tasks_keep_running_and_pending_tasks_stay_pending(lab: MixedLab, work: Workload) -> None:
-    # That a task has begun is in no ledger: its home, once back, hears it again from the task's node.
+    # A task's start is not stored in the ledger. After a restart, the task's node reports it to the home node again.
     for node in NODES:
         eventually(f"{node} tells of all tasks as before", lambda via_node=node: work.tasks(via_node) == work.before)
     assert set(work.starts().values()) == {1}
@@ -169,7 +169,7 @@ def test_other_versions_command_line_works_with_each_node(lab: MixedLab, work: W
 def test_features_missing_in_first_release_run_only_on_newer_nodes(
     lab: MixedLab, work: Workload, released_code: Path
 ) -> None:
-    """The queue's leader may be of either."""
+    """The queue leader may run either version."""
     if not lab.in_containers or released_code.name != COMMITS[0]:
         return
     files = {"configs": [{"target": "/etc/greeting", "content": b64encode(b"hello").decode()}]}
@@ -196,7 +196,8 @@ def test_upgraded_nodes_run_schedules_and_all_nodes_serve_their_jobs(lab: MixedL
         schedule_runs: list[dict[str, Any]] = agents.get("/v1/schedules/tick").json()["runs"]
         return schedule_runs
 
-    # Nodes that say nothing of schedules count until it is clear that they know none.
+    # Nodes that report nothing about schedules count towards the quorum until it is clear that they do not support
+    # them.
     eventually("it ran twice", lambda: len([run for run in runs() if run["state"] == "succeeded"]) >= 2, 120)
     agents.delete("/v1/schedules/tick")
     jobs = agents.get("/v1/jobs", name="tick").json()
@@ -217,7 +218,7 @@ def test_service_with_new_options_does_not_hide_other_services_from_released_nod
     ours.put("/v1/services/newest", {**small, **newest})
     eventually("it runs", lambda: ours.get("/v1/services/newest").json()["state"] == "healthy", 60)
     lab.stop_agent(old)
-    ours.put("/v1/services/plain", small)  # which the old node will be told in one message with the other
+    ours.put("/v1/services/plain", small)  # the old node receives both services in one message
     lab.start_agent(old)
     eventually("all nodes see each other", lab.has_converged, 60)
     eventually(

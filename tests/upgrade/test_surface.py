@@ -1,6 +1,6 @@
-"""What was written for a released commit goes on: its commands, requests, settings and imports are there and mean it.
+"""The commands, requests, settings and imports of each released commit still exist and keep their meaning.
 
-New ones may be there besides, and old ones may take more; an answer may have more fields, and none that is missing.
+New ones may be added, and existing ones may accept more values. A response may gain fields but must not lose any.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def now() -> Surface:
 
 @pytest.mark.parametrize("released_code", released.COMMITS[:1], indirect=True)
 def test_finished_jobs_store_no_field_that_released_agent_rejects(before: Surface, now: Surface) -> None:
-    """It takes no part of a job with a field that it does not know."""
+    """The released agent rejects any section of a job that has an unknown field."""
     sent = re.compile(r"sent job\.(\w+)\.\w+")
     later = {name.removeprefix("sent job.") for name in now.keys() - before.keys() if sent.fullmatch(name)}
     parts = {match[1] for match in map(sent.fullmatch, before) if match}
@@ -54,7 +54,7 @@ def test_finished_jobs_store_no_field_that_released_agent_rejects(before: Surfac
 
 
 def incompatibilities(name: str, then: dict[str, Any], now: dict[str, Any]) -> Iterator[str]:
-    """What somebody who counts on a row finds otherwise."""
+    """Yield each incompatible change between a row's released and current properties."""
     if name.startswith("answered ") and then:
         if new := set(now["kinds"]) - set(then["kinds"]):
             yield f"may be {new}"
@@ -85,7 +85,7 @@ def test_every_released_name_exists_and_accepts_same_input(before: Surface, now:
 
 
 def test_released_interfaces_have_no_new_required_input(before: Surface, now: Surface) -> None:
-    """New commands and tables may."""
+    """New commands and tables may have required input."""
     new = [name for name, facts in now.items() if name not in before and facts.get("needed")]
     parents = [re.sub(r"(\.\w+| argument \d+| -\S+)$", "", name) for name in new if name[:9] != "answered "]
     assert set(parents) & set(before) == set()

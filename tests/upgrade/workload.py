@@ -1,4 +1,4 @@
-"""Jobs of all kinds that last until they are told to end, and write down each of their starts (no test module)."""
+"""A workload with jobs of all kinds that run until they are signalled through a file, and that record each start."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ RUN_UNTIL_END_FILE = (
     'until [ -e "$SHARED/$END" ]; do sleep 0.3; done; echo ended'
 )
 RUNNING = 8
-"""Tasks of the workload that have room at once."""
+"""The number of the workload's tasks that can run at once."""
 FINAL = ("succeeded", "failed", "cancelled", "lost")
 
 
 class Workload:
-    """Jobs of the user ana, submitted to all nodes."""
+    """The jobs of the user `ana`, submitted through all nodes."""
 
     def __init__(self, lab: MixedLab) -> None:
         self._lab = lab
@@ -29,7 +29,7 @@ class Workload:
         self.before: dict[str, list[dict[str, Any]]] = {}
 
     def submit(self) -> None:
-        """Return when all that can run runs."""
+        """Submit the jobs and wait until all runnable tasks are running."""
         self._shared.mkdir(parents=True, exist_ok=True)
         self._submit("batch", "n1", on="n2")
         self._submit("service", "n2", on="n3", kind="service", life={"restart": "on-failure"})
@@ -42,7 +42,7 @@ class Workload:
             eventually("all that can run runs", lambda: len(self.starts()) == RUNNING, 60)
         except AssertionError:
             message = f"only {sorted(self.starts())} run: {self._waiting()}"
-            for job in self.jobs.values():  # or a second try would have no room
+            for job in self.jobs.values():  # otherwise a rerun would have no capacity
                 self._lab.client("n1", self._lab.ana).delete(f"/v1/jobs/{job}")
             raise AssertionError(message) from None
         self._submit("waiting", "n2", cpu_milli=1900)
@@ -61,14 +61,14 @@ class Workload:
         )
 
     def _waiting(self) -> dict[str, Any]:
-        """What their homes say of the jobs that have not begun."""
+        """Return the queue, and the explanation for each job that has not started."""
         client = self._lab.client("n1", self._lab.ana)
         jobs = {name: job for name, job in self.jobs.items() if not list(self._shared.glob(f"{job}.*"))}
         explanations = {name: client.get(f"/v1/jobs/{job}/explain").json()["summary"] for name, job in jobs.items()}
         return {"queue": self._lab.client("n1").get("/v1/queue").json(), **explanations}
 
     def tasks(self, via_node: str) -> dict[str, list[dict[str, Any]]]:
-        """What stays the same of tasks that are left alone, as a node tells it."""
+        """Return the fields that stay constant for an undisturbed task, as a node reports them."""
         stable_fields = ("index", "state", "node", "attempt", "addresses")
         tasks_by_job = {name: self._lab.job(via_node, job)["tasks"] for name, job in self.jobs.items()}
         return {
@@ -76,12 +76,12 @@ class Workload:
         }
 
     def starts(self) -> dict[str, int]:
-        """How often each task that has started did so, by JOB.INDEX."""
+        """Return the number of starts of each started task, by JOB.INDEX."""
         paths = [path for job in self.jobs.values() for path in self._shared.glob(f"{job}.*")]
         return {path.name: path.read_text().count("\n") for path in paths}
 
     def end(self) -> dict[str, str]:
-        """Let everything end by itself; the states."""
+        """Let all jobs exit normally, and return their final states."""
         self._end.touch()
         self._lab.client("n3", self._lab.ana).post(f"/v1/jobs/{self.jobs['held']}/release", {})
 

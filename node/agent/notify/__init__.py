@@ -1,1 +1,5 @@
-"""Notifies people when a job begins or ends, by a web request or by mail, as the job's owner asked."""
+"""Notify job owners by webhook or email when a job starts, finishes or is requeued.
+
+Start with `Notifier` in `notifier.py`, which persists and retries notifications. `web.py` and `mail.py` deliver them,
+`texts.py` formats them, and `addresses.py` restricts the addresses that webhooks may use.
+"""

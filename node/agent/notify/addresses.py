@@ -1,6 +1,7 @@
-"""Decides which addresses an agent may call for its users: none where the agent is trusted more than they are.
+"""Decide which addresses the agent may connect to on a user's behalf, to prevent server-side request forgery.
 
-A name is looked up only once, so that the connection goes to the address that was checked. Owns no connection.
+Addresses at which the agent is trusted more than its users are blocked. The caller must resolve a hostname only once
+and connect to the address that was checked.
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ Address = IPv4Address | IPv6Address
 Network = IPv4Network | IPv6Network
 
 CLOUD_METADATA_NETWORKS = tuple(map(ip_network, ("100.100.100.200/32", "192.0.0.0/24", "fd00:ec2::/32")))
-"""Metadata services of clouds, beside link-local addresses."""
+"""Cloud metadata services outside the link-local ranges."""
 TRANSLATED_NETWORKS = tuple(map(ip_network, ("64:ff9b::/96", "64:ff9b:1::/48", "2002::/16", "2001::/32")))
-"""IPv6 addresses that are translated to IPv4 ones."""
+"""IPv6 ranges that are translated to IPv4 addresses."""
 
 
 def local_addresses() -> frozenset[str]:
@@ -34,13 +35,13 @@ def local_addresses() -> frozenset[str]:
 
 
 class AddressPolicy(msgspec.Struct, frozen=True):
-    """The addresses that may be called. `networks`: always allowed, by the operator."""
+    """The policy for webhook addresses. `networks` lists the networks that the operator always allows."""
 
     networks: Sequence[Network] = ()
     own: Callable[[], Collection[str]] = local_addresses
 
     def blocked_reason(self, text: str) -> str:
-        """Return why an address is not called, "" if it may be."""
+        """Return the reason why an address is blocked, or "" if it is allowed."""
         address: Address = ip_address(text.partition("%")[0])
         if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
             address = address.ipv4_mapped

@@ -1,6 +1,7 @@
-"""Suggests what to ask for next time, from what a job really used. `fofoca job`, `seff` and mails show it.
+"""Suggest smaller resource requests based on a job's actual usage.
 
-Works on the API's documents. Says nothing if little would be gained.
+`fofoca job`, `seff` and notification emails show the suggestions. The input is API documents. Nothing is suggested if
+the gain would be small.
 """
 
 from __future__ import annotations
@@ -13,13 +14,13 @@ from scheduler.model.formatting import format_duration, format_size
 
 MEMORY_SAVING_MIN = 256 << 20
 HEADROOM = 1.25
-"""The factor between what was used and what is proposed."""
+"""The ratio of the suggested amount to the measured usage."""
 LIMIT_S_MIN = 3600.0
 
 
 @dataclass(frozen=True, slots=True)
 class JobUsage:
-    """What the ended tasks of a job used: the sums of their times, the longest one, and the largest peak of memory."""
+    """The usage of a job's finished tasks: total run time, total CPU time, highest memory peak and longest run time."""
 
     tasks: int
     run_s: float
@@ -29,7 +30,7 @@ class JobUsage:
 
 
 def summarize_usage(tasks: Sequence[Mapping[str, Any]]) -> JobUsage | None:
-    """Return what tasks used, as the API lists them; None if none has ended."""
+    """Summarize the usage in task documents, or return None if no task has finished."""
     ended = [result for task in tasks if (result := task.get("result")) and result["started_unix_s"]]
     if not ended:
         return None
@@ -44,7 +45,7 @@ def summarize_usage(tasks: Sequence[Mapping[str, Any]]) -> JobUsage | None:
 
 
 def advice(request: Mapping[str, Any], usage: JobUsage) -> list[str]:
-    """Return a line for each resource of which far more was asked for than was used."""
+    """Return one line for each resource whose request far exceeded its usage."""
     lines = []
     memory, cores = request.get("memory_bytes", 0), request.get("cpu_milli", 0) / 1000
     if usage.peak_bytes and memory > 2 * usage.peak_bytes and memory - usage.peak_bytes > MEMORY_SAVING_MIN:

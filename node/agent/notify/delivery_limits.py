@@ -1,6 +1,7 @@
-"""Bounds how many notifications are sent at once: to one receiver, for one owner, and in all.
+"""Limit concurrent notification deliveries per receiver, per owner and in total.
 
-So a receiver that does not answer delays only its own notifications, and an owner who has many of these only their own.
+An unresponsive receiver therefore delays only its own notifications. An owner with many such receivers does not delay
+other owners.
 """
 
 from __future__ import annotations
@@ -14,14 +15,17 @@ AT_ONCE_MAX, OWNER_AT_ONCE_MAX, RECEIVER_AT_ONCE_MAX = 64, 8, 2
 
 
 class DeliveryLimiter:
-    """A limit exists only while something waits for it."""
+    """The concurrency limits for deliveries. Each limiter exists only while a delivery holds it or waits for it."""
 
     def __init__(self) -> None:
         self._limits: dict[Hashable, trio.CapacityLimiter] = {}
 
     @asynccontextmanager
     async def slot(self, owner: str, receiver: str) -> AsyncIterator[None]:
-        """Wait for the receiver first, so that a waiting notification takes no place from others."""
+        """Hold a delivery slot while the block runs.
+
+        The receiver's limit is acquired first, so that a notification waiting for it does not occupy a shared slot.
+        """
         async with (
             self._limit((owner, receiver), RECEIVER_AT_ONCE_MAX),
             self._limit(owner, OWNER_AT_ONCE_MAX),

@@ -1,4 +1,4 @@
-"""Sends a mail by the host's own mail program, which knows how mail leaves this site."""
+"""Send email through the host's sendmail program, which handles delivery."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from node.base.plain_text import printable
 SENDMAIL = "/usr/sbin/sendmail"
 TIMEOUT_S = 30.0
 LINE_LENGTH_MAX = 998
-"""The maximum of RFC 5322. The subject is kept on one line, because people sort their mail by it."""
+"""The line length limit of RFC 5322. The subject is not folded, because people filter their email by it."""
 UTF8 = Charset("utf-8")
 UTF8.body_encoding = QP
 TRY_LATER = 75
@@ -25,12 +25,12 @@ TRY_LATER = 75
 
 
 def message(to: str, subject: str, lines: Sequence[str]) -> bytes:
-    """Return a mail. Its subject has the job's name, which can't add headers."""
+    """Encode an email. The subject contains the job name, so it is sanitized to prevent header injection."""
     texts = [printable(line) for line in lines]
     simple = all(line.isascii() and len(line) <= LINE_LENGTH_MAX for line in texts)
     email_message = MIMEText("\n".join(texts) + "\n", "plain", "us-ascii" if simple else UTF8)  # type: ignore[arg-type]
     clean_subject = printable(" ".join(subject.split()))
-    # EmailMessage would take encoded words in it for what they encode, line ends too.
+    # EmailMessage would decode encoded words in the subject, including line breaks.
     plain = clean_subject.isascii() and "=?" not in clean_subject
     email_message["To"], email_message["Subject"] = (
         to,

@@ -1,7 +1,7 @@
-"""Sends notifications about jobs, each once, with a few tries.
+"""Send each job notification once, with a few retries.
 
-A notification is saved before it is sent, so an agent that restarts still sends it. Owns the folder with one file for
-each; a file is removed once its notification is sent or given up.
+A notification is written to disk before it is sent, so that it survives an agent restart. The spool directory has one
+file per notification. The file is removed when the notification is delivered or abandoned.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ else:
     mail = lazy_module("node.agent.notify.mail")
 
 RETRY_DELAYS_S = (5.0, 60.0, 600.0)
-"""The pauses between tries; there is one more try than pauses."""
+"""The delays between delivery attempts. There is one more attempt than there are delays."""
 WAITING_MAX = 10_000
 DEDUPLICATION_MAX = 10_000
 TASKS_INCLUDED_MAX = 100
@@ -53,7 +53,10 @@ log = logs.get("notify")
 
 
 class Notification(msgspec.Struct, frozen=True):
-    """One notification and its receiver: a URL, or with `subject` a mail address. `owner`: of the job."""
+    """A notification and its recipient.
+
+    `to` is an email address if `subject` is set, and otherwise a URL. `owner` is the job's owner.
+    """
 
     key: str
     to: str
@@ -64,7 +67,7 @@ class Notification(msgspec.Struct, frozen=True):
 
     @property
     def receiver(self) -> str:
-        """The server that has to answer, or the host's mail program."""
+        """The destination for concurrency limits: the URL's host and port, or "" for the mail program."""
         return "" if self.subject else urlsplit(self.to).netloc.lower()
 
 
@@ -73,7 +76,10 @@ _decode = msgspec.json.Decoder(Notification).decode
 
 
 class Notifier:
-    """The notifications of one home. `spec` returns a job's spec (UnknownJob), `jobs` the home's jobs."""
+    """Sends the notifications of one home node.
+
+    `spec` returns a job's spec or raises UnknownJob. `jobs` lists the home node's jobs.
+    """
 
     def __init__(
         self,
@@ -95,20 +101,22 @@ class Notifier:
         self._wake = trio.Event()
 
     def warning(self, spec: JobSpec) -> str:
-        """Return what this host can't do for a job, "" for nothing."""
+        """Return a warning if this host cannot send the job's email, or ""."""
         if not spec.notify.mail or Path(program := self._settings.sendmail or mail.SENDMAIL).exists():
             return ""
         text = f"no email will be sent: {program} does not exist on this node (notify.sendmail)"
         return JobWarning(text, WarningCode.NOBODY_TOLD)
 
     def check(self, spec: JobSpec, of_host: bool) -> None:
-        """Raise InvalidValue if this node may not notify an address. `of_host`: for operators and users of this
-        host."""
+        """Raise InvalidValue if this node may not notify one of the job's recipients.
+
+        `of_host` is true for operators and for users of this host.
+        """
         subscription, settings = spec.notify, self._settings
         if subscription.url:
             host = urlsplit(subscription.url).hostname or ""
             reason = "" if settings.urls else "webhooks are disabled in this cluster (notify.urls)"
-            with suppress(ValueError):  # it has a name, which is looked up when it is called
+            with suppress(ValueError):  # a hostname is checked when it is resolved for delivery
                 ip_address(host)
                 reason = reason or self._address_policy.blocked_reason(host)
             if reason or (host == "localhost" and self._address_policy.blocked_reason("127.0.0.1")):
@@ -131,7 +139,10 @@ class Notifier:
         return recipient in allowed or f"@{recipient.partition('@')[2]}" in allowed
 
     def handle_notices(self, notices: Sequence[Notice]) -> None:
-        """Notify those who asked for one of these. It is called for everything that happens here, so it is quick."""
+        """Queue notifications for the jobs that subscribed to these events.
+
+        This is called for every local event, so it must be fast.
+        """
         for notice in notices:
             occasion = _occasion(notice) if notice.job else None
             if occasion is None:
@@ -153,7 +164,7 @@ class Notifier:
             del self._already_queued[next(iter(self._already_queued))]
         try:
             self.check(spec, of_host=True)
-        except InvalidValue as error:  # what is allowed may have changed since
+        except InvalidValue as error:  # the policy may have changed since submission
             log.warning("notification not allowed", job=notice.job, why=str(error))
             return
         if jobs := self._jobs(JobFilter(ids=frozenset({notice.job}), tasks=ShownTasks.ALL)):
@@ -163,7 +174,7 @@ class Notifier:
                     "notification dropped: too many are pending", job=notice.job, owner=owner, occasion=occasion.value
                 )
                 return
-            from node.api.schema import render  # imports all documents of the API, which only few jobs need
+            from node.api.schema import render  # slow import that only a few jobs need
 
             job = msgspec.to_builtins(render.summary(jobs[0]))
             notifications = list(self._build_notifications(occasion, job, subscription, notice.attempt))
@@ -184,7 +195,7 @@ class Notifier:
             yield Notification(f"{key}-mail{number or ''}", address, subject, content, now, job["owner"])
 
     async def run(self) -> None:
-        """Send notifications until cancelled, beginning with those that an earlier agent left."""
+        """Deliver notifications until cancelled, starting with those that a previous agent left on disk."""
         limiter = DeliveryLimiter()
         notifications = await trio.to_thread.run_sync(self._load_pending)
         self._waiting.update(notification.owner for notification in notifications)
@@ -226,18 +237,18 @@ class Notifier:
         return notifications
 
     def _persist(self, notifications: Sequence[Notification]) -> None:
-        with suppress(OSError):  # a full disk: it is sent all the same, but not after a restart
+        with suppress(OSError):  # on a full disk, still send, but without surviving a restart
             for notification in notifications:
                 write_durably(self._directory / notification.key, _encode(notification))
 
     async def _deliver(self, notification: Notification, limiter: DeliveryLimiter) -> None:
-        """Send one notification. If the agent ends before that, the file stays for the next agent."""
+        """Deliver one notification. If the agent stops first, the file remains for the next start."""
         try:
             await self._send_with_retries(notification, limiter)
         except Exception:
             log.exception("notification failed with an internal error", about=notification.key)
         self._waiting[notification.owner] -= 1
-        self._waiting += Counter()  # drops those that are 0
+        self._waiting += Counter()  # removes zero counts
         with suppress(OSError):
             await trio.to_thread.run_sync((self._directory / notification.key).unlink)
 

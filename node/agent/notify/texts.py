@@ -1,4 +1,7 @@
-"""The texts of notifications: a subject in Slurm's words, by which people sort their mail, and a document for URLs."""
+"""Format notifications as email or as a JSON webhook payload.
+
+The subject matches Slurm's, because people filter their email by it.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ STATES = {"succeeded": "COMPLETED", "failed": "FAILED", "cancelled": "CANCELLED"
 
 
 def subject(occasion: Occasion, job: Mapping[str, Any]) -> str:
-    """Return the line, such as `Slurm Job_id=1001 Name=fit Ended, Run time 00:02:00, COMPLETED, ExitCode 0`."""
+    """Return the subject, such as `Slurm Job_id=1001 Name=fit Ended, Run time 00:02:00, COMPLETED, ExitCode 0`."""
     start = f"Slurm Job_id={job['id']} Name={job['asked'].get('title') or job['name']} {OCCASION_NAMES[occasion]}"
     if occasion in (Occasion.BEGIN, Occasion.REQUEUE):
         return f"{start}, Queued time {format_elapsed(job.get('started_unix_s', 0.0) - job['submitted_unix_s'])}"
@@ -35,7 +38,7 @@ def subject(occasion: Occasion, job: Mapping[str, Any]) -> str:
 
 
 def lines(job: Mapping[str, Any]) -> list[str]:
-    """Return the text below the subject: where the job ran, what it used, and what to ask for next time."""
+    """Return the lines of the body: the job's nodes, its usage, and suggestions for future requests."""
     usage = summarize_usage(job.get("listed", ()))
     nodes = list(dict.fromkeys(task["node"] for task in job.get("listed", ()) if task.get("node")))
     texts = [f"on {abbreviate_list(nodes, 20)}"] if nodes else []
@@ -51,7 +54,10 @@ def lines(job: Mapping[str, Any]) -> list[str]:
 
 
 def document(occasion: Occasion, job: Mapping[str, Any], cluster: str) -> bytes:
-    """Return what a URL gets; `text` is what chat rooms show, which takes `<` and `&` for its own signs (Slack's
-    "Formatting text for app surfaces": these three are escaped, and nothing else)."""
+    """Return the JSON payload for a webhook.
+
+    Chat services display `text` and treat `<`, `>` and `&` as markup. Exactly these three are escaped, as Slack's
+    "Formatting text for app surfaces" requires.
+    """
     text = escape("\n".join(map(printable, [subject(occasion, job), *lines(job)])), quote=False)
     return json.dumps({"text": text, "occasion": occasion, "cluster": cluster, "job": dict(job)}).encode()

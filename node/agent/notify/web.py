@@ -1,6 +1,6 @@
-"""Sends a notification as JSON to a URL; of the answer only the status counts.
+"""Deliver a notification to a webhook as JSON. Only the status of the response is used.
 
-Redirects are not followed. Owns the connection, which goes to an address that was checked (addresses.py).
+Redirects are not followed. The connection goes only to an address that `addresses.py` allows.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ RETRYABLE_STATUSES = frozenset({408, 425, 429, 500, 502, 503, 504})
 
 
 class DeliveryError(NodeError):
-    """Why a notification was not sent; `later`: another try may work."""
+    """A notification could not be delivered. `retryable` is true if another attempt may succeed."""
 
     def __init__(self, reason: str, *, retryable: bool) -> None:
         super().__init__(reason)
@@ -35,7 +35,10 @@ class DeliveryError(NodeError):
 
 
 async def call(url: str, content: bytes, key: str, policy: AddressPolicy) -> None:
-    """Send a document once. `key`: the same for each try, so that the receiver notices repetitions. Raises NotTold."""
+    """Make one attempt to POST `content` to `url`. Raises DeliveryError on failure.
+
+    `key` is an idempotency key that stays the same across retries, so that the receiver can detect duplicates.
+    """
     headers = [("Content-Type", "application/json"), ("Idempotency-Key", key), ("User-Agent", "fofoca")]
     timeouts = dict.fromkeys(("connect", "read", "write", "pool"), TIMEOUT_S)
     try:
@@ -57,7 +60,10 @@ async def call(url: str, content: bytes, key: str, policy: AddressPolicy) -> Non
 
 
 async def _tls_context() -> ssl.SSLContext:
-    """Read the authorities that this host trusts, once and in a thread: it would delay the agent."""
+    """Return a TLS context with the host's CA certificates.
+
+    They are loaded once, in a thread, to avoid blocking the agent.
+    """
     return await trio.to_thread.run_sync(_load_tls_context)
 
 
@@ -68,7 +74,7 @@ def _load_tls_context() -> ssl.SSLContext:
 
 def _backend(policy: AddressPolicy) -> Any:
     class CheckedBackend(httpcore.AsyncNetworkBackend):
-        """Connects to the address that was checked, even if the name has another one a moment later."""
+        """Resolves a hostname once and connects to the checked address, which prevents DNS rebinding."""
 
         _real = httpcore.TrioBackend()
 

@@ -1,6 +1,6 @@
-"""The cluster's events: a page of them as JSON, or a stream of server-sent events.
+"""Serve cluster events as pages of JSON or as a stream of server-sent events.
 
-Users see what happened to their own jobs, operators see everything.
+Users see the events of their own jobs, and operators see all events.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ _encode = msgspec.json.Encoder().encode
     headers=PAGED,
 )
 async def list_events(context: RequestContext) -> list[EventDocument] | Response:
-    """List the last events, or the first since a moment or behind a cursor."""
+    """List the most recent events, or the first events after a time or cursor."""
     events, event_filter = context.services.events, _filter(context)
     headers = context.request.headers
     follow = context.flag("follow") or STREAM in headers.get("accept", "")
@@ -97,7 +97,7 @@ async def list_events(context: RequestContext) -> list[EventDocument] | Response
 async def _wait_for_events(
     events: ClusterEvents, event_filter: EventFilter, cursor: Cursor, wait_s: float
 ) -> list[Event]:
-    """Return the next events, none if nothing happens in time."""
+    """Wait for the next events. Return an empty list if there are none within `wait_s`."""
     with trio.move_on_after(wait_s):
         async with aclosing(events.follow(event_filter, cursor)) as stream:
             async for followed in stream:
@@ -107,7 +107,10 @@ async def _wait_for_events(
 
 
 async def _stream(context: RequestContext, followed: AsyncGenerator[EventBatch, None]) -> AsyncIterator[bytes]:
-    """Write events as they come. A comment now and then keeps the connection open and shows that it works."""
+    """Yield events in server-sent event format.
+
+    Periodic comments keep the connection open and show that it is alive.
+    """
     with context.services.long_polls.by(context.principal.name):
         async with aclosing(followed):
             yield b": events\n\n"

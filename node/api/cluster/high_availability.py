@@ -1,4 +1,4 @@
-"""What the cluster loses with a host: whether jobs survive it, and the order to see to that."""
+"""Endpoints to show the cluster's fault tolerance, configure high availability, and recover from a loss of quorum."""
 
 from __future__ import annotations
 
@@ -15,16 +15,24 @@ from scheduler.model.notice import NoticeKind
 
 
 class ProtectionOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Whether jobs shall survive the loss of their home; `hosts`: those that keep the records, chosen if left out."""
+    """A request to turn high availability on or off.
+
+    `hosts` lists the etcd members, which are chosen automatically if it is omitted.
+    """
 
     protected: bool
     hosts: Annotated[tuple[str, ...], msgspec.Meta(max_length=5)] = ()
 
 
 class ClusterDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """The cluster. `decided`: somebody has said whether it is protected; `unprotected`: homes whose jobs would be lost
-    with their host; `moving`: those whose record is on its way; `own_etcd`: in an etcd that their configuration names;
-    `away`: hosts that are lost, or whose agent is off.
+    """The fault tolerance of the cluster.
+
+    - `protected`: whether the cluster is highly available.
+    - `decided`: whether high availability has ever been turned on or off.
+    - `unprotected`: the home nodes whose jobs would be lost with their host.
+    - `moving`: the home nodes whose records are being migrated.
+    - `own_etcd`: the home nodes whose records are in an external etcd from their configuration.
+    - `away`: the hosts that have failed or whose agent is stopped.
     """
 
     name: str
@@ -40,7 +48,7 @@ class ClusterDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 @route("GET /v1/cluster")
 async def show(context: RequestContext) -> ClusterDocument:
-    """Say how many hosts may be lost."""
+    """Show how many host failures the cluster tolerates."""
     protection = _protection(context)
     status = msgspec.structs.asdict(protection.status())
     return ClusterDocument(name=context.services.cluster, decided=protection.place.now.version > 0, **status)
@@ -48,7 +56,7 @@ async def show(context: RequestContext) -> ClusterDocument:
 
 @route("POST /v1/cluster/protection", admins="configure high availability")
 async def order(context: RequestContext, body: ProtectionOrder) -> ClusterDocument:
-    """Have jobs survive the loss of their home, or not."""
+    """Turn high availability on or off. With it, jobs survive the loss of their home node."""
     protection = _protection(context)
     if body.protected:
         await protection.protect(body.hosts)
@@ -61,7 +69,7 @@ async def order(context: RequestContext, body: ProtectionOrder) -> ClusterDocume
 
 @route("POST /v1/cluster/recovery", admins="recover the cluster from a loss of quorum")
 async def recover(context: RequestContext) -> ClusterDocument:
-    """Go on after most hosts that kept the records were lost for good."""
+    """Recover after a majority of the etcd members has been lost permanently."""
     await _protection(context).recover()
     context.record_event(NoticeKind.SETTING_CHANGED, "recovered the job records without the lost hosts")
     return await show(context)

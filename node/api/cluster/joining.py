@@ -1,4 +1,6 @@
-"""New hosts join the cluster here: invitations, and the one request that needs an invitation instead of a token."""
+"""Endpoints for adding hosts: creating invitations, and the join request, which authenticates with an invitation
+instead of a token.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ NO_KEY = "Hosts cannot join through this node, because it has no cluster key (cl
 
 
 class InvitationRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What an invitation is for."""
+    """The number of hosts that can use an invitation, and how long it is valid."""
 
     hosts: Annotated[int, msgspec.Meta(ge=1, le=1_000)] = 1
     valid_s: Annotated[float, msgspec.Meta(gt=0, le=VALID_S_MAX)] = 3_600.0
@@ -30,7 +32,7 @@ ONE_HOST = InvitationRequest()
 
 
 class InvitationDocument(msgspec.Struct):
-    """An invitation: `token` is what the new host shows, at `address`, until `until` (seconds since 1970)."""
+    """An invitation. A new host presents `token` at `address` before the Unix time `until`."""
 
     token: str
     address: str
@@ -46,7 +48,7 @@ async def invite(context: RequestContext, body: InvitationRequest = ONE_HOST) ->
 
 
 class JoinEndpoint(EncryptedEndpoint):
-    """The ASGI application of POST /v1/cluster/join: sealed under an invitation, both ways."""
+    """The ASGI application for POST /v1/cluster/join. The request and response are encrypted with the invitation."""
 
     async def _handle(self, request: Request) -> Response:
         body = await read_body(request, BODY_BYTES_MAX, self._services.bounds.stall_timeout_s)

@@ -1,4 +1,4 @@
-"""The cluster's keys: lists them by id and changes them on all nodes. No key itself is ever sent to a client."""
+"""Endpoints to list cluster keys by ID and to change them on all nodes. Keys are never sent to a client."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ _decode = msgspec.json.Decoder(dict[str, str]).decode
 
 @route("GET /v1/keys", admins=ADMIN_ACTION)
 async def show(context: RequestContext) -> KeysDocument:
-    """Say which node holds which keys."""
+    """List the IDs of the keys on each node."""
     return _keys_document(context, await _keys(context).table())
 
 
 @route("POST /v1/keys", body_type=dict[str, str], admins=ADMIN_ACTION)
 async def change(context: RequestContext) -> KeysDocument:
-    """Carry out one order about the keys, on all live nodes."""
+    """Add, use or remove one key on all live nodes."""
     keys = _keys(context)
     operation, value = _parse_operation(await context.body())
     if operation == "add":
@@ -58,7 +58,7 @@ def _keys(context: RequestContext) -> KeyRotation:
 
 
 def _parse_operation(body: bytes) -> tuple[str, str]:
-    """Return the order and the key's id. Errors never repeat the body, because it may hold a key."""
+    """Parse the body into (operation, value). Errors never include the body, because it may contain a key."""
     try:
         operations = list(_decode(body).items())
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):

@@ -1,7 +1,7 @@
-"""Metrics for Prometheus and OpenMetrics, and the health checks of this node.
+"""Prometheus and OpenMetrics metrics, and this node's health endpoints.
 
-No token is needed: the numbers are about nodes and the cluster, and name no jobs or users. This also bounds the number
-of series.
+These endpoints need no token, because the metrics describe only nodes and the cluster and never name jobs or users.
+That also bounds the number of series.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ SERVICE_STATES = ("healthy", "updating", "degraded", "down", "unproven")
 
 
 class NodeCollector:
-    """Makes the metrics of one scrape."""
+    """Collects the metrics for one scrape."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
 
     def collect(self) -> Iterator[Metric]:
-        """Yield all metrics; names and units after Prometheus' rules."""
+        """Yield all metrics, with names and units that follow Prometheus conventions."""
         services, measures = self._services, self._services.measures()
         yield _gauge("build_info", "The agent's version.", 1, {"version": services.version, "node": services.node})
         yield from self._node()
@@ -98,7 +98,7 @@ class NodeCollector:
         yield _gauge("protected", "Whether the cluster is configured to be highly available.", int(status.protected))
 
     def _queue(self) -> Iterator[Metric]:
-        """Only the queue's leader has its numbers; other nodes say that they don't lead."""
+        """Yield the queue metrics. Nodes other than the queue leader report only `queue_leader`."""
         jobs = self._services.jobs
         leads = jobs.machine.leader == self._services.node
         yield _gauge("queue_leader", "Whether this node is the queue leader.", int(leads))
@@ -117,7 +117,10 @@ class NodeCollector:
         yield _gauge("queue_startable_wait_seconds", help_text, queue_length.startable_wait_s)
 
     def _service_states(self) -> Iterator[Metric]:
-        """Every node reports all services, so that none is missing while its keeper is away."""
+        """Yield the service metrics.
+
+        Every node reports all services, so that none is missing while its controller is unreachable.
+        """
         states = Counter(map(_state, self._services.services.all_of("")))
         help_text = (
             "Number of services by state, as seen by this node. down: no instance is ready. "
@@ -127,7 +130,7 @@ class NodeCollector:
 
 
 AMOUNTS = {"capacity": "has", "allocatable": "offers to tasks", "committed": "has committed", "used": "uses"}
-"""The amounts reported for each node, with the verb that describes them."""
+"""The amounts reported for each node, with the verb phrase for their help text."""
 GAUGES = {
     "health": "health_score",
     "loop_lag_s": "loop_lag_seconds",
@@ -135,18 +138,18 @@ GAUGES = {
     "waiting": "waiting_requests",
     "tunnels": "open_tunnels",
 }
-"""The numbers of gossip and the door that can fall, with their names here."""
+"""Maps the gossip and gateway statistics that can decrease to their metric names."""
 
 
 def _pressure(name: str, waiting: str, percent: Pressure | None) -> Metric:
-    """How much is waited for, by resource, where the kernel tells (PSI)."""
+    """Return the pressure stall information (PSI) by resource, if the kernel provides it."""
     help_text = f"Fraction of the last 10 s in which {waiting} waited for the resource."
     shares = {resource: waited / 100 for resource, waited in asdict(percent).items()} if percent is not None else {}
     return _labelled_gauge("resource", name, help_text, shares)
 
 
 def _state(view: ServiceView) -> str:
-    """Return how a service looks to its clients."""
+    """Return a service's state from the view of its clients."""
     if not view.service.replicas or any(each.ready for each in view.instances):
         return "degraded" if view.state is ServiceState.FAILED else view.state.value
     return "down" if view.service.proven else "unproven"
@@ -182,13 +185,13 @@ def _histogram(name: str, help_text: str, values: Histogram) -> Metric:
 
 
 class Monitoring:
-    """The three paths that monitoring asks for."""
+    """The handlers for the three monitoring endpoints."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
 
     async def metrics(self, request: Request) -> Response:
-        """GET /metrics, in the format that the scraper asks for."""
+        """Serve GET /metrics in the format that the scraper requests."""
         from prometheus_client import ProcessCollector
         from prometheus_client.exposition import choose_encoder
         from prometheus_client.registry import CollectorRegistry
@@ -200,11 +203,11 @@ class Monitoring:
         return Response(encoder(registry), headers={"content-type": content_type})
 
     async def live(self, _request: Request) -> Response:
-        """GET /health/live: who gets an answer knows that the agent lives."""
+        """Serve GET /health/live. Any response shows that the agent is alive."""
         return JSONResponse({"live": True})
 
     async def ready(self, _request: Request) -> Response:
-        """GET /health/ready: whether this node can take requests and tasks; 503 with the reasons if not."""
+        """Serve GET /health/ready. Responds with 503 and the reasons if this node cannot accept requests and tasks."""
         services = self._services
         local_node = node_documents.document(services, services.node)
         reasons = []

@@ -1,4 +1,4 @@
-"""Nodes: the version of this one, the cluster's nodes and members, and whether this one takes tasks."""
+"""Endpoints for nodes: version, listing, membership, cordon, drain, removal, history and backup."""
 
 from __future__ import annotations
 
@@ -31,20 +31,20 @@ REASON = Parameter("reason", "string", "reason to record with the change")
 
 
 class AcceptingBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Whether this node is to take new tasks."""
+    """Whether this node should accept new tasks."""
 
     accepting: bool
 
 
 class DrainedDocument(NodeOrderDocument, frozen=True, kw_only=True):
-    """A node that is being emptied. `warnings`: the services that have no other place now."""
+    """A node that is draining. `warnings` lists the services that no other node has capacity for."""
 
     warnings: list[str]
 
 
 @route("GET /v1/version")
 async def version(context: RequestContext) -> VersionDocument:
-    """Say which node answers, and which user it takes the caller for."""
+    """Return the responding node, its version, and the authenticated caller."""
     services, principal = context.services, context.principal
     return VersionDocument(
         version=services.version,
@@ -57,13 +57,13 @@ async def version(context: RequestContext) -> VersionDocument:
 
 @route("GET /v1/nodes", responses=(ResponseType(list[NodeDocument]),))
 async def list_nodes(context: RequestContext) -> Response:
-    """List every node that this one has heard of, with its resources by its newest report."""
+    """List all known nodes, with the resources from their latest reports."""
     return Response(await node_documents.encode_all(context.services), media_type="application/json")
 
 
 @route("GET /v1/nodes/{name}")
 async def show(context: RequestContext) -> NodeDocument:
-    """Show one node, as this one knows it."""
+    """Show a node, as seen by the responding node."""
     name = context.path("name")
     document = node_documents.document(context.services, name)
     if document is None:
@@ -74,9 +74,9 @@ async def show(context: RequestContext) -> NodeDocument:
 
 @route("DELETE /v1/nodes/{name}", status=202, responses=(ResponseType(MemberDocument, 202),), operators="remove a node")
 async def remove(context: RequestContext) -> Any:
-    """Have all nodes forget one whose host is gone for good; it takes ten minutes.
+    """Remove a node whose host is permanently gone. All nodes drop it within ten minutes.
 
-    Refused while its host answers, or while a stand-in carries on jobs of it that have not ended.
+    The request is rejected while the host responds, or while a failover node has unfinished jobs of it.
     """
     name, services = context.path("name"), context.services
     state = node_documents.state_of(services, name)
@@ -94,7 +94,7 @@ async def remove(context: RequestContext) -> Any:
 
 
 async def _stop_failover(services: Services) -> MemberDocument:
-    """Have this agent leave, if it is a stand-in that no job needs any more."""
+    """Make this failover agent leave the cluster. Fails if it is not a failover agent or still has unfinished jobs."""
     if services.stop_failover is None:
         raise Conflict(f"Cannot remove {services.node}: it has rejoined the cluster.")
     unfinished = JobFilter(states=frozenset(state for state in State if not state.final), limit=NAMED_MAX)
@@ -109,25 +109,25 @@ async def _stop_failover(services: Services) -> MemberDocument:
 
 @route("GET /v1/members")
 async def members(context: RequestContext) -> list[MemberDocument]:
-    """List the members as this node's gossip sees them."""
+    """List the members in this node's gossip view."""
     return msgspec.convert(context.services.members(), list[MemberDocument])
 
 
 @route("POST /v1/nodes/{name}/cordon", REASON, at=at_node, status=202, operators="cordon a node")
 async def cordon(context: RequestContext) -> NodeOrderDocument:
-    """Have a node take nothing new."""
+    """Mark a node as unschedulable."""
     return await _set_accepting(context, False, context.text("reason"))
 
 
 @route("POST /v1/nodes/{name}/uncordon", at=at_node, status=202, operators="uncordon a node")
 async def uncordon(context: RequestContext) -> NodeOrderDocument:
-    """Have a node take tasks again. This ends a drain, too."""
+    """Mark a node as schedulable again. This also stops a drain."""
     return await _set_accepting(context, True)
 
 
 @route("POST /v1/node/accepting", operators="cordon a node")
 async def accepting(context: RequestContext, body: AcceptingBody) -> NodeOrderDocument:
-    """Let this node take new tasks, or not."""
+    """Set whether this node accepts new tasks."""
     return await _set_accepting(context, body.accepting)
 
 
@@ -145,7 +145,7 @@ async def _set_accepting(context: RequestContext, accepting: bool, reason: str =
     operators="drain a node",
 )
 async def drain(context: RequestContext) -> DrainedDocument:
-    """Have a node take nothing new, and send away what it has."""
+    """Cordon a node and move its work to other nodes."""
     deadline_s, reason = context.seconds("deadline_s"), context.text("reason")
     stranded = context.services.jobs.machine.stranded_services(trio.current_time())
     await context.services.jobs.request(Drain(deadline_s, time.time(), context.principal.name, reason))
@@ -166,7 +166,7 @@ async def drain(context: RequestContext) -> DrainedDocument:
     operators="take a snapshot of a node",
 )
 async def snapshot(context: RequestContext) -> NodeSnapshot:
-    """Return a page of a node's unfinished jobs and of what it holds, for those who plan."""
+    """Return a page of a node's unfinished jobs and allocations, for capacity planning."""
     return context.services.jobs.machine.snapshot(
         trio.current_time(), context.integer("after"), context.integer("count")
     )
@@ -180,7 +180,7 @@ async def snapshot(context: RequestContext) -> NodeSnapshot:
     at=at_node,
 )
 async def history(context: RequestContext) -> EndedPage:
-    """Return a page of a node's ended tasks. Users get their own."""
+    """Return a page of a node's finished tasks. Users see only their own."""
     after = _position(context.text("after") or "0.0")
     count = context.integer("count")
     owner = context.owner_filter()
@@ -198,7 +198,7 @@ def _position(text: str) -> tuple[int, int]:
 
 @route("GET /v1/node/backup", responses=(ResponseType("application/vnd.sqlite3"),), admins="back up a node's ledger")
 async def backup(context: RequestContext) -> Response:
-    """Return this node's ledger, as it is now."""
+    """Return a snapshot of this node's ledger."""
     services = context.services
     backups = services.backups()
     if backups is None:

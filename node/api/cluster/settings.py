@@ -1,4 +1,4 @@
-"""The cluster's settings: anyone may read them, operators change them, on any node."""
+"""Endpoints for cluster settings. Any user can read them, and operators can change them on any node."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from scheduler.model.settings import AnySetting, Partition, Setting
 
 KINDS: dict[str, type[Setting]] = {**settings.KINDS, quotas.KIND: VolumeQuota}
 NODE_LIST_LENGTH_MAX = 65_536
-"""Of a partition's constraint: one of Slurm's names all its nodes."""
+"""The length limit for a partition's constraint, which for a Slurm partition lists all its nodes."""
 
 
 def _struct(kind: str, *more: tuple[str, Any], **options: Any) -> type[msgspec.Struct]:
-    """Return what a kind of setting is to users: its fields, with constraints as they are written."""
+    """Define the API struct for a kind of setting, with constraints as strings."""
     fields = [
         (field.name, tuple[str, ...] if field.name == "constraints" else field.type, _default_of(field))
         for field in msgspec.structs.fields(KINDS[kind])
@@ -45,7 +45,7 @@ def _default_of(field: msgspec.structs.FieldInfo) -> Any:
 
 BODIES = tuple(_struct(kind, forbid_unknown_fields=True) for kind in KINDS)
 DOCUMENTS = tuple(_struct(kind, ("kind", Literal[kind]), ("name", str)) for kind in KINDS)
-"""The types of settings, from which the API's description is made."""
+"""The setting types for the OpenAPI description."""
 
 
 @route("GET /v1/settings", responses=(ResponseType([DOCUMENTS]),))
@@ -61,7 +61,7 @@ async def show(context: RequestContext) -> list[dict[str, Any]]:
     operators="change cluster settings",
 )
 async def put(context: RequestContext, body: dict[str, Any]) -> dict[str, Any]:
-    """Change a setting as a whole."""
+    """Create or replace a setting."""
     kind, name = context.path("kind"), context.path("name")
     if kind not in KINDS:
         raise InvalidValue("kind", kind, f"Use one of {', '.join(KINDS)}.")
@@ -94,7 +94,7 @@ def _all(context: RequestContext) -> dict[str, Setting]:
 
 
 def setting(kind: str, body: dict[str, Any]) -> AnySetting | VolumeQuota:
-    """Return a setting from its fields; InvalidValue names the one that is wrong."""
+    """Parse a setting from its fields. Raises InvalidValue for an invalid field."""
     known = KINDS[kind].__struct_fields__
     unknown = next((field for field in body if field not in known), None)
     if unknown is not None:
@@ -112,7 +112,7 @@ def setting(kind: str, body: dict[str, Any]) -> AnySetting | VolumeQuota:
 
 
 def document(name: str, value: Setting) -> dict[str, Any]:
-    """Return a setting as users see it: all its fields, constraints as they are written."""
+    """Convert a setting to its API document, with constraints formatted as strings."""
     kind, _, short_name = name.partition("/")
     fields = {field: getattr(value, field) for field in value.__struct_fields__}
     if isinstance(value, Partition | VolumeQuota):

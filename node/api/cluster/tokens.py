@@ -1,4 +1,4 @@
-"""Lists the tokens in use by their ids, and revokes them."""
+"""Endpoints to list the tokens in use by ID and to revoke them."""
 
 from __future__ import annotations
 
@@ -29,15 +29,16 @@ class RevokedTokenDocument(TokenDocument, frozen=True, kw_only=True):
 
 @route("GET /v1/tokens", headers=MISSING)
 async def list_tokens(context: RequestContext) -> list[TokenDocument]:
-    """List the tokens that were shown to any node and are good still. Users see their own."""
+    """List the valid tokens that have been used on any node. Users see only their own."""
     return await _list_cluster_tokens(context)
 
 
 @route("DELETE /v1/tokens/{token}", status=202, headers=MISSING)
 async def revoke(context: RequestContext) -> RevokedTokenDocument:
-    """Have a token open nothing any more, on any node: one's own, or as an administrator anybody's.
+    """Revoke a token on all nodes. Users can revoke their own tokens, and administrators can revoke any token.
 
-    Who holds no list of tokens can't say that there is none of an id: administrators revoke what nobody has seen.
+    There is no list of issued tokens, so an unknown ID may still be valid. Administrators can therefore revoke tokens
+    that have never been used.
     """
     id_ = context.path("token")
     if ID.fullmatch(id_) is None:
@@ -57,7 +58,10 @@ async def revoke(context: RequestContext) -> RevokedTokenDocument:
 
 
 def _unused_token(id_: str) -> TokenDocument:
-    """Return a document for a token that nobody has used: all that is known is that it ends within ten years."""
+    """Return a placeholder document for a token that has never been used.
+
+    Its expiry is the maximum lifetime of ten years.
+    """
     last = int(time.time()) + LIFETIME_S_MAX
     return TokenDocument(id=id_, name="", role=Role.USER, issued_unix_s=0, expires_unix_s=last)
 

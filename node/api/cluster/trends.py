@@ -1,4 +1,4 @@
-"""Load history: how full the cluster or a node was, and how tasks ended, over the last hours, day or week."""
+"""Serve the load history of the cluster or a node for the last hours, day or week."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ from node.driver.trends import SPANS, Step
 
 
 class LoadDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """A step that began at `unix_s`: means of what was there, and how many attempts `ended` in it.
+    """The mean load during the interval that started at `unix_s`.
 
-    `failed`: those that went wrong, and not because they were told to end. `waiting`: jobs in the queue.
+    `ended` is the number of attempts that finished in the interval. `failed` counts those that failed without having
+    been stopped on request. `waiting` is the number of jobs in the queue.
     """
 
     unix_s: int
@@ -34,9 +35,9 @@ class LoadDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TrendDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """Of one node, or of all (`node` is empty) as the asked one saw them.
+    """The load history of one node, or of the whole cluster (`node` is empty) as seen by the responding node.
 
-    A step in which it took no samples is left out: its agent did not run.
+    Intervals without samples, in which the agent was not running, are omitted.
     """
 
     node: str
@@ -55,7 +56,7 @@ async def _at_named(context: RequestContext, handle_locally: LocalHandler) -> An
     at=_at_named,
 )
 async def show(context: RequestContext) -> TrendDocument:
-    """Say how full the cluster or a node was, how long the queue, and how tasks ended."""
+    """Return the history of resource usage, queue length and task outcomes for the cluster or a node."""
     name, span, load = context.text("node"), context.text("span"), context.services.load
     step_s, steps = SPANS[span].step_s, (load.local if name else load.cluster).steps(span, time.time())
     return TrendDocument(node=name, step_s=step_s, steps=[_document(step, step_s) for step in steps])

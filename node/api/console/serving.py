@@ -1,8 +1,8 @@
-"""Serves the console's files: those of the folder `page`, read once, and nothing else.
+"""Serve the console's static files, which are read once from the `page` directory.
 
-Needs no token: the files are the same everywhere and say nothing of the cluster. What a page may do is said by its
-Content-Security-Policy: load what this node serves, talk to this node, and nothing more; text can't become script
-(W3C Trusted Types), which the page's code never needs.
+No token is needed, because the files are the same everywhere and contain no cluster data. The Content-Security-Policy
+lets the page load resources from this node and connect to this node only. It also enforces W3C Trusted Types, so that
+strings can never become script.
 """
 
 from __future__ import annotations
@@ -42,14 +42,15 @@ HEADERS = {
     "referrer-policy": "no-referrer",
     "cross-origin-opener-policy": "same-origin",
     "cross-origin-resource-policy": "same-origin",
-    # Asked anew each time, so that an upgraded node's page is never half old; a match costs no bytes.
+    # Revalidate every time, so that an upgraded node never serves a mix of old and new files. An ETag match transfers
+    # no body.
     "cache-control": "no-cache",
 }
 
 
 @dataclass(frozen=True)
 class _File:
-    """A file with its headers, ready to be sent."""
+    """A static file with its media type and ETag."""
 
     content: bytes
     media_type: str
@@ -57,11 +58,11 @@ class _File:
 
 
 def routes() -> list[Route]:
-    """Return the routes of the console: `/` and `/console` lead to it."""
+    """Return the console's routes. `/` and `/console` redirect to the console."""
     files = _read(PAGE)
 
     def serve(request: Request) -> Response:
-        # A name is looked up, never joined to a folder: there is no path that could lead elsewhere.
+        # The name is a dictionary key and is never joined to a path, which rules out path traversal.
         file = files.get(request.path_params["name"] or INDEX)
         return Response("Not found\n", 404, HEADERS, "text/plain") if file is None else _file_response(request, file)
 

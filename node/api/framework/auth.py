@@ -1,11 +1,11 @@
-"""Authentication of requests: by a token, by the account of a local user, or, on a node without a cluster's key, as the
-local administrator.
+"""Authenticate requests.
 
-The kernel tells which account opened a connection to a local socket. The caller is that user, unless the request has a
-token.
+A caller is identified by a bearer token or by a local account. For a Unix socket, the kernel reports the account that
+opened the connection. A token takes precedence over the account.
 
-Without a key the node listens on loopback and its local socket only. Even there a web page in the user's browser could
-send requests, so what a browser adds (a foreign `Origin`, a rebound `Host`) is refused.
+A node without a cluster key treats every caller as the local administrator, and listens only on loopback and its local
+socket. A web page in the user's browser could still send requests there, so the node rejects a foreign `Origin` and a
+`Host` that suggests DNS rebinding.
 """
 
 from __future__ import annotations
@@ -29,16 +29,19 @@ from node.peers.token_registry import TokenRegistry
 from scheduler.model.spec.user import HostUser
 
 ACCOUNT, LOCAL_UID = "account", "uid"
-"""Keys for a local connection's account (None if it may not use this node) and uid."""
+"""The connection state keys for a local caller's account and UID. The account is None if it may not use this node."""
 LOCAL_ADMIN = Principal("admin", Role.ADMIN)
 CACHE_ENTRIES_MAX = 1_024
 CACHE_S = 10.0
 RECHECK_INTERVAL_S = 2.0
-"""How long an answer may go on after its token has ended."""
+"""The interval between token checks, which bounds how long a response continues after its token becomes invalid."""
 
 
 class Authenticator:
-    """Finds the principal of a request by its headers (names in small letters). Raises BadToken, NotPermitted."""
+    """Identifies the principal of a request from its headers, whose names must be lowercase.
+
+    Its methods raise BadToken or NotPermitted.
+    """
 
     def __init__(
         self,
@@ -47,7 +50,7 @@ class Authenticator:
         first_seen: Callable[[Claims], None] = lambda claims: None,
         suspensions: Suspensions | None = None,
     ) -> None:
-        """`register`: which tokens are revoked, and which were shown; `first_seen`: called with each new one."""
+        """`register` records revoked and used tokens. `first_seen` is called the first time each token is used."""
         self._ring = key_ring
         self._register = register
         self._first_seen = first_seen
@@ -55,12 +58,12 @@ class Authenticator:
         self._revision = 0
         self._keys: tuple[bytes, ...] = ()
         self._tokens = Tokens()
-        # A token's check is remembered for a moment: front ends send the same one thousands of times.
+        # Verified tokens are cached briefly, because reverse proxies send the same token thousands of times.
         self._cache: OrderedDict[str, tuple[float, Principal]] = OrderedDict()
         self._active_requests: dict[trio.CancelScope, str] = {}
 
     def principal(self, headers: Mapping[str, str], state: Mapping[str, object]) -> Principal:
-        """Return the caller; `state`: what is known of the connection."""
+        """Return the caller of a request. `state` holds the connection's local account and UID, if any."""
         if self._ring is None:
             check_local(headers)
             return LOCAL_ADMIN
@@ -73,7 +76,7 @@ class Authenticator:
         return replace(principal, account=account) if is_same_user else principal
 
     def verify(self, token: str) -> Principal:
-        """Return the principal of a token. Raises BadToken, on a node without keys for every token."""
+        """Return the principal of a token. Raises BadToken if the token is invalid or the node has no cluster key."""
         if self._ring is None:
             raise MalformedToken("This node has no cluster key, so it cannot verify tokens.")
         self._refresh(self._ring)
@@ -90,7 +93,7 @@ class Authenticator:
 
     @contextmanager
     def while_token_valid(self, headers: Mapping[str, str]) -> Iterator[None]:
-        """Cancel the block when the request's token is no longer good, and raise BadToken with the reason."""
+        """Cancel the block and raise BadToken if the request's token becomes invalid."""
         if self._ring is None or "authorization" not in headers:
             yield
             return
@@ -106,7 +109,10 @@ class Authenticator:
             raise RevokedToken("The token was temporarily invalid. Retry the request.")
 
     async def watch(self) -> None:
-        """Check the tokens of long answers until cancelled: a token may be revoked, expire or lose its key."""
+        """Periodically cancel long-running requests whose token was revoked, has expired or has lost its key.
+
+        Runs until cancelled.
+        """
         while True:
             await aligned_sleep(RECHECK_INTERVAL_S)
             invalid = {token for token in set(self._active_requests.values()) if not self._is_valid(token)}
@@ -122,12 +128,15 @@ class Authenticator:
         return True
 
     def check_node(self, headers: Mapping[str, str]) -> None:
-        """Check what can be checked before a call's seal is opened; without a key there is no seal."""
+        """Check a node's call before it is decrypted.
+
+        Without a cluster key, calls are not authenticated, so browser requests are rejected here.
+        """
         if self._ring is None:
             check_local(headers)
 
     def _refresh(self, ring: KeyRing) -> None:
-        """Forget all checked tokens when the cluster's keys or the revoked tokens have changed."""
+        """Clear the token cache if the cluster keys or the revocation list have changed."""
         revision = self._register.revision if self._register is not None else 0
         if ring.keys != self._keys or revision != self._revision:
             self._revision = revision
@@ -177,7 +186,7 @@ def _local_principal(account: HostUser | None, uid: object) -> Principal:
 
 
 def check_local(headers: Mapping[str, str]) -> None:
-    """Refuse what a browser sends on behalf of a foreign page."""
+    """Raise NotPermitted for a request that a browser may have sent on behalf of another site."""
     host = headers.get("host", "")
     origin = headers.get("origin")
     if origin is not None and origin.partition("://")[2] != host:

@@ -1,8 +1,8 @@
-"""Forwards users' requests to the node that can answer them, or to all nodes at once.
+"""Forward user requests to the node that can handle them, or fan them out to all nodes.
 
-A job's id names its home (`scheduler/model/job_id.py`). The request travels as the call `http`, with the caller's
-principal under the seal, and runs there through the same routes. A forwarded request is never forwarded again, so there
-are no loops.
+A job ID identifies the job's home node (`scheduler/model/job_id.py`). The request is sent as the call `http`, with the
+caller's principal inside the authenticated payload, and runs through the same routes on the target node. A forwarded
+request is never forwarded again, which prevents loops.
 """
 
 from __future__ import annotations
@@ -43,14 +43,17 @@ from scheduler.model.ranges import Ranges
 from scheduler.views import JobView
 
 METHOD = "http"
-WAITING_METHOD = "http.wait"  # for long polls, so that they can't use up the bound on other calls
+WAITING_METHOD = "http.wait"  # for long polls, so that they cannot exhaust the limit for other calls
 FORWARD_TIMEOUT_S = 10.0
 FAN_OUT_TIMEOUT_S = 2.0
 GONE = ("failed", "left")
-"""States of members that are still asked, in case gossip is late, but with a short timeout."""
+"""Member states in which a node is still called, in case gossip is stale, but with a short timeout."""
 CONTROLLER_TIMEOUT_S = 45.0
 CONTROLLER_RETRY_S = 0.5
-"""Longer than it takes to replace a lost keeper (the default of scheduler.lost_grace_s)."""
+"""The retry interval for an unreachable controller.
+
+`CONTROLLER_TIMEOUT_S` exceeds the time to replace one (the default of scheduler.lost_grace_s).
+"""
 JOB_ID_MAX = 2**63 - 1
 
 
@@ -61,7 +64,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 RECORD_ROUTES = ("/v1/jobs", "/v1/jobs/{id}", "/v1/jobs/{id}/explain", "/v1/jobs/{id}/script")
-"""Questions about a home that others can answer from its record."""
+"""The routes that other nodes can serve from the replicated record of an unreachable home node."""
 
 
 def job_id(text: str) -> int:
@@ -71,9 +74,9 @@ def job_id(text: str) -> int:
 
 
 def chosen_tasks(context: RequestContext) -> Ranges:
-    """Return the tasks that a request is about, () for a whole job: `/v1/jobs/ID.0-24`, or `?tasks=0-24,30`.
+    """Return the tasks selected by `/v1/jobs/ID.0-24` or `?tasks=0-24,30`, or () for the whole job.
 
-    The id of an array's element of this home means that element.
+    The ID of an array element whose home is this node selects that element.
     """
     word, _, listed = context.path("id").partition(".")
     text = listed or context.text("tasks")
@@ -83,14 +86,12 @@ def chosen_tasks(context: RequestContext) -> Ranges:
     if element is None:
         return parse_ranges(text, "tasks") if text else ()
     if text:
-        raise UnknownJob(
-            f"Job {word}.{text} not found."
-        )  # its owner was not checked yet, so the error may not tell more
+        raise UnknownJob(f"Job {word}.{text} not found.")  # ownership is not checked yet, so reveal nothing more
     return ((element[1], element[1]),)
 
 
 def chosen_task(context: RequestContext) -> int:
-    """Return the index of the one task that a request is about: `?task=3`, or what an element's id says."""
+    """Return the index of the task selected by `?task=3` or by an array element's ID."""
     element = context.services.jobs.machine.element(job_id(context.path("id")))
     if element is not None and context.integer("task") not in (0, element[1]):  # Clients send 0 by default.
         context.refuse("task", because=f"the job's id already selects task {element[1]}")
@@ -98,18 +99,21 @@ def chosen_task(context: RequestContext) -> int:
 
 
 def home_of(services: Services, requested_id: int) -> str | None:
-    """Return the home of a job by its id; None if no known node can be it."""
+    """Return the home node for a job ID, or None if no known node matches."""
     home = services.peers.home_of(requested_id)
     return services.node if home is None and home_number(requested_id) == services.number() else home
 
 
 def issuing_home(services: Services, id_: int) -> str:
-    """Return the home that gave out a job's id, even if it has long been away; "" if none ever did."""
+    """Return the home node that issued a job ID, even if it has long been unreachable, or "" if no node did."""
     return home_of(services, id_) or services.jobs.machine.home_of(home_number(id_))
 
 
 def known_home(services: Services, requested_id: int) -> str:
-    """Return the home of a job by its id. Raises HomeAway if it is only away, UnknownJob if there is none."""
+    """Return the home node for a job ID. Raises HomeUnreachable if that node is unreachable, and UnknownJob if there
+    is no
+    such node.
+    """
     home = home_of(services, requested_id)
     if home is None:
         if absent := issuing_home(services, requested_id):
@@ -119,11 +123,13 @@ def known_home(services: Services, requested_id: int) -> str:
 
 
 async def at_home(context: RequestContext, handle_locally: LocalHandler, wait_s: float = 0.0) -> Any:
-    """Answer a request about the job in the path: here if this is its home, else by asking the home.
+    """Handle a request about the job in the path, locally if this node is its home and otherwise by forwarding it.
 
-    The context gets the job and the tasks that are meant; UnknownJob unless it is the caller's to see. `wait_s`: how
-    long the home may take besides, where the request does not say it. Tasks travel in the path, so that a home of an
-    earlier release refuses the request instead of applying it to all tasks.
+    Sets `context.job` and `context.tasks`. Raises UnknownJob if the caller may not see the job. `wait_s` is extra time
+    for the home node on routes that have no `wait_s` parameter.
+
+    The task selection is forwarded in the path, so that a home node running an older release rejects the request
+    instead of applying it to all tasks.
     """
     services, text, path = context.services, context.path("id"), str(context.request.scope["path"])
     wait_s = context.wait_s() if context.declares("wait_s") else wait_s
@@ -152,29 +158,35 @@ async def at_home(context: RequestContext, handle_locally: LocalHandler, wait_s:
 
 
 def get_visible_job(services: Services, caller: Principal, requested_id: int) -> JobView:
-    """Return a job of this home, without its tasks; UnknownJob unless it is there and the caller's to see."""
+    """Return a local job without its tasks. Raises UnknownJob if it does not exist or the caller may not see it."""
     with suppress(UnknownJob):
         job = services.jobs.machine.job(requested_id, 0, 0)
         if job.owner == caller.name or caller.operator:
             return job
-    # One text for both: a foreign job must look like none.
+    # Use the same error in both cases, so that another user's job is indistinguishable from a missing one.
     raise UnknownJob(f"Job {requested_id} not found.")
 
 
 async def job_may_exist(context: RequestContext, home: str, requested_id: int) -> bool:
-    """Whether a job of another home exists and the caller may see it; true, too, if that home is silent."""
+    """Return whether a job on another home node exists and is visible to the caller.
+
+    Also returns True if that node does not respond.
+    """
     response = await _try_forward(context, home, FAN_OUT_TIMEOUT_S, f"{PREFIX}jobs/{requested_id}?count=0")
     return response is None or response.status != 404
 
 
 async def get_from(context: RequestContext, node: str, path: str) -> bytes | None:
-    """Ask one node for something; None if it gives no good answer in time."""
+    """Send a GET request to one node. Return the body, or None on an error or timeout."""
     response = await _try_forward(context, node, FAN_OUT_TIMEOUT_S, path)
     return response.body if response is not None and response.status == 200 else None
 
 
 async def at_node(context: RequestContext, handle_locally: LocalHandler, name: str | None = None) -> Any:
-    """Answer a request about a node (None: the one in the path): here if it is this one, else by asking it."""
+    """Handle a request locally if `name` is this node, and otherwise forward it.
+
+    `name` defaults to the node in the path.
+    """
     name = context.path("name") if name is None else name
     if name == context.services.node:
         return await handle_locally()
@@ -191,7 +203,7 @@ async def at_node(context: RequestContext, handle_locally: LocalHandler, name: s
 
 
 async def at_leader(context: RequestContext, handle_locally: LocalHandler) -> Any:
-    """Answer a request about the queue: here if this node leads, else by asking the leader."""
+    """Handle a request locally if this node is the queue leader, and otherwise forward it to the leader."""
     leader = context.services.jobs.machine.leader
     if context.forwarded or leader == context.services.node:
         return await handle_locally()
@@ -207,11 +219,12 @@ async def at_controller(
     local_fallback: bool = False,
     specs: tuple[JobSpec, ...] = (),
 ) -> Any:
-    """Answer a request about a service: here if this node keeps it, else by asking its keeper.
+    """Handle a request locally if this node is the service's controller, and otherwise forward it.
 
-    If the keeper does not answer, there will soon be another one. `alone`: this node knows enough then to answer by
-    itself, and soon does. `specs`: what it is to run, which a new keeper has to know. The key's name travels in the
-    path, which may have had a shorter one.
+    If the controller does not respond, the request is retried until another node takes over. With `local_fallback`,
+    this node instead handles the request itself after a short timeout. `specs` are the specs to deploy, which a new
+    controller must support. The forwarded path has the full name from `key`, because the original path may have used a
+    short name.
     """
     services = context.services.services
     before = f"{PREFIX}services/"
@@ -251,9 +264,10 @@ async def fan_out(
     get: str | None = None,
     timeout_s: float = FAN_OUT_TIMEOUT_S,
 ) -> tuple[dict[str, ForwardedResponse], list[str]]:
-    """Ask several nodes at once; return the successful answers by node, and the nodes that gave none in time.
+    """Send a request to several nodes concurrently. Return the successful responses by node, and the names of the other
+    nodes.
 
-    `get`: the path to ask for, instead of forwarding the request itself.
+    If `get` is set, that path is requested instead of forwarding the current request.
     """
     results = await call_all(nodes, lambda node: _try_forward(context, node, timeout_s, get))
     responses = {
@@ -263,9 +277,10 @@ async def fan_out(
 
 
 async def collect_from_all(context: RequestContext, kind: type[Row], get: str | None = None) -> list[Row]:
-    """Return what all other nodes answer, each with a list; those that give none are named beside the answer.
+    """Request a list from every other node and concatenate the results. Nodes that do not respond are added to
+    `context.missing`.
 
-    A node that was asked by another one asks nobody.
+    A forwarded request is not fanned out again.
     """
     if context.forwarded:
         return []
@@ -277,7 +292,7 @@ async def collect_from_all(context: RequestContext, kind: type[Row], get: str | 
 
 
 async def from_records(context: RequestContext, homes: Sequence[str]) -> dict[str, ForwardedResponse]:
-    """Return what these homes, which are away, would answer to a question about jobs, as far as others can tell."""
+    """Return responses to a job query on behalf of unreachable home nodes, for those whose records are available."""
     request = _as_forwarded(context)
     responses = {home: await serve_from_record(context.services, home, request) for home in homes}
     return {home: response for home, response in responses.items() if response is not None}
@@ -292,7 +307,7 @@ def _as_forwarded(context: RequestContext, path: str = "") -> ForwardedRequest:
 async def _try_forward(
     context: RequestContext, node: str, timeout_s: float, get: str | None
 ) -> ForwardedResponse | None:
-    """Ask a node; None if it does not answer in time."""
+    """Forward a request to a node. Return None if the node is unreachable, busy or rejects the call."""
     try:
         return await _forward(context, node, METHOD, timeout_s, get)
     except (PeerError, Busy):
@@ -322,7 +337,10 @@ async def _forward(
 
 
 async def serve_from_record(services: Services, home: str, request: ForwardedRequest) -> ForwardedResponse | None:
-    """Return what a home that is away would answer, from its record; None where only the home can tell."""
+    """Serve a job query from the replicated record of an unreachable home node.
+
+    Return None if only that node can serve it.
+    """
     is_job_query = request.method == "GET" and request.path.startswith("/v1/jobs")
     jobs = await services.recorded.jobs_of(home) if services.recorded is not None and is_job_query else None
     if jobs is None:

@@ -1,6 +1,6 @@
-"""Requests that one node answers for another, and their answers, as they travel between nodes.
+"""The wire format and the receiving side of forwarded requests.
 
-`forward.py` sends them; here they run through this node's own routes.
+`forward.py` sends the requests. This module runs them through the local routes.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ FORWARDED_HEADERS = (
 
 
 class ForwardedRequest(msgspec.Struct, frozen=True, array_like=True):
-    """A request with a body that fits into one sealed call."""
+    """A forwarded HTTP request. Its body must fit in one encrypted call."""
 
     method: str
     path: str
@@ -33,7 +33,7 @@ class ForwardedRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ForwardedResponse(msgspec.Struct, frozen=True, array_like=True):
-    """The answer to a forwarded request."""
+    """The response to a forwarded request."""
 
     status: int
     headers: tuple[tuple[bytes, bytes], ...]
@@ -45,7 +45,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def receiver(app: ASGIApp) -> Callable[[str, bytes], Awaitable[bytes]]:
-    """Return the handler of the call `http`: runs a forwarded request through this node's own routes."""
+    """Return the handler for the call `http`, which runs a forwarded request through `app`."""
 
     async def handle(_sender: str, payload: bytes) -> bytes:
         try:
@@ -62,14 +62,14 @@ def receiver(app: ASGIApp) -> Callable[[str, bytes], Awaitable[bytes]]:
 
 
 async def run_forwarded(app: ASGIApp, request: ForwardedRequest) -> ForwardedResponse:
-    """Run a forwarded request through an application."""
+    """Run a forwarded request through an ASGI application and return the response."""
     collector = _ResponseCollector()
     await app(_scope(request), _body_of(request), collector.send)
     return collector.response()
 
 
 class _ResponseCollector:
-    """Collects an application's answer. Its size is bounded by that of sealed bodies."""
+    """Collects an ASGI response in memory. The size limit of encrypted call bodies applies to the result."""
 
     def __init__(self) -> None:
         self._status = 500

@@ -1,7 +1,7 @@
-"""Saves bandwidth for clients that poll: ETags for unchanged answers, gzip for long ones.
+"""Reduce bandwidth for polling clients with ETags and gzip.
 
-JSON gets an ETag (RFC 9110). A client that sends it back as If-None-Match gets 304 while the answer is the same.
-Answers longer than a packet are compressed for clients that accept gzip.
+JSON responses get an ETag (RFC 9110). A client that sends it in If-None-Match gets 304 while the response is unchanged.
+Responses larger than one packet are compressed if the client accepts gzip.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from starlette.responses import Response
 COMPRESS_BYTES_MIN = 1_400
 IN_THREAD_BYTES_MIN = 128 << 10
 GZIP_LEVEL = 1
-"""For JSON the first level saves nearly as much as higher ones, in a third of the time."""
+"""For JSON, level 1 compresses almost as well as higher levels in a third of the time."""
 _HEADERS_IN_304 = re.compile(r"x-|vary|cache-control|etag")
 _GZIP = re.compile(r"(?:^|,)\s*(?:gzip|\*)\s*(?:;\s*q=(?!0(?:\.0*)?\s*(?:,|$))[^,]*)?(?:,|$)", re.IGNORECASE)
 
 
 async def apply_etag_and_gzip(request: Request, response: Response) -> Response:
-    """Return what is to be sent for a successful GET."""
-    body = getattr(response, "body", None)  # streams have none
+    """Add an ETag to a successful JSON response to a GET, and return 304 or a compressed body where possible."""
+    body = getattr(response, "body", None)  # streaming responses have no body attribute
     if not isinstance(body, bytes) or not response.headers.get("content-type", "").startswith("application/json"):
         return response
     tag = f'W/"{hashlib.blake2b(body, digest_size=9).hexdigest()}"'

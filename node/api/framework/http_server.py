@@ -1,7 +1,7 @@
-"""HTTP/1.1 between a connection and the API's application: its requests one after the other. Knows no routes.
+"""A minimal HTTP/1.1 server that passes a connection's requests to an ASGI application, one at a time.
 
-A general server costs more than most requests do. The reader of heads and bodies is the request door's: strict, and
-after anything that it refuses the connection ends.
+A general-purpose server would cost more than most requests do. The request parser is shared with the gateway. It is
+strict, and the connection is closed after any request that it rejects.
 """
 
 from __future__ import annotations
@@ -28,18 +28,18 @@ if TYPE_CHECKING:
 HEAD_BYTES_MAX = 32 * 1024
 FIELDS_MAX = 200
 WHOLE_BODY = "fofoca.body"
-"""In a request's scope: its body, where all of it is there at once."""
+"""The ASGI scope key for the request body, set if the whole body has already arrived."""
 REFUSED = b"HTTP/1.1 %d \r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
 _NO_BODY = (204, 304)
 
 Load = Callable[[], Awaitable["ASGIApp"]]
-"""Returns the application, which the first request may have to wait for."""
+"""A function that returns the application. The first request may have to wait for it to load."""
 
 log = logs.get("http")
 
 
 class HttpServer:
-    """Answers the requests that an application gets. A client may take nothing for `stall_s`."""
+    """Serves an ASGI application over HTTP/1.1. A send fails if the client reads nothing for `stall_s` seconds."""
 
     def __init__(self, load: Load, stall_s: float) -> None:
         self._load = load
@@ -53,10 +53,10 @@ class HttpServer:
         state: Mapping[str, object],
         idle: Callable[[], AbstractContextManager[object]],
     ) -> None:
-        """Answer what comes over a connection until it ends.
+        """Serve requests on a connection until it closes.
 
-        `client`: its address, if it has one; `state`: what else is known of who calls. Waiting for the next request
-        goes on within `idle()`, which cuts it short.
+        `client` is the peer address, if there is one. `state` holds other information about the caller. The wait for
+        the next request runs inside `idle()`, which can cancel it.
         """
         keep_alive = True
         while keep_alive:
@@ -74,7 +74,7 @@ class HttpServer:
                 return
             exchange = _Exchange(stream, self._stall_s, request, self._date_now())
             await self._run_application(_scope(request, client, state, exchange), exchange)
-            if not exchange.body.done:  # many clients read no answer before they have sent all
+            if not exchange.body.done:  # many clients read the response only after they have sent the whole body
                 with idle():
                     await exchange.discard_body()
             keep_alive = exchange.reusable
@@ -94,7 +94,7 @@ class HttpServer:
     def _date_now(self) -> bytes:
         now = int(time.time())
         if self._date[0] != now:
-            from email.utils import formatdate  # with half of `email`, which nodes that nobody asks need not have
+            from email.utils import formatdate  # slow import that nodes without API requests never need
 
             self._date = now, formatdate(now, usegmt=True).encode("ascii")
         return self._date[1]
@@ -122,7 +122,7 @@ def _scope(request: Request, client: tuple[str, int] | None, state: Mapping[str,
 
 
 class _Exchange:
-    """One request's body on its way in, and its answer's on the way out."""
+    """One request and its response, exposed as ASGI `receive` and `send`."""
 
     def __init__(self, stream: BufferedStream, stall_s: float, request: Request, date: bytes) -> None:
         self._stream = stream
@@ -141,11 +141,14 @@ class _Exchange:
 
     @property
     def reusable(self) -> bool:
-        """Whether another request may follow."""
+        """Whether the connection can be reused for another request."""
         return self._done and self.body.done and not (self._close_after or self._disconnected)
 
     async def receive(self) -> Message:
-        """Return the next piece of the body; after it, that the client has gone, once it has. InvalidValue."""
+        """Return the next chunk of the body. After the body, wait for the client to disconnect and report that.
+
+        Raises InvalidValue if the body is malformed.
+        """
         if self.chunk is None and not self.body.done and not self._disconnected:
             if self._expects_continue:
                 self._expects_continue = False
@@ -160,7 +163,7 @@ class _Exchange:
         return {"type": "http.disconnect"}
 
     async def _read_chunk(self) -> None:
-        """Have the next piece of the body, or know that the client has gone."""
+        """Read until the next body chunk is available or the client disconnects."""
         try:
             while (chunk := self.body.take(self._stream.buffer)) is None and not self._disconnected:
                 self._disconnected = not await self._stream.receive_more()
@@ -170,14 +173,16 @@ class _Exchange:
         self.chunk = chunk
 
     async def discard_body(self) -> None:
-        """Take what is left of the body."""
+        """Read and discard the rest of the body."""
         with suppress(InvalidValue):
             while not (self.body.done or self._disconnected or self._expects_continue):
                 await self._read_chunk()
 
     async def send(self, message: Message) -> None:
-        """Take the answer's head, or send a piece of its body, even an empty one, with what was held back: one packet
-        and system call less. Who has gone is told of by `receive` alone."""
+        """Buffer the response head, or send a body chunk together with the buffered head.
+
+        Combining them saves a packet and a system call. A disconnect is reported only by `receive`.
+        """
         if message["type"] == "http.response.start":
             self._pending_head = self._head(message["status"], message.get("headers", ()))
             return
@@ -191,7 +196,7 @@ class _Exchange:
                 await self._stream.send(data, self._stall_s)
         except trio.BrokenResourceError:
             self._disconnected = True
-            self._stream.close()  # whoever waits for its next word has waited long enough
+            self._stream.close()  # wake any task that is waiting to read
         self._done = not more
 
     def _head(self, status: int, headers: Iterable[tuple[bytes, bytes]]) -> bytes:
@@ -199,7 +204,7 @@ class _Exchange:
         self._bodiless = status in _NO_BODY or self._request.method == "HEAD"
         if not self._bodiless and all(name != b"content-length" for name, _ in fields):
             self._chunked = self._request.minor == 1
-            self._close_after |= not self._chunked  # an older client knows the end by that of the connection
+            self._close_after |= not self._chunked  # HTTP/1.0 clients read until the connection closes
         if self._chunked:
             fields.append((b"transfer-encoding", b"chunked"))
         if self._close_after:
@@ -207,7 +212,7 @@ class _Exchange:
         elif self._request.minor == 0:  # An HTTP/1.0 client otherwise waits for the connection to close.
             fields.append((b"connection", b"keep-alive"))
         head = b"\r\n".join([b"HTTP/1.1 %d " % status, *[b"%b: %b" % field for field in fields]])
-        if len(parse_raw_head(head)[1]) != len(fields):  # a value with a line of its own
+        if len(parse_raw_head(head)[1]) != len(fields):  # a header value contains a line break
             raise ValueError(f"The response has an invalid header: {fields}")
         return head + b"\r\n\r\n"
 

@@ -1,6 +1,6 @@
-"""Caches each home's last answer about its jobs, so that a list is complete while a home is away.
+"""Cache each home node's last job list, so that listings stay complete while the node is unreachable.
 
-Clients such as Slurm's take a job that is missing in the list for one that has ended. A home that restarts must not
+Clients such as Slurm's assume that a job missing from the list has finished. The restart of a home node must not
 mislead them.
 """
 
@@ -12,17 +12,17 @@ import msgspec
 
 RESPONSES_BYTES_MAX = 32 << 20
 QUERIES_BYTES_MAX = 8 << 20
-"""A client that asks for single jobs asks a different question for each."""
+"""The size limit for cache keys. A client that queries single jobs creates a different key for each job."""
 ENTRY_BYTES = 400
-"""The size of a stored question beside its own text."""
+"""The memory overhead of a cache entry, in addition to its key."""
 
 _encode = msgspec.msgpack.Encoder(order="deterministic").encode
 
 
 class JobListCache:
-    """Each home's newest answer to each question.
+    """A cache of the latest response for each user, home node and query.
 
-    When there are too many, the user with most of them loses the least recently used one.
+    When the cache is full, it evicts the least recently used entry of the user who occupies the most space.
     """
 
     def __init__(self, bytes_max: int = RESPONSES_BYTES_MAX, queries_bytes_max: int = QUERIES_BYTES_MAX) -> None:
@@ -33,7 +33,7 @@ class JobListCache:
         self._query_bytes: Counter[str] = Counter()
 
     def store(self, home: str, query: object, response: bytes, user: str = "") -> None:
-        """Remember an answer, in place of the former one."""
+        """Store a response, replacing any earlier response to the same query."""
         key = _encode((home, query))
         self._drop(user, key)
         self._responses.setdefault(user, OrderedDict())[key] = response
@@ -45,7 +45,7 @@ class JobListCache:
             self._drop_oldest(self._query_bytes)
 
     def lookup(self, home: str, query: object, user: str = "") -> bytes | None:
-        """Return the last answer, None if there is none (any more)."""
+        """Return the cached response, or None if there is none."""
         responses, key = self._responses.get(user, OrderedDict()), _encode((home, query))
         if key in responses:
             responses.move_to_end(key)

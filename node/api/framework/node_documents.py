@@ -1,7 +1,7 @@
-"""Encodes nodes for the API, one or all at once.
+"""Build and encode node documents for the API.
 
-Encoding ten thousand nodes for each request would keep the agent busy. So a node is encoded again only when something
-about it has changed, and the agent's other tasks get their turn in between.
+Encoding ten thousand nodes for every request would block the agent. A node is therefore re-encoded only when its data
+has changed, and the encoder periodically yields to other trio tasks.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class NodeFacts(NamedTuple):
 
 
 def states(services: Services) -> dict[str, str]:
-    """Return the state of every node by name: gossip's word where it has one, else the scheduler's."""
+    """Return the state of every node by name, from gossip if available and otherwise from the scheduler."""
     gossip_states = services.member_states()
     return {
         node.name: gossip_states.get(node.name) or _state(node) for node in services.jobs.machine.nodes()
@@ -48,7 +48,10 @@ def states(services: Services) -> dict[str, str]:
 
 
 def host_states(services: Services) -> dict[str, str]:
-    """Return the states as people are told them: a host is lost, also while a stand-in answers under its name."""
+    """Return node states for display.
+
+    A failed host is shown as failed even while a failover node responds under its name.
+    """
     lost = (node.name for node in services.jobs.machine.nodes() if failover_host(node.report))
     known = states(services)
     return known | {name: _failed_host_state(known[name]) for name in lost}
@@ -59,9 +62,9 @@ def _failed_host_state(failover_state: str) -> str:
 
 
 def other_nodes(services: Services) -> tuple[list[str], list[str]]:
-    """Return the other nodes that can be asked, and those that can't: lists lack what only these know.
+    """Return the names of the other nodes as (reachable, unreachable).
 
-    Nodes that have left count, too: their containers may run on during an upgrade.
+    Nodes that have left count as unreachable, because their containers may keep running during an upgrade.
     """
     other_states = {name: state for name, state in states(services).items() if name != services.node}
     reachable = [name for name, state in other_states.items() if state in REACHABLE_STATES]
@@ -69,13 +72,13 @@ def other_nodes(services: Services) -> tuple[list[str], list[str]]:
 
 
 def state_of(services: Services, name: str) -> str:
-    """Return the state of one node; empty for one never heard of."""
+    """Return the state of a node, or "" if the node is unknown."""
     node = services.jobs.machine.node_status(name)
     return services.member_state(name) or (_state(node) if node is not None else "")
 
 
 def document(services: Services, name: str) -> NodeDocument | None:
-    """Return one node; None for one never heard of."""
+    """Return the document for a node, or None if the node is unknown."""
     node = services.jobs.machine.node_status(name)
     if node is None:
         return None
@@ -83,7 +86,7 @@ def document(services: Services, name: str) -> NodeDocument | None:
 
 
 async def encode_all(services: Services) -> bytes:
-    """Return every node this one has heard of, as JSON."""
+    """Return all known nodes as a JSON array."""
     leader, cache, encoded = services.jobs.machine.leader, services.encoded_nodes, 0
     reservations = _reservations(services)
     texts: dict[str, tuple[object, bytes]] = {}
@@ -102,7 +105,7 @@ async def encode_all(services: Services) -> bytes:
 
 
 def _reservations(services: Services) -> Reservations:
-    """Return the present and future reservations by node, the next one first."""
+    """Return the current and future reservations of each node, earliest first."""
     by_node: dict[str, tuple[NodeReservationDocument, ...]] = {}
     known = [(name, each) for name, each in services.jobs.machine.settings() if isinstance(each, Reservation)]
     for name, value in sorted(known, key=lambda pair: pair[1].start_unix_s):
@@ -159,7 +162,7 @@ def _document(facts: NodeFacts) -> NodeDocument:
 
 
 def _outlook(outlook: Outlook | None) -> dict[str, Any]:
-    """What a node expects to be used; nodes of the first release don't tell."""
+    """Return the document fields for a node's usage prediction. Nodes of the first release report none."""
     if outlook is None:
         return {}
     learns = {"cpu": outlook.learns_cpu, "memory": outlook.learns_memory}
@@ -172,7 +175,10 @@ def _outlook(outlook: Outlook | None) -> dict[str, Any]:
 
 
 def _state(node: NodeStatus) -> str:
-    """One that was there before this node's restart, and is not heard of, counts as failed."""
+    """Return the scheduler's state for a node.
+
+    A node that has not been seen since this agent restarted counts as failed.
+    """
     return node.state.value if node.state.value in STATES else "failed"
 
 

@@ -1,7 +1,7 @@
-"""Query parameters: their declaration, their checks, and what happens with unknown ones.
+"""Declare and validate query parameters.
 
-A request that changes something is refused if it has an unknown parameter: `?dry-run=yes` must not delete. A request
-that only reads is answered, and a header names the unknown ones, so that clients of later releases still work.
+A mutating request with an unknown parameter is rejected, because a mistyped `?dry-run=yes` must not delete anything. A
+read-only request succeeds and lists the unknown parameters in a header, so that newer clients keep working.
 """
 
 from __future__ import annotations
@@ -22,26 +22,26 @@ NAME_LENGTH_MAX = 80
 
 
 class Parameter(NamedTuple):
-    """A query parameter of a route. `values`: its type, as JSON Schema calls it, or all possible values, the default
-    first.
-
-    `low`, `high`: the bounds of a number; `default`: the value of a whole number that is left out.
-    """
+    """A query parameter of a route."""
 
     name: str
     values: Literal["string", "integer", "number", "moment"] | tuple[str, ...]
+    """The JSON Schema type name, "moment" for a timestamp, or a tuple of all valid values with the default first."""
     meaning: str
     high: float | None = None
+    """The upper bound of a number."""
     low: int = 0
+    """The lower bound of a number."""
     default: int = 0
+    """The default value of an integer."""
 
     @classmethod
     def up_to(cls, name: str, meaning: str, high: int, low: int = 1) -> Parameter:
-        """Return a whole number that defaults to its maximum."""
+        """Declare an integer parameter that defaults to its maximum."""
         return cls(name, "integer", meaning, high, low, high)
 
     def choice(self, text: str | None) -> str:
-        """Return one of the values; InvalidValue."""
+        """Parse one of the declared values. Raises InvalidValue."""
         assert isinstance(self.values, tuple), self.name
         if text is None:
             return self.values[0]
@@ -50,12 +50,12 @@ class Parameter(NamedTuple):
         return text
 
     def integer(self, text: str | None) -> int:
-        """Return a whole number within the bounds; InvalidValue."""
+        """Parse an integer within the bounds. Raises InvalidValue."""
         assert self.values == "integer", self.name
         return self.default if text is None else whole_number(self.name, text, self.low, int(self.high or 0))
 
     def seconds(self, text: str | None) -> float | None:
-        """Return a number within the bounds, None where it is left out; InvalidValue."""
+        """Parse a number within the bounds, or return None if it is omitted. Raises InvalidValue."""
         assert self.values in ("number", "moment"), self.name
         if text is None:
             return None
@@ -79,7 +79,10 @@ OF_USER = Parameter("owner", "string", "the owner, which defaults to the caller.
 
 
 def with_unix_times(query: bytes, known: Sequence[Parameter], now_unix_s: float) -> bytes:
-    """Return a query with every moment as seconds since 1970, as other nodes read them. Raises InvalidValue."""
+    """Convert all time parameters in a query to Unix time, which is the form that other nodes accept.
+
+    Raises InvalidValue.
+    """
     names = {parameter.name for parameter in known if parameter.values == "moment"}
     if not names or not query:
         return query
@@ -102,7 +105,7 @@ def whole_number(name: str, text: str, low: int, high: int) -> int:
 
 
 def unknown(given: Iterable[str], known: Sequence[Parameter]) -> list[str]:
-    """Return the given names that the route does not have."""
+    """Return the given parameter names that the route does not declare."""
     names = {parameter.name for parameter in known}
     return [name for name in given if name not in names]
 
@@ -128,11 +131,11 @@ def check(given: Iterable[tuple[str, str]], known: Sequence[Parameter]) -> None:
 
 
 def unknown_parameter_error(name: str, value: str, known: Sequence[Parameter]) -> InvalidValue:
-    """Return the error for a parameter that a request which changes something does not know."""
+    """Return the error for an unknown parameter in a mutating request."""
     names = ", ".join(parameter.name for parameter in known)
     return InvalidValue(name, value, f"There is no such parameter. Valid parameters: {names or 'none'}.")
 
 
 def as_header(names: Sequence[str]) -> str:
-    """Return names as the value of a header, without characters that could end it."""
+    """Format names as a header value, escaping characters that could terminate the header."""
     return ", ".join(quote(name[:NAME_LENGTH_MAX], safe="") for name in names[:NAMED_MAX])

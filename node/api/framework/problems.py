@@ -1,7 +1,7 @@
-"""Maps errors to HTTP statuses and problem documents (RFC 9457).
+"""Map exceptions to HTTP statuses and problem documents (RFC 9457).
 
-Clients never see a traceback or an exception's name. `type` is a stable name for programs, `detail` one line for
-people. `field`, `value` and `expected` are there when a value was wrong.
+Clients never see a traceback or an exception name. `type` is a stable identifier for programs, and `detail` is a
+one-line message for people. `field`, `value` and `expected` are present if a value was invalid.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ log = logs.get("api")
 
 
 class MethodNotAllowed(Exception):
-    """The path is there, but not for this method."""
+    """The path exists but does not support the request method."""
 
     def __init__(self, method: str, allowed: list[str]) -> None:
         super().__init__(f"Method {method} is not allowed for this path. Use {', '.join(allowed)}.")
@@ -106,14 +106,17 @@ def problem(status: int, kind: str, title: str, detail: str, **members: Any) -> 
 
 
 def not_found(path: str) -> Response:
-    """Return the answer for a path that is none of the API's."""
+    """Return the response for a path that is not part of the API."""
     return problem(
         404, "not-found", "Not found", f"Path {shorten(path)} not found. See docs/http-api.md for the available paths."
     )
 
 
 def from_error(error: Exception) -> Response:
-    """Return the answer for an error. A bug of this node is logged whole; the client gets a reference to the log."""
+    """Return the response for an exception.
+
+    An unexpected exception is logged in full, and the client gets a reference to the log entry.
+    """
     if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
         error = DiskFull("This node's disk is full. Free some space, or use another node.")
     for kind, status, name, title in _PROBLEM_TYPES:
@@ -130,14 +133,14 @@ def from_error(error: Exception) -> Response:
 
 
 def _detail(error: Exception) -> str:
-    """Say what is wrong; values are quoted as the client wrote them, in JSON."""
+    """Return the message for an error. Invalid values are shown in JSON, as the client sent them."""
     if isinstance(error, InvalidValue | InvalidSpec):
         return f"{error.field}: {shorten(_json(error.value), quoted=True)} is not valid. {error.expected}"
     return str(error)
 
 
 def _json(value: object) -> str:
-    """Return a value as JSON, with everything that is not printable spelt out."""
+    """Format a value as JSON, with unprintable characters escaped."""
     text = msgspec.json.encode(value, enc_hook=str).decode()
     return "".join(each if each.isprintable() else f"\\u{ord(each):04x}" for each in text)
 

@@ -1,7 +1,7 @@
-"""Hides other users' job ids from the reasons that users see.
+"""Redact other users' job IDs from the reasons in a response.
 
-The scheduler's reasons name the job that a task gave way to, which operators want to know. Other callers see that
-number only if the job is their own and of this home: an id would tell them that the job exists.
+The scheduler's reasons name the job that preempted a task, which is useful to operators. Other callers see the ID only
+if they own that job and this node is its home, because an ID would reveal that the job exists.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _Document = TypeVar("_Document", bound=msgspec.Struct)
 
 
 def redact_for_caller(context: RequestContext, document: _Document) -> _Document:
-    """Return a document whose reasons name only jobs that the caller may know of."""
+    """Return the document with the job IDs that the caller may not see removed from its reasons."""
     if context.principal.operator:
         return document
 
@@ -57,7 +57,7 @@ def _is_same(new: object, old: object) -> bool:
 
 
 def _changes(fields: dict[str, Any], is_own: Callable[[int], bool]) -> Iterator[tuple[str, Any]]:
-    """Yield the fields that have to change, with their new values."""
+    """Yield (name, new value) for each field that must be redacted."""
     for name, value in fields.items():
         if name == "frozen_for" and value not in (None, NODE_PRESSURE) and not is_own(value):
             yield name, None

@@ -1,4 +1,4 @@
-"""One request as the function sees it that answers it."""
+"""The request context passed to API handlers, and helpers that read request bodies."""
 
 from __future__ import annotations
 
@@ -28,29 +28,30 @@ WAIT_S_MAX = 60.0
 
 @dataclass(slots=True)
 class RequestContext:
-    """A request whose caller is known. `forwarded`: another node sent it on the caller's behalf.
-
-    `parameters`: the query parameters that its route declares. `job`, `tasks`: which job it is about, and which of its
-    tasks, () for all; known to what answers at the job's home. `headers`, `missing`: what goes beside the answer, and
-    the nodes that did not tell their part of it.
-    """
+    """An authenticated API request."""
 
     services: Services
     request: Request
     principal: Principal
     forwarded: bool
+    """True if another node forwarded the request on the caller's behalf."""
     parameters: Sequence[Parameter]
+    """The query parameters that the route declares."""
     job: JobView = field(init=False)
+    """The job that the request refers to. It is set only for handlers that run on the job's home node."""
     tasks: Ranges = ()
+    """The selected tasks of `job`, or () for all."""
     headers: dict[str, str] = field(default_factory=dict)
+    """Headers to add to the response."""
     missing: list[str] = field(default_factory=list)
+    """The nodes whose data is missing from the response."""
     content: bytes | None = None
-    """The body, once it was read."""
+    """The body, once it has been read."""
 
     async def body(self) -> bytes:
-        """Return the whole body as UTF-8, also if a Windows editor or shell wrote it in another encoding.
+        """Return the whole body as UTF-8, converting it if a Windows editor or shell used another encoding.
 
-        Raises InvalidValue, TooLarge, or TooSlowError when it does not come in time.
+        Raises InvalidValue, TooLarge, or TooSlowError on timeout.
         """
         if self.content is not None:
             return self.content
@@ -71,33 +72,36 @@ class RequestContext:
         return content
 
     def stream(self, bytes_max: int) -> AsyncIterator[bytes]:
-        """Yield the body as it comes. Raises TooLarge, or TooSlowError when a piece does not come in time."""
+        """Yield the body as it arrives. Raises TooLarge, or TooSlowError if a chunk does not arrive in time."""
         return stream_body(self.request, bytes_max, self.services.bounds.stall_timeout_s)
 
     def text(self, name: str) -> str:
-        """Return a query parameter: a text, "" where it is left out, or one of its values."""
+        """Return a string or choice parameter. An omitted string is "", and an omitted choice is its default."""
         declared, text = self._declared(name), self.request.query_params.get(name)
         return text or "" if declared.values == "string" else declared.choice(text)
 
     def flag(self, name: str) -> bool:
-        """Whether a query parameter that says no by default says yes."""
+        """Return whether a boolean query parameter is set. The default is false."""
         return self.text(name) in ("1", "yes")
 
     def integer(self, name: str) -> int:
-        """Return a query parameter as a whole number within its bounds."""
+        """Return an integer query parameter, checked against its bounds."""
         return self._declared(name).integer(self.request.query_params.get(name))
 
     def seconds(self, name: str) -> float | None:
-        """Return a query parameter as seconds within its bounds; None where it is left out."""
+        """Return a query parameter in seconds, checked against its bounds, or None if it is omitted."""
         return self._declared(name).seconds(self.request.query_params.get(name))
 
     def wait_s(self) -> float:
-        """Return how long the caller wants to wait; more than the bound counts as the bound."""
+        """Return the requested long-poll time, capped at `WAIT_S_MAX`."""
         return min(self.seconds("wait_s") or 0.0, WAIT_S_MAX)
 
     def owner_filter(self, *, sees_all: bool = False) -> str | None:
-        """Return whose things a list is of, by the parameter `owner`: "" for everybody's, None where the caller may
-        see none of them. Operators see all, and with `sees_all` this caller does."""
+        """Return the owner to filter a list by, based on the `owner` parameter and the caller's role.
+
+        "" means all owners, and None means that the caller may not see the requested owner's items. Operators can see
+        all items, as can any caller if `sees_all` is true.
+        """
         owner, principal = self.text("owner"), self.principal
         if owner:
             check_user_name(owner)
@@ -134,23 +138,23 @@ class RequestContext:
         return str(self.request.path_params[name])
 
     def record_event(self, kind: NoticeKind, text: str) -> None:
-        """Record an event about what the caller has changed."""
+        """Record an event for a change that the caller made."""
         self.services.events.local.emit([Notice(kind, format_notice_text(text), by=self.principal.name)])
 
 
 class EncryptedEndpoint(ABC):
-    """The ASGI application of a POST without a token: its body is sealed, and the seal identifies the sender."""
+    """An ASGI application for a POST that needs no token, because its encrypted body authenticates the sender."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer a request. Every error leaves as a problem document."""
+        """Handle a request, and convert any exception to a problem document."""
         try:
             response = await self._dispatch(Request(scope, receive))
         except ClientDisconnect:
             return
-        except Exception as error:  # noqa: BLE001 (from_error logs what it can't name)
+        except Exception as error:  # noqa: BLE001 (from_error logs unexpected errors)
             response = problems.from_error(error)
         await response(scope, receive, send)
 
@@ -161,11 +165,14 @@ class EncryptedEndpoint(ABC):
 
     @abstractmethod
     async def _handle(self, request: Request) -> Response:
-        """Carry out what came."""
+        """Handle a POST request."""
 
 
 async def read_body(request: Request, bytes_max: int, timeout_s: float) -> bytes:
-    """Return a request's whole body; TooLarge, or TooSlowError when all of it does not come in time."""
+    """Return a request's whole body.
+
+    Raises TooLarge, or TooSlowError if the body does not arrive within `timeout_s`.
+    """
     whole = request.scope.get(WHOLE_BODY)
     if isinstance(whole, bytes) and len(whole) <= bytes_max:
         return whole
@@ -181,7 +188,7 @@ async def read_body(request: Request, bytes_max: int, timeout_s: float) -> bytes
 
 
 async def stream_body(request: Request, bytes_max: int, stall_timeout_s: float) -> AsyncIterator[bytes]:
-    """Yield a request's body as it comes, without ever holding more than a piece of it."""
+    """Yield a request's body as it arrives, holding only one chunk in memory at a time."""
     _check_content_length(request, bytes_max)
     size, more = 0, True
     while more:

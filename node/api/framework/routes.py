@@ -1,8 +1,8 @@
-"""Declares the API's requests, each once: above the function that answers it.
+"""Declare API endpoints with decorators on their handlers.
 
-`@route("GET /v1/queue", ...)` has the path and the query parameters. The function's signature says which body it takes
-and what it answers with; its text is for the description of the API (openapi.py). `@call` does the same for what other
-nodes ask on a caller's behalf.
+`@route("GET /v1/queue", ...)` declares the method, path and query parameters. The handler's signature defines the
+request and response types, and its docstring appears in the OpenAPI description (`openapi.py`). `@call` similarly
+declares a handler for calls that other nodes make on a user's behalf.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ Dispatcher = Callable[[RequestContext, LocalHandler], Awaitable[Any]]
 
 
 class ResponseType(NamedTuple):
-    """One possible answer to a request. `kind`: its type, several possible types, or a media type."""
+    """One possible response of a route. `kind` is a type, a tuple of alternative types, or a media type."""
 
     kind: Any
     status: int = 200
@@ -47,23 +47,25 @@ class ResponseType(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Route:
-    """One request. `at`: finds the node that answers it; None: any does.
-
-    `answers`, `takes`: the types of what its function writes and reads by itself, which no signature has; a text is the
-    media type of raw bytes. `headers`: those of its answers. `operators`, `admins`: what only they may do by it.
-    `door`: whether tokens of role door may use it.
-    """
+    """One API endpoint."""
 
     handler: Callable[..., Awaitable[Any]]
     parameters: tuple[Parameter, ...]
     at: Dispatcher | None
+    """Runs the handler on the responsible node, forwarding the request if necessary. If None, any node handles it."""
     status: int
     answers: tuple[ResponseType, ...]
+    """The response types, for a handler that encodes its own response."""
     body_type: Any
+    """The body type, for a handler that reads its own body. A string is the media type of raw bytes."""
     headers: tuple[str, ...]
+    """The names of the response headers."""
     operators: str
+    """If set, only operators may use the route. The text names the action in the error message."""
     admins: str
+    """Like `operators`, but for administrators."""
     door: bool
+    """Whether tokens with the role `door` may use the route."""
 
     @cached_property
     def types(self) -> Mapping[str, Any]:
@@ -78,9 +80,9 @@ class Route:
         return bool(self.handler.__defaults__)
 
     async def handle(self, context: RequestContext) -> Response:
-        """Answer a request, here or where that has to be."""
+        """Handle a request, locally or on the responsible node."""
         handle_locally = partial(self.handler, context)
-        # What another node may have to answer goes there with its body.
+        # Read the body now if the request may have to be forwarded.
         may_forward = self.at is not None and context.request.method not in READS
         content = await context.body() if "body" in self.types or may_forward else b""
         if "body" in self.types and (content or not self.optional):
@@ -95,7 +97,7 @@ class Route:
 
 
 ROUTES: dict[str, dict[str, Route]] = {}
-"""Each path with its methods."""
+"""All routes, by path and method."""
 
 
 def route(
@@ -110,7 +112,10 @@ def route(
     admins: str = "",
     door: bool = False,
 ) -> Callable[[Handler], Handler]:
-    """Declare the function below as what answers `METHOD /PATH`; `known`: its query parameters. See Route."""
+    """Register the decorated function as the handler for `METHOD /PATH`.
+
+    `known` lists its query parameters. See `Route` for the rest.
+    """
     method, _, path = request.partition(" ")
 
     def declare(handler: Handler) -> Handler:
@@ -126,35 +131,38 @@ def route(
 
 Receiver = Callable[[Services, bytes], Awaitable[bytes]]
 CALLS: dict[str, Receiver] = {}
-"""The calls of other nodes that the API answers."""
+"""The handlers for calls from other nodes, by method name."""
 
 
 def call(method: str) -> Callable[[Receiver], Receiver]:
-    """Declare the function below as what answers another node's call, from payload to payload."""
+    """Register the decorated function as the handler for a call from another node. It takes and returns a payload."""
     return partial(CALLS.setdefault, method)
 
 
 class Resource:
-    """The ASGI application of one path: its methods, with the checks that all of them need."""
+    """The ASGI application for one path.
+
+    It selects the route by method and performs the checks common to all routes.
+    """
 
     def __init__(self, services: Services, routes: Mapping[str, Route]) -> None:
         self._services = services
         self._routes = routes
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer a request. Every error leaves as a problem document."""
+        """Handle a request, and convert any exception to a problem document."""
         if scope["method"] == "OPTIONS":
             await Response(status_code=204, headers={"allow": ", ".join(self._allowed)})(scope, receive, send)
             return
         try:
             route = self._route(scope["method"])
             context = self._context(Request(scope, receive), route)
-            # A request that changes something is never cancelled half-way.
+            # A mutating request must never be cancelled partway through.
             with self._while_token_valid(context.request) if scope["method"] in READS else nullcontext():
                 response = await self._handle(route, context)
         except ClientDisconnect:
             return
-        except Exception as error:  # noqa: BLE001 (from_error logs what it can't name)
+        except Exception as error:  # noqa: BLE001 (from_error logs unexpected errors)
             response = problems.from_error(error)
             await response(scope, receive, send)
             return
@@ -162,7 +170,7 @@ class Resource:
             await response(scope, receive, send)
 
     def _while_token_valid(self, request: Request) -> AbstractContextManager[None]:
-        """Cancel a request that waits for news, or streams them, when its token is revoked."""
+        """Cancel a long poll or a streaming response when its token becomes invalid."""
         return self._services.authenticator.while_token_valid(request.headers)
 
     async def _handle(self, route: Route, context: RequestContext) -> Response:

@@ -1,9 +1,10 @@
-"""Serves calls from other nodes over kept connections. Bodies are sealed, and the seal identifies the caller, so no
-token is needed.
+"""Serve calls from other nodes over keep-alive connections.
 
-A general HTTP server would cost more time than most calls do, and its libraries more memory. So nodes that speak as
-node/peers/connections.py does are served here. All others get the same answers through the application
-(node/api/app.py).
+Calls need no token, because the encrypted body authenticates the caller.
+
+A general-purpose HTTP server would cost more time than most calls do, and its libraries more memory. Connections that
+use the exact format of node/peers/connections.py are therefore served here. All others get the same responses through
+the ASGI application (node/api/app.py).
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ class _Response(NamedTuple):
 
 
 async def execute_call(services: Services, fields: Mapping[str, str], body: Callable[[int], Awaitable[bytes]]) -> bytes:
-    """Carry out the call in a body. Without a good ticket in `fields` a large body is refused. Raises BadSeal."""
+    """Execute the call in a request body and return the reply.
+
+    A large body is rejected unless `fields` has a valid ticket. Raises DecryptionFailed if authentication fails.
+    """
     services.authenticator.check_node(fields)
     bytes_max = services.peers.body_bytes_max(fields.get(TICKET_HEADER))
     status, response = await services.peers.handle(await body(bytes_max))
@@ -44,9 +48,9 @@ async def execute_call(services: Services, fields: Mapping[str, str], body: Call
 async def serve_calls(
     services: Services, stream: BufferedStream, idle: Callable[[], AbstractContextManager[object]]
 ) -> None:
-    """Answer the calls on one connection until it ends, is idle for too long, or brings something else.
+    """Serve calls on one connection until it closes, times out, or carries something other than a valid call.
 
-    The next head is read within `idle()`, which can cancel that.
+    Each request head is read inside `idle()`, which can cancel the read.
     """
     keep_alive = True
     while keep_alive:
@@ -59,7 +63,7 @@ async def serve_calls(
             response = _Response(200, MEDIA_TYPE, await _serve_next(services, head, stream))
         except Malformed as error:
             response = _error_response(InvalidValue("request", head.line[:80], f"{error}"))
-        except Exception as error:  # noqa: BLE001 (from_error logs what it can't name)
+        except Exception as error:  # noqa: BLE001 (from_error logs unexpected errors)
             response = _error_response(error)
         keep_alive = response.status == 200
         await stream.send(_head_of(response, keep_alive) + response.body, services.bounds.stall_timeout_s)
@@ -79,14 +83,14 @@ async def _serve_next(services: Services, head: Head, stream: BufferedStream) ->
 
 
 def _error_response(error: Exception) -> _Response:
-    from node.api.framework import problems  # imports Starlette, which is needed only after an error
+    from node.api.framework import problems  # imports Starlette, which only errors need
 
     response = problems.from_error(error)
     return _Response(response.status_code, str(response.media_type), bytes(response.body))
 
 
 def _head_of(response: _Response, keep_alive: bool) -> bytes:
-    """Only a successful call keeps the connection open, because the rest of a refused request stays unread."""
+    """Encode the response head. A failed call closes the connection, because the rest of its request is unread."""
     connection = "keep-alive" if keep_alive else "close"
     return (
         f"HTTP/1.1 {response.status} {'OK' if keep_alive else 'Refused'}\r\ncontent-type: {response.media_type}\r\n"

@@ -1,8 +1,8 @@
-"""Listens for users and other nodes: on a TCP address, also with TLS, and on the local socket.
+"""Listen for users and other nodes on TCP, with optional TLS, and on Unix sockets.
 
-Owns the sockets and the bounds of a connection: how many there are, and how long a client may stall. The local socket
-has its own number of connections, so that strangers who use up the TCP ones can't lock the operator out.
-node/api/framework/http_server.py answers the requests on them.
+This module manages the sockets, the connection limits and the stall timeout. Each local socket has a separate
+connection limit, so that remote clients who exhaust the TCP limit cannot lock out the operator.
+node/api/framework/http_server.py handles the requests.
 """
 
 from __future__ import annotations
@@ -32,23 +32,26 @@ GRACE_S = 3.0
 CONNECT_S = 1.0
 BACKLOG = 1_024
 PEER = struct.Struct("iII")
-"""pid, uid and gid, as SO_PEERCRED gives them: unix(7)."""
+"""The layout of SO_PEERCRED: PID, UID and GID. See unix(7)."""
 CALLS = f"{FIRST_LINE}\r\n".encode("ascii")
 
 Calls = Callable[[BufferedStream, Callable[[], AbstractContextManager[object]]], Awaitable[None]]
-"""A function that serves a connection on which another node makes calls (`rpc.serve_calls`)."""
+"""A function that serves a connection carrying calls from another node (`rpc.serve_calls`)."""
 
 log = logs.get("api")
 
 
 class ListenConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Where to listen, and the bounds of a connection. `tls`: for users on the TCP port; None: plain HTTP."""
+    """Listening addresses and connection limits.
+
+    `tls` applies to users on the TCP port, and None selects plain HTTP.
+    """
 
     host: str
     port: int
     socket_path: Path
     users_socket: Path | None = None
-    """For the users of this host, which `accounts` knows."""
+    """The socket for this host's users, who are identified through `accounts`."""
     accounts: Accounts | None = None
     connections_max: int = 1_000
     stall_timeout_s: float = 30.0
@@ -58,11 +61,11 @@ class ListenConfig(msgspec.Struct, frozen=True, kw_only=True):
 async def serve(
     load: Load, calls: Calls, config: ListenConfig, *, task_status: trio.TaskStatus[int] = trio.TASK_STATUS_IGNORED
 ) -> None:
-    """Serve until cancelled, and then let requests under way end for a moment; tells the bound TCP port.
+    """Serve until cancelled, then give requests in progress a short grace period. Reports the bound TCP port through
+    `task_status`.
 
-    Connections that other nodes begin with a call go to `calls`, all others to the application.
-
-    OSError if an address can't be bound.
+    Connections that start with a call from another node go to `calls`, and all others go to the application. Raises
+    OSError if an address cannot be bound.
     """
     tcp = await _open_tcp(config.host, config.port)
     local = [open_local_socket(config.socket_path)]
@@ -72,7 +75,7 @@ async def serve(
         path: path.stat().st_ino for path in (config.socket_path, config.users_socket)[: len(local)] if path
     }
     server = _Server(load, calls, config)
-    slots = [trio.Semaphore(config.connections_max)] * len(tcp)  # one for all
+    slots = [trio.Semaphore(config.connections_max)] * len(tcp)  # shared by all TCP listeners
     slots += [trio.Semaphore(LOCAL_CONNECTIONS_MAX) for _ in local]
     try:
         async with server.connections.accept_from(zip([*tcp, *local], slots, strict=True)):
@@ -80,7 +83,7 @@ async def serve(
     finally:
         for path, inode in socket_inodes.items():
             with suppress(FileNotFoundError):
-                if path.stat().st_ino == inode:  # else another agent has taken the place
+                if path.stat().st_ino == inode:  # otherwise another agent has replaced the socket
                     path.unlink()
         for listener in (*tcp, *local):
             listener.socket.close()
@@ -95,7 +98,10 @@ async def _open_tcp(host: str, port: int) -> list[trio.SocketListener]:
 
 
 def _is_served(path: Path) -> bool:
-    """Whether another agent already listens on the users' socket: taking it over would cut off its users."""
+    """Return whether another agent is listening on the users' socket.
+
+    Replacing the socket would disconnect its users.
+    """
     with socket.socket(socket.AF_UNIX) as probe:
         probe.settimeout(CONNECT_S)
         try:
@@ -103,7 +109,7 @@ def _is_served(path: Path) -> bool:
         except (FileNotFoundError, ConnectionRefusedError):
             return False
         except TimeoutError:
-            pass  # it has much to do
+            pass  # the other agent is alive but busy
     log.warning(
         "not serving local users: another agent is listening on the socket, so set host.socket to a different path",
         path=path,
@@ -112,7 +118,7 @@ def _is_served(path: Path) -> bool:
 
 
 def open_local_socket(path: Path, *, for_all: bool = False) -> trio.SocketListener:
-    """Listen on a unix socket for this user only, or for everybody. A socket left by an earlier agent is replaced."""
+    """Listen on a Unix socket for this user only, or for all users. A socket left by an earlier agent is replaced."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     if for_all:
         path.parent.chmod(0o755)
@@ -120,7 +126,7 @@ def open_local_socket(path: Path, *, for_all: bool = False) -> trio.SocketListen
     fresh.unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     listener.bind(str(fresh))
-    # The socket gets its name only after its mode is set.
+    # Set the mode before the socket gets its final name.
     fresh.chmod(0o666 if for_all else 0o600)
     listener.listen(BACKLOG)
     fresh.rename(path)
@@ -136,7 +142,9 @@ class _Server:
         self.connections = ServerConnections(self._serve, KEEP_ALIVE_S, GRACE_S, log)
 
     async def _caller(self, connection: trio.socket.SocketType) -> dict[str, object]:
-        """Return the account of a local caller, as the kernel tells it; nothing for a connection over the network."""
+        """Return the UID and account of a local caller from the kernel, or an empty dictionary for a network
+        connection.
+        """
         if self._accounts is None or connection.family != socket.AF_UNIX:
             return {}
         _, uid, _ = PEER.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, PEER.size))
@@ -158,12 +166,14 @@ class _Server:
                 "cannot serve requests: the installed code has changed since the agent started, so restart the agent",
                 why=str(error),
             )
-        except Exception as error:  # noqa: BLE001 (one client's nonsense must not end the others' connections)
+        except Exception as error:  # noqa: BLE001 (one bad client must not close other connections)
             log.debug("connection failed", why=repr(error))
 
     async def _negotiate_tls(self, stream: BufferedStream) -> BufferedStream | None:
-        """Return the stream to speak over, with TLS if there is a certificate. None: a client without TLS was
-        refused."""
+        """Return the stream for HTTP, wrapped in TLS if the node has a certificate.
+
+        Return None if a client without TLS was rejected.
+        """
         if self._tls is None or stream.transport.socket.family == socket.AF_UNIX:
             return stream
         if not stream.buffer.startswith(tls.HANDSHAKE[: len(stream.buffer)]):
@@ -173,7 +183,7 @@ class _Server:
 
 
 def _address(connection: trio.socket.SocketType) -> tuple[str, int] | None:
-    """Return where a connection comes from; None for a local one."""
+    """Return the peer address of a connection, or None for a Unix socket."""
     if connection.family == socket.AF_UNIX:
         return None
     host, port, *_ = connection.getpeername()

@@ -1,6 +1,6 @@
-"""The parts of a node that the API uses. The agent puts them together here.
+"""The node components that the API depends on, which the agent assembles into `Services`.
 
-What the API shows of jobs and nodes are the scheduler's views; node/api/schema/render.py turns them into documents.
+Jobs and nodes come from the scheduler as views, and node/api/schema/render.py converts them to documents.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class RequestLimits:
-    """The limits for one caller, from the section [api] of the configuration."""
+    """Per-request limits from the [api] section of the configuration."""
 
     body_bytes_max: int = 8 << 20
     image_bytes_max: int = 16 << 30
@@ -54,7 +54,7 @@ class RequestLimits:
 
 
 class LongPolls:
-    """Bounds the number of requests that wait for something, in all and for each user. Raises Busy."""
+    """Limits the number of concurrent long polls, in total and per user."""
 
     def __init__(self, count_max: int = 2_000, per_user_max: int = 200) -> None:
         self._count_max = count_max
@@ -63,7 +63,7 @@ class LongPolls:
 
     @contextmanager
     def by(self, user: str) -> Iterator[None]:
-        """Count a long poll of this user while the block runs."""
+        """Count a long poll for `user` while the block runs. Raises Busy if a limit is reached."""
         if self._by_user.total() >= self._count_max:
             raise Busy(f"This node has reached its limit of {self._count_max:,} concurrent long polls. Retry later.")
         if self._by_user[user] >= self._per_user_max:
@@ -82,12 +82,7 @@ class LongPolls:
 
 @dataclass(frozen=True, kw_only=True)
 class Services:
-    """All that the API is a face of. `host_network`: whether jobs of this host's users may have its own network.
-    `homes_by_owner`: whether the volume for sites' homes shows everybody only what is theirs.
-    `check_notify`: raises InvalidValue for whom this node never tells anything, or only for users of its host;
-    `notify_warning`: what it can't do. `renamed`: what a node that is gone is called now, or that name.
-    `member_states`: gossip's word on all nodes; `member_state`: on one, empty where it has none. `node_texts`: what was
-    last answered of each node, and to which facts. `end_stand_in`: of a stand-in, has it leave for good."""
+    """The components and callbacks that API handlers use."""
 
     node: str
     number: Callable[[], int | None]
@@ -109,8 +104,11 @@ class Services:
     members: Callable[[], Sequence[Mapping[str, object]]]
     remove_member: Callable[[str], None]
     member_states: Callable[[], dict[str, str]]
+    """Returns the gossip state of every node."""
     member_state: Callable[[str], str]
+    """Returns the gossip state of one node, or "" if it is unknown."""
     stop_failover: Callable[[], None] | None = None
+    """Makes this failover agent leave the cluster permanently. It is None on a regular agent."""
     keys: KeyRotation | None = None
     invitations: Invitations | None = None
     protection: HighAvailability | None = None
@@ -121,11 +119,20 @@ class Services:
     bounds: RequestLimits = RequestLimits()
     address: str = ""
     host_network: bool = False
+    """Whether jobs of this host's users may use the host network."""
     homes_by_owner: bool = False
+    """Whether the volume for sites' home directories is partitioned by owner."""
     check_notify: Callable[[JobSpec, bool], None] = lambda spec, of_host: None
+    """Raises InvalidValue if the job's recipient is not allowed.
+
+    The flag is true for operators and this host's users.
+    """
     notify_warning: Callable[[JobSpec], str] = lambda spec: ""
+    """Returns a warning if this node cannot send the job's notifications."""
     renamed: Callable[[str], str] = lambda name: name
+    """Returns the current name of a node that has been renamed, or else the given name."""
     measures: Callable[[], Measures] = Measures
     long_polls: LongPolls = field(default_factory=LongPolls)
     job_list_cache: JobListCache = field(default_factory=JobListCache)
     encoded_nodes: dict[str, tuple[object, bytes]] = field(default_factory=dict)
+    """A cache of each node's encoded document and the data that it was built from."""

@@ -1,7 +1,7 @@
-"""TLS for users, on the same port that other nodes call.
+"""Create the TLS context and perform handshakes for users, on the same port that other nodes call.
 
-The first bytes of a connection tell a node's call (sealed by itself), a TLS handshake and plain HTTP apart. Plain HTTP
-is refused if the node has a certificate. Owns the TLS context and the handshake.
+The first bytes of a connection distinguish a node's call (which has its own encryption), a TLS handshake and plain
+HTTP. Plain HTTP is rejected if the node has a certificate.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from node.base.errors import InvalidConfig
 from scheduler.text_encoding import SAMPLE_BYTES, detect_encoding
 
 HANDSHAKE = b"\x16\x03"
-"""How every TLS connection begins: a record of type handshake, version 3.x."""
+"""The first bytes of every TLS connection: a handshake record of version 3.x."""
 HANDSHAKE_TIMEOUT_S = 10.0
 PLAIN_REFUSED = (
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: application/problem+json\r\nConnection: close\r\n\r\n"
@@ -25,7 +25,7 @@ PLAIN_REFUSED = (
 
 
 def server_context(cert: str, key: str) -> ssl.SSLContext:
-    """Return the TLS context for a certificate (with its chain) and its key, PEM files. Raises InvalidConfig."""
+    """Return the TLS context for a PEM certificate chain and its PEM key. Raises InvalidConfig."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     for field, path in (("api.tls_cert", cert), ("api.tls_key", key)):
@@ -55,7 +55,7 @@ def _no_password() -> str:
 
 
 class PrefixedStream(trio.abc.Stream):
-    """A stream whose first bytes have been read already."""
+    """A stream that replays bytes that have already been read, and then reads from the underlying stream."""
 
     def __init__(self, stream: trio.SocketStream, prefix: bytes) -> None:
         self._stream = stream
@@ -81,7 +81,7 @@ class PrefixedStream(trio.abc.Stream):
 async def accept_tls(
     context: ssl.SSLContext, stream: trio.SocketStream, prefix: bytes
 ) -> trio.SSLStream[PrefixedStream]:
-    """Shake hands; trio.BrokenResourceError, trio.TooSlowError."""
+    """Perform the server handshake and return the TLS stream. Raises trio.BrokenResourceError or trio.TooSlowError."""
     secure = trio.SSLStream(PrefixedStream(stream, prefix), context, server_side=True, https_compatible=True)
     with trio.fail_after(HANDSHAKE_TIMEOUT_S):
         await secure.do_handshake()

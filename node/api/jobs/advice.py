@@ -1,7 +1,7 @@
-"""Resource advice for running jobs: what they ask for, what they really needed, and what to ask for instead.
+"""Recommend resource requests for running jobs from their measured usage.
 
-Every node knows its own tasks only, so the node that gets the request asks the others. A job needs what its hungriest
-task needs.
+Each node has data only for its own tasks, so the node that receives the request queries all others. A job's need is the
+highest need of any of its tasks.
 """
 
 from __future__ import annotations
@@ -21,9 +21,12 @@ CPU_STEP_MILLI, MEMORY_STEP_BYTES = 50, 16 << 20
 
 
 class AdviceDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """Of one job. `needs_...`: the most that a task of it used in some minutes since `known_s`; `ask_...`: what to ask
-    for instead, null as long as less than an hour is known. `memory_limit_bytes`: what its tasks can have at most.
-    `service`: whose instance it is."""
+    """The resource request, measured need and recommended request of one job.
+
+    `needs_...` is the highest usage of any task over a window of a few minutes, during the last `known_s` seconds.
+    `ask_...` is the recommended request, or null with less than an hour of data. `memory_limit_bytes` is the memory
+    limit of each task. `service` is the service that the job is an instance of.
+    """
 
     job: int
     name: str
@@ -43,7 +46,7 @@ class AdviceDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 @route("GET /v1/advice", headers=MISSING)
 async def show(context: RequestContext) -> list[AdviceDocument]:
-    """Say what running jobs ask for and need. Users get their own."""
+    """Compare the resource requests of running jobs with their usage. Users see only their own jobs."""
     principal = context.principal
     local_rows = [
         _task_row(each)
@@ -58,7 +61,7 @@ async def show(context: RequestContext) -> list[AdviceDocument]:
 
 
 def merge_and_advise(rows: Iterable[AdviceDocument]) -> list[AdviceDocument]:
-    """Join the tasks of each job, and say what it should ask for."""
+    """Merge the per-task rows of each job, and add the recommended request."""
     jobs: dict[int, AdviceDocument] = {}
     for row in rows:
         previous = jobs.get(row.job)

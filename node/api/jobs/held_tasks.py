@@ -1,6 +1,7 @@
-"""Tasks as the nodes that run them know them, for when their jobs' home is away.
+"""Report tasks from the view of their executing nodes, for use when a job's home node is unreachable.
 
-Only its home has a job's record. While the home is away the containers run on, and this is all that can be told.
+Only the home node has a job's record. While it is unreachable, the containers keep running, and the executing nodes are
+the only source of information.
 """
 
 from __future__ import annotations
@@ -28,13 +29,16 @@ _decode = msgspec.json.Decoder(list[HeldTask]).decode
 
 @route("GET /v1/nodes/{name}/tasks", Parameter("job", "integer", "only tasks of this job", JOB_ID_MAX), at=at_node)
 async def show(context: RequestContext) -> list[HeldTask]:
-    """List what runs on a node, and what has ended there without its home's knowing. Users get their own."""
+    """List the tasks running on a node, and finished tasks not yet reported to their home node.
+
+    Users see only their own.
+    """
     return _visible_tasks(context, context.integer("job"))
 
 
 @route("DELETE /v1/nodes/{name}/tasks/{id}", at=at_node, status=202)
 async def end(context: RequestContext) -> list[HeldTask]:
-    """End what runs on a node of a job whose home lost its record, and return it. Other jobs are cancelled."""
+    """Stop and return a node's orphaned tasks of a job whose record was lost. To stop any other job, cancel it."""
     job = job_id(context.path("id"))
     tasks = [task for task in _visible_tasks(context, job) if not task.ended]
     if not tasks or not await context.services.jobs.request(StopOrphans(job)):
@@ -43,9 +47,9 @@ async def end(context: RequestContext) -> list[HeldTask]:
 
 
 async def at_home_with_task_details(context: RequestContext, handle_locally: LocalHandler) -> Any:
-    """Answer as a job's home does. While that is away, its error says what other nodes have of the job.
+    """Like `at_home`, but if the home node is unreachable, add the executing nodes' view of the job to the error.
 
-    Who waits for the job's end asks again, and is told nothing more.
+    Long polls get the plain error, because their clients simply retry.
     """
     try:
         return await at_home(context, handle_locally)
@@ -65,7 +69,7 @@ def _visible_tasks(context: RequestContext, job: int) -> list[HeldTask]:
 
 
 async def _describe_known_tasks(context: RequestContext, error: HomeUnreachable) -> str:
-    """Say which nodes have tasks of a job, and which did not say."""
+    """Describe which nodes have tasks of the job, and which nodes did not respond."""
     local_node, requested_id = context.services.node, job_id(context.path("id").partition(".")[0])
     by_node = {local_node: _visible_tasks(context, requested_id)}
     known = states(context.services)

@@ -1,7 +1,7 @@
-"""Keeps users' jobs to their own folders of the volume for homes where its operator did not part it by owner.
+"""Restrict jobs to their owner's directories on a home directory volume that is not partitioned by owner.
 
-Whose a folder is its path then says, as for sites: one of its parts is the user's name. Any node may take a job for
-any other, so the nodes with such a volume are known by their labels.
+As for sites, a directory belongs to a user if one of its path components is the user's name. Any node can accept a job
+for any other node, so the nodes with such a volume are identified by their labels.
 """
 
 from __future__ import annotations
@@ -16,12 +16,15 @@ from scheduler.model.spec.files import Volume
 
 
 def is_users_directory(path: str, user: str) -> bool:
-    """Whether a path names this user's folder, or something in it."""
+    """Return whether the path is in one of this user's directories."""
     return user in path.split("/")
 
 
 def check_home_directories(services: Services, user: str, spec: JobSpec, granted: Collection[Volume] = ()) -> None:
-    """Raise InvalidValue if a user's job would see others' homes; `granted`: volumes that it had before."""
+    """Raise InvalidValue if a job would mount another user's home directory.
+
+    Volumes in `granted` are already allowed.
+    """
     for each in spec.files.volumes:
         if (
             each.name == HOMES

@@ -1,7 +1,7 @@
-"""The list of jobs, a page at a time: every home is asked for its own, and the pages are merged.
+"""The paginated job list, which merges the lists of all home nodes.
 
-Clients that poll ask only for what changed, or for the newest jobs. The header X-Next-After says where the next page
-begins.
+Polling clients can request only the jobs that changed, or only the newest jobs. The X-Next-After header holds the
+cursor for the next page.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ _decode_summaries = msgspec.json.Decoder(list[JobSummaryDocument]).decode
     headers=PAGED,
 )
 async def list_jobs(context: RequestContext) -> Response:
-    """List the jobs of all homes that answer in time. The others are named in a header."""
+    """List the jobs of all home nodes that respond in time. The X-Fofoca-Missing header lists the other nodes."""
     owner = context.owner_filter()
     job_filter = _filter(context, owner or None)
     if owner is None:
@@ -118,7 +118,7 @@ async def local_jobs(
     job_filter: JobFilter,
     transform: Callable[[JobSummaryDocument], JobSummaryDocument] = lambda document: document,
 ) -> list[JobSummaryDocument]:
-    """Return the jobs of this home, each as `seen` returns it. Other tasks of the agent get their turn in between."""
+    """Return this home node's jobs, each passed through `transform`. Yields to other trio tasks between batches."""
     summaries: list[JobSummaryDocument] = []
     for part in machine.jobs_in_batches(job_filter):
         summaries += (transform(render.summary(job)) for job in part)
@@ -127,7 +127,7 @@ async def local_jobs(
 
 
 async def _response(jobs: Sequence[JobSummaryDocument]) -> Response:
-    """Write a list of any length, in parts so that the agent's other tasks get their turn."""
+    """Encode a job list of any length, yielding to other trio tasks between batches."""
     parts: list[bytes] = []
     for first in range(0, len(jobs), ENCODE_BATCH_SIZE):
         parts.append(msgspec.json.encode(jobs[first : first + ENCODE_BATCH_SIZE])[1:-1])
@@ -142,11 +142,15 @@ async def _fallback_lists(
     missing: Sequence[str],
     unreachable: Sequence[str],
 ) -> tuple[dict[str, bytes], list[str]]:
-    """Return what is known of the jobs of homes that don't answer, and these homes where they may have more jobs.
+    """Return the best available job lists for unresponsive home nodes, and the home nodes whose lists may be
+    incomplete.
 
-    A home's last answer counts, to which others may have been added since; without one, what the nodes that run its
-    tasks say. Raises HomeAway for a job that was
-    asked for and may exist, PeerUnreachable when a home that should be there is silent.
+    A home node's cached response is used if there is one, although it lacks jobs submitted since. Otherwise the jobs
+    are reconstructed from the nodes that run their tasks.
+
+    Raises HomeUnreachable if a requested job may exist but is missing. Raises PeerUnreachable if a home node that
+    should be
+    reachable does not respond.
     """
     if job_filter.limit is not None or job_filter.after is not None:
         raise InvalidValue("whole", "1", "Do not combine `whole` with `limit` or `after`.")
@@ -171,7 +175,7 @@ def _check_complete(
     missing: Sequence[str],
     seen: Sequence[JobSummaryDocument],
 ) -> None:
-    """Raise unless `seen` has every job that these homes may have."""
+    """Raise PeerUnreachable or HomeUnreachable if `seen` may lack jobs of the `unknown` home nodes."""
     if not job_filter.ids:
         if unresponsive := [name for name in unknown if name in missing]:
             raise PeerUnreachable(unresponsive[0], "it did not list its jobs in time")
@@ -185,7 +189,7 @@ def _check_complete(
 async def jobs_from_executors(
     context: RequestContext, homes: Sequence[str], job_filter: JobFilter
 ) -> Sequence[JobSummaryDocument]:
-    """Return the jobs of homes that don't answer, each once, as told by the nodes that run their tasks."""
+    """Reconstruct the jobs of unresponsive home nodes from the nodes that run their tasks. Each job appears once."""
     services = context.services
     others, _ = node_documents.other_nodes(services)
     query = {"held": ",".join(homes), "tasks": ShownTasks.ALL.value, "ids": ",".join(map(str, job_filter.ids))}
@@ -199,13 +203,13 @@ async def jobs_from_executors(
     jobs: dict[int, JobSummaryDocument] = {}
     local_summaries = (redact_for_caller(context, render.summary(job)) for job in here)
     for job in chain(local_summaries, *(_decode_summaries(each.body) for each in responses.values())):
-        if job.home in homes:  # nodes of earlier releases send their own jobs
+        if job.home in homes:  # older releases ignore `held` and return their own jobs
             jobs[job.id] = _merge_views(jobs[job.id], job) if job.id in jobs else job
     return list(jobs.values())
 
 
 def _merge_views(one: JobSummaryDocument, other: JobSummaryDocument) -> JobSummaryDocument:
-    """Join what two nodes say about the same job."""
+    """Merge two nodes' partial views of the same job."""
     listed = tuple(sorted((*one.listed, *other.listed), key=lambda task: (task.index, task.attempt)))
     starts = [each.started_unix_s for each in (one, other) if each.started_unix_s]
     return msgspec.structs.replace(
@@ -220,9 +224,9 @@ def _merge_views(one: JobSummaryDocument, other: JobSummaryDocument) -> JobSumma
 
 
 async def fetch_requests(context: RequestContext, homes: Mapping[int, str]) -> dict[int, AskedDocument]:
-    """Return what the first of these jobs were submitted with; `homes` maps each job to its home.
+    """Return the submitted specifications of the first `IDS_MAX` jobs in `homes`, which maps job IDs to home nodes.
 
-    Jobs whose home does not answer are left out. The caller must be allowed to see all of them.
+    Jobs whose home node does not respond are omitted. The caller must be allowed to see all of the jobs.
     """
     ids, services = list(homes)[:IDS_MAX], context.services
     summaries = (
@@ -240,7 +244,10 @@ def _sort_key(job: JobSummaryDocument) -> tuple[float, int]:
 
 
 def _matches(job: JobSummaryDocument, job_filter: JobFilter) -> bool:
-    """Whether a job of another home matches the filter: nodes of the first release send all their jobs."""
+    """Return whether another home node's job matches the filter.
+
+    Nodes of the first release return all their jobs unfiltered.
+    """
     if job_filter.after is not None and not (
         _sort_key(job) < job_filter.after if job_filter.newest_first else _sort_key(job) > job_filter.after
     ):
@@ -250,7 +257,7 @@ def _matches(job: JobSummaryDocument, job_filter: JobFilter) -> bool:
         and (not job_filter.states or job.state in job_filter.states)
         and (
             not job_filter.ids or job.id in job_filter.ids or job.asked.elements_have_ids
-        )  # its home knows whose they are
+        )  # only its home node can resolve element IDs
         and job.submitted_unix_s >= job_filter.since_unix_s
         and (job.state in UNFINISHED_STATES or not 0.0 < job.ended_unix_s < job_filter.active_since_unix_s)
     )
@@ -274,7 +281,7 @@ def _filter(context: RequestContext, owner: str | None) -> JobFilter:
 
 
 def read_states(text: str) -> Sequence[State]:
-    """Return the states of a parameter such as `pending,running`."""
+    """Parse a list of states such as `pending,running`."""
     names = [name for name in text.split(",") if name]
     for name in names:
         if name not in tuple(State):

@@ -1,7 +1,7 @@
-"""Jobs: submit, list, show, cancel, explain.
+"""Endpoints to submit, show, cancel, hold and explain jobs.
 
-The node that takes a new job becomes its home. Requests about an older job are passed to its home. Another user's job
-looks like one that does not exist, so that ids tell nothing.
+The node that accepts a job becomes its home node. Later requests about the job are forwarded there. Another user's job
+is indistinguishable from a missing one, so that IDs reveal nothing.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ TASKS_EXPLAINED_MAX = 100
     status=201,
 )
 async def submit(context: RequestContext) -> SubmittedDocument | SubmittedListDocument | Response:
-    """Submit one job or a list of them. All of a list are taken, or none."""
+    """Submit a job or a list of jobs. A list is accepted or rejected as a whole."""
     read = read_submission(await context.body())
     work = (
         complete_spec(context, read) if isinstance(read, JobSpec) else [complete_spec(context, each) for each in read]
@@ -89,7 +89,10 @@ async def submit(context: RequestContext) -> SubmittedDocument | SubmittedListDo
 def apply_permissions(
     context: RequestContext, work: JobSpec | list[JobSpec]
 ) -> tuple[JobSpec | list[JobSpec], list[JobWarning]]:
-    """Return jobs as their caller may have them, and warnings about what was left out, each only once; InvalidValue."""
+    """Restrict jobs to the caller's permissions. Return the jobs and deduplicated warnings about what was removed.
+
+    Raises InvalidValue if a job is not allowed.
+    """
     jobs, warnings = [work] if isinstance(work, JobSpec) else work, dict[JobWarning, None]()
     if any(each.user is not None and len(each.user.groups) == GROUPS_MAX for each in jobs):
         text = (
@@ -108,10 +111,10 @@ def apply_permissions(
 
 
 def complete_spec(context: RequestContext, spec: JobSpec) -> JobSpec:
-    """Return the spec with the host user that it runs as, if any (never root), and with its network chosen.
+    """Return the spec with its host user (never root) and network mode filled in.
 
-    A job that names no network uses the host's if it may. Raises InvalidValue if this node may not notify the address
-    that the job names.
+    A job with the `auto` network mode uses the host network if it is allowed to. Raises InvalidValue if this node may
+    not send notifications to the job's address.
     """
     account = context.principal.account
     needs_host_user = spec.script is not None or HOST_IMAGE in (spec.image, spec.network)
@@ -125,7 +128,7 @@ def complete_spec(context: RequestContext, spec: JobSpec) -> JobSpec:
 
 
 def idempotency_key(context: RequestContext) -> str:
-    """Return the client's own name for its submission, "" if it gave none."""
+    """Return the request's Idempotency-Key header, or "" if there is none."""
     key = context.request.headers.get("idempotency-key", "")
     if len(key) > KEY_LENGTH_MAX or not (key.isascii() and key.isprintable()):
         raise InvalidValue("Idempotency-Key", key, f"Use at most {KEY_LENGTH_MAX} printable ASCII characters.")
@@ -142,7 +145,7 @@ def idempotency_key(context: RequestContext) -> str:
     at=at_home_with_task_details,
 )
 async def show(context: RequestContext) -> JobDocument:
-    """Show a job with its tasks, or with some. With wait_s the answer comes once it is final or the time is over."""
+    """Show a job and its tasks. With `wait_s`, respond when the job finishes or the time expires."""
     wait_s, jobs, job_id = context.wait_s(), context.services.jobs, context.job.id
     first, count = context.integer("first"), context.integer("count")
     states = read_states(context.text("state"))
@@ -156,13 +159,13 @@ async def show(context: RequestContext) -> JobDocument:
 
 @route("DELETE /v1/jobs/{id}", TASKS, at=at_home, status=202)
 async def cancel(context: RequestContext) -> JobStateDocument:
-    """End what runs and what waits of a job, or of some of its tasks."""
+    """Cancel the running and pending tasks of a job, or the selected tasks."""
     return await _apply_event(context, CancelJob(context.job.id, time.time(), context.tasks, context.principal.name))
 
 
 @route("POST /v1/jobs/{id}/hold", TASKS, at=at_home, status=202)
 async def hold(context: RequestContext) -> JobStateDocument:
-    """Start nothing more of a job."""
+    """Prevent a job's pending tasks from starting."""
     return await _apply_event(
         context, HoldJob(context.job.id, _as_operator(context), context.tasks, context.principal.name)
     )
@@ -170,7 +173,7 @@ async def hold(context: RequestContext) -> JobStateDocument:
 
 @route("POST /v1/jobs/{id}/release", TASKS, at=at_home, status=202)
 async def release(context: RequestContext) -> JobStateDocument:
-    """Undo a hold. An operator's is for operators to undo."""
+    """Release a hold. Only an operator can release an operator's hold."""
     return await _apply_event(
         context, ReleaseJob(context.job.id, _as_operator(context), context.tasks, context.principal.name)
     )
@@ -178,7 +181,7 @@ async def release(context: RequestContext) -> JobStateDocument:
 
 @route("POST /v1/jobs/{id}/requeue", TASKS, at=at_home, status=202)
 async def requeue(context: RequestContext) -> JobStateDocument:
-    """Stop what runs of a job, and line it up again."""
+    """Stop a job's running tasks and queue them again."""
     return await _apply_event(context, RequeueJob(context.job.id, context.tasks, context.principal.name))
 
 
@@ -193,7 +196,7 @@ async def _apply_event(context: RequestContext, event: Event) -> JobStateDocumen
 
 @route("GET /v1/jobs/{id}/explain", TASKS, at=at_home_with_task_details)
 async def explain(context: RequestContext) -> ExplanationDocument:
-    """Say why a job waits, or where it runs and why there; or that of some of its tasks."""
+    """Explain why a job or the selected tasks are pending, or how they were placed."""
     jobs, job_id = context.services.jobs, context.job.id
     document = render.explanation(jobs.explain(job_id))
     if context.tasks:
@@ -212,7 +215,7 @@ async def script(context: RequestContext) -> Response:
 
 @call(SCRIPT_CALL)
 async def send_script(services: Services, payload: bytes) -> bytes:
-    """Return the text for a job's id, where it is too large to come with a task."""
+    """Return a job's script to an executing node. This is used for scripts that are too large to send with a task."""
     if not payload.isdigit():
         raise InvalidValue("job", payload[:20].decode("ascii", "replace"), "Use a job ID.")
     return services.jobs.machine.script(int(payload)).encode()

@@ -1,4 +1,4 @@
-"""What users are told of tasks on nodes without containers: no image is used there, and the address is the host's."""
+"""Warnings and addresses for tasks on nodes without containers, which ignore the image and use the host's address."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ NAMED_MAX = 5
 
 
 def image_warnings(services: Services, specs: Iterable[JobSpec]) -> list[JobWarning]:
-    """Return, once for each image, that it will not be used on some or all of the nodes that could take its job."""
+    """Return one warning for each image that some or all eligible nodes would ignore."""
     warnings: dict[str, JobWarning] = {}
     for spec in filter(_has_image, specs):
         runtimes = services.jobs.machine.runtimes(spec)
@@ -27,7 +27,7 @@ def image_warnings(services: Services, specs: Iterable[JobSpec]) -> list[JobWarn
 
 
 def ignored_image(services: Services, spec: JobSpec, nodes: Iterable[str]) -> list[str]:
-    """Return the warning that names those of a job's nodes that don't use its image; none if all do."""
+    """Return a warning that lists the job's nodes that ignore its image, or an empty list if there are none."""
     plain = sorted(name for name in set(nodes) if has_no_containers(services, name)) if _has_image(spec) else []
     if not plain:
         return []
@@ -35,14 +35,17 @@ def ignored_image(services: Services, spec: JobSpec, nodes: Iterable[str]) -> li
 
 
 def has_no_containers(services: Services, name: str) -> bool:
-    """Whether a node runs plain processes. A stand-in's report says nothing of the host that it stands in for."""
+    """Return whether a node runs plain processes.
+
+    A failover node's report is ignored, because it does not describe the failed host.
+    """
     node = services.jobs.machine.node_status(name)
     labels = dict(node.report.labels) if node is not None and node.report is not None else {}
     return labels.get(RUNTIME) == PLAIN_PROCESSES and FAILOVER_LABEL not in labels
 
 
 def host_addresses(services: Services, name: str) -> list[str]:
-    """Return the address at which a node is reached, if it is known."""
+    """Return a list with the node's host address, or an empty list if the address is unknown."""
     address = services.address if name == services.node else services.peers.address_of(name)
     return [split_address("address", address)[0]] if address else []
 

@@ -1,4 +1,4 @@
-"""The queue of waiting jobs as its leader has it, and forecasts for jobs that are not submitted."""
+"""Serve the queue leader's list of pending jobs, and forecasts for test submissions."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ DEFAULT_COUNT, SHOWN_MAX = 1_000, 10_000
     responses=(ResponseType(QueueDocument),),
 )
 async def show(context: RequestContext) -> Any:
-    """Show the queue, or the caller's jobs in it, from whichever node leads."""
+    """Show the queue leader's queue. Users see only their own jobs."""
     count = context.integer("count")
 
     async def handle_locally() -> QueueDocument:
@@ -45,7 +45,7 @@ async def show(context: RequestContext) -> Any:
     if context.forwarded or not context.flag("asked") or (isinstance(result, Response) and result.status_code != 200):
         return result
     queue = msgspec.json.decode(result.body if isinstance(result, Response) else msgspec.json.encode(result))
-    # The leader does not know what the jobs asked for, and their homes do.
+    # Only the home nodes have the jobs' specifications.
     requests = await fetch_requests(context, {row["job"]: row["home"] for row in queue["jobs"]})
     return {**queue, "jobs": [{**row, "asked": requests.get(row["job"])} for row in queue["jobs"]]}
 
@@ -59,7 +59,7 @@ def _row(each: WaitingView) -> WaitingDocument:
 
 
 async def forecast(context: RequestContext, work: JobSpec | list[JobSpec]) -> Response:
-    """Answer a submission that only asks what would become of it."""
+    """Return the forecast for a `test_only` submission."""
     if not isinstance(work, JobSpec):
         raise InvalidValue("test_only", "a list", "A test submission must contain exactly one job.")
     try:

@@ -1,7 +1,7 @@
-"""Updates a live job (PATCH): other limits and checks for its running tasks and for later ones.
+"""Update the limits and health checks of an active job (PATCH), for both running and future tasks.
 
-The rows of scheduler/model/options.py that are `live` may be changed, and the form of the request follows from them.
-Fields that are left out stay as they are.
+The options marked `live` in scheduler/model/options.py can be changed, and the request schema is derived from them.
+Omitted fields keep their values.
 """
 
 from __future__ import annotations
@@ -29,24 +29,24 @@ from scheduler.model.job import JobSpec
 from scheduler.model.options import OPTIONS
 
 WAIT_S = 20.0
-"""How long the home may take: twice the time for which nodes may be silent."""
+"""The extra time allowed for the home node, which is twice its timeout for executing nodes."""
 _LIVE = frozenset(option.field for option in OPTIONS if option.live)
 _PARTS = ("limit", "limits", "life", "queueing", "gang", "script")
 _NULLABLE = ("time_limit_s", "health")
-"""Fields where null means none. For others it means no change."""
+"""Fields for which null clears the value. For other fields, null means no change."""
 _NO_DEPENDENCIES = {"after": (), "after_any": False, "singleton": False}
 """These fields are replaced together."""
 
 
 def _live(kind: type[msgspec.Struct], name: str, prefix: str = "") -> type[msgspec.Struct]:
-    """Return a struct with only the fields that may change, all of them optional."""
+    """Define a struct with only the fields that can be updated, all of them optional."""
     fields: list[tuple[str, Any, Any]] = []
     for field in msgspec.structs.fields(kind):
         path = prefix + field.name
         if path in _LIVE:
             fields.append((field.name, field.type | None | UnsetType, UNSET))
         elif any(each.startswith(f"{path}.") for each in _LIVE):
-            part, *_ = get_args(field.type) or (field.type,)  # a job may lack it
+            part, *_ = get_args(field.type) or (field.type,)  # unwrap an optional section
             fields.append((field.name, _live(part, f"{field.name.title()}Change", f"{path}.") | UnsetType, UNSET))
     if not prefix:
         fields.append(("at_once", int | None | UnsetType, UNSET))
@@ -54,7 +54,9 @@ def _live(kind: type[msgspec.Struct], name: str, prefix: str = "") -> type[msgsp
 
 
 UpdateBody = _live(JobBody, "UpdateBody")
-"""The body of PATCH /v1/jobs/ID. `at_once`: how many tasks of an array may run at a time, 0 for any number."""
+"""The body of PATCH /v1/jobs/ID. `at_once` is the maximum number of array tasks that run at a time, or 0 for no
+limit.
+"""
 _decode = msgspec.json.Decoder(UpdateBody).decode
 
 
@@ -66,10 +68,10 @@ _decode = msgspec.json.Decoder(UpdateBody).decode
     body_type=UpdateBody,
 )
 async def update_job(context: RequestContext) -> TasksChangedDocument:
-    """Change limits while it runs; with `tasks`, those of these alone."""
+    """Change the limits of an active job. With `tasks`, change only the selected tasks."""
     change, previous, job_id = decode(_decode, await context.body(), UpdateBody), context.job.spec, context.job.id
     chosen = context.tasks
-    if "task" in context.request.query_params:  # as nodes of the first release know it
+    if "task" in context.request.query_params:  # the form that first-release nodes accept
         if chosen and chosen != ((context.integer("task"),) * 2,):
             context.refuse("task", because="the request already selects other tasks")
         chosen = ((context.integer("task"),) * 2,)
@@ -91,7 +93,7 @@ async def update_job(context: RequestContext) -> TasksChangedDocument:
 
 
 def apply_update(spec: JobSpec, change: msgspec.Struct) -> JobSpec:
-    """Return the spec with the changes; InvalidValue names a field that is wrong."""
+    """Return the spec with the changes applied. Raises InvalidValue for an invalid field."""
     named = _without_nulls(msgspec.to_builtins(change))
     named = {name: value for name, value in named.items() if value != {}}
     at_once = named.pop("at_once", None)

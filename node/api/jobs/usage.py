@@ -1,4 +1,4 @@
-"""Accounting: resources used by day, account and user, added up over all homes that answer."""
+"""Report resource usage by day, account and user, summed over all home nodes that respond."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ EPOCH = date(1970, 1, 1)
 
 
 class UsageDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """What attempts used that ended: by day, account and user, or by job. Sums of whole numbers, so they add up."""
+    """The usage of finished attempts, by day, account and user, or by job.
+
+    All counters are integers, so they sum exactly.
+    """
 
     day: str = ""
     account: str = ""
@@ -46,7 +49,7 @@ _COUNTERS = UsageTotals.__struct_fields__
     headers=MISSING,
 )
 async def show(context: RequestContext) -> list[UsageDocument]:
-    """Say who used what: by day, account and user, or with `by=job` by job. Users get their own."""
+    """Report usage by day, account and user, or by job with `by=job`. Users see only their own usage."""
     if context.text("by") == "job":
         context.refuse("first", "last", because="usage by job is not recorded per day")
     first, last = _day(context, "first", DAYS_DEFAULT), _day(context, "last", 0)
@@ -60,7 +63,7 @@ async def show(context: RequestContext) -> list[UsageDocument]:
 
 
 def sum_rows(rows: list[UsageDocument]) -> list[UsageDocument]:
-    """Add up the rows of the same day, account, user and job."""
+    """Sum the rows that have the same day, account, user and job."""
     sums: dict[tuple[str, str, str, int], UsageDocument] = {}
     for row in rows:
         key = (row.day, row.account, row.user, row.job or 0)

@@ -1,6 +1,6 @@
-"""Warnings to users whose job could not start even if there were room.
+"""Warn about jobs that could not start even with free capacity.
 
-This node knows most of the reasons. If the job depends on one of another home, it asks that home.
+This node can detect most causes itself. For a dependency on a job of another home node, it queries that node.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ WARNINGS_MAX = 20
 
 
 async def warnings_of(context: RequestContext, work: JobSpec | Sequence[JobSpec]) -> list[str]:
-    """Return the first warnings, of a list each with its job's place; WouldWait if the caller wants none at all."""
+    """Return up to `WARNINGS_MAX` warnings. For a list of jobs, each warning is prefixed with the job's index.
+
+    Raises WouldWait if there are warnings and the request is strict.
+    """
     owner, jobs = context.principal.name, context.services.jobs
     warnings: list[str] = []
     for index, spec in enumerate([work] if isinstance(work, JobSpec) else work):
@@ -41,7 +44,10 @@ async def warnings_of(context: RequestContext, work: JobSpec | Sequence[JobSpec]
 
 
 async def _dependency_warning(context: RequestContext, dependency: Dependency) -> str:
-    """Ask another home whether a job that is to be waited for exists. One that can't be asked gives no warning here."""
+    """Return a warning if a dependency's job does not exist on its home node.
+
+    An unreachable home node produces no warning.
+    """
     home = home_of(context.services, dependency.job)
     if home in (None, context.services.node) or await job_may_exist(context, home, dependency.job):
         return ""

@@ -1,6 +1,7 @@
-"""What is shown of nodes, jobs and images: the API's JSON is exactly these structs.
+"""The structs that define the API's JSON responses.
 
-Numbers keep their units; what is unknown is null. Fields are only ever added, so that older clients go on working.
+Numeric field names include their unit, and unknown values are null. Fields are only ever added, so that older clients
+keep working.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from node.base.security.tokens import Role
 
 
 class Amounts(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Resources as users see them; `extra` where there are others."""
+    """Amounts of resources. `extra` holds custom resources, if there are any."""
 
     cpu_milli: int
     memory_bytes: int
@@ -28,7 +29,7 @@ class Ratios(msgspec.Struct, frozen=True):
 
 
 class NodeReservationDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """For whom and when a node is kept, or is going to be."""
+    """A current or future reservation of a node."""
 
     name: str
     start_unix_s: float
@@ -36,14 +37,18 @@ class NodeReservationDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """A node as this one knows it. `state`: alive, suspect, down, failed or left.
+    """A node, as seen by the responding node.
 
-    `trouble`: what it can't do just now, in words; if that is everything, it is not `accepting` either. `closed_for`:
-    why an operator wants that. `orphans`: how many tasks run there whose home lost them, by home. `peak`: what its
-    tasks are expected to want together at worst, and `sure` from 0 to 1 how well the node knows; null where it does not
-    say. `learns`: for which resources it learns what is permitted. `pressure`: in which share of the last ten seconds
-    something waited for cpu, memory and io. `reservations`: those that are not over, the next one first.
-    `stand_in`: the node that carries on the jobs of one that has failed.
+    - `state`: alive, suspect, down, failed or left.
+    - `trouble`: a description of what the node currently cannot do. If it can do nothing, `accepting` is false.
+    - `closed_for`: the operator's reason for cordoning or draining the node.
+    - `orphans`: the number of running tasks whose home node has lost their record, by home node.
+    - `peak`: the predicted worst-case combined usage of its tasks, or null if the node does not report it.
+    - `sure`: the confidence of that prediction, from 0 to 1.
+    - `learns`: the resources for which the node learns its overcommit ratio.
+    - `pressure`: the fraction of the last ten seconds in which a process waited for cpu, memory or io.
+    - `reservations`: the current and future reservations, earliest first.
+    - `stand_in`: the failover node that has taken over the jobs of this failed node.
     """
 
     name: str
@@ -75,7 +80,7 @@ class NodeDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeOrderDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """Whether a node takes tasks after an order, and whether it is being emptied."""
+    """The state of a node after a cordon, uncordon or drain request."""
 
     node: str
     accepting: bool
@@ -83,7 +88,7 @@ class NodeOrderDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MemberDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """A member as one node's gossip sees it; `since_s`: for how long it has been in its state."""
+    """A cluster member in one node's gossip view. `since_s` is the time that it has spent in its current state."""
 
     name: str
     state: str
@@ -95,7 +100,7 @@ class MemberDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class VersionDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """Which node answers, and which user it takes the caller for."""
+    """The responding node, its version, and the authenticated caller."""
 
     version: str
     node: str
@@ -105,7 +110,7 @@ class VersionDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PortDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """A published port: `port` of the task is reached at `host_port` of its node."""
+    """A published port. The task's `port` is reachable at `host_port` on its node."""
 
     protocol: str
     host_port: int
@@ -113,9 +118,10 @@ class PortDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ResultDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """How an attempt ended, as its node measured it; times are 0 where it never ran.
+    """The result of an attempt, as measured by its node. The times are 0 if the attempt never ran.
 
-    `unhealthy`: what its last check said, where it was stopped for that. `last_lines`: of what it wrote, if it failed.
+    `unhealthy` is the message of the last health check if that check caused the stop. `last_lines` holds the last
+    output lines of a failed attempt.
     """
 
     exit_code: int | None
@@ -132,7 +138,7 @@ class ResultDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PreviousAttemptDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """An attempt that was followed by another; `result` is null where nobody saw it end."""
+    """An earlier attempt of a task. `result` is null if no node observed its exit."""
 
     attempt: int
     node: str
@@ -141,7 +147,7 @@ class PreviousAttemptDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FailureDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """The last attempt of a job that went wrong: why, when (0: not known), and what it wrote last."""
+    """A job's most recent failed attempt, with its reason, time (0 if unknown) and last output lines."""
 
     task: int
     attempt: int
@@ -154,13 +160,17 @@ class FailureDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """A task; `attempt` 0 and an empty `node` mean that nothing was tried yet. `job_id`: of an array's element that was
-    tried, its own: what `SLURM_JOB_ID` says there. Requests about a job take it, and mean this task.
+    """A task of a job. If `attempt` is 0 and `node` is empty, the task has had no attempt yet.
 
-    `health`: starting, healthy or unhealthy where it is checked, and what its last check that counted said. A `frozen`
-    task is running, but stands still; by preemption for the job `frozen_for`. Before, and until it ended, preemption
-    froze it `frozen_times` and for `frozen_s` in all. `previous`: its last attempts before this one, oldest first.
-    `time_limit_s`: where it was given another than its job has.
+    - `job_id`: the ID of an array element that has had an attempt, as in its `SLURM_JOB_ID`. Job endpoints accept this
+      ID to select the task.
+    - `health`: starting, healthy or unhealthy, if the task has a health check.
+    - `health_reason`: the message of the last health check that counted.
+    - `frozen`: whether the running task is suspended.
+    - `frozen_for`: the job that the task was frozen for by preemption.
+    - `frozen_times`, `frozen_s`: the number and total duration of earlier freezes by preemption.
+    - `previous`: the most recent earlier attempts, oldest first.
+    - `time_limit_s`: present if the task's time limit differs from the job's.
     """
 
     index: int
@@ -185,13 +195,19 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a job was submitted with, as far as lists tell it; a part that is left out was not asked for.
+    """A summary of a job's submitted specification. Fields that were not requested are omitted, and times are in
+    seconds.
 
-    `command` is shortened. `nodes` and `tasks_per_node` are a gang's. `array`: as it was written; `elements_have_ids`:
-    the job ids after its own are its elements'. `after`: what it waits for, such as afterok:1001. Times are in seconds,
-    `cpu_milli` and `memory_bytes` those of one task. From `tasks` on: a script's and its user's. `whole_node`: what of
-    a node it has for itself: `all`, its `memory`, its `cores` (with as much memory for each as asked) or `cores-only`.
-    `submit_line`: the command that asked for it, as it was typed, where that was one of Slurm's.
+    - `command`: the command, truncated.
+    - `cpu_milli`, `memory_bytes`: the request of one task.
+    - `nodes`, `tasks_per_node`: the size of a gang.
+    - `array`: the array expression as submitted.
+    - `elements_have_ids`: whether the job IDs after this job's ID belong to its array elements.
+    - `after`: the dependencies, such as afterok:1001.
+    - `tasks` and all later fields: the properties of a batch script and its user.
+    - `whole_node`: the part of a node that the job uses exclusively: `all`, `memory`, `cores` (with the requested
+      memory per core) or `cores-only`.
+    - `submit_line`: the Slurm command line that submitted the job, if any.
     """
 
     kind: str = "batch"
@@ -229,9 +245,10 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
 
 class WaitingDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """A job in the queue; `position` 1 is next, null is set aside. See GET /v1/queue.
+    """A job in the queue. See GET /v1/queue.
 
-    `asked`: where the question wants it, and its home answers.
+    `position` is 1 for the next job, and null for a blocked job. `asked` is set if the request includes `asked=1` and
+    the job's home node responds.
     """
 
     job: int
@@ -251,7 +268,7 @@ class WaitingDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class QueueDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """The queue as its leader has it: how many jobs wait, and those that the caller may see."""
+    """The queue leader's queue: the total number of pending jobs, and the jobs that the caller may see."""
 
     leader: str
     waiting: int
@@ -259,9 +276,9 @@ class QueueDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class JobDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """A job as its home knows it: how many tasks are in each state, and the tasks asked for (10,000 at most).
+    """A job as recorded by its home node, with task counts by state and up to 10,000 of the requested tasks.
 
-    `warnings`: what is not done as asked for where these tasks run.
+    `warnings` lists the parts of the specification that the nodes of these tasks do not honour.
     """
 
     id: int
@@ -279,10 +296,10 @@ class JobDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """A job with its tasks counted by state; `frozen` and `unhealthy` ones are running, too.
+    """A job with its task counts by state. `frozen` and `unhealthy` tasks also count as running.
 
-    `waits_for`: a word for what keeps tasks from starting, and `why` a few more. Of the tasks themselves, `listed` has
-    those asked for, and `untouched` the first and the last index of those that were never tried.
+    `waits_for` is a one-word code for what prevents tasks from starting, and `why` is a short explanation. `listed`
+    holds the requested tasks. `untouched` holds the first and last index of the tasks that have had no attempt.
     """
 
     id: int
@@ -306,10 +323,11 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What went wrong (RFC 9457): `type` for programs, `detail` for people.
+    """An error response (RFC 9457). `type` is a stable identifier for programs, and `detail` is a message for people.
 
-    `field`, `value` and `expected` are there where a value was wrong, `node` where another node is the reason, and
-    `warnings` where a job was not taken since it would wait, with a code for each ("" for none) in `warning_codes`.
+    `field`, `value` and `expected` are present if a value was invalid. `node` is present if another node caused the
+    error. `warnings` is present if a job was rejected because it would stay pending, and `warning_codes` then has a
+    code for each warning ("" for none).
     """
 
     type: str
@@ -325,8 +343,11 @@ class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
 
 
 class SubmittedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A job that was taken: durable from now on. `warnings`: why it would wait however little else ran, and what was
-    not taken as asked for, with a code for each ("" for none) in `warning_codes`."""
+    """A job that was accepted and durably stored.
+
+    `warnings` explains why the job would stay pending even on an idle cluster, and which parts of the request were not
+    honoured. `warning_codes` has a code for each warning ("" for none).
+    """
 
     id: int
     home: str
@@ -335,7 +356,7 @@ class SubmittedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
 
 
 class SubmittedListDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A list of jobs that were taken, in its order."""
+    """The IDs of a list of accepted jobs, in submission order."""
 
     ids: list[int]
     home: str
@@ -344,8 +365,11 @@ class SubmittedListDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defa
 
 
 class ForecastDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """What would become of a job: how many of its tasks would go to which node now; when there is room, if that can be
-    told; how many jobs wait before it; and why.
+    """The predicted outcome of a submission.
+
+    `places` is the number of tasks that would start now on each node. `start_in_s` is the estimated time until there is
+    enough capacity, if known. `waiting` is the number of jobs ahead in the queue. `summary` and `reasons` explain the
+    prediction.
     """
 
     places: dict[str, int]
@@ -356,21 +380,21 @@ class ForecastDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class JobStateDocument(msgspec.Struct, frozen=True):
-    """How a job stands after an order."""
+    """The state of a job after a request that changed it."""
 
     id: int
     state: str
 
 
 class TasksChangedDocument(msgspec.Struct, frozen=True):
-    """How many running tasks of a job an order has reached."""
+    """The number of a job's running tasks that a request affected."""
 
     id: int
     tasks: int
 
 
 class FrozenDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """A task that stands still, or goes on."""
+    """The state of a task after a freeze or thaw request."""
 
     id: int
     task: int
@@ -379,7 +403,7 @@ class FrozenDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StepDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """One of the steps that `srun` started in a job; `ended_unix_s` 0: it runs."""
+    """A step that `srun` started in a job. `ended_unix_s` is 0 while the step is running."""
 
     id: int
     name: str
@@ -393,7 +417,7 @@ class StepDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TaskStepsDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """The steps of a task; while it runs, what all of it uses."""
+    """The steps of a task, and the task's total usage while it is running."""
 
     task: int
     steps: list[StepDocument]
@@ -402,29 +426,34 @@ class TaskStepsDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SessionDocument(msgspec.Struct, frozen=True):
-    """A session inside a task."""
+    """The ID of an exec session in a task."""
 
     session: str
 
 
 class InputTakenDocument(msgspec.Struct, frozen=True):
-    """How much of a command's input has been taken in all."""
+    """The total number of input bytes that a session has accepted."""
 
     taken: int
 
 
 class DoneDocument(msgspec.Struct, frozen=True):
-    """It is done, and there is nothing to say of it."""
+    """An empty response that indicates success."""
 
 
 class ExplanationDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """Why a job waits, or where its tasks are and why there.
+    """An explanation of why a job is pending, or of how its tasks were placed.
 
-    `reasons` have a `kind`: short (of a dimension, on so many nodes), constraint, not-accepting, unreachable, unfit (a
-    node was asked and lacked something for now); or what
-    keeps the whole job out of the queue: hold, begin, dependency; or preemption: lower tiers give way to it.
-    `position` is the place in the leader's queue, 1 being next; null when the job is not in it. `start_in_s`: when its
-    reservation begins, null without one.
+    Each entry of `reasons` has one of these values for `kind`:
+
+    - short: a resource is insufficient on some nodes.
+    - constraint, not-accepting, unreachable: some nodes are excluded.
+    - unfit: a node rejected the task because it temporarily lacked something.
+    - hold, begin, dependency: the whole job is kept out of the queue.
+    - preemption: lower tiers are being preempted for the job.
+
+    `position` is 1 for the next job in the leader's queue, and null if the job is not queued. `start_in_s` is the time
+    until the job's reservation begins, or null if it has none.
     """
 
     id: int
@@ -444,10 +473,13 @@ class ExplanationDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EventDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Something that happened: `kind` for programs, `text` for people. What does not apply is left out.
+    """A cluster event. `kind` is for programs and `text` is for people. Fields that do not apply are omitted.
 
-    `source` is the node that tells it, `node` the one that it is about. `tasks`: the indices it happened to, as in
-    `0-24,30`. `state`: the job's, in the event that ended it. `by`: who wanted it.
+    - `source`: the node that recorded the event.
+    - `node`: the node that the event is about.
+    - `tasks`: the affected task indices, such as `0-24,30`.
+    - `state`: the job's final state, in the event that finished the job.
+    - `by`: the user who requested the change.
     """
 
     id: str
@@ -467,7 +499,10 @@ class EventDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
 
 class SiteDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """A site: where it answers while it is awake (node, address, port), else why not and when to ask again."""
+    """A site. While it is awake, `node`, `address` and `port` locate it.
+
+    Otherwise `reason` explains why not, and `retry_s` is the retry delay.
+    """
 
     key: str
     owner: str
@@ -488,10 +523,12 @@ class SiteDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class InstanceDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """An instance of a service: a task (`job`, `index`), and whether requests go to it.
+    """An instance of a service, which is the task identified by `job` and `index`.
 
-    `reason`: why it is not ready; `action`: what a plan has for it (keep, replace or stop); `unhealthy`: it has
-    failed its checks, and runs on.
+    - `ready`: whether the instance receives requests.
+    - `reason`: why it is not ready.
+    - `action`: in a deployment plan, one of keep, replace or stop.
+    - `unhealthy`: whether it has failed its health checks but is still running.
     """
 
     job: int
@@ -507,12 +544,17 @@ class InstanceDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ServiceDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """A service. `state`: healthy, updating, degraded, or failed (`version` 0: its first one was never well).
-    `address`: what its name leads to for its life; empty where containers have no network of their own.
+    """A service.
 
-    `doing`: what is done for it now, or waited for; `failed_version`: the last one that was given up, and why.
-    `leaving`: instances that end; of a plan, `starts` instances come besides, and `changes` are the fields that differ.
-    `warnings`: what its owner may not have meant, of what was just deployed or of where its instances run.
+    - `state`: healthy, updating, degraded or failed.
+    - `version`: the current version, or 0 if the first version never became healthy.
+    - `address`: the stable address that the service's name resolves to. It is empty if containers have no private
+      network.
+    - `doing`: the current activity, or what the service is waiting for.
+    - `failed_version`, `failed_reason`: the last failed deployment and its cause.
+    - `leaving`: the number of instances that are stopping.
+    - `starts`, `changes`: in a deployment plan, the number of additional instances and the fields that differ.
+    - `warnings`: possible mistakes in the deployment or in the placement of its instances.
     """
 
     name: str
@@ -540,7 +582,7 @@ class ServiceDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeKeysDocument(msgspec.Struct, frozen=True):
-    """The ids of the keys a node holds, and of the one that seals; none where `why` says why not."""
+    """The IDs of the keys on a node. `seals` is the primary key. If the keys are unknown, `why` gives the reason."""
 
     name: str
     seals: str | None
@@ -549,7 +591,7 @@ class NodeKeysDocument(msgspec.Struct, frozen=True):
 
 
 class TokenDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """A token that is in use, without what makes it one."""
+    """The metadata of a token that is in use. The token itself is not included."""
 
     id: str
     name: str
@@ -559,7 +601,10 @@ class TokenDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class KeysDocument(msgspec.Struct, frozen=True):
-    """The cluster's keys. `id`: the one ordered about; `lacking`: live nodes that hold others than the asked one."""
+    """The cluster keys. `id` is the key that the request changed.
+
+    `lacking` lists the live nodes whose keys differ from the responding node's.
+    """
 
     id: str
     version: int
@@ -568,9 +613,12 @@ class KeysDocument(msgspec.Struct, frozen=True):
 
 
 class ImageCopyDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """One node's copy of an image; `percent` below 100: on its way there.
+    """One node's copy of an image.
 
-    `fetched`: from another node, which keeps it. `used_by`: at most 100 of those who use it now, `uses`: how many do.
+    - `percent`: below 100 while the node is downloading the image.
+    - `fetched`: whether the copy was fetched from another node, which retains the image.
+    - `uses`: the number of current users.
+    - `used_by`: up to 100 of those users.
     """
 
     node: str
@@ -583,9 +631,9 @@ class ImageCopyDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ImageDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """An image, the nodes that have it, what they know of their copies, and how it says it is run.
+    """An image, with its copies on the nodes and its run configuration.
 
-    `notes`: after an import, what was not taken over as it was.
+    After an import, `notes` lists anything that the import changed or skipped.
     """
 
     name: str
@@ -599,27 +647,27 @@ class ImageDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SettingNameDocument(msgspec.Struct, frozen=True):
-    """A setting that is gone."""
+    """The kind and name of a removed setting."""
 
     kind: str
     name: str
 
 
 class ImageNameDocument(msgspec.Struct, frozen=True):
-    """A name that is gone."""
+    """The name and tag of a removed image."""
 
     name: str
     tag: str
 
 
 class HostDocument(msgspec.Struct, frozen=True):
-    """A registry that nothing is pulled from any more."""
+    """A registry that was removed from the allowed list."""
 
     host: str
 
 
 class RegistryDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """A registry that images may be pulled from. `beside`: hosts that it may send nodes to."""
+    """An allowed image registry. `beside` lists other hosts that it may redirect nodes to."""
 
     host: str
     user: str
@@ -630,7 +678,7 @@ class RegistryDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PrunedDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node removed, or would."""
+    """An image copy that a node removed, or would remove in a dry run."""
 
     node: str
     digest: str
@@ -638,7 +686,7 @@ class PrunedDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PruneDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """The names and the copies that were removed, or would be."""
+    """The image names and copies that were removed, or would be removed in a dry run."""
 
     names: list[str]
     copies: list[PrunedDocument]

@@ -1,7 +1,7 @@
-"""Parses a submission's JSON into a JobSpec. Every error names the field, the value and what would be right.
+"""Parse the JSON body of a submission into a `JobSpec`.
 
-Owns the form of a submission: its fields, their types and small languages. The scheduler checks amounts and bounds when
-it takes the job (InvalidSpec).
+This module checks the structure: field names, types, and the array and constraint syntax. Every error names the field,
+the value and the valid values. The scheduler checks amounts and limits when it accepts the job, and raises InvalidSpec.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from scheduler.text_encoding import translate_type_names
 JOBS_PER_REQUEST_MAX = 1_000
 
 AUTO_NETWORK = "auto"
-"""The job's home chooses the network (node/api/jobs/job_routes.py)."""
+"""Lets the job's home node choose the network mode (node/api/jobs/job_routes.py)."""
 NETWORKS = ("bridge", "shared", "host", "none", AUTO_NETWORK)
 
 _BODY_FIELDS = {
@@ -40,14 +40,14 @@ _BODY_FIELDS = {
 
 
 class LimitBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What the cgroup enforces; 0 means the request."""
+    """The limits that the cgroup enforces. A value of 0 makes the limit equal to the request."""
 
     cpu_milli: int = 0
     memory_bytes: int = 0
 
 
 class JobBody(JobParts, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The body of POST /v1/jobs: with amounts, arrays and conditions as people write them."""
+    """The body of POST /v1/jobs. Arrays and constraints use the same text syntax as the command line."""
 
     argv: tuple[str, ...] = ()
     name: str = "job"
@@ -67,8 +67,8 @@ _decode_many = msgspec.json.Decoder(list[JobBody]).decode
 
 
 def read_submission(body: bytes) -> JobSpec | list[JobSpec]:
-    """Return the job, or the list of jobs, of a request's body; InvalidValue."""
-    # Text that JSON spells without an escape has neither a NUL nor half a surrogate pair in it.
+    """Parse a request body into a job or a list of jobs. Raises InvalidValue."""
+    # JSON can encode NUL or a lone surrogate only with a Unicode escape.
     escaped = b"\\u" in body
     if not body.lstrip().startswith(b"["):
         return job_spec(decode(_decode_one, body), "", escaped)
@@ -79,7 +79,7 @@ def read_submission(body: bytes) -> JobSpec | list[JobSpec]:
 
 
 def decode(decoder: Callable[[bytes], Any], body: bytes, kind: type[msgspec.Struct] = JobBody) -> Any:
-    """Decode JSON; InvalidValue names the field that is wrong, by its path in the body."""
+    """Decode JSON with `decoder`. Raises InvalidValue with the path of the invalid field."""
     try:
         return decoder(body)
     except msgspec.ValidationError as error:
@@ -89,7 +89,7 @@ def decode(decoder: Callable[[bytes], Any], body: bytes, kind: type[msgspec.Stru
 
 
 def decode_plain(body: bytes) -> object:
-    """Decode JSON as it is; InvalidValue."""
+    """Decode JSON without a schema. Raises InvalidValue."""
     try:
         return _decode_any(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -101,9 +101,10 @@ def _invalid_json_error(body: bytes, error: Exception) -> InvalidValue:
 
 
 def job_spec(job: JobBody, prefix: str, escaped: bool = True) -> JobSpec:
-    """Return the spec of a decoded body; `prefix` goes before the names of fields in errors.
+    """Convert a decoded body to a `JobSpec`. `prefix` is prepended to field names in errors.
 
-    Texts are looked at only if they may have been `escaped`.
+    Strings are checked for invalid characters only if `escaped` is true, meaning that the JSON contained Unicode
+    escapes.
     """
     try:
         _check(job)
@@ -129,7 +130,10 @@ def job_spec(job: JobBody, prefix: str, escaped: bool = True) -> JobSpec:
 
 
 def with_base_resources(extra: dict[str, int]) -> tuple[tuple[str, int], ...]:
-    """Return the extra resources, sorted. Two of `gpu/a100` (or `gpu:a100`) also count as two of `gpu`."""
+    """Return the sorted custom resources, with typed counts added to their base resource.
+
+    For example, two of `gpu/a100` (or `gpu:a100`) also count as two of `gpu`.
+    """
     if not extra:
         return ()
     counts = {name.replace(":", "/"): count for name, count in extra.items()}
@@ -142,7 +146,9 @@ def with_base_resources(extra: dict[str, int]) -> tuple[tuple[str, int], ...]:
 
 
 def body_field(spec_field: str) -> str:
-    """Return the body's name for a field of the spec, as the scheduler names it in a refusal, perhaps of a list."""
+    """Convert a spec field name from a scheduler error to its name in the request body, preserving any list index
+    prefix.
+    """
     index_prefix, end, field = spec_field.rpartition("].") if spec_field.startswith("[") else ("", "", spec_field)
     return index_prefix + end + _BODY_FIELDS.get(field, field)
 
@@ -168,7 +174,7 @@ def _check_all_texts(job: JobBody) -> None:
 
 
 def _check_texts(field: str, value: object) -> None:
-    """Refuse a NUL or half a surrogate pair: JSON can carry them, but arguments, paths and names can't."""
+    """Reject NUL and lone surrogates, which JSON allows but arguments, paths and names cannot contain."""
     if isinstance(value, str):
         if "\0" in value or not _encodable(value):
             raise InvalidValue(field, value, "Strings must not contain NUL characters or lone surrogates.")
@@ -195,7 +201,7 @@ _MISSING = re.compile(r"Object missing required field `(.*)`")
 
 
 def _to_invalid_value(message: str, body: object, kind: type[msgspec.Struct] = JobBody) -> InvalidValue:
-    """Turn a decoder's message into field, value and what would be right."""
+    """Convert a msgspec validation message into an `InvalidValue`."""
     match = _PATH.match(message)
     assert match is not None
     text, path = match[1], (match[2] or "").removeprefix(".")
@@ -214,7 +220,7 @@ def _to_invalid_value(message: str, body: object, kind: type[msgspec.Struct] = J
 
 
 def _fields_at(path: str, body: type[msgspec.Struct]) -> tuple[str, ...]:
-    """Return the fields known at a path such as `[3].networking.ports[0]`."""
+    """Return the valid field names at a path such as `[3].networking.ports[0]`."""
     kind: Any = msgspec.inspect.type_info(body)
     for step in re.findall(r"[^.\[\]]+", path):
         if isinstance(kind, msgspec.inspect.StructType) and not step.isdigit():
@@ -231,9 +237,9 @@ def _join_path(path: str, field: str) -> str:
 
 
 def _value_at(body: object, path: str) -> Any:
-    """Return the value at a path such as `[3].limit.cpu_milli`; [...] in the path stands for any item of a table.
+    """Return the value at a path such as `[3].limit.cpu_milli`. In the path, `[...]` stands for any item of a mapping.
 
-    Values in a secret are not shown, because errors end up on screens and in logs.
+    The values of secrets and configs are hidden, because errors appear on screens and in logs.
     """
     value = body
     if "files.secrets" in path or "files.configs" in path:

@@ -1,7 +1,7 @@
-"""Partial updates of a job's spec: fields that the request does not name keep their values.
+"""Apply a partial update to a job spec. Fields that the request omits keep their values.
 
-A top-level field is replaced as a whole. The fields of a part (`life`, `files` ...) and environment variables are
-replaced one by one.
+A top-level field is replaced as a whole. Environment variables and the fields of a section (such as `life` or `files`)
+are replaced individually.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from scheduler.placement.requirements import with_exclusive_cores
 
 AMOUNTS = ("cpu_milli", "memory_bytes", "extra")
 EXCLUSIVE_FIELDS = {"argv": "arguments", "arguments": "argv"}
-"""Of these two fields, naming one removes the other."""
+"""Mutually exclusive fields. Setting one clears the other."""
 
 
 def fields_of(body: bytes) -> Mapping[str, Any]:
-    """Return the fields of a body that has been checked as a job before."""
+    """Return the raw fields of a body that has already been validated as a job."""
     fields = decode_plain(body)
     assert isinstance(fields, dict)
     return fields
 
 
 def changed_spec(old: JobSpec, new: JobSpec, named: Mapping[str, Any]) -> JobSpec:
-    """Return the old spec with those fields of the new one that are named."""
+    """Return `old` with the fields listed in `named` taken from `new`."""
     changes: dict[str, Any] = {}
     for field in msgspec.structs.fields(JobSpec):
         before, after = getattr(old, field.name), getattr(new, field.name)

@@ -1,4 +1,4 @@
-"""Turns the views of the scheduler and of gossip into the API's documents."""
+"""Convert scheduler and gossip views into API documents."""
 
 from __future__ import annotations
 
@@ -35,16 +35,16 @@ from scheduler.placement.diagnosis import STARTING, UNREACHABLE
 from scheduler.views import JobSummary, JobView, TaskView
 
 WORDS_MAX, WORD_LENGTH_MAX = 20, 100
-"""How much of a job's command lists show."""
+"""Limits on the number and length of the command arguments shown in listings."""
 
 
 Document = TypeVar("Document", bound=msgspec.Struct)
 
 
 def to_document(kind: type[Document], view: Any, **overrides: Any) -> Document:
-    """Return what users see of a view: its fields that are called the same there, and what is `told` besides.
+    """Build a document from the attributes of `view` that have the same names, plus `overrides`.
 
-    Lists of very many jobs don't use it: it takes twice as long as naming each field.
+    Large job listings avoid this function, because it takes twice as long as naming each field.
     """
     names, values = _shared_fields(kind, type(view), (*overrides,))  # type: ignore[arg-type]
     return kind(**dict(zip(names, values(view), strict=False)), **overrides)
@@ -54,7 +54,7 @@ def to_document(kind: type[Document], view: Any, **overrides: Any) -> Document:
 def _shared_fields(
     kind: type[msgspec.Struct], view: Hashable, overrides: tuple[str, ...]
 ) -> tuple[tuple[str, ...], Callable[[object], tuple[Any, ...]]]:
-    """Return the fields that both have, and what reads them."""
+    """Return the field names that the document and view share, and a function that reads them."""
     names = tuple(name for name in kind.__struct_fields__ if hasattr(view, name) and name not in overrides)
     return names, attrgetter(*names, "__class__", "__class__")
 
@@ -87,7 +87,8 @@ def request_summary(spec: JobSpec) -> AskedDocument:
     script, user = spec.script or Script(), spec.user
     return AskedDocument(
         kind=spec.kind,
-        on_lost="requeue" if spec.on_lost is OnLost.REQUEUE else spec.on_lost,  # a constant, which is left out
+        # exactly the default, so that it is omitted
+        on_lost="requeue" if spec.on_lost is OnLost.REQUEUE else spec.on_lost,
         command=tuple(word[:WORD_LENGTH_MAX] for word in spec.words[:WORDS_MAX]),
         image=spec.image,
         cpu_milli=spec.request.cpu_milli,
@@ -166,7 +167,7 @@ def _result(result: Result | None) -> ResultDocument | None:
 
 
 def explanation(explained: Explanation) -> ExplanationDocument:
-    """Return an explanation, its parts as a list of reasons."""
+    """Convert an explanation to its document, with a flat list of reasons."""
     return to_document(
         ExplanationDocument,
         explained,
@@ -180,7 +181,7 @@ def explanation(explained: Explanation) -> ExplanationDocument:
 
 
 def explained_tasks(document: ExplanationDocument, view: JobView) -> ExplanationDocument:
-    """Return the part of an explanation that is about the tasks in the view."""
+    """Restrict an explanation to the tasks in `view`."""
     pending = sum(task.state is State.PENDING for task in view.tasks)
     states = Counter(task.state.value for task in view.tasks)
     description = ", ".join(f"{count} {state}" for state, count in states.items())
@@ -202,9 +203,9 @@ def explained_tasks(document: ExplanationDocument, view: JobView) -> Explanation
 
 
 def reasons(explained: Explanation) -> list[dict[str, object]]:
-    """Return the reasons why a job waits, in the words of its summary.
+    """Return the reasons why a job is pending, with the same wording as its summary.
 
-    If something keeps the whole job out of the queue, only that is returned.
+    If the whole job is kept out of the queue, only the reasons for that are returned.
     """
     entries: list[dict[str, object]] = [{"kind": each.kind, "text": each.text} for each in explained.blocks]
     if entries:

@@ -1,6 +1,7 @@
-"""Gives the job of a script other numbers of nodes and tasks, as if it had asked for them.
+"""Change the node and task counts of a batch script job, as if it had been submitted with them.
 
-What the script is told (node/slurm/request.py) says which amounts it asked for by the task, by the node and in all.
+The job's SLURM_* variables (node/slurm/request.py) show whether each amount was requested per task, per node or in
+total.
 """
 
 from __future__ import annotations
@@ -15,12 +16,12 @@ from scheduler.model.spec.gang import Gang
 
 GPU = "gpu"
 Ratio = tuple[int, int]
-"""How much a node is to have, and how much it was to have before."""
+"""A per-node scale factor as (new amount, previous amount)."""
 UNCHANGED: Ratio = (1, 1)
 
 
 def resized(spec: JobSpec, nodes: int | None, tasks: int | None) -> JobSpec:
-    """Return the job with so many nodes and tasks; None keeps what it asked for. Raises InvalidValue."""
+    """Return the spec with the given node and task counts. None keeps the requested count. Raises InvalidValue."""
     env, script, gang = dict(spec.env), spec.script, spec.gang or Gang()
     if script is None or (nodes, tasks) == (None, None):
         return spec
@@ -52,7 +53,7 @@ def resized(spec: JobSpec, nodes: int | None, tasks: int | None) -> JobSpec:
 
 
 def _request(previous: Resources, env: dict[str, str], nodes: int, tasks: Ratio) -> Resources:
-    """Return what each node is to have."""
+    """Return the new resource request per node."""
     if "SLURM_GPUS_PER_NODE" in env:
         gpus = UNCHANGED
     elif "SLURM_GPUS_PER_TASK" in env or GPU in env.get("SLURM_TRES_PER_TASK", ""):

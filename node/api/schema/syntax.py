@@ -1,8 +1,22 @@
-"""The small languages inside a submission: task arrays and constraints.
+"""Parse and format the array and constraint expressions of a submission.
 
-array        0-9   0-99999%200 (at most 200 at once)   1-10:2 (1, 3, 5, 7, 9)   3   1-5,7,20-30%2
-constraint   disk=ssd   disk!=ssd   rack in (a, b)   rack not in (a, b)   gpu (has the label)   !gpu (has it not)
-             several with & and |, read from left to right but for parentheses: ssd & (rack=a | rack=b)
+Arrays:
+
+    3                   a single index
+    0-9                 a range
+    1-10:2              a range with a step (1, 3, 5, 7, 9)
+    0-99999%200         at most 200 tasks at a time
+    1-5,7,20-30%2       a list
+
+Constraints:
+
+    disk=ssd, disk!=ssd
+    rack in (a, b), rack not in (a, b)
+    gpu                 the node has the label
+    !gpu                the node does not have the label
+
+Combine constraints with & and |, which are evaluated from left to right unless there are parentheses: `ssd & (rack=a |
+rack=b)`.
 """
 
 from __future__ import annotations
@@ -34,11 +48,11 @@ _EXISTS = re.compile(rf"(!?)\s*({_WORD})", re.ASCII)
 _SPACE = re.compile(r"\s*")
 
 Clauses = tuple[tuple[Constraint, ...], ...]
-"""Alternatives in groups: of each group one condition has to be met."""
+"""Conjunctive normal form: at least one condition of every clause must be met."""
 
 
 def parse_array(text: str) -> ArrayRange:
-    """Return the tasks of an array; InvalidValue says what is wrong with it."""
+    """Parse an array expression. Raises InvalidValue."""
     if "," in text:
         return _list(text)
     match = _ARRAY.fullmatch(text.strip()) if len(text) < 64 else None
@@ -56,7 +70,7 @@ def parse_array(text: str) -> ArrayRange:
 
 
 def _list(text: str) -> ArrayRange:
-    """Parse `1-5,7%2`."""
+    """Parse an array in list form, such as `1-5,7%2`."""
     listed, percent, at_once = text.strip().partition("%")
     ranges = parse_ranges(listed, "array")
     if (percent and not (re.fullmatch(r"[0-9]{1,10}", at_once) and int(at_once))) or ranges[-1][1] > TASK_INDEX_MAX:
@@ -69,7 +83,7 @@ def _list(text: str) -> ArrayRange:
 
 @lru_cache(maxsize=1_000)
 def parse_constraints(text: str, length_max: int = CONSTRAINT_LENGTH_MAX) -> tuple[Constraint, ...]:
-    """Return conditions on a node's labels, all of which have to be met; InvalidValue says what is wrong with them."""
+    """Parse an expression into constraints on a node's labels, all of which must be met. Raises InvalidValue."""
     if len(text) > length_max:
         raise InvalidValue("constraints", text, f"Use at most {length_max:,} characters.")
     reader = _ConstraintParser(text)
@@ -81,14 +95,17 @@ def parse_constraints(text: str, length_max: int = CONSTRAINT_LENGTH_MAX) -> tup
 
 
 class _ConstraintParser:
-    """Reads conditions with &, | and parentheses into clauses, strictly from left to right, as Slurm does."""
+    """Parses conditions with &, | and parentheses into clauses.
+
+    As in Slurm, operators apply strictly from left to right.
+    """
 
     def __init__(self, text: str) -> None:
         self._text = text.strip()
         self._position = 0
 
     def read(self, depth: int = 0) -> Clauses:
-        """Parse up to the end, or to the parenthesis that closes this part."""
+        """Parse up to the end of the text or the parenthesis that closes this subexpression."""
         if depth > CONSTRAINT_DEPTH_MAX:
             raise ValueError(f"Use at most {CONSTRAINT_DEPTH_MAX} levels of nested parentheses.")
         clauses = self._operand(depth)
@@ -108,7 +125,7 @@ class _ConstraintParser:
         return clauses
 
     def _peek(self) -> str:
-        """Return the next character that is no space, "" at the end."""
+        """Skip whitespace and return the next character without consuming it, or "" at the end."""
         space = _SPACE.match(self._text, self._position)
         self._position = space.end() if space else self._position
         return self._text[self._position : self._position + 1]
@@ -143,7 +160,10 @@ _CONDITIONS = ((_EQUALS, _compared), (_IN, _listed), (_EXISTS, _present))
 
 
 def _any_of(clause: tuple[Constraint, ...]) -> Constraint:
-    """Return one constraint that any of these conditions meets. Values of the same label become one condition."""
+    """Combine a clause into one constraint that is met if any of its conditions is met.
+
+    Values for the same label are merged.
+    """
     values: dict[str, list[str]] = {}
     for each in clause:
         if each.operator is Operator.IN:
@@ -154,13 +174,13 @@ def _any_of(clause: tuple[Constraint, ...]) -> Constraint:
 
 
 def format_array(array: ArrayRange) -> str:
-    """Format an array in the syntax that is parsed here: `0-9:3%2`."""
+    """Format an array as an expression such as `0-9:3%2`."""
     text = format_ranges(array.listed or ((array.first, array.last),))
     return text + (f":{array.step}" if array.step > 1 else "") + (f"%{array.throttle}" if array.throttle else "")
 
 
 def format_constraint(constraint: Constraint) -> str:
-    """Format a condition in the syntax that is parsed here."""
+    """Format a constraint as an expression that `parse_constraints` accepts."""
     if constraint.others:
         return "|".join(map(format_constraint, constraint.alternatives))
     label, values = constraint.label, ", ".join(constraint.values)
@@ -173,5 +193,5 @@ def format_constraint(constraint: Constraint) -> str:
             return f"!{label}"
         case Operator.EXISTS:
             return label
-        case _:  # other operators come only from the spec itself, never from users
+        case _:  # other operators are generated internally, never by users
             return f"{label} {constraint.operator.value} {values}"

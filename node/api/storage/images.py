@@ -1,7 +1,7 @@
-"""Images: list those of the cluster, store, build, remove, prune, export. Bytes are streamed to and from the receiving
-node's store.
+"""Endpoints to list, import, build, export, remove and prune images.
 
-An image's name serves everybody, so only administrators give and take names.
+Image data is streamed to and from the store of the node that receives the request. Image names are shared by all users,
+so only administrators can create or remove them.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ UNUSED_FOR_S_MAX = 10 * 366 * 86_400
 
 @route("GET /v1/images", headers=MISSING)
 async def list_images(context: RequestContext) -> list[ImageDocument]:
-    """List every image with the nodes that have it. Users are told which of their own tasks use one."""
+    """List all images and the nodes that have them. Users see only their own tasks among an image's users."""
     return await _list_cluster_images(context)
 
 
@@ -57,7 +57,7 @@ async def _list_cluster_images(context: RequestContext) -> list[ImageDocument]:
 
 @route("GET /v1/images/{reference:path}/export", responses=(ResponseType("application/x-tar"),))
 async def export(context: RequestContext) -> Response:
-    """Return an image's root file system as a tar."""
+    """Export an image's root file system as a tar archive."""
     name, tag = _reference(context)
     chunks = await context.services.images.export(name, tag)
     return StreamingResponse(chunks, media_type="application/x-tar")
@@ -70,7 +70,7 @@ async def export(context: RequestContext) -> Response:
     admins="build images",
 )
 async def build(context: RequestContext) -> Response:
-    """Build an image. Each step is a line of JSON; the last has the image, or says why there is none."""
+    """Build an image. Each step is reported as a line of JSON. The last line holds the image or the error."""
     name, tag = _reference(context)
     request = parse_build_request(await context.body())
     return StreamingResponse(_stream_build(context, name, tag, request), media_type="application/x-ndjson")
@@ -83,13 +83,13 @@ async def _stream_build(context: RequestContext, name: str, tag: str, request: B
                 context.record_event(NoticeKind.IMAGE_IMPORTED, f"built {name}:{tag} as {step.digest}")
             line: object = {"image": _document(context, step)} if isinstance(step, Image) else {"progress": step}
             yield msgspec.json.encode(line) + b"\n"
-    except Exception as error:  # noqa: BLE001 (from_error logs what it can't name; the status line is long gone)
+    except Exception as error:  # noqa: BLE001 (the status line is already sent, and from_error logs unexpected errors)
         yield b'{"problem": ' + bytes(from_error(error).body) + b"}\n"
 
 
 @route("GET /v1/images/{reference:path}", headers=MISSING)
 async def show(context: RequestContext) -> list[ImageDocument]:
-    """Show one image, by its name or digest. A digest with several names is shown under each."""
+    """Show an image by name or digest. A digest that has several names is listed once for each name."""
     reference, images = context.path("reference"), await _list_cluster_images(context)
     full_name = reference if is_digest(reference) else str(parse_image_name(reference))
     matches = [each for each in images if full_name in (each.digest, f"{each.name}:{each.tag}")]
@@ -102,7 +102,7 @@ async def show(context: RequestContext) -> list[ImageDocument]:
 
 @route("PUT /v1/images/{reference:path}", status=201, body_type=BYTES, admins="import images")
 async def put(context: RequestContext) -> ImageDocument:
-    """Import an image: the body is an archive, streamed into this node's store."""
+    """Import an image. The request body is an archive, which is streamed into this node's store."""
     name, tag = _reference(context)
     archive = context.stream(context.services.bounds.image_bytes_max)
     image = await context.services.images.put(name, tag, archive)
@@ -112,7 +112,7 @@ async def put(context: RequestContext) -> ImageDocument:
 
 @route("DELETE /v1/images/{reference:path}", admins="remove images")
 async def remove(context: RequestContext) -> ImageNameDocument:
-    """Remove an image: its name everywhere, its content where no task uses it."""
+    """Remove an image's name from all nodes, and its content from nodes where no task uses it."""
     name, tag = _reference(context)
     await context.services.images.remove(name, tag)
     context.record_event(NoticeKind.IMAGE_REMOVED, f"removed {name}:{tag}")
@@ -130,7 +130,7 @@ async def remove(context: RequestContext) -> ImageNameDocument:
     admins="remove images",
 )
 async def prune(context: RequestContext) -> PruneDocument:
-    """Remove, on every node, what nobody uses and the cluster can do without."""
+    """Remove unused images that are unnamed or redundant from every node."""
     unused_for_s = context.integer("unused_for_s")
     keep_last = context.integer("keep_last")
     dry_run = context.flag("dry_run")
@@ -148,11 +148,11 @@ async def prune(context: RequestContext) -> PruneDocument:
 
 
 async def _prune_names(context: RequestContext, keep_last: int, unused_for_s: float, dry_run: bool) -> list[str]:
-    """Remove the names of older tags that no node uses, and return them."""
+    """Remove older tags that no node uses, and return their names."""
     if context.forwarded:
         return []
     images = await _list_cluster_images(context)
-    if context.missing:  # A node that can't be asked may use it.
+    if context.missing:  # an unreachable node may be using them
         return []
     now_s = time.time()
     busy = {
@@ -180,7 +180,10 @@ def _pruned(context: RequestContext, digest: str, size_bytes: int) -> PrunedDocu
 
 
 def _document(context: RequestContext, image: Image, visible_users: Collection[str] | None = None) -> ImageDocument:
-    """Return an image as this node has it. `mine`: name only these of its users; None: all."""
+    """Return the document for this node's copy of an image.
+
+    `visible_users` limits the users that are listed, and None lists all.
+    """
     node = context.services.node
     users = [each for each in image.users if visible_users is None or each in visible_users]
     copy = to_document(ImageCopyDocument, image, node=node, uses=len(image.users), used_by=users[:USERS_SHOWN_MAX])
@@ -196,7 +199,10 @@ def _document(context: RequestContext, image: Image, visible_users: Collection[s
 
 
 def _merged(images: list[ImageDocument]) -> list[ImageDocument]:
-    """Join what several nodes say about the same images. A node that is still fetching one knows little about it."""
+    """Merge the documents of the same image from several nodes.
+
+    Complete copies take precedence over copies that are still downloading.
+    """
     merged: dict[tuple[str, str, str], ImageDocument] = {}
     for image in sorted(images, key=lambda each: (each.name, each.tag, each.digest, not each.nodes)):
         key = (image.name, image.tag, image.digest)

@@ -1,4 +1,4 @@
-"""The registries that images may be pulled from. Operators change them on any node; passwords are never shown."""
+"""Endpoints for the allowed image registries. Operators can change them on any node. Passwords are never returned."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from scheduler.model.notice import NoticeKind
 
 
 class RegistryOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The changes of a registry's entry; fields that are left out stay as they are."""
+    """Changes to a registry's entry. Omitted fields keep their values."""
 
     beside: tuple[str, ...] | None = None
     mirrors: tuple[str, ...] | None = None
@@ -24,13 +24,13 @@ class RegistryOrder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 @route("GET /v1/registries")
 async def show(context: RequestContext) -> list[RegistryDocument]:
-    """List the registries that images may be pulled from."""
+    """List the registries that nodes may pull images from."""
     return [to_document(RegistryDocument, each) for each in context.services.registries.entries()]
 
 
 @route("PUT /v1/registries/{host}", operators="allow registries")
 async def put(context: RequestContext, body: RegistryOrder) -> RegistryDocument:
-    """Allow a registry, or change how it is called. A password is tried before it is kept."""
+    """Allow a registry or change its connection settings. A password is verified before it is stored."""
     registries = context.services.registries
     changes = {
         field: value
@@ -45,7 +45,7 @@ async def put(context: RequestContext, body: RegistryOrder) -> RegistryDocument:
 
 @route("DELETE /v1/registries/{host}", operators="remove registries")
 async def remove(context: RequestContext) -> HostDocument:
-    """Have nothing pulled from a registry any more."""
+    """Remove a registry from the allowed list."""
     await context.services.registries.forbid(context.path("host"))
     context.record_event(NoticeKind.REGISTRY_REMOVED, f"removed registry {context.path('host')}")
     return HostDocument(context.path("host"))

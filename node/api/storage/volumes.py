@@ -1,4 +1,4 @@
-"""Users' own volumes: where each lies, how large it is, who uses it; and their end. Any node answers for all."""
+"""Endpoints to list and delete user volumes. Any node serves requests for all volumes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class VolumeDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 @route("GET /v1/volumes", OWNER, headers=MISSING)
 async def list_volumes(context: RequestContext) -> list[VolumeDocument]:
-    """List users' own volumes. Users get theirs, operators everybody's."""
+    """List user volumes. Users see their own, and operators see all."""
     volumes, local_node = context.services.volumes, context.services.node
     if (owner := context.owner_filter()) is None:
         return []
@@ -54,7 +54,7 @@ async def list_volumes(context: RequestContext) -> list[VolumeDocument]:
     Parameter("lost", ("no", "yes"), "forget a volume that is missing, or whose node is permanently gone"),
 )
 async def remove(context: RequestContext) -> VolumeDocument:
-    """Delete an own volume with all that is in it. 409 while a task uses it."""
+    """Delete a user volume and all its data. Responds with 409 while a task uses it."""
     volumes, name = context.services.volumes, context.path("name")
     owner, lost = context.owner_named(), context.flag("lost")
     known = volumes.registry.get(owner, name)
@@ -89,7 +89,10 @@ def _basic_document(volume: UserVolume) -> VolumeDocument:
 
 
 def _document(context: RequestContext, volume: UserVolume) -> VolumeDocument:
-    """Return one that lies here. Tasks that began before it was set aside know it by its former name."""
+    """Return the document for a volume on this node.
+
+    Tasks that started before it was set aside refer to it by its former name.
+    """
     volumes = context.services.volumes
     names = {
         volume.name,

@@ -1,8 +1,10 @@
-"""Sessions inside running tasks: commands, terminals and file copies. Also freezes and thaws tasks.
+"""Endpoints for exec sessions in running tasks (commands, terminals and file copies), and for freezing and thawing
+tasks.
 
-The node that receives a request asks the task's home, because only the home knows the task's owner and node. The home
-asks the task's node. From then on the session's data goes directly between the receiving node and the task's node, in
-sealed calls. A session's id names its node, and only the user who opened it can use it.
+To open a session, the receiving node calls the task's home node, which alone records the task's owner and node. The
+home node then calls the executing node. After that, session data flows directly between the receiving node and the
+executing node in encrypted calls. A session ID contains the name of its node, and only the user who opened a session
+can use it.
 """
 
 from __future__ import annotations
@@ -51,11 +53,13 @@ from scheduler.views import JobView
 OPEN, START, USE, LIVE = "inside.open", "inside.start", "inside.use", "container.live"
 OFFSET_MAX = 1 << 62
 HOME_EXTRA_TIMEOUT_S = 2.0
-"""How much longer a home has than the task's node that it asks, so that it can tell which one is away."""
+"""Extra time for the call to the home node, so that its own call to the executing node times out first and the error
+names the right node.
+"""
 
 
 class ExecBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A command to run inside a task, or a copy of files."""
+    """A request to run a command in a task or to copy files."""
 
     argv: tuple[str, ...] = ()
     copy: str = ""
@@ -68,7 +72,7 @@ class ExecBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 class ControlBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Another size of a session's terminal, or a signal to its command."""
+    """A request to resize a session's terminal or to signal its command."""
 
     rows: int = 0
     columns: int = 0
@@ -85,7 +89,7 @@ class _Open(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Start(msgspec.Struct, frozen=True, array_like=True):
-    """`access`: the id of the token that was shown."""
+    """A home node's request to start a session. `access` is the ID of the caller's token."""
 
     allocation: AllocationId
     user: str
@@ -94,7 +98,7 @@ class _Start(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Use(msgspec.Struct, frozen=True, array_like=True):
-    """`step`: write, read, control or close."""
+    """An operation on an open session. `step` is write, read, control or close."""
 
     token: str
     user: str
@@ -113,13 +117,14 @@ class _Live(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Reply(msgspec.Struct, frozen=True, array_like=True):
-    """An answer from another node; `kind`: the error in KINDS, if it is one; `away`: a node that it could not reach,
-    and why."""
+    """The reply to a call, which carries either a payload or an error."""
 
     kind: str = ""
+    """The error's key in `ERROR_KINDS`, or "" on success."""
     text: str = ""
     payload: bytes = b""
     unreachable: tuple[str, str] | None = None
+    """The name of a node that the callee could not reach, and the reason."""
 
 
 ERROR_KINDS: dict[str, type[Exception]] = {
@@ -135,7 +140,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 @route("POST /v1/jobs/{id}/exec", status=201)
 async def execute(context: RequestContext, body: ExecBody) -> SessionDocument:
-    """Run something inside a running task. The answer is the session's id."""
+    """Start a command in a running task and return the session ID."""
     exec_request = ExecRequest(body.argv, body.copy, body.path, body.tty, body.rows, body.columns, body.idle_s)
     check(exec_request)
     requested_id, services, caller = job_id(context.path("id")), context.services, context.principal
@@ -155,7 +160,7 @@ async def execute(context: RequestContext, body: ExecBody) -> SessionDocument:
     body_type=BYTES,
 )
 async def write(context: RequestContext) -> InputTakenDocument:
-    """Take the next piece of the command's input. The answer says how much has been taken in all."""
+    """Send the next chunk of the command's input. The response has the total number of bytes accepted."""
     data = await read_body(context.request, INPUT_BYTES_MAX, context.services.bounds.stall_timeout_s)
     offset, ended = context.integer("offset"), context.flag("ended")
     return InputTakenDocument(int(await _call_session(context, "write", data=data, offset=offset, ended=ended)))
@@ -170,7 +175,7 @@ async def write(context: RequestContext) -> InputTakenDocument:
     headers=("X-Stdout-Bytes", "X-Exit-Code"),
 )
 async def read(context: RequestContext) -> Response:
-    """Return what came after the offsets, output first, and how the command ended."""
+    """Return the output after the given offsets, stdout before stderr, and the exit code if the command has exited."""
     stdout, stderr = context.integer("stdout"), context.integer("stderr")
     wait_s = context.wait_s()
     with context.services.long_polls.by(context.principal.name):
@@ -191,20 +196,20 @@ async def control(context: RequestContext, body: ControlBody) -> DoneDocument:
 
 @route("DELETE /v1/sessions/{session}")
 async def close(context: RequestContext) -> DoneDocument:
-    """End the session and its command."""
+    """Close the session and stop its command."""
     await _call_session(context, "close")
     return DoneDocument()
 
 
 @route("POST /v1/jobs/{id}/freeze", TASK, at=at_home)
 async def freeze(context: RequestContext) -> FrozenDocument:
-    """Stop a task's processes where they are."""
+    """Suspend a task's processes."""
     return await _set_frozen(context, True)
 
 
 @route("POST /v1/jobs/{id}/thaw", TASK, at=at_home)
 async def thaw(context: RequestContext) -> FrozenDocument:
-    """Let a frozen task's processes go on."""
+    """Resume a frozen task's processes."""
     return await _set_frozen(context, False)
 
 
@@ -224,7 +229,7 @@ async def _call_session(context: RequestContext, step: str, **fields: Any) -> by
 
 
 async def call_node(services: Services, node: str, method: str, request: msgspec.Struct, wait_s: float = 0.0) -> bytes:
-    """Call a node, and raise the error that it raised."""
+    """Call a handler declared with `error_preserving_call` on `node`. Return its payload, or re-raise its error."""
     timeout_s = FAN_OUT_TIMEOUT_S if services.member_state(node) in GONE else FORWARD_TIMEOUT_S
     response = await services.peers.call(node, method, _encode(request), timeout_s + wait_s)
     try:
@@ -241,7 +246,7 @@ async def call_node(services: Services, node: str, method: str, request: msgspec
 def error_preserving_call(
     method: str, kind: type[RequestT]
 ) -> Callable[[Callable[[Services, RequestT], Awaitable[bytes]]], Receiver]:
-    """Declare what answers `ask`: the caller's errors keep their kind on the way back, over any number of nodes."""
+    """Declare a handler for `call_node`. Errors caused by the caller keep their type across any number of hops."""
 
     async def receive(
         handler: Callable[[Services, RequestT], Awaitable[bytes]], services: Services, payload: bytes
@@ -254,13 +259,16 @@ def error_preserving_call(
         except PeerUnreachable as error:
             return _encode(
                 _Reply("busy", str(error), unreachable=(error.node, error.why))
-            )  # as earlier releases read it
+            )  # older releases read only the kind and text
 
     return lambda handler: call(method)(partial(receive, handler))
 
 
 def find_running(services: Services, caller: Principal, job: int, index: int) -> tuple[str, AllocationId]:
-    """Return where a task of this home runs; UnknownJob unless the caller may see it, NotFound unless it runs."""
+    """Return the node and allocation of a running task whose home is this node.
+
+    Raises UnknownJob if the caller may not see the job, and NotFound if the task is not running.
+    """
     job, index = services.jobs.machine.element(job) or (job, index)
     view = get_visible_job(services, caller, job)
     task = services.jobs.machine.job(job, ordinal_of(view, index), 1).tasks[0]
@@ -270,9 +278,9 @@ def find_running(services: Services, caller: Principal, job: int, index: int) ->
 
 
 def _check_account(job: JobView, caller: Principal) -> None:
-    """Raise NotPermitted for a job that runs as an account of the hosts, except for its owner and administrators.
+    """Raise NotPermitted if the job runs as a host account and the caller is neither its owner nor an administrator.
 
-    A command inside would run as that account, too.
+    A command in the task would run as that account, too.
     """
     if job.spec.user is not None and job.owner != caller.name and not caller.admin:
         raise NotPermitted(

@@ -1,7 +1,7 @@
-"""Sends a container's output in pieces from its node to its home: the call `log.read`.
+"""The call `log.read`, which transfers a container's output from its executing node to its home node.
 
-Every piece is bounded. Output that is lost is reported stream by stream, with the reason. Offsets are text, because
-those of `both` streams are one number that may need more than 64 bits (stdout's are the low 48 bits).
+Each piece of output has a bounded size. Lost output is reported per stream, with the reason. Offsets are strings,
+because the combined offset for `both` streams can exceed 64 bits. Its low 48 bits are the stdout offset.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ Streams = Stream | Literal["both"]
 
 
 class LogGap(msgspec.Struct, frozen=True, array_like=True):
-    """A missing part of an attempt's output, from one offset to another; `end` None: up to the end of the stream."""
+    """A range of missing bytes in an attempt's output. If `end` is None, the gap extends to the end of the stream."""
 
     stream: Stream
     start: int
@@ -44,25 +44,22 @@ class LogGap(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LogPiece(msgspec.Struct, frozen=True, array_like=True):
-    """A part of a task's output. `attempt` 0: not known. `ended`: nothing will follow.
-
-    `gaps`: what is missing before the end of this part. `size`: how much has been written so far.
-    """
+    """A piece of a task's output."""
 
     data: bytes = b""
     next_offset: str = "0"
     ended: bool = False
+    """True if no more output will follow."""
     attempt: int = 0
+    """The attempt that wrote the output, or 0 if unknown."""
     gaps: tuple[LogGap, ...] = ()
+    """The missing ranges before the end of this piece."""
     size: int = 0
+    """The number of bytes written so far."""
 
 
 class ReadLog(msgspec.Struct, frozen=True, array_like=True):
-    """The payload of `log.read`. `whole`: the command waits for this reader, so that nothing is dropped.
-
-    With offset 0 it may ask only for what was written since a time, or for the last `lines`. `stamped`: only whole
-    lines, each after its time.
-    """
+    """The payload of `log.read`."""
 
     allocation: AllocationId
     stream: Streams
@@ -70,9 +67,13 @@ class ReadLog(msgspec.Struct, frozen=True, array_like=True):
     limit: int
     wait_s: float
     whole: bool = False
+    """If true, the command blocks for this reader, so that no output is dropped."""
     since_ms: int = 0
+    """With offset 0, start at the output written since this time."""
     lines: int | None = None
+    """With offset 0, start this many lines from the end."""
     stamped: bool = False
+    """If true, return only complete lines, each prefixed with its timestamp."""
 
 
 decode_piece = msgspec.msgpack.Decoder(LogPiece).decode
@@ -81,7 +82,7 @@ _decode_read = msgspec.msgpack.Decoder(ReadLog).decode
 
 
 def split_offset(stream: Streams, offset: str) -> dict[Stream, int]:
-    """Return the offset of each stream in a joined one."""
+    """Split a combined offset into the offset of each stream."""
     if stream != "both":
         return {stream: int(offset)}
     return {"stdout": int(offset) & (1 << OFFSET_BITS) - 1, "stderr": int(offset) >> OFFSET_BITS}
@@ -94,7 +95,7 @@ def join_offsets(offsets: dict[Stream, int]) -> str:
 
 
 async def read(logs: LogReader, request: ReadLog) -> LogPiece:
-    """Return the next piece of a container's output, waiting for one if asked to."""
+    """Return the next piece of a container's output, waiting up to `request.wait_s` for it."""
     deadline = trio.current_time() + min(request.wait_s, WAIT_S_MAX)
     while True:
         piece = await _read_now(logs, request)
@@ -133,10 +134,10 @@ async def _read_now(logs: LogReader, request: ReadLog) -> LogPiece:
 async def _stamped(
     logs: LogReader, id: AllocationId, stream: Stream, chunk: LogChunk, bytes_max: int, *, ended: bool
 ) -> tuple[bytes, int, bool]:
-    """Return whole lines of a stream with their times, the next offset, and whether the stream ends there."""
+    """Return complete timestamped lines, the next offset, and whether the stream ends there."""
     data, broken = chunk.data, False
     while data and b"\n" not in data and not ended and not broken and len(data) < LINE_BYTES_MAX:
-        # A line may go on in the next segment; or what follows of it is gone.
+        # The line may continue in the next segment, or the rest of it may have been dropped.
         more, ended = await logs.from_metadata(id, stream, chunk.offset + len(data), LINE_BYTES_MAX)
         if not more.data:
             break
@@ -149,5 +150,5 @@ async def _stamped(
 
 @call(METHOD)
 async def send_piece(services: Services, payload: bytes) -> bytes:
-    """Read the output of a container of this node."""
+    """Serve `log.read` for a container on this node."""
     return encode(await read(services.logs, _decode_read(payload)))

@@ -1,4 +1,4 @@
-"""Sends signals to a job's running tasks: the job's home passes them on to the nodes of the tasks."""
+"""Send signals to a job's running tasks. The home node relays them to the executing nodes."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ SIGNALS = (*life.SIGNALS, "KILL", "STOP", "TSTP")
 
 
 class SignalBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A signal: to a script's steps, the shell that runs it, or everything."""
+    """A signal and its target: a script's steps, the shell that runs the script, or all processes."""
 
     signal: str
     whom: Literal["steps", "script", "all"] = "steps"
 
 
 class _Signal(msgspec.Struct, frozen=True, array_like=True):
-    """A signal to containers of one node."""
+    """A request to signal containers on one node."""
 
     allocations: tuple[AllocationId, ...]
     name: str
@@ -48,7 +48,7 @@ class _Signal(msgspec.Struct, frozen=True, array_like=True):
 
 @route("POST /v1/jobs/{id}/signal", TASKS, at=at_home, status=202)
 async def signal(context: RequestContext, body: SignalBody) -> TasksChangedDocument:
-    """Send a signal to what runs of a job, or of some of its tasks."""
+    """Send a signal to the running tasks of a job, or to the selected tasks."""
     name, tasks, job_id = _name(body.signal), context.tasks, context.job.id
     (job,) = context.services.jobs.machine.jobs(JobFilter(ids=frozenset({job_id}), tasks=ShownTasks.LIVE))
     running = [
@@ -81,7 +81,8 @@ async def signal(context: RequestContext, body: SignalBody) -> TasksChangedDocum
 def _receivers(spec: JobSpec, tasks: list[TaskView], whom: str) -> Iterator[tuple[TaskView, SignalTarget]]:
     """Yield each task with the processes to signal.
 
-    In a gang that reserves room for its script, other tasks have only steps. A command counts as its own step.
+    In a gang that reserves capacity for its script, only the first task runs the script and the others have only steps.
+    A plain command counts as its own step.
     """
     for task in tasks:
         if not spec.is_batch_script:
@@ -94,7 +95,7 @@ def _receivers(spec: JobSpec, tasks: list[TaskView], whom: str) -> Iterator[tupl
 
 
 def _name(text: str) -> str:
-    """Return a signal's name without SIG; InvalidValue."""
+    """Parse a signal name or number, and return the name without the SIG prefix. Raises InvalidValue."""
     word = text.strip().upper().removeprefix("SIG")
     if word.isdecimal() and len(word) < 3 and int(word) in signals.valid_signals():
         number = int(word)

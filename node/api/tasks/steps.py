@@ -1,4 +1,4 @@
-"""The steps that `srun` started in a job. The nodes of its tasks keep the lists, next to the tasks' output."""
+"""List the steps that `srun` started in a job. Each executing node stores the steps next to the task's output."""
 
 from __future__ import annotations
 
@@ -31,8 +31,10 @@ _encode = msgspec.msgpack.Encoder().encode
 
 @route("GET /v1/jobs/{id}/steps", TASKS, at=at_home, headers=MISSING)
 async def show(context: RequestContext) -> list[TaskStepsDocument]:
-    """List the newest steps of each of a job's tasks that has any, or of some. Nodes of tasks that did not answer are
-    named in a header."""
+    """List the most recent steps of each selected task that has any.
+
+    The X-Fofoca-Missing header lists the nodes that did not respond.
+    """
     tasks, job_id, in_gang = context.tasks, context.job.id, context.job.spec.gang is not None
     (job,) = context.services.jobs.machine.jobs(JobFilter(ids=frozenset({job_id}), tasks=ShownTasks.ALL))
     tried = [each for each in job.tasks if each.node and (not tasks or ranges_contain(tasks, each.index))]
@@ -44,7 +46,7 @@ async def show(context: RequestContext) -> list[TaskStepsDocument]:
         try:
             read = await context.services.peers.call(node, METHOD, _encode(ids), FORWARD_TIMEOUT_S)
             lists = _decode_steps(read)
-        except (PeerRefused, msgspec.DecodeError):  # of a release without steps
+        except (PeerRefused, msgspec.DecodeError):  # the node runs a release without steps
             return
         except (PeerUnreachable, Busy):
             context.missing.append(node)
@@ -73,5 +75,5 @@ def _step(step: Step, nodes: list[str]) -> StepDocument:
 
 @call(METHOD)
 async def send_steps(services: Services, payload: bytes) -> bytes:
-    """Read the lists of this node's containers."""
+    """Return the steps of the requested containers on this node."""
     return _encode(await trio.to_thread.run_sync(services.logs.steps, _decode_ids(payload)))

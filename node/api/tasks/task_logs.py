@@ -1,9 +1,9 @@
-"""What tasks wrote, complete and in order, attempt after attempt. The job's home reads it from the nodes
-(log_transfer.py).
+"""Serve a task's output in order across its attempts. The job's home node reads it from the executing nodes
+(`log_transfer.py`).
 
-With wait_s a request waits for new bytes, so clients follow by long polling. An offset counts within one attempt. A
-client that names the attempt gets the rest of it, then the next attempt from its beginning. The answer names whatever
-is lost.
+With `wait_s`, a request waits for new output, so clients follow a task by long polling. An offset is relative to one
+attempt. A client that specifies an attempt gets the rest of that attempt, followed by the next attempt from its start.
+The response reports any output that was lost.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ EVICTED = "the node retains only recent output and has deleted this attempt's"
     headers=("X-Next-Offset", "X-Ended", "X-Attempt", "X-Newest-Attempt", "X-Size", "X-Gaps"),
 )
 async def show(context: RequestContext) -> Response:
-    """Return what a task wrote. Headers say where the next piece begins, whether one will come, and what is missing."""
+    """Return a task's output. Headers give the next offset, whether more output will follow, and any gaps."""
     index, attempt_text = chosen_task(context), context.text("attempt") or "0"
     ordinal = ordinal_of(context.job, index)
     attempt = 0 if attempt_text == PREVIOUS else whole_number("attempt", attempt_text, 0, TASK_INDEX_MAX)
@@ -106,7 +106,7 @@ def _headers(piece: LogPiece, newest: int) -> dict[str, str]:
 
 
 def ordinal_of(job: JobView, index: int) -> int:
-    """Return which of the job's tasks has this index."""
+    """Return the position of the task with this index among the job's tasks. Raises NotFound."""
     try:
         return job.spec.indices().index(index)
     except ValueError:
@@ -114,7 +114,7 @@ def ordinal_of(job: JobView, index: int) -> int:
 
 
 class _Attempt(NamedTuple):
-    """An attempt whose output was asked for. `over`: it has ended, so no more output is waited for."""
+    """An attempt whose output can be read. If `finished` is true, it will write no more output."""
 
     number: int
     node: str
@@ -123,7 +123,7 @@ class _Attempt(NamedTuple):
 
 
 def _attempts(task: TaskView) -> list[_Attempt]:
-    """Return what the home remembers of a task's attempts, oldest first."""
+    """Return the attempts of a task that the home node still stores, oldest first."""
     attempts = [_Attempt(each.attempt, each.node, each.result, True) for each in task.previous]
     if task.node:
         attempts.append(_Attempt(task.attempt, task.node, task.result, task.state.final))
@@ -131,14 +131,14 @@ def _attempts(task: TaskView) -> list[_Attempt]:
 
 
 RECOVERABLE_STATES = ("alive", "suspect", "down")
-"""States of nodes that answer now or may answer later."""
+"""The states of nodes that are responding or may respond again."""
 
 
 class _TaskLog:
-    """One request for a task's output; it may go on from one attempt to the next."""
+    """Serves one request for a task's output, moving from one attempt to the next as needed."""
 
     def __init__(self, services: Services, ordinal: int, log_request: ReadLog, single_attempt: bool) -> None:
-        """`alone`: read only the wanted attempt."""
+        """If `single_attempt` is true, only the requested attempt is read."""
         self._services = services
         self._ordinal = ordinal
         self._request = log_request
@@ -152,7 +152,7 @@ class _TaskLog:
         return self._services.jobs.machine.job(self._request.allocation.job, self._ordinal, 1).tasks[0]
 
     def choose(self, attempt_text: str) -> None:
-        """Choose the attempt that the caller named; NotFound unless it is remembered."""
+        """Select the attempt that the caller specified. Raises NotFound if it is not stored."""
         task = self.task
         title = f"Task {task.index} of job {self._request.allocation.job}"
         known = [attempt.number for attempt in _attempts(task)]
@@ -167,7 +167,7 @@ class _TaskLog:
             raise NotFound(f"{title} has no attempt {self._attempt}. {available}")
 
     async def read(self) -> LogPiece:
-        """Return the next piece; the next attempt is waited for as new bytes are."""
+        """Return the next piece of output. Waiting for new output includes waiting for the next attempt."""
         deadline = trio.current_time() + self._request.wait_s
         while True:
             attempt = await self._next_attempt()
@@ -186,7 +186,7 @@ class _TaskLog:
             await trio.sleep(POLL_S)
 
     async def _next_attempt(self) -> _Attempt | None:
-        """Choose the attempt to read and its offset; None if there is none yet."""
+        """Select the attempt and offset to read. Return None if there is no attempt yet."""
         attempts = _attempts(self.task)
         if not self._attempt and self._request.since_ms:
             self._attempt = self._first_since(attempts)
@@ -200,19 +200,19 @@ class _TaskLog:
         return attempt
 
     def _advance_attempt(self) -> _Attempt | None:
-        """The attempt after this one, to be read next."""
+        """Advance to the next attempt and return it, or return None if there is none."""
         attempt = next((each for each in _attempts(self.task) if each.number > self._attempt), None)
         if attempt is not None:
             self._attempt, self._offset = attempt.number, "0"
         return attempt
 
     def _first_since(self, attempts: list[_Attempt]) -> int:
-        """Return the first attempt that may have written anything since then; 0 if there is none."""
+        """Return the number of the first attempt that may have written output since the requested time, or 0."""
         ends = ((each.number, each.result.ended_unix_s if each.result is not None else inf) for each in attempts)
         return next((number for number, end_s in ends if end_s * 1000 >= self._request.since_ms), 0)
 
     async def _newest_that_wrote(self, attempts: list[_Attempt]) -> int:
-        """Return the newest attempt, or an earlier one if only that has written anything."""
+        """Return the number of the newest attempt that wrote any output, or else of the newest attempt."""
         for each in reversed(attempts) if len(attempts) > 1 and self._offset == "0" else ():
             if each.result is not None and each.result.written is not None:
                 if any(each.result.written):
@@ -226,9 +226,9 @@ class _TaskLog:
         return attempts[-1].number if attempts else 0
 
     async def _read_attempt(self, attempt: _Attempt, wait_s: float) -> LogPiece:
-        """Return the next piece of an attempt. What its node no longer has is recorded as missing."""
+        """Return the next piece of an attempt's output. Output that its node no longer has is recorded as a gap."""
         log_request = self._request
-        # Later attempts are read from the beginning.
+        # The tail option applies only to the first attempt that is read.
         lines = log_request.lines if attempt.number == (self._first_attempt or attempt.number) else None
         self._first_attempt = self._first_attempt or attempt.number
         request = msgspec.structs.replace(
@@ -237,7 +237,7 @@ class _TaskLog:
         attempt = self._with_current_node_name(attempt)
         try:
             piece = await self._fetch(attempt, request)
-        except (PeerUnreachable, PeerRefused):  # refused: another node is where this one was
+        except (PeerUnreachable, PeerRefused):  # refused: a different node now has that address
             if not attempt.finished or node_documents.state_of(self._services, attempt.node) in RECOVERABLE_STATES:
                 raise
             self._record_gap(
@@ -252,7 +252,7 @@ class _TaskLog:
         return piece
 
     def _record_gap(self, result: Result | None, reason: str) -> None:
-        """Note as missing what the attempt wrote after the present offsets, and go on behind it."""
+        """Record the attempt's output after the current offsets as a gap, and advance past it."""
         offsets = split_offset(self._request.stream, self._offset)
         for stream, start in offsets.items():
             end = result.written[STREAMS.index(stream)] if result is not None and result.written is not None else None
@@ -262,7 +262,7 @@ class _TaskLog:
         self._offset = join_offsets(offsets)
 
     def _with_current_node_name(self, attempt: _Attempt) -> _Attempt:
-        """Return the node's present name: a renamed host still has the output."""
+        """Return the attempt with its node's current name, because a renamed host still has the output."""
         if node_documents.state_of(self._services, attempt.node) in RECOVERABLE_STATES:
             return attempt
         return attempt._replace(node=self._services.renamed(attempt.node))

@@ -1,7 +1,7 @@
-"""Schedules: set, pause, resume, run and remove them, and show what became of their runs.
+"""Endpoints to create, show, pause, resume, run and remove schedules.
 
-Any node takes a change, and the schedule's keeper follows it. Users see and change their own schedules; operators name
-another user's by `owner`.
+Any node accepts a change, and the schedule's controller then applies it. Users manage their own schedules. Operators
+select another user's schedule with `owner`.
 """
 
 from __future__ import annotations
@@ -28,7 +28,10 @@ from scheduler.model.schedule import Missed, Overlap, Schedule, ScheduleView
 
 
 class RunDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """What became of a moment of a schedule. `state`: that of the job once it has ended, else started; or skipped."""
+    """The outcome of one scheduled run.
+
+    `state` is the job's final state, `started` if the job is unfinished, or `skipped`.
+    """
 
     unix_s: int
     job: int | None
@@ -37,7 +40,10 @@ class RunDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ScheduleDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """A schedule, with its last ten runs. `doing`: what a run that is due waits for; `source`: lines of a crontab."""
+    """A schedule and its last ten runs.
+
+    `doing` is what a due run is waiting for. `source` holds the original crontab lines.
+    """
 
     name: str
     owner: str
@@ -57,7 +63,7 @@ class ScheduleDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ScheduleBody(JobBody, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A job's body, and when it runs."""
+    """A job body with a schedule."""
 
     every: str
     timezone: str = "UTC"
@@ -68,7 +74,7 @@ class ScheduleBody(JobBody, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 @route("GET /v1/schedules", OWNER)
 async def list_schedules(context: RequestContext) -> list[ScheduleDocument]:
-    """List the caller's schedules, or those of `owner`. Operators see all."""
+    """List the schedules of the caller or of `owner`. Operators see all schedules."""
     if (owner := context.owner_filter()) is None:
         return []
     requests = context.services.jobs.machine.parts.schedule_requests
@@ -81,7 +87,7 @@ async def list_schedules(context: RequestContext) -> list[ScheduleDocument]:
 
 @route("GET /v1/schedules/{name}", OF_USER)
 async def show(context: RequestContext) -> ScheduleDocument:
-    """Show a schedule with its last runs."""
+    """Show a schedule and its recent runs."""
     return document(
         context.services.jobs.machine.parts.schedule_requests.view("/".join(owner_and_name(context)), time.time())
     )
@@ -95,7 +101,7 @@ async def show(context: RequestContext) -> ScheduleDocument:
     Parameter("test", YES, "validate the request without changing anything"),
 )
 async def put(context: RequestContext, body: ScheduleBody) -> ScheduleDocument:
-    """Have a job run at these times from now on."""
+    """Create or replace a schedule."""
     owner, name = owner_and_name(context)
     spec, permission_warnings = apply_permissions(
         context, complete_spec(context, job_spec(body, "", b"\\u" in await context.body()))
@@ -117,25 +123,25 @@ async def put(context: RequestContext, body: ScheduleBody) -> ScheduleDocument:
 
 @route("DELETE /v1/schedules/{name}", OF_USER)
 async def remove(context: RequestContext) -> ScheduleDocument:
-    """Forget a schedule. Runs that have begun go on."""
+    """Remove a schedule. Runs that have started continue."""
     return await _apply_step(context, ScheduleStep.REMOVE)
 
 
 @route("POST /v1/schedules/{name}/pause", OF_USER)
 async def pause(context: RequestContext) -> ScheduleDocument:
-    """Start no more runs."""
+    """Pause a schedule, so that it starts no new runs."""
     return await _apply_step(context, ScheduleStep.PAUSE)
 
 
 @route("POST /v1/schedules/{name}/resume", OF_USER)
 async def resume(context: RequestContext) -> ScheduleDocument:
-    """Go on after a pause."""
+    """Resume a paused schedule."""
     return await _apply_step(context, ScheduleStep.RESUME)
 
 
 @route("POST /v1/schedules/{name}/run", OF_USER)
 async def run(context: RequestContext) -> ScheduleDocument:
-    """Start a run now, beside the schedule's times."""
+    """Start an extra run now."""
     return await _apply_step(context, ScheduleStep.RUN)
 
 
@@ -146,7 +152,7 @@ async def _apply_step(context: RequestContext, step: ScheduleStep) -> ScheduleDo
 
 
 def document(view: ScheduleView) -> ScheduleDocument:
-    """Return a schedule as users see it."""
+    """Convert a schedule view to its API document."""
     schedule = view.schedule
     return ScheduleDocument(
         name=schedule.name,

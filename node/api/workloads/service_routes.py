@@ -1,7 +1,7 @@
-"""Services: deploy, scale, restart, roll back and remove them, and show their state.
+"""Endpoints to deploy, show, scale, restart, roll back and remove services.
 
-Any node answers. It passes the request to the service's keeper when it can, because the keeper knows what happens next.
-Users see and change their own services; operators name another user's by `owner`.
+Any node accepts these requests. It forwards them to the service's controller when possible, because only the controller
+has the current plan. Users manage their own services. Operators select another user's service with `owner`.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ NAMED_MAX = 10
 
 
 class ServiceBody(JobBody, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What a service runs: a job's body, and how many of it. What is null stays as it is."""
+    """A job body with replica settings. A null setting keeps its current value."""
 
     kind: JobKind = JobKind.SERVICE
     replicas: int | None = None
@@ -44,13 +44,13 @@ class ServiceBody(JobBody, frozen=True, kw_only=True, forbid_unknown_fields=True
 
 
 class ScaleBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """How many instances a service is to have."""
+    """The desired number of instances of a service."""
 
     replicas: int
 
 
 class RollBackBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Which version a service is to run again; 0: the one before."""
+    """The version to roll back to, or 0 for the previous version."""
 
     version: int = 0
 
@@ -61,7 +61,7 @@ _PLAN = Parameter("plan", YES, "report what would happen, without changing anyth
 
 @route("GET /v1/services", OWNER)
 async def list_services(context: RequestContext) -> list[ServiceDocument]:
-    """List the caller's services, or those of `owner`. Operators see all."""
+    """List the services of the caller or of `owner`. Operators see all services."""
     owner = context.owner_filter()
     services = context.services.services
     return [document(context, view) for view in services.all_of(owner)] if owner is not None else []
@@ -77,7 +77,7 @@ async def list_services(context: RequestContext) -> list[ServiceDocument]:
     responses=(ResponseType(ServiceDocument),),
 )
 async def show(context: RequestContext) -> Any:
-    """Show a service. With wait_s the answer comes once there is news since `revision`, or the time is over."""
+    """Show a service. With `wait_s`, respond when the service has changed since `revision` or the time expires."""
     wait_s, services, key = context.wait_s(), context.services.services, _key(context)
     revision = context.integer("revision")
 
@@ -93,9 +93,9 @@ async def show(context: RequestContext) -> Any:
 @route("PUT /v1/services/{name}", OF_USER, _PLAN, responses=(ResponseType(ServiceDocument),))
 @route("PATCH /v1/services/{name}", OF_USER, _PLAN, responses=(ResponseType(ServiceDocument),))
 async def deploy(context: RequestContext, body: ServiceBody) -> Any:
-    """Have a service run this from now on; `?plan=1` only says what would happen.
+    """Create or update a service. With `?plan=1`, only report what would happen.
 
-    PATCH: likewise, but what the body leaves out stays as it is.
+    With PATCH, fields that the body omits keep their values.
     """
     content, plan, is_patch = await context.body(), context.flag("plan"), context.request.method == "PATCH"
     spec, services = job_spec(body, "", b"\\u" in content), context.services.services
@@ -131,13 +131,13 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
 
 @route("DELETE /v1/services/{name}", OF_USER, responses=(ResponseType(ServiceDocument, 202),), status=202)
 async def remove(context: RequestContext) -> Any:
-    """End all instances of a service, and forget it."""
+    """Stop all instances of a service and remove it."""
     return await _apply_on_controller(context, RemoveService)
 
 
 @route("POST /v1/services/{name}/scale", OF_USER, responses=(ResponseType(ServiceDocument, 202),), status=202)
 async def scale(context: RequestContext, body: ScaleBody) -> Any:
-    """Have so many instances of a service."""
+    """Set the number of instances of a service."""
     if not 0 <= body.replicas <= REPLICAS_MAX:
         raise InvalidValue("replicas", body.replicas, f"Use a number from 0 to {REPLICAS_MAX}.")
     return await _apply_on_controller(context, lambda key, by: ScaleService(key, body.replicas, by))
@@ -145,13 +145,13 @@ async def scale(context: RequestContext, body: ScaleBody) -> Any:
 
 @route("POST /v1/services/{name}/restart", OF_USER, responses=(ResponseType(ServiceDocument, 202),), status=202)
 async def restart(context: RequestContext) -> Any:
-    """Have new instances of what a service runs, as carefully as of any new version."""
+    """Replace all instances of a service with a rolling update."""
     return await _apply_on_controller(context, context.services.services.restart_event)
 
 
 @route("POST /v1/services/{name}/rollback", OF_USER, responses=(ResponseType(ServiceDocument, 202),), status=202)
 async def roll_back(context: RequestContext, body: RollBackBody = _TO_PREVIOUS_VERSION) -> Any:
-    """Have a service run the version before again, or a given one."""
+    """Roll a service back to the previous version or to a given version."""
     return await _apply_on_controller(context, lambda key, by: RollBackService(key, body.version, by))
 
 
@@ -183,7 +183,10 @@ def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
 
 
 def _instance(context: RequestContext, view: InstanceView) -> InstanceDocument:
-    """A plain process has no address of its own: it listens at its host's."""
+    """Convert an instance view to its document.
+
+    A plain process has no address of its own, so its host's address is used.
+    """
     services, addresses = context.services, list(view.addresses)
     if not addresses and view.state is State.RUNNING and has_no_containers(services, view.node):
         addresses = host_addresses(services, view.node)
@@ -191,7 +194,10 @@ def _instance(context: RequestContext, view: InstanceView) -> InstanceDocument:
 
 
 def _mark_suspect_nodes(context: RequestContext, view: ServiceView) -> ServiceView:
-    """Say which instances are on nodes that gossip suspects: seconds pass until these count as lost, or answer."""
+    """Mark the instances on nodes that gossip suspects.
+
+    It takes several seconds until such a node responds or is declared failed.
+    """
     state, reason = context.services.member_state, "its node is not responding"
     instances = (
         msgspec.structs.replace(each, why=reason) if state(each.node) == "suspect" else each for each in view.instances
@@ -200,7 +206,7 @@ def _mark_suspect_nodes(context: RequestContext, view: ServiceView) -> ServiceVi
 
 
 async def _apply_on_controller(context: RequestContext, make_event: Callable[[str, str], ServiceEvent]) -> Any:
-    """Have the keeper carry out the order that is made of the service's key and the caller's name."""
+    """Apply an event on the service's controller. `make_event` builds it from the service key and the caller's name."""
     key = _key(context)
 
     async def handle_locally() -> ServiceDocument:
@@ -210,9 +216,9 @@ async def _apply_on_controller(context: RequestContext, make_event: Callable[[st
 
 
 def _key(context: RequestContext, image: str = "") -> str:
-    """Return the key of the service in the path. Only operators may name another user's.
+    """Return the key of the service in the path. Only operators may refer to another user's service.
 
-    A project's service is meant by its short name only if it runs `image`, where that is given.
+    If `image` is given, a short name matches a project's service only if that service runs the image.
     """
     owner, name = owner_and_name(context)
     matches = (
@@ -226,7 +232,7 @@ def _key(context: RequestContext, image: str = "") -> str:
 
 
 def _key_to_deploy(context: RequestContext, spec: JobSpec) -> str:
-    """Return the key of the service to deploy, in the project that its labels name."""
+    """Return the key of the service to deploy, in the project given by its labels."""
     owner, name = owner_and_name(context)
     return service_key(
         owner, name if context.forwarded else context.services.services.machine.service_to_deploy(owner, name, spec)

@@ -1,7 +1,7 @@
-"""Sites: containers that the request door starts on demand; and the applications that they may run.
+"""Endpoints for sites, which are containers that the gateway starts on demand, and for their applications.
 
-Any node answers for all sites. Another user's site looks like one that does not exist. Tokens of role door may create
-and see every user's sites, as front ends need to, but nothing else.
+Any node serves requests for all sites. Another user's site is indistinguishable from a missing one. Tokens with the
+role `door` can create, view and wake the sites of every user, as reverse proxies require, but can do nothing else.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ ASLEEP = Parameter("asleep", YES, "do not start the site until its first request
 
 
 class ApplicationDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """An application of the catalogue, as its file has it."""
+    """An application, as defined in the catalogue file."""
 
     name: str
     about: str
@@ -65,7 +65,7 @@ class ApplicationDocument(msgspec.Struct, frozen=True, kw_only=True):
     "POST /v1/sites", WAIT, ASLEEP, responses=(ResponseType(SiteDocument), ResponseType(SiteDocument, 201)), door=True
 )
 async def want(context: RequestContext, body: SiteRequest) -> Response:
-    """Make a site or change it, and wake it. With wait_s the answer comes once it is awake or the time is over."""
+    """Create or update a site and wake it. With `wait_s`, respond when the site is awake or the time expires."""
     wait_s, asleep, sites = context.wait_s(), context.flag("asleep"), context.services.sites
     check(body)
     if asleep and wait_s:
@@ -92,7 +92,7 @@ async def want(context: RequestContext, body: SiteRequest) -> Response:
 
 @route("GET /v1/sites", OWNER, headers=MISSING, door=True)
 async def list_sites(context: RequestContext) -> list[SiteDocument]:
-    """List the sites of all keepers that answer in time. The others are named in a header."""
+    """List the sites of all controllers that respond in time. The X-Fofoca-Missing header lists the other nodes."""
     owner = context.owner_filter(sees_all=_can_access_all_sites(context))
     if owner is None:
         return []
@@ -109,25 +109,25 @@ async def show(context: RequestContext) -> SiteDocument:
 
 @route("DELETE /v1/sites/{key}", door=True)
 async def remove(context: RequestContext) -> SiteDocument:
-    """End a site's container, and forget the site."""
+    """Stop a site's container and remove the site."""
     return await _apply_action(context, lambda sites, key: sites.drop(key))
 
 
 @route("POST /v1/sites/{key}/sleep")
 async def sleep(context: RequestContext) -> SiteDocument:
-    """End a site's container now. The next request starts it again."""
+    """Stop a site's container now. The next request starts it again."""
     return await _apply_action(context, lambda sites, key: sites.sleep(key))
 
 
 @route("POST /v1/sites/{key}/restart")
 async def restart(context: RequestContext) -> SiteDocument:
-    """Have a new container take the place of a site's without a gap, with its image as it is now. A frozen one ends."""
+    """Replace a site's container without downtime, using the current image. A frozen container is stopped instead."""
     return await _apply_action(context, lambda sites, key: sites.restart(key))
 
 
 @route("POST /v1/sites/{key}/wake", WAIT, door=True)
 async def wake(context: RequestContext) -> SiteDocument:
-    """Start or thaw a site's container. With wait_s the answer comes once it is awake or the time is over."""
+    """Start or thaw a site's container. With `wait_s`, respond when the site is awake or the time expires."""
     wait_s = context.wait_s()
     view = await _visible(context)
     with context.services.long_polls.by(_caller_name(context)):
@@ -136,7 +136,7 @@ async def wake(context: RequestContext) -> SiteDocument:
 
 @route("POST /v1/sites/{key}/busy")
 async def busy(context: RequestContext, body: Busy) -> SiteDocument:
-    """Count a site as used for a while."""
+    """Mark a site as in use for a period of time."""
     for_s = busy_s(body)
     return await _apply_action(context, lambda sites, key: sites.busy(key, for_s))
 
@@ -163,13 +163,13 @@ async def _apply_action(
 
 
 async def _visible(context: RequestContext) -> SiteView:
-    """Return the site in the path; UnknownSite unless it is there and the caller's to see."""
+    """Return the site in the path. Raises UnknownSite if it does not exist or the caller may not see it."""
     key = context.path("key")
     if len(key) <= KEY_LENGTH_MAX:
         view = await _find_site(context.services.sites, key)
         if view is not None and (view.owner == _caller_name(context) or _can_access_all_sites(context)):
             return view
-    # One text for both: a foreign site must look like none.
+    # Use the same error in both cases, so that another user's site is indistinguishable from a missing one.
     raise UnknownSite(f"Site {key[:KEY_LENGTH_MAX]} not found.")
 
 

@@ -1,11 +1,12 @@
-"""The HTTP client of the command line and the lab: one request to an agent, over TCP or a unix socket.
+"""The HTTP client that the command line and the lab use to call an agent over TCP or a Unix socket.
 
-It imports very little, because importing an HTTP library takes longer than submitting a job. It knows URLs, tokens and
-problem documents (RFC 9457), but nothing about jobs or nodes. Agents call each other through `node.peers`, which keeps
-connections open.
+This module imports very little, because importing an HTTP library takes longer than submitting a job. It handles URLs,
+tokens and problem documents (RFC 9457), and is independent of jobs and nodes. Agents call each other through
+`node.peers` instead, which keeps connections open.
 
-`Agents` holds the addresses of a cluster's nodes, in order. A request goes to the first one that accepts a connection,
-because any node can serve it. Nothing is sent twice: the next address is tried only while nothing has been sent.
+`Agents` holds an ordered list of node addresses. Any node can serve any request, so a request goes to the first address
+that accepts a connection. A request is never sent twice: the client tries the next address only if it has sent nothing
+yet.
 """
 
 from __future__ import annotations
@@ -32,21 +33,22 @@ QueryValue = str | int | float | None
 
 
 class AgentAddress(NamedTuple):
-    """Where an agent listens. Exactly one of `socket_path` and `host` is set; `label` is what people wrote.
-
-    `tls`: it speaks HTTPS there.
-    """
+    """The address of an agent's API. Exactly one of `socket_path` and `host` is set."""
 
     label: str
+    """The address as the user wrote it."""
     host: str = ""
     port: int = 0
     socket_path: str = ""
     tls: bool = False
+    """Whether the agent serves HTTPS at this address."""
 
 
 class ApiResponse(NamedTuple):
+    """A complete response from an agent."""
+
     status: int
-    headers: Mapping[str, str]  # names in lower case
+    headers: Mapping[str, str]  # lowercase names
     body: bytes
 
     def json(self) -> Any:
@@ -54,12 +56,12 @@ class ApiResponse(NamedTuple):
 
     @property
     def missing(self) -> str:
-        """The nodes that did not tell their part of the answer, with commas between."""
+        """The comma-separated names of the nodes whose data is missing from the response."""
         return self.headers.get("x-fofoca-missing", "")
 
 
 def url_of(text: str) -> str:
-    """Return an agent's address as a URL, also where a part of one is written: `n1`, `n1:8642`, `fd77::1`, a path."""
+    """Complete an agent's address to a URL. It may be abbreviated as `n1`, `n1:8642`, `fd77::1` or a socket path."""
     text = text.strip()
     if text and "://" not in text:
         bare = text.count(":") > 1 and not text.startswith("[")
@@ -68,7 +70,7 @@ def url_of(text: str) -> str:
 
 
 def parse_address(text: str) -> AgentAddress:
-    """`[http[s]://]HOST[:PORT]` or `unix:///PATH`. Raises InvalidValue."""
+    """Parse `[http[s]://]HOST[:PORT]` or `unix:///PATH`. Raises InvalidValue if the address is malformed."""
     from urllib.parse import urlsplit
 
     parts = urlsplit(url_of(text))
@@ -105,7 +107,10 @@ def _connect(address: AgentAddress, ca_file: str | None) -> socket.socket:
 
 
 def _tls_context(ca_file: str | None) -> ssl.SSLContext:
-    """Return a TLS context that trusts a file's authorities, else this host's. Raises InvalidValue."""
+    """Return a TLS context that trusts the CAs in `ca_file`, or by default the host's.
+
+    Raises InvalidValue if the file is unreadable or has no certificates.
+    """
     import ssl
 
     from node.base.http.trust import client_tls_context
@@ -120,9 +125,10 @@ def _tls_context(ca_file: str | None) -> ssl.SSLContext:
 
 
 class Agents:
-    """The addresses of one cluster and the token to send. `ca_file`: the authorities to trust for HTTPS.
+    """An API client that sends each request to the first reachable agent of a cluster.
 
-    `advice`: what to tell the user if no agent answers.
+    `ca_file` contains the CA certificates to trust for HTTPS. `advice` is added to the error message if no agent is
+    reachable.
     """
 
     def __init__(
@@ -134,10 +140,10 @@ class Agents:
         self._token = token and token.strip()  # a token read from a file often ends in a newline
 
     def with_token(self, token: str) -> Agents:
-        """Return the same addresses with another token."""
+        """Return a client that uses the same addresses with another token."""
         return Agents(self.addresses, token, self._ca_file, self._advice)
 
-    # A body goes as JSON. `query`: parameters; those that are None are left out.
+    # `body` is sent as JSON. `query` holds the query parameters, of which those set to None are omitted.
 
     def get(self, path: str, *, read_timeout_s: float = READ_TIMEOUT_S, **query: QueryValue) -> ApiResponse:
         return self._request("GET", target(path, query), None, read_timeout_s, {})
@@ -162,15 +168,21 @@ class Agents:
         return self._request("POST", target(path, query), body, READ_TIMEOUT_S, BYTES)
 
     def put_stream(self, path: str, chunks: Iterable[bytes], read_timeout_s: float) -> ApiResponse:
-        """Send a body of unknown length as it comes (chunked)."""
+        """Send a body of unknown length with chunked transfer encoding."""
         return self._request("PUT", path, chunks, read_timeout_s, BYTES)
 
     def get_stream(self, path: str, read_timeout_s: float, **query: QueryValue) -> Iterator[bytes]:
-        """The body in pieces of at most CHUNK_BYTES. Raises ApiProblem before the first piece."""
+        """Yield the response body in chunks of at most CHUNK_BYTES.
+
+        If the agent returns an error, ApiProblem is raised before the first chunk.
+        """
         yield from self._stream("GET", target(path, query), None, read_timeout_s, {})
 
     def post_stream(self, path: str, body: Any, read_timeout_s: float) -> Iterator[bytes]:
-        """The answer to a JSON body, in pieces as they come. Raises ApiProblem before the first piece."""
+        """Post a JSON body and yield the response body in chunks as they arrive.
+
+        If the agent returns an error, ApiProblem is raised before the first chunk.
+        """
         yield from self._stream("POST", path, encode_body(body), read_timeout_s, JSON)
 
     def _stream(
@@ -239,7 +251,7 @@ class Agents:
 
 
 def iter_lines(chunks: Iterable[bytes]) -> Iterator[str]:
-    """Yield the whole lines of an answer that comes in pieces."""
+    """Yield the complete lines of a streamed response."""
     rest = b""
     for chunk in chunks:
         *lines, rest = (rest + chunk).split(b"\n")
@@ -247,6 +259,7 @@ def iter_lines(chunks: Iterable[bytes]) -> Iterator[str]:
 
 
 def target(path: str, query: Mapping[str, QueryValue]) -> str:
+    """Return the request target: the path plus the query parameters that are not None."""
     parameters = {name: str(value) for name, value in query.items() if value is not None}
     if not parameters:
         return path
@@ -272,7 +285,7 @@ def _status_phrase(status: int) -> str:
 
 
 def _describe_error(error: Exception) -> str:
-    """Describe an error in words. TLS errors are recognised by their fields, because importing ssl takes long."""
+    """Describe a connection error. TLS errors are recognized by their attributes, because `ssl` is slow to import."""
     if isinstance(error, FileNotFoundError):
         return "no such socket"
     if verify_message := getattr(error, "verify_message", ""):

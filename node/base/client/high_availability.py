@@ -1,4 +1,7 @@
-"""Has a cluster's jobs survive the loss of their home, or not, and waits until it is so."""
+"""Turn a cluster's high availability on or off, and wait until the change is complete.
+
+In a highly available cluster, jobs survive the loss of their home node.
+"""
 
 from __future__ import annotations
 
@@ -16,15 +19,16 @@ POLL_INTERVAL_S = 0.5
 
 
 class MigrationTimeout(ClientError):
-    """It was ordered, and records are still on their way."""
+    """The change was accepted, but job records were still being migrated when the wait timed out."""
 
 
 def set_high_availability(
     agents: Agents, *, protected: bool, hosts: Sequence[str] = (), on_poll: Callable[[], None] = lambda: None
 ) -> Any:
-    """Order it, and return what `GET /v1/cluster` says once all records are where they belong. ClientError.
+    """Request the change, wait until all job records are migrated, and return the result of `GET /v1/cluster`.
 
-    `meanwhile` is called again and again; what it raises ends the wait.
+    `on_poll` is called between polls and can raise an exception to abort the wait. Raises ClientError if a request
+    fails or the wait times out.
     """
     agents.post("/v1/cluster/protection", {"protected": protected, "hosts": list(hosts)})
     deadline_s = time.monotonic() + MIGRATION_TIMEOUT_S

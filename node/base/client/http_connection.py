@@ -1,10 +1,10 @@
-"""A minimal HTTP/1.1 client: one request on a connection of its own, and its answer.
+"""A minimal HTTP/1.1 client that sends one request per connection.
 
-The standard library's client does more, and takes longer to import than most commands run. Owns the syntax of requests
-and answers, and how a body ends. Does not know which server to reach, nor what is asked. Reads heads by itself: the
-patterns of node/base/http/heads.py take a millisecond to compile, and what comes is an agent's own answer. Needs no
-more of
-a socket than `recv` and `sendall`, so that plain ones of `_socket` serve too.
+The standard library's client takes longer to import than most commands run. This module formats requests, parses
+responses and finds the end of a body. The caller supplies the connected socket.
+
+It has its own header parser, because the patterns in node/base/http/heads.py take a millisecond to compile and the
+response comes from an agent. It uses only `recv` and `sendall` for I/O, so plain `_socket` sockets work too.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ READ_BYTES = 1 << 18
 
 
 class BadResponse(Exception):
-    """The answer is not HTTP, or is cut off; the text says why."""
+    """The response is not valid HTTP or is truncated. The message gives the reason."""
 
 
 class Connection:
@@ -34,10 +34,10 @@ class Connection:
     def request(
         self, method: str, target: str, body: bytes | Iterable[bytes] | None, fields: Mapping[str, str]
     ) -> None:
-        """Send a request; a body in pieces goes in chunks. The head must be ASCII.
+        """Send a request. An iterable body is sent with chunked encoding. The head must be ASCII.
 
-        An agent that refuses a large body answers early and closes the connection. Its answer says more than the broken
-        pipe, so that is not reported.
+        An agent that rejects a large body responds early and closes the connection. That response is more informative
+        than the broken pipe, so the broken pipe is ignored.
         """
         headers = {"Host": "agent", "Connection": "close", **fields}
         content = body or b"" if body is None or isinstance(body, bytes) else None
@@ -58,7 +58,7 @@ class Connection:
             self._socket.sendall(b"0\r\n\r\n")
 
     def read_response(self) -> Response:
-        """Return the answer, its body unread. Raises OSError, BadAnswer."""
+        """Read the response head and return the response with its body unread. Raises OSError or BadResponse."""
         while True:
             status, fields = _read_head(self._reader)
             if status >= 200:
@@ -69,14 +69,14 @@ class Connection:
 
 
 class _SocketReader:
-    """What comes over a socket, by lines and by pieces."""
+    """Reads lines and chunks from a socket through a buffer."""
 
     def __init__(self, sock: socket) -> None:
         self._socket = sock
         self._buffer = b""
 
     def read_line(self) -> bytes:
-        """Return the next line without its end."""
+        """Return the next line without its line ending."""
         while (
             b"\n" not in self._buffer and len(self._buffer) < HEAD_BYTES_MAX and (data := self._socket.recv(READ_BYTES))
         ):
@@ -85,14 +85,14 @@ class _SocketReader:
         return read_line.rstrip(b"\r")
 
     def read_some(self, bytes_max: int) -> bytes:
-        """Return some bytes, none at the end."""
+        """Return up to `bytes_max` bytes, or b"" at the end of the stream."""
         data = self._buffer or self._socket.recv(min(bytes_max, READ_BYTES))
         read_some, self._buffer = data[:bytes_max], data[bytes_max:]
         return read_some
 
 
 class Response:
-    """An answer; `fields` by their names in small letters."""
+    """An HTTP response whose body is read on demand. `fields` holds the headers by lowercase name."""
 
     def __init__(self, status: int, fields: Mapping[str, str], reader: _SocketReader) -> None:
         self.status = status
@@ -106,7 +106,7 @@ class Response:
         self._finished = status in (204, 304)
 
     def read(self, bytes_max: int) -> bytes:
-        """Return the whole body; BadAnswer for one that is larger or breaks off."""
+        """Return the whole body. Raises BadResponse if it is larger than `bytes_max` or truncated."""
         chunks, size = [], 0
         while read_some := self.read_some(1 << 20):
             chunks.append(read_some)
@@ -116,7 +116,7 @@ class Response:
         return b"".join(chunks)
 
     def read_some(self, bytes_max: int) -> bytes:
-        """Return the next bytes of the body, b"" at its end."""
+        """Return the next bytes of the body, or b"" at its end."""
         if self._chunked and not self._remaining and not self._finished:
             self._remaining = self._next_chunk()
         if self._finished or self._remaining == 0:

@@ -1,4 +1,4 @@
-"""Encodes a request's body as JSON, and refuses arguments that are not UTF-8."""
+"""Encode request bodies as JSON, and reject command-line arguments that are not valid UTF-8."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from node.base.errors import InvalidValue
 
 
 def encode_body(body: Any) -> bytes:
-    """Return a value as JSON. Raises InvalidValue, which names the field that is not UTF-8."""
+    """Encode a value as JSON. Raises InvalidValue with the field's name if a string is not valid UTF-8."""
     try:
         return json.dumps(body, ensure_ascii=False).encode()
     except UnicodeEncodeError:
@@ -20,17 +20,17 @@ def encode_body(body: Any) -> bytes:
 
 
 def is_utf8(text: str) -> bool:
-    """Whether an argument was UTF-8: Python keeps other bytes as surrogates."""
+    """Return whether an argument was valid UTF-8. Python represents invalid bytes as surrogates."""
     return not any("\ud800" <= char <= "\udfff" for char in text)
 
 
 def escape_invalid_bytes(text: str) -> str:
-    """Return an argument with its foreign bytes as `\\xff`."""
+    """Return an argument with its invalid bytes escaped, for example as `\\xff`."""
     return os.fsencode(text).decode("utf-8", "backslashreplace")
 
 
 def _invalid_strings(value: Any, field: str) -> Iterator[tuple[str, str]]:
-    """Yield the strings that are not UTF-8, each with the name of its field."""
+    """Yield (field name, string) for each string in `value` that is not valid UTF-8."""
     if isinstance(value, str) and not is_utf8(value):
         yield field, value
     elif isinstance(value, dict):

@@ -1,9 +1,8 @@
-"""The agent's configuration: a TOML file, every field declared once with meaning, trade-off, default and bound.
+"""Load and validate the agent's TOML configuration.
 
-Owns what an operator may set, and the relations between settings; does not know which part uses them. docs/config.md is
-generated from these declarations (node/base/config/reference.py). An error is one line that names the field, the
-value and
-what would be right (InvalidConfig).
+Each setting is declared once, with its meaning, trade-off, default and bounds. docs/config.md is generated from these
+declarations by node/base/config/reference.py. An invalid setting raises InvalidConfig, whose one-line message names the
+setting, its value and the valid values.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ from scheduler.text_encoding import BadText
 
 @dataclass(frozen=True, kw_only=True)
 class AgentConfig:
-    """The whole configuration; relations between sections are checked at construction (InvalidConfig)."""
+    """The complete configuration. The constructor checks rules that span sections and raises InvalidConfig."""
 
     node: NodeSection = field(default_factory=NodeSection)
     cluster: ClusterSection = field(default_factory=ClusterSection)
@@ -109,7 +108,10 @@ class AgentConfig:
         return None if self.cluster.key_file is None else Path(self.cluster.key_file)
 
     def cluster_keys(self) -> ClusterKeys | None:
-        """Return the cluster's keys, None where the node has none; InvalidConfig if the file is not as it should be."""
+        """Return the cluster's keys, or None if no key file is configured.
+
+        Raises InvalidConfig if the file is invalid.
+        """
         return None if self.key_file is None else read_keys(self.key_file)
 
 

@@ -1,4 +1,4 @@
-"""The section [api] of the configuration: where the HTTP API listens, its certificate, its bounds."""
+"""The `[api]` configuration section: the HTTP API's address, TLS certificate and limits."""
 
 from __future__ import annotations
 

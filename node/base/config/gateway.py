@@ -1,4 +1,4 @@
-"""The section [door] of the configuration: where the request door listens, whom it believes, and how long it waits."""
+"""The `[door]` configuration section: the gateway's address, trusted reverse proxies, limits and timeouts."""
 
 from __future__ import annotations
 

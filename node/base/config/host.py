@@ -1,5 +1,4 @@
-"""The section [host] of the configuration: which of this host's accounts use the cluster as themselves, and what jobs
-get of its files and network."""
+"""The `[host]` configuration section: which local accounts can use the cluster, and their jobs' access to the host."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The section [ledger] of the configuration: where this node's record is kept, and whose homes it may take over."""
+"""The `[ledger]` configuration section: where this node stores its jobs, and whether it takes over failed nodes."""
 
 from __future__ import annotations
 
@@ -116,16 +116,16 @@ class LedgerSection(
 
     @property
     def lease_s(self) -> float:
-        """How long a home that is silent still holds its record."""
+        """The effective duration of a home node's lease on its ledger."""
         return self.etcd_lease_s or (20.0 if self.kind == "etcd" else 8.0)
 
     @property
     def failover_after_s(self) -> float:
-        """How long a home must have failed before another node stands in for it."""
+        """How long a home node must have been failed before another node takes over its jobs."""
         return self.stand_in_after_s or (60.0 if self.kind == "etcd" else 5.0)
 
     def etcd_password(self) -> str:
-        """Return the password; InvalidConfig if its file can't be read."""
+        """Return the password, or "" if none is configured. Raises InvalidConfig if its file cannot be read."""
         if self.etcd_password_file is None:
             return ""
         try:
@@ -134,7 +134,7 @@ class LedgerSection(
         except OSError as error:
             path = self.etcd_password_file
             raise InvalidConfig("ledger.etcd_password_file", path, f"The file cannot be read: {error}.") from None
-        except BadText:  # its text quotes the content, which must stay secret
+        except BadText:  # its message would reveal the password
             raise InvalidConfig(
                 "ledger.etcd_password_file", self.etcd_password_file, "The file must contain UTF-8 text."
             ) from None

@@ -1,4 +1,4 @@
-"""Parses limits in options and in the configuration: rates of a disk, and rlimits."""
+"""Parse disk rate limits and rlimits, as written in command options and in the configuration."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ _EXPECTED_AMOUNT = "Use a number or the word 'unlimited'."
 
 
 def parse_rates(text: str, field: str) -> dict[str, int]:
-    """Return what `read=10M,write=5M,read-ops=100,write-ops=100` says, by the names of the spec; InvalidValue."""
+    """Parse `read=10M,write=5M,read-ops=100,write-ops=100` into rates, keyed by the job specification's field names.
+
+    Raises InvalidValue if the text is malformed.
+    """
     rates = {}
     for rate in text.split(","):
         key, equals, value = rate.partition("=")
@@ -24,13 +27,19 @@ def parse_rates(text: str, field: str) -> dict[str, int]:
 
 
 def parse_bounds(name: str, text: str, field: str) -> tuple[int, int]:
-    """Return the soft and the hard limit of `SOFT[:HARD]` for an rlimit of this name; -1 is unlimited. InvalidValue."""
+    """Parse `SOFT[:HARD]` for the rlimit `name` into (soft, hard). -1 means unlimited.
+
+    Raises InvalidValue if malformed.
+    """
     soft, _, hard = text.partition(":")
     return parse_amount(name, soft, field), parse_amount(name, hard or soft, field)
 
 
 def parse_amount(name: str, text: str, field: str) -> int:
-    """Return one limit: bytes with K, M, G where it is in bytes, else a number; -1 for "unlimited". InvalidValue."""
+    """Parse one rlimit value. Limits in bytes accept K, M and G, and "unlimited" gives -1.
+
+    Raises InvalidValue if the text is malformed.
+    """
     if text == "unlimited":
         return UNLIMITED
     if text.isascii() and text.isdigit() and len(text) < 20:

@@ -1,4 +1,4 @@
-"""The section [limits] of the configuration: what this node's tasks may ask for beyond memory, CPU and processes."""
+"""The `[limits]` configuration section: task limits other than memory, CPU and the number of processes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class LimitsSection(
         low=0,
         high=4_096,
     )
-    disks: dict[str, str] = setting(  # noqa: RUF009 (it is a field, with a factory of its own)
+    disks: dict[str, str] = setting(  # noqa: RUF009 (a field with a default factory)
         dict,
         'Disks on which jobs can request I/O rate limits, by name, such as { fast = "/dev/nvme0n1" }. '
         "Any path on the disk also works. The disk of node.data_dir does not need an entry.",

@@ -1,4 +1,4 @@
-"""The section [notify] of the configuration: where this node may send notifications about jobs."""
+"""The `[notify]` configuration section: where this node may send notifications about jobs."""
 
 from __future__ import annotations
 

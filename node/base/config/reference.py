@@ -1,4 +1,4 @@
-"""The configuration as text: a TOML file of what differs from the defaults, and the reference in docs/config.md."""
+"""Format a configuration as TOML, and generate the configuration reference in docs/config.md."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from node.base.config.section import declaration_of, describe_bounds, describe_t
 
 
 def to_toml(config: AgentConfig) -> str:
-    """Return the file that makes this configuration; what has its default is left out."""
+    """Return a configuration as TOML, omitting the settings that have their default value."""
     lines: list[str] = []
     for section in all_sections():
         values, defaults = getattr(config, section.section), section()

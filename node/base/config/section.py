@@ -1,11 +1,12 @@
-"""Declares sections of the configuration: from one declaration a field is read, checked and documented.
+"""Declare configuration sections. Each setting is parsed, validated and documented from a single declaration.
 
     @dataclass(frozen=True, kw_only=True)
     class Api(Section, name="api", about="..."):
         port: int = setting(8642, "TCP port of the HTTP API", low=1, high=65_535)
 
-Units come from names: a `..._bytes` field also takes "64M", `..._s` takes "5m", `..._milli` takes "1.5" (cores).
-A section checks itself at construction, so that a configuration made in Python is as sound as one from a file.
+A setting's name determines its unit: `..._bytes` also accepts "64M", `..._s` accepts "5m", and `..._milli` accepts
+"1.5" (cores). A section validates itself in its constructor, so a configuration that is built in Python gets the same
+checks as one from a file.
 """
 
 from __future__ import annotations
@@ -35,29 +36,29 @@ _TYPE_NAMES = {int: "an integer", float: "a number", str: "a string", bool: "tru
 
 @dataclass(frozen=True, kw_only=True)
 class Declaration:
-    """What is known of a field beside its name, type and default."""
+    """The documentation and constraints of a setting, in addition to its name, type and default."""
 
     meaning: str
     trade_off: str = ""
     unset: str = ""
-    """What happens without a value."""
+    """A description of the behaviour when the setting is not set."""
     low: float | None = None
     high: float | None = None
     choices: tuple[str, ...] = ()
     pattern: str = ""
-    """Of a text, or of each in a list; in a table, of its names."""
+    """The pattern for a string, for each item of a list, or for each key of a table."""
     values: str = ""
-    """The pattern of a table's texts."""
+    """The pattern for each value of a table."""
     expected: str = ""
-    """What a bad value's message asks for."""
+    """A noun phrase that describes the valid values, for error messages and the reference."""
 
 
 PATH = {"pattern": r"/.*", "expected": "an absolute path"}
-"""Of a setting that is one."""
+"""The `setting` arguments for an absolute path."""
 
 
 def setting(default: Any, meaning: str, **declared: Any) -> Any:
-    """Declare a field, with what else `Declaration` has of it."""
+    """Declare a setting. Keyword arguments set the other fields of its `Declaration`."""
     metadata = {"declaration": Declaration(meaning=meaning, **declared)}
     if callable(default):
         return dataclasses.field(default_factory=default, metadata=metadata)
@@ -66,7 +67,7 @@ def setting(default: Any, meaning: str, **declared: Any) -> Any:
 
 @dataclass(frozen=True, kw_only=True)
 class Section:
-    """A table of the file. Frozen; wrong values never get past the constructor (InvalidConfig)."""
+    """The base class for an immutable configuration table. The constructor raises InvalidConfig for invalid values."""
 
     section: ClassVar[str] = ""
     about: ClassVar[str] = ""
@@ -81,7 +82,10 @@ class Section:
 
     @classmethod
     def read(cls, table: object) -> Self:
-        """Make a section of a TOML table; unknown keys, wrong types and values out of range raise InvalidConfig."""
+        """Build a section from a TOML table.
+
+        Raises InvalidConfig for unknown keys, wrong types and values out of range.
+        """
         if not isinstance(table, dict):
             raise InvalidConfig(cls.section, table, f"It must be a table, written as [{cls.section}].")
         kinds = {field.name: kind for field, kind in fields_of(cls)}
@@ -94,7 +98,7 @@ class Section:
 
 
 def unknown_key(key: str, known: list[str]) -> str:
-    import difflib  # needed only after a typing error
+    import difflib  # needed only after a typo
 
     close = difflib.get_close_matches(key, known, n=1)
     return "There is no such setting." + (
@@ -113,7 +117,7 @@ def declaration_of(field: dataclasses.Field[Any]) -> Declaration:
 
 
 def describe_type(name: str, kind: Any) -> str:
-    """Return a field's type as a reader of the documentation would say it."""
+    """Return the name of a setting's type for the documentation."""
     kind, _ = _unwrap_optional(kind)
     if typing.get_origin(kind) is tuple:
         return "list of strings"
@@ -137,7 +141,7 @@ def describe_bounds(declaration: Declaration) -> str:
 
 
 def _unwrap_optional(kind: Any) -> tuple[Any, bool]:
-    """Take `X | None` apart into X and whether None may be."""
+    """Return (X, True) for the type `X | None`, and (X, False) for a plain type X."""
     if isinstance(kind, types.UnionType):
         return next(part for part in typing.get_args(kind) if part is not type(None)), True
     return kind, False
@@ -163,7 +167,7 @@ def _convert(name: str, value: Any, kind: Any) -> Any:
 
 
 def _join_list(value: Any) -> Any:
-    """A table's texts may be lists of words."""
+    """Join a list of strings with spaces, because a table's value may be written as a list."""
     is_string_list = isinstance(value, list) and all(isinstance(each, str) and each for each in value)
     return " ".join(value) if is_string_list else value
 

@@ -1,4 +1,4 @@
-"""The small sections of the agent's configuration, and the spelling of names and addresses in them."""
+"""The smaller sections of the agent's configuration, and helpers for the names and addresses in them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from scheduler.model.spec.security import CAPABILITIES
 NAME = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 NAME_EXPECTED = "1 to 63 lowercase letters, digits or hyphens, such as n1, with no hyphen at the start or end"
 BRIDGE = "fofoca0"
-BRIDGE_PORTS_MAX = 1_000  # Linux has 1,023
+BRIDGE_PORTS_MAX = 1_000  # Linux allows 1,023
 LABEL = r"[A-Za-z0-9]([A-Za-z0-9_./-]{0,61}[A-Za-z0-9])?"
 
 
@@ -51,7 +51,7 @@ class NodeSection(Section, name="node", about="This node's name, address and dat
         trade_off="Acknowledged jobs are only as durable as this disk.",
         **PATH,
     )
-    labels: dict[str, str] = setting(  # noqa: RUF009 (it is a field, with a factory of its own)
+    labels: dict[str, str] = setting(  # noqa: RUF009 (a field with a default factory)
         dict,
         'Labels that jobs can require with a constraint, such as { disk = "ssd", rack = "a3" }.',
         unset="no labels",
@@ -153,7 +153,7 @@ class ResourcesSection(Section, name="resources", about="The node's capacity, an
         high=1_000_000_000,
     )
     memory_bytes: int | None = setting(None, "The node's memory capacity.", unset="the host's memory", low=1 << 20)
-    extra: dict[str, str] = setting(  # noqa: RUF009 (it is a field, with a factory of its own)
+    extra: dict[str, str] = setting(  # noqa: RUF009 (a field with a default factory)
         dict,
         'Custom resources by name. Give a count, such as { licence = "2" }, or a list of devices, such as { gpu = '
         '["a100:/dev/nvidia0", "a100:/dev/nvidia1"] }. A task can access only the devices assigned to it, and custom '
@@ -246,17 +246,17 @@ class ResourcesSection(Section, name="resources", about="The node's capacity, an
 
     @property
     def can_guarantee_requests(self) -> bool:
-        """Whether tasks have what they asked for to themselves: no fixed ratio promises it to others as well."""
+        """Whether tasks' requests can be guaranteed, because no fixed overcommit ratio is above 1."""
         return max(self.overcommit_cpu or 1.0, self.overcommit_memory or 1.0) <= 1.0
 
     @property
     def never_overcommits_memory(self) -> bool:
-        """Whether no memory is promised to two tasks at once."""
+        """Whether the same memory is never committed to two tasks at once."""
         learns = self.overcommit_settings()["learn_memory"]
         return (self.overcommit_memory_max if learns else self.overcommit_memory or 1.0) <= 1.0
 
     def overcommit_settings(self) -> dict[str, Any]:
-        """Return what may be committed, by the names of SchedulerConfig."""
+        """Return the overcommit settings as keyword arguments for `SchedulerConfig`."""
         learns = self.overcommit == "auto"
         return {
             "cpu_ratio_permille": round((self.overcommit_cpu or 1.0) * 1000),
@@ -351,7 +351,7 @@ class RuntimeSection(Section, name="runtime", about="How tasks run on this node.
 
     @property
     def address_capacity(self) -> int:
-        """For how many containers there are addresses, and ports of the bridge."""
+        """The number of containers for which there are both addresses and bridge ports."""
         return min(ipaddress.ip_network(self.address_pool).num_addresses - 3, BRIDGE_PORTS_MAX)
 
 
@@ -374,7 +374,7 @@ class NetworkSection(
         "Network (CIDR) for containers' IPv6 addresses, such as fd77:0:0:1::/64. The bridge gets the first address.",
         unset="no IPv6 for containers",
     )
-    networks: dict[str, str] = setting(  # noqa: RUF009 (it is a field, with a factory of its own)
+    networks: dict[str, str] = setting(  # noqa: RUF009 (a field with a default factory)
         dict,
         'Additional networks that jobs can join, as `BRIDGE POOL [POOL6]` by name, such as { storage = "fofoca1 '
         '10.90.1.0/24" }.',
@@ -383,7 +383,7 @@ class NetworkSection(
         values=r"[A-Za-z0-9_.-]{1,15}( [0-9a-fA-F.:]+/[0-9]{1,3}){1,2}",
         expected="BRIDGE POOL [POOL6], separated by spaces",
     )
-    classes: dict[str, str] = setting(  # noqa: RUF009 (it is a field, with a factory of its own)
+    classes: dict[str, str] = setting(  # noqa: RUF009 (a field with a default factory)
         dict,
         'Traffic classes that jobs can select, by name, such as { bulk = "1:20" }. Each is the tc class id '
         "(MAJOR:MINOR in hexadecimal) in the uplink's qdisc. 0:0 to 0:f are the priorities of a classless qdisc.",
@@ -442,7 +442,7 @@ class FilesSection(
     name="files",
     about="The directories of this node that jobs can use as volumes, and the size of tasks' root file systems.",
 ):
-    volumes: dict[str, str] = setting(  # noqa: RUF009 (it is a field, with a factory of its own)
+    volumes: dict[str, str] = setting(  # noqa: RUF009 (a field with a default factory)
         dict,
         'Volume roots, as PATH[:OPTION,...] by name, such as { homes = "/srv/homes:rw,create,by-owner" }. `rw` lets '
         "jobs write. `create` creates missing directories. `by-owner` confines each user to a directory with their "
@@ -642,7 +642,7 @@ def join_address(host: str, port: int) -> str:
 
 
 def split_address(name: str, address: str) -> tuple[str, int]:
-    """Take `host:port` or `[v6]:port` apart; InvalidConfig otherwise."""
+    """Split `host:port` or `[v6]:port` into host and port. Raises InvalidConfig for the setting `name` if malformed."""
     host, colon, port = address.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     if not (colon and host and port.isascii() and port.isdigit() and 0 < int(port[:6]) < 65_536):

@@ -1,7 +1,8 @@
-"""Looks up this host's accounts: which one a local caller has, whether it may use the cluster, and whether another
-host's is the same.
+"""Look up the user accounts of this host.
 
-Asks the host's account database, which may be a server far away: blocking, for threads, and remembered for a moment.
+The lookups identify a local caller, decide whether that caller may use the cluster, and verify that an account on
+another host is the same here. The account database may be on a remote server, so lookups block and must run in a
+thread. Results are cached briefly.
 """
 
 from __future__ import annotations
@@ -25,13 +26,14 @@ LOGIN_DEFS = Path("/etc/login.defs")
 
 
 class AccountMismatch(HostError):
-    """A job's user has no account on this host, or its name or id belongs to another one."""
+    """A job's user has no account on this host, or the user's name or uid belongs to a different account."""
 
 
 class Accounts:
-    """The accounts that an operator lets use a node. `allowed`: names, and groups as @NAME; None: ordinary accounts.
+    """The accounts that the operator allows to use a node.
 
-    `is_container`: whether containers run under an id, which then identifies no account.
+    `allowed` lists user names, and groups as `@NAME`. None allows all regular accounts. `is_container` returns whether
+    a uid is used by containers, in which case it does not identify an account.
     """
 
     def __init__(
@@ -44,7 +46,7 @@ class Accounts:
         self._verified_at: dict[tuple[str, int], float] = {}
 
     def find(self, uid: int) -> HostUser | None:
-        """Return the account of a uid, None for one that may not use this node, or does not exist."""
+        """Return the account for a uid, or None if it does not exist or may not use this node."""
         now = time.monotonic()
         cached = self._cache.get(uid)
         if cached is not None and now - cached[0] < CACHE_TTL_S:
@@ -56,7 +58,7 @@ class Accounts:
         return entry[1]
 
     def verify(self, user: HostUser) -> None:
-        """Raise OtherAccount unless the account of another host is the same one here."""
+        """Raise AccountMismatch unless an account from another host has the same name and uid on this host."""
         try:
             local = pwd.getpwnam(user.name)
         except KeyError:
@@ -68,7 +70,7 @@ class Accounts:
         self._verified_at[user.name, user.uid] = time.monotonic()
 
     def is_recently_verified(self, user: HostUser) -> bool:
-        """Whether that was so a moment ago. Does not block."""
+        """Return whether `verify` recently succeeded for this user. This call does not block."""
         return time.monotonic() - self._verified_at.get((user.name, user.uid), -CACHE_TTL_S) < CACHE_TTL_S
 
     def _look_up(self, uid: int) -> HostUser | None:
@@ -108,7 +110,7 @@ def _group_id(name: str) -> int:
 
 
 def _first_regular_uid() -> int:
-    """The first uid that useradd(8) gives to people."""
+    """Return the lowest uid that useradd(8) assigns to regular users."""
     lines = [line.split() for line in read_text_or_empty(LOGIN_DEFS).splitlines()]
     first_uid = next((words[1] for words in lines if len(words) > 1 and words[0] == "UID_MIN"), "1000")
     return int(first_uid) if first_uid.isdigit() else 1000

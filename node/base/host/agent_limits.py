@@ -1,7 +1,7 @@
-"""Reads the agent's own limits, for agents that run in a container or another limited control group.
+"""Read the limits of the agent process, for agents that run in a container or another limited cgroup.
 
-Reads /proc/self and the cgroup files, v1 and v2. Limits of the groups above count too. A file that is not
-there means no limit of its kind: the kernel or the hierarchy has no such controller.
+The limits come from /proc/self and the cgroup v1 and v2 files, and include those of ancestor groups. A missing file
+means no limit, because the kernel or the hierarchy lacks that controller.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ import msgspec
 
 from node.base.host.durable_file import read_text_or_empty
 
-# v1 says "no limit" as the largest page-aligned number.
+# v1 represents "unlimited" as the largest page-aligned number.
 _V1_UNLIMITED_BYTES = 2**62
 
 
 class AgentLimits(msgspec.Struct, frozen=True):
-    """None: not limited. `layout` is v1, v2, hybrid (v1 with a unified tree beside it) or none."""
+    """The limits of the agent process. None means unlimited. `layout` is v1, v2, hybrid (both) or none."""
 
     memory_bytes: int | None
     cpu_milli: int | None
@@ -26,7 +26,7 @@ class AgentLimits(msgspec.Struct, frozen=True):
 
 
 class _Mount(msgspec.Struct, frozen=True):
-    """A hierarchy as this process sees it: `root` of the hierarchy is what `point` shows."""
+    """A mounted cgroup hierarchy. The group `root` is visible at the mount point `point`."""
 
     root: str
     point: Path
@@ -35,7 +35,7 @@ class _Mount(msgspec.Struct, frozen=True):
 
 
 def read_agent_limits(proc: Path = Path("/proc"), prefix: Path = Path("/")) -> AgentLimits:
-    """Return the limits on this process; `proc` and `prefix` (before mount points) are for tests."""
+    """Return the limits of this process. Tests override `proc` and `prefix`, which is prepended to mount points."""
     mounts = list(_mounts(proc, prefix))
     groups = _groups(proc)
     memory_limits: list[int] = []
@@ -59,7 +59,7 @@ def _mounts(proc: Path, prefix: Path) -> Iterator[_Mount]:
 
 
 def _groups(proc: Path) -> dict[str, str]:
-    """Return controller -> this process's group; "" stands for the unified hierarchy."""
+    """Return this process's group for each controller. The key "" stands for the unified hierarchy."""
     groups: dict[str, str] = {}
     for line in read_text_or_empty(proc / "self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
@@ -68,11 +68,11 @@ def _groups(proc: Path) -> dict[str, str]:
 
 
 def _group_and_ancestors(mount: _Mount, groups: dict[str, str]) -> Iterator[Path]:
-    """Yield the process's own group and those above it, as far as this mount shows them."""
+    """Yield the directories of this process's group and of its ancestors that are visible in this mount."""
     names = [""] if mount.unified else [name for name in groups if name in mount.controllers]
     for name in names[:1]:
         path = groups.get(name, "/")
-        # In a container without a cgroup namespace the path is the host's, and the mount shows a part of it.
+        # In a container without a cgroup namespace, the path is the host's, but only a subtree is mounted.
         relative = path.removeprefix(mount.root) if mount.root != "/" else path
         directory = mount.point / relative.lstrip("/")
         while directory.is_relative_to(mount.point):
@@ -95,7 +95,7 @@ def _cpu_limits(directory: Path, mount: _Mount) -> list[int]:
             read_text_or_empty(directory / "cpu.cfs_period_us").strip(),
         ]
     if len(fields) != 2 or not (fields[0].isdigit() and fields[1].isdigit()):
-        return []  # "max", -1 or no such controller here
+        return []  # "max", -1, or no such controller
     quota_us, period_us = int(fields[0]), int(fields[1])
     return [max(1, quota_us * 1000 // period_us)] if period_us else []
 

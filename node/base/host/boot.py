@@ -1,8 +1,8 @@
-"""Tells whether the host has been booted since the last agent worked on it.
+"""Detect whether the host has rebooted since an agent last ran on it.
 
-A restarted agent finds its containers running; a restarted host has none, whatever files say. Files written shortly
-before a power loss may be missing too, so what is not there proves nothing: only the kernel's word for the boot does.
-May not know: what anybody makes of a restart.
+After an agent restart, containers are still running. After a reboot, none are, regardless of what the state files
+contain. Files written shortly before a power loss can also be missing, so a missing file proves nothing. Only the
+kernel's boot id is reliable.
 """
 
 from __future__ import annotations
@@ -20,19 +20,26 @@ def boot_id() -> str:
 
 
 class BootRecord:
-    """The boot of the host to which the other files beside this one belong."""
+    """A file that records which boot of the host the neighbouring state files belong to."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._current_id = boot_id()
 
     def has_rebooted(self) -> bool:
-        """The host has restarted since `settle` was last called; False where it never was."""
+        """Return whether the host has rebooted since the last call to `save`.
+
+        Returns False if there was no such call.
+        """
         with suppress(FileNotFoundError):
             return self._path.read_text().strip() != self._current_id
         return False
 
     def save(self) -> None:
-        """Once everything of the former boot is recorded as ended. Blocks for a sync. Raises OSError."""
+        """Record the current boot id.
+
+        Call this method after everything from the previous boot has been recorded as finished. It blocks for an fsync,
+        and raises OSError if the file cannot be written.
+        """
         if self.has_rebooted() or not self._path.exists():
             write_durably(self._path, f"{self._current_id}\n".encode())

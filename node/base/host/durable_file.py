@@ -1,5 +1,6 @@
-"""Reads small files, and replaces them atomically and durably: first the content is synced, then the name, then the
-folder.
+"""Helpers that read small files and replace them atomically and durably.
+
+A durable replacement syncs the new content, renames the file, and then syncs the directory.
 """
 
 from __future__ import annotations
@@ -11,9 +12,10 @@ from pathlib import Path
 
 
 def write_durably(path: Path, content: bytes, mode: int = 0o666) -> None:
-    """Replace a file in one step. Blocks for two syncs: call it in a thread. Raises OSError and leaves the old one.
+    """Replace a file atomically and durably. `mode` gives the new file's permissions, before the umask is applied.
 
-    `mode`: the new file's permissions, less the process's umask.
+    This call blocks for two fsyncs, so run it in a thread. If writing fails, it raises OSError and leaves the old file
+    in place.
     """
     temporary = path.with_name(f"{path.name}.new")
     temporary.unlink(missing_ok=True)
@@ -27,27 +29,33 @@ def write_durably(path: Path, content: bytes, mode: int = 0o666) -> None:
 
 
 def sync_directory(directory: Path) -> None:
-    """Make the names in a folder durable."""
+    """Make the entries of a directory durable."""
     with closing_fd(os.open(directory, os.O_RDONLY | os.O_DIRECTORY)) as directory_fd:
         os.fsync(directory_fd)
 
 
 def write_all(descriptor: int, content: bytes) -> None:
-    """Write to a file. On a full disk the kernel takes a part, as if all were well, and refuses the rest. OSError."""
+    """Write all of `content` to a file. Raises OSError on failure.
+
+    On a full disk, the first write can be short without an error. Only the next write fails.
+    """
     written = os.write(descriptor, content)
     while written < len(content):
         written += os.write(descriptor, memoryview(content)[written:])
 
 
 def ensure_content(path: Path, text: str) -> None:
-    """Write a file, unless it has this content already: on a full disk a rewrite could fail. OSError."""
+    """Write a file unless it already has this content, because a rewrite could fail on a full disk.
+
+    Raises OSError on failure.
+    """
     if not path.exists() or path.read_text() != text:
         path.write_text(text)
 
 
 @contextmanager
 def closing_fd(descriptor: int) -> Iterator[int]:
-    """Close a descriptor in the end."""
+    """Yield a file descriptor and close it when the block exits."""
     try:
         yield descriptor
     finally:
@@ -55,7 +63,7 @@ def closing_fd(descriptor: int) -> Iterator[int]:
 
 
 def read_text_or_empty(path: Path, errors: str = "replace") -> str:
-    """Return a file's text; "" where there is none to read."""
+    """Return a file's text, or "" if the file is missing or unreadable."""
     try:
         return path.read_text(errors=errors)
     except OSError:

@@ -1,4 +1,4 @@
-"""Errors of the host layer. Every text is fit for a user's eyes."""
+"""Errors of the host layer. Their messages can be shown to users."""
 
 from __future__ import annotations
 
@@ -6,4 +6,4 @@ from node.base.errors import NodeError
 
 
 class HostError(NodeError):
-    """The root: the host lacks something or refuses it."""
+    """The host lacks a feature or resource, or rejected an operation."""

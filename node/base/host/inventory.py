@@ -1,9 +1,10 @@
-"""Measures this host: what it has, what it offers, what is used, and what is under pressure.
+"""Measure the host's capacity, usage and resource pressure.
 
-Owns the measuring; decides nothing. Sampling takes some 0.1 ms, so it may be done on the loop; it goes on all the time,
-so the kernel's files are read by the plainest calls there are.
-`used` here is the whole host's, other programs included; what a node's own containers use comes from their cgroups.
-PSI is described in the kernel's Documentation/accounting/psi.rst.
+A sample takes about 0.1 ms, so it can run on the event loop. Sampling is continuous, so the kernel's files are read
+with low-level calls.
+
+Usage here covers the whole host, including other programs. The usage of the node's containers comes from their cgroups
+instead. Pressure stall information (PSI) is described in the kernel's Documentation/accounting/psi.rst.
 """
 
 from __future__ import annotations
@@ -28,12 +29,12 @@ class Inventory(msgspec.Struct, frozen=True):
     capacity: Resources
     allocatable: Resources
     labels: tuple[tuple[str, str], ...]
-    """kernel, arch, cgroup (v1, v2, hybrid, none), runtime; sorted."""
+    """The sorted labels kernel, arch, cgroup (v1, v2, hybrid or none) and runtime."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pressure:
-    """Percent of the last ten seconds in which some task waited for the resource."""
+    """The percentage of the last ten seconds in which at least one task waited for each resource."""
 
     cpu: float
     memory: float
@@ -42,7 +43,7 @@ class Pressure:
 
 MEMINFO, STAT, PRESSURE = Path("/proc/meminfo"), Path("/proc/stat"), Path("/proc/pressure")
 FILE_BYTES = 16_384
-"""More than any of these files has, of which the first lines tell."""
+"""The read size for these files. It covers all the lines that are needed."""
 CLOCK_TICKS = os.sysconf("SC_CLK_TCK")
 
 
@@ -53,8 +54,10 @@ def take_inventory(
     runtime: str,
     agent_limits: AgentLimits | None = None,
 ) -> Inventory:
-    """Measure what is not set (0), on a host that has so much of `extra` besides; HostError if the reserve leaves
-    nothing to offer."""
+    """Return the host's inventory. Amounts that are 0 in `configured` are measured, and `extra` is added.
+
+    Raises HostError if the reserve leaves nothing allocatable.
+    """
     agent_limits = agent_limits or read_agent_limits()
     capacity = Resources(
         configured.cpu_milli or _apply_limit(len(os.sched_getaffinity(0)) * 1000, agent_limits.cpu_milli),
@@ -82,20 +85,20 @@ def _apply_limit(measured: int, limit: int | None) -> int:
 
 
 class UsageSampler:
-    """Measures the host's use; CPU needs two samples, so the first one counts from the making of the sampler."""
+    """Samples the host's usage. The first CPU sample covers the time since the sampler was created."""
 
     def __init__(self) -> None:
         self._busy_s, self._at_s = _busy_s(), time.monotonic()
         self._cpu_milli = 0
 
     def sample(self) -> Resources:
-        """Measure now; CPU is the mean since the sample before."""
+        """Return the current usage. CPU is the average since the previous sample."""
         memory = _memory_bytes()
         return Resources(self._sample_cpu_milli(), memory["MemTotal"] - memory["MemAvailable"])
 
     def _sample_cpu_milli(self) -> int:
         busy_s, at_s = _busy_s(), time.monotonic()
-        # The kernel counts in hundredths of a second: what lies closer together says nothing.
+        # The kernel counts in hundredths of a second, so very short intervals give meaningless results.
         if at_s - self._at_s >= 0.1:
             self._cpu_milli = max(0, round((busy_s - self._busy_s) / (at_s - self._at_s) * 1000))
             self._busy_s, self._at_s = busy_s, at_s
@@ -103,20 +106,20 @@ class UsageSampler:
 
 
 def read_pressure(directory: Path = PRESSURE, suffix: str = "") -> Pressure | None:
-    """Return how much is waited for on this host, or in a control group; None where the kernel does not say."""
+    """Return the resource pressure of the host or of a cgroup, or None if the kernel does not report it."""
     try:
         return Pressure(*(_some_avg10(f"{directory}/{name}{suffix}") for name in ("cpu", "memory", "io")))
     except OSError:
-        return None  # switched off or not built in
+        return None  # PSI is disabled or not built in
 
 
 def swap_bytes() -> int:
-    """Return how much memory can be written out on this host."""
+    """Return the host's total swap space."""
     return _memory_bytes()["SwapTotal"]
 
 
 def available_bytes(meminfo: Path = MEMINFO) -> int:
-    """Return how much memory can still be had on this host, by writing some of it out as well."""
+    """Return the host's available memory plus its free swap."""
     memory = _memory_bytes(meminfo)
     return memory["MemAvailable"] + memory["SwapFree"]
 
@@ -127,7 +130,7 @@ def _memory_bytes(meminfo: Path = MEMINFO) -> dict[str, int]:
 
 
 def _busy_s() -> float:
-    """Return for how long this host's processors have worked, for its guests as well."""
+    """Return the total busy time of the host's CPUs, including time spent running guests."""
     user, nice, system, _idle, _waiting, *interrupts = map(int, _read(STAT).partition("\n")[0].split()[1:9])
     return (user + nice + system + sum(interrupts)) / CLOCK_TICKS
 

@@ -1,4 +1,4 @@
-"""Reads the variables that an account's login shell sets, from /etc/profile and the account's own files."""
+"""Read the environment that an account's login shell sets up from /etc/profile and the account's own files."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from node.base.errors import NodeError
 TIMEOUT_S = 10.0
 PATH = "/usr/local/bin:/usr/bin:/bin"
 MARKER = "fofoca-login-environment"
-"""Printed before the variables, because the shell's files may print, too."""
+"""The marker that precedes the variables in the output, because the shell's startup files may also print."""
 
 
 def login_environment() -> dict[str, str]:
-    """Return the variables for this process's account; NodeError if its shell fails."""
-    import subprocess  # most submissions need none
+    """Return the login environment of the current account. Raises NodeError if its shell fails."""
+    import subprocess  # most submissions do not need it
 
     account = pwd.getpwuid(os.getuid())
     shell = account.pw_shell or "/bin/sh"
@@ -26,7 +26,7 @@ def login_environment() -> dict[str, str]:
         "SHELL": shell,
         "PATH": PATH,
     }
-    argv = [f"-{os.path.basename(shell)}", "-c", f"echo {MARKER}; exec env -0"]  # a dash makes it a login shell
+    argv = [f"-{os.path.basename(shell)}", "-c", f"echo {MARKER}; exec env -0"]  # the dash makes it a login shell
     try:
         result = subprocess.run(
             argv, executable=shell, env=base_env, cwd=account.pw_dir, stdin=subprocess.DEVNULL,

@@ -1,7 +1,8 @@
-"""Signals and waits for processes by pidfd, so that a reused pid never means another process.
+"""Open and signal pidfds, which keep referring to the same process even if its pid is reused.
 
-Python has these calls where it was built against a C library of 2019 or later. conda's and uv's builds are for older
-systems, and there the kernel is asked directly (Linux 5.3; the numbers are the same on every architecture).
+Python has these calls only if it was built against a C library from 2019 or later. The builds of conda and uv target
+older systems, so there the system calls are made directly. They require Linux 5.3 and have the same numbers on every
+architecture.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ def _syscall(number: int, *arguments: int) -> int:
 
 
 def _open_pidfd(pid: int) -> int:
-    return _syscall(_PIDFD_OPEN, pid, 0)  # the kernel closes it on exec
+    return _syscall(_PIDFD_OPEN, pid, 0)  # the kernel sets close-on-exec
 
 
 def _send_signal(pidfd: int, number: int) -> None:
@@ -32,6 +33,6 @@ def _send_signal(pidfd: int, number: int) -> None:
 
 
 open_pidfd: Callable[[int], int] = getattr(os, "pidfd_open", _open_pidfd)
-"""Raises ProcessLookupError."""
+"""Return a pidfd for a pid. Raises ProcessLookupError if the process does not exist."""
 send_signal: Callable[[int, int], None] = getattr(signal, "pidfd_send_signal", _send_signal)
-"""Raises ProcessLookupError."""
+"""Send a signal to a pidfd. Raises ProcessLookupError if the process no longer exists."""

@@ -1,4 +1,4 @@
-"""Finds processes by their command line, kills one with all its descendants, and reaps children."""
+"""Find processes by command line, kill process trees, and reap child processes."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ STOP_ROUNDS_MAX = 20
 
 
 def find_by_command_prefix(arguments: Sequence[str]) -> Iterator[int]:
+    """Yield the pids of processes whose command line starts with these arguments."""
     start = "".join(f"{word}\0" for word in arguments).encode()
     for directory in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
@@ -23,6 +24,7 @@ def find_by_command_prefix(arguments: Sequence[str]) -> Iterator[int]:
 
 
 def is_child_of(pid: int, argument: str) -> bool:
+    """Return whether the command line of the process's parent contains this argument."""
     try:
         parent = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1].decode()
         return os.fsencode(argument) in Path(f"/proc/{parent}/cmdline").read_bytes().split(b"\0")
@@ -31,6 +33,7 @@ def is_child_of(pid: int, argument: str) -> bool:
 
 
 def find_by_path_argument(directory: Path) -> Iterator[int]:
+    """Yield the pids of processes that have a path below `directory` as an argument."""
     start = os.fsencode(f"{directory}/")
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
@@ -39,7 +42,7 @@ def find_by_path_argument(directory: Path) -> Iterator[int]:
 
 
 def kill_tree(pid: int) -> None:
-    """Kill a process and all below it: they are stopped first, so that none starts another one meanwhile."""
+    """Kill a process and all its descendants. They are stopped first, so that none can fork meanwhile."""
     stopped: list[int] = []
     for _ in range(STOP_ROUNDS_MAX):
         new = [each for each in _tree(pid) if each not in stopped]
@@ -68,14 +71,14 @@ def _signal(pid: int, number: signal.Signals) -> None:
 
 
 def child_pids() -> set[int]:
-    """Return this process's, whichever of its threads started them."""
+    """Return the pids of this process's children, across all of its threads."""
     return {
         int(word) for path in Path("/proc/self/task").glob("*/children") for word in read_text_or_empty(path).split()
     }
 
 
 def reap(pid: int) -> bool:
-    """Take the remains of a process that this one started, if it has ended; return whether nothing is left of it."""
+    """Reap a child process if it has exited, and return whether it is gone."""
     try:
         return os.waitpid(pid, os.WNOHANG)[0] == pid
     except ChildProcessError:
@@ -83,13 +86,13 @@ def reap(pid: int) -> bool:
 
 
 def only_child(pid: int | None) -> int | None:
-    """Return the process that this one has started, if there is one and no other."""
+    """Return a process's child if it has exactly one, and otherwise None."""
     words = read_text_or_empty(Path(f"/proc/{pid}/task/{pid}/children")).split()
     return int(words[0]) if len(words) == 1 else None
 
 
 def find_init_process(pids: Iterable[int]) -> int | None:
-    """Return the one of a container's processes that is process 1 of its own pid namespace."""
+    """Return the process among a container's `pids` that is PID 1 of its pid namespace, or None."""
     return next((pid for pid in sorted(pids) if _is_init(pid)), None)
 
 

@@ -1,6 +1,7 @@
-"""Makes Fofoca's programs usable for every account of this host, also where only root can read the installation.
+"""Install launchers for Fofoca's programs that every account on the host can run.
 
-Owns the choice of an interpreter and of where it finds modules; copies them only where they can't be read in place.
+This works even if only root can read the installation. The module selects an interpreter and a module search path, and
+copies the modules only if other accounts cannot read them in place.
 """
 
 from __future__ import annotations
@@ -16,30 +17,35 @@ from node.base.host.slurm_commands import SLURM_COMMANDS
 
 PACKAGES = ("cluster", "node", "scheduler", "sim")
 DEPENDENCIES = ("click", "cryptography", "msgspec", "rich", "sortedcontainers")
-"""By what users run; an agent needs more."""
+"""The distributions that the user-facing programs need. The agent needs more."""
 PRIVATE_IN_JOBS = ("/tmp", "/run", "/dev/shm")  # noqa: S108
 DISK_RESERVE_BYTES = 1 << 30
-"""On a disk with less beside the copy, it is left for jobs."""
+"""The disk space that must remain free for jobs. The modules are not copied if less would remain."""
 PROGRAMS_DIRECTORY = "bin"
-"""Beside the socket for users."""
+"""The name of the launchers' directory, next to the users' socket."""
 SLURM = "node.slurm.commands.program:main"
 PROGRAMS = {"fofoca": "node.cli:main", **dict.fromkeys(SLURM_COMMANDS, SLURM)}
-"""What an agent offers its host's users and their jobs, by name: MODULE:FUNCTION. Slurm's are those of
-node/slurm/commands/program.py, which starts too often to import more than it needs."""
+"""The programs that an agent provides to the host's users and their jobs, as MODULE:FUNCTION by name.
+
+The Slurm commands use node/slurm/commands/program.py, which imports very little because it starts so often.
+"""
 PRECOMPILED = {
     "node": ("", "base", "base/notation", "base/terminal", "slurm", "slurm/commands", "cli"),
     "scheduler": ("", "model"),
 }
-"""What the commands import that scripts call in loops."""
+"""The subpackages to precompile, because scripts call the commands that import them in loops."""
 VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
 class PublicProgramsError(NodeError):
-    """Nobody but root could run anything here."""
+    """The programs cannot be made available to accounts other than root."""
 
 
 def write(directory: Path, library: Path, programs: Mapping[str, str] = PROGRAMS) -> None:
-    """Write programs into a folder; `library`: where modules are copied to if need be. NoPublicPython, OSError."""
+    """Write the launchers to `directory`. Modules are copied to `library` if necessary.
+
+    Raises PublicProgramsError or OSError.
+    """
     for package, directories in PRECOMPILED.items():
         for each in directories:
             _compile(_package_directory(package) / each)
@@ -52,7 +58,7 @@ def write(directory: Path, library: Path, programs: Mapping[str, str] = PROGRAMS
         lines = (
             f"#!{python} -IS",
             "import gc, sys",
-            "gc.set_threshold(100_000)",  # most have ended before it would be worth its time
+            "gc.set_threshold(100_000)",  # most commands exit before a collection pays off
             f"sys.path += {search_path!r}",
             f"from {module} import {function}",
         )
@@ -63,20 +69,26 @@ def write(directory: Path, library: Path, programs: Mapping[str, str] = PROGRAMS
 
 
 def _compile(directory: Path) -> None:
-    """For accounts that can't keep what they compile, and are to read what an agent did, which keeps its files to
-    itself: else each call takes twice as long."""
+    """Compile a directory's modules and make the bytecode world-readable.
+
+    Other accounts cannot write the bytecode cache, and the agent's umask would prevent them from reading it. Without
+    the cache, each command takes twice as long.
+    """
     import compileall
     from contextlib import suppress
 
     compileall.compile_dir(directory, quiet=2, maxlevels=0)
     compiled = directory / "__pycache__"
     for path, mode in ((compiled, 0o755), *((each, 0o644) for each in compiled.glob("*.pyc"))):
-        with suppress(OSError):  # another's, or another agent was faster
+        with suppress(OSError):  # owned by another user, or another agent was faster
             path.chmod(mode)
 
 
 def public_python() -> str:
-    """Return an interpreter of this version that every account can run; NoPublicPython."""
+    """Return an interpreter of this Python version that every account can run.
+
+    Raises PublicProgramsError if there is none.
+    """
     import shutil
 
     for python in (os.path.realpath(sys.executable), shutil.which(f"python{VERSION}", path=os.defpath)):
@@ -88,7 +100,7 @@ def public_python() -> str:
 
 
 def is_public(path: str | Path) -> bool:
-    """Whether every account can read a file or folder, and pass all above it."""
+    """Return whether every account can read a path and traverse all of its parents."""
     real = Path(path).resolve()
     try:
         return bool(real.stat().st_mode & stat.S_IROTH) and all(
@@ -99,12 +111,12 @@ def is_public(path: str | Path) -> bool:
 
 
 def _hidden_in_jobs(path: Path) -> bool:
-    """Whether jobs on this host's own files have a folder of their own in its place."""
+    """Return whether a private directory hides this path from jobs that run on the host's file system."""
     return any(path.resolve().is_relative_to(private) for private in PRIVATE_IN_JOBS)
 
 
 def _is_version(python: str) -> bool:
-    """Extension modules are made for one version."""
+    """Return whether an interpreter has this Python version. Extension modules work with only one version."""
     import subprocess
 
     if python == os.path.realpath(sys.executable):
@@ -115,7 +127,7 @@ def _is_version(python: str) -> bool:
 
 
 def _module_directories() -> list[Path]:
-    """The folders that our modules, and those that they need, are in."""
+    """Return the directories that contain Fofoca's packages and their dependencies."""
     return list(dict.fromkeys(_package_directory(name).parent for name in ("node", "click")))
 
 
@@ -129,9 +141,9 @@ def _package_directory(module: str) -> Path:
 
 
 def _ensure_copy(library: Path) -> Path:
-    """Return the copy of the modules as they are now, made if there is none.
+    """Return an up-to-date copy of the modules, creating it if necessary.
 
-    The one before it stays: programs that were started from it may have more to import.
+    The previous copy is kept, because programs that were started from it may still import modules.
     """
     import hashlib
     import shutil
@@ -162,7 +174,7 @@ def _ensure_copy(library: Path) -> Path:
 
 
 def _files_to_copy() -> Iterator[tuple[Path, Path]]:
-    """Yield where each file belongs among the modules, and where it is; ours with what was compiled of them."""
+    """Yield (relative destination, source) for each file to copy. Fofoca's packages include their bytecode."""
     import importlib.metadata
 
     for name in PACKAGES:
@@ -176,7 +188,7 @@ def _files_to_copy() -> Iterator[tuple[Path, Path]]:
 
 
 def _with_dependencies(name: str, visited: frozenset[str] = frozenset()) -> Iterator[str]:
-    """Yield a distribution and all that it needs, extras left out."""
+    """Yield a distribution and its transitive dependencies, excluding extras."""
     import importlib.metadata
     import re
 
@@ -187,7 +199,7 @@ def _with_dependencies(name: str, visited: frozenset[str] = frozenset()) -> Iter
             continue
         try:
             importlib.metadata.version(match[0])
-        except importlib.metadata.PackageNotFoundError:  # for another system or version
+        except importlib.metadata.PackageNotFoundError:  # for another platform or version
             continue
         yield from _with_dependencies(match[0], visited | {name})
 

@@ -1,4 +1,4 @@
-"""Tells how much swap this host has left, and how much memory its swap takes itself, which zram does."""
+"""Measure the host's free swap space, and the memory that the swap itself uses if it is on zram."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ SWAPS, DISKS = Path("/proc/swaps"), Path("/sys/block")
 
 
 class Swap(NamedTuple):
-    """`in_memory`: the bytes of memory that one byte in swap takes, on the mean."""
+    """The state of the host's swap. `in_memory` is the average number of bytes of RAM that one swapped byte uses."""
 
     free_bytes: int
     in_memory: float

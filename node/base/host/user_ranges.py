@@ -1,9 +1,11 @@
-"""Assigns each owner's containers a range of host user ids.
+"""Assign a separate range of host user ids to each owner's containers.
 
-Every owner gets a range of its own, so that a process that breaks out of its container is nobody on the host and
-nobody to other owners' files (user_namespaces(7)). Ranges are given out in order of first use, kept in one small file
-for good, and never reused: files of removed containers may still carry the old ids. The ones that ids of the host's own
-accounts are in, as far as they run jobs, are given to nobody.
+A process that escapes its container therefore has no privileges on the host and no access to other owners' files (see
+user_namespaces(7)).
+
+Ranges are assigned in order of first use and stored permanently in a small file. They are never reused, because files
+of removed containers may still have the old ids. A range that contains the id of a host account that runs jobs is
+reserved and never assigned.
 """
 
 from __future__ import annotations
@@ -19,19 +21,22 @@ from node.base.host.errors import HostError
 
 RANGE_WIDTH = 65_536
 RESERVED_PREFIX = "@"
-"""Begins the names of ranges that are the host's own; no owner's does."""
+"""The name prefix of ranges that are reserved for host accounts. No owner's name starts with it."""
 
 
 class RangesExhausted(HostError):
-    """The operator's fault: more owners than ranges."""
+    """The node has more owners than id ranges. An operator must fix this."""
 
 
 class RangeTaken(HostError):
-    """An account of the host has an id that an owner's containers run under."""
+    """A host account has an id in the range of an owner's containers."""
 
 
 class UserRanges:
-    """The owners' ranges of one node, kept in `path`; `count` ranges from `first` on. HostError for a damaged file."""
+    """The id ranges of one node: `count` ranges starting at id `first`, with the assignments stored in `path`.
+
+    Raises HostError if the file is corrupt.
+    """
 
     def __init__(self, path: Path, first: int, count: int) -> None:
         self._path = path
@@ -41,7 +46,10 @@ class UserRanges:
         self._assigning = trio.Lock()
 
     async def base(self, owner: str) -> int:
-        """Return the first host id of the owner's range, durably theirs; RangesExhausted when none is left, OSError."""
+        """Return the first host id of the owner's range, durably assigning a range if necessary.
+
+        Raises RangesExhausted if no range is free, and OSError if the assignment cannot be saved.
+        """
         if owner not in self._slots:
             async with self._assigning:
                 await self._assign(owner)
@@ -53,7 +61,10 @@ class UserRanges:
         )
 
     async def reserve(self, ids: Iterable[int]) -> None:
-        """Give the ranges that these ids are in to no owner, for good; RangeTaken if one has them, OSError."""
+        """Permanently reserve the ranges that contain these ids, so that no owner gets them.
+
+        Raises RangeTaken if an owner already has such a range, and OSError if the reservation cannot be saved.
+        """
         for id in ids:
             if self.is_container(id):
                 raise RangeTaken(
@@ -78,7 +89,7 @@ class UserRanges:
         await self._write({**self._slots, owner: next(slot for slot in range(self._count) if slot not in taken)})
 
     async def _write(self, slots: dict[str, int]) -> None:
-        with trio.CancelScope(shield=True):  # what is on the disk and what is in memory must not part
+        with trio.CancelScope(shield=True):  # keep the file and memory consistent
             await trio.to_thread.run_sync(write_durably, self._path, msgspec.json.encode(slots))
         self._slots = slots
 

@@ -1,1 +1,5 @@
-"""What all that speaks HTTP on the wire shares: reading heads, taking connections, keeping them open."""
+"""Low-level HTTP/1.1 code that the API server, its client and the gateway share.
+
+`heads.py` parses message heads, `connections.py` accepts connections and shuts them down gracefully, `streams.py`
+provides buffered and pooled connections, and `trust.py` creates TLS client contexts.
+"""

@@ -1,7 +1,7 @@
-"""How the servers of a node take connections, let them idle and end them.
+"""Accept, keep alive and shut down the connections of a server. This module is independent of the protocol.
 
-Owns the loop that accepts, as many at once as there are slots, and an end in order: idle connections first, then those
-that finish within a grace, then what is left. Knows no protocol.
+A semaphore limits the number of open connections. A graceful shutdown closes idle connections first, waits for active
+connections during a grace period, and then closes the rest.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ Serve = Callable[[trio.SocketStream], Awaitable[None]]
 async def accept(
     listener: trio.SocketListener, slots: trio.Semaphore, nursery: trio.Nursery, serve: Serve, log: Log
 ) -> None:
-    """Take connections until cancelled; each is served by a task of the nursery, then closed, and its slot free."""
+    """Accept connections until cancelled, and serve each in a task of `nursery`.
+
+    Each connection holds one of `slots`. When `serve` returns, the connection is closed and its slot is released.
+    """
 
     async def serve_and_release(stream: trio.SocketStream) -> None:
         try:
@@ -36,7 +39,7 @@ async def accept(
         try:
             stream = await listener.accept()
         except OSError as error:
-            # Out of file descriptors, mostly: others must end first.
+            # Usually the process is out of file descriptors, so wait for other connections to close.
             slots.release()
             log.warning("cannot accept a connection", why=str(error))
             await trio.sleep(ACCEPT_PAUSE_S)
@@ -48,7 +51,7 @@ async def accept(
 
 
 class ServerConnections:
-    """The connections of one server; `serve` answers on one of them until it ends."""
+    """The open connections of one server. `serve` handles one connection until that connection is finished."""
 
     def __init__(self, serve: Serve, keep_alive_s: float, grace_s: float, log: Log) -> None:
         self.shutting_down = False
@@ -66,9 +69,10 @@ class ServerConnections:
         listeners: Iterable[tuple[trio.SocketListener, trio.Semaphore]],
         on_shutdown: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
     ) -> AsyncIterator[trio.Nursery]:
-        """Take connections, as many of each listener as it has slots, until cancelled; then end them in order.
+        """Accept connections during the block, then shut them down gracefully.
 
-        `at_end` is called before those that are not idle are waited for. Gives the nursery of what ends first.
+        Each listener's semaphore limits its number of open connections. `on_shutdown` is called before the wait for
+        active connections. Yields the nursery of the accept loops, whose tasks stop before the connections do.
         """
         async with trio.open_nursery() as nursery:
             serving: trio.Nursery = await nursery.start(_shielded_nursery)
@@ -81,12 +85,15 @@ class ServerConnections:
                 with trio.CancelScope(shield=True):
                     await self._shut_down(on_shutdown)
                 serving.cancel_scope.cancel()
-                for stream in self._open:  # for libraries that shield what they send
+                for stream in self._open:  # some libraries shield their sends
                     stream.socket.close()
 
     @contextmanager
     def while_idle(self) -> Iterator[None]:
-        """Let a connection wait for its next request: for so long, and not while the server ends."""
+        """Mark a connection as idle while it waits for its next request.
+
+        The block is cancelled after the keep-alive timeout, at shutdown, or by `close_longest_idle`.
+        """
         with trio.move_on_after(self._keep_alive_s) as scope:
             self._idle[scope] = None
             try:
@@ -97,7 +104,7 @@ class ServerConnections:
                 self._idle.pop(scope, None)
 
     def close_longest_idle(self) -> None:
-        """Make room for another connection, if one is idle."""
+        """Close the connection that has been idle longest, if any, to free a slot."""
         if self._idle:
             next(iter(self._idle)).cancel()
 
@@ -121,7 +128,7 @@ class ServerConnections:
 
 
 async def _shielded_nursery(task_status: trio.TaskStatus[trio.Nursery]) -> None:
-    """Hold a nursery whose tasks outlive the cancellation of the server, until its own scope is cancelled."""
+    """Run a nursery whose tasks survive the server's cancellation, until the nursery's own scope is cancelled."""
     async with trio.open_nursery() as nursery:
         nursery.cancel_scope.shield = True
         task_status.started(nursery)
@@ -129,7 +136,7 @@ async def _shielded_nursery(task_status: trio.TaskStatus[trio.Nursery]) -> None:
 
 
 async def connect_to_ip(address: str, port: int) -> trio.SocketStream:
-    """Connect to an IP address. That takes half the time that a name would. Raises OSError."""
+    """Connect to an IP address, which takes half as long as connecting by name. Raises OSError on failure."""
     sock = trio.socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM)
     try:
         await sock.connect((address, port))

@@ -1,8 +1,10 @@
-"""Heads of HTTP/1.1 messages, read strictly: what two readers could understand differently is refused.
+"""A strict parser for the head (start line and header fields) of an HTTP/1.1 message.
 
-Owns the grammar of a head's lines (RFC 9112) less what attacks on proxies live of: lone CR or LF, folded lines, blanks
-around names, control characters. Knows no connection, and not what a request or an answer must say. Not h11: it accepts
-lone LFs, folded lines and contradictory lengths, each a way to smuggle a request past a proxy.
+It implements the grammar of RFC 9112, but rejects input that two parsers could interpret differently: a lone CR or LF,
+folded lines, whitespace around field names, and control characters. Callers check the meaning of the fields.
+
+h11 is not used because it accepts lone LFs, folded lines and contradictory lengths. Each of these can be used to
+smuggle a request past a proxy.
 """
 
 from __future__ import annotations
@@ -13,7 +15,8 @@ from typing import AnyStr
 
 LENGTH_DIGITS_MAX = 15
 
-# All fields in one pass, each value without the blanks around it; what is no field is one match with an empty name.
+# `_FIELD` matches all fields in one pass and strips the whitespace around each value. Input that is not a field
+# produces one match with an empty name.
 _TEXT = r"[^\x00-\x08\x0a-\x1f\x7f]"
 _END = r"(?:\r\n(?!\Z)|\Z)"
 _LINE = rf"({_TEXT}*+){_END}"
@@ -25,24 +28,25 @@ _BAD_LINES = "the HTTP header has a control character or a line that does not en
 
 
 class Malformed(Exception):
-    """What came is not strict HTTP/1.1; one line says why."""
+    """The input is not strict HTTP/1.1. The message gives the reason in one line."""
 
 
 class HeadTooLarge(Malformed):
-    """A head passes the bytes it may have."""
+    """A message head exceeds the size limit."""
 
     def __init__(self, bytes_max: int) -> None:
         super().__init__(f"the HTTP header is larger than {bytes_max:,} bytes")
 
 
 async def next_head(buffer: bytearray, receive_more: Callable[[], Awaitable[bool]], bytes_max: int) -> bytes | None:
-    """Take the next head, without its final empty line, out of a buffer; None where what comes ends before it.
+    """Remove the next head from `buffer` and return it without its final empty line.
 
-    `more` adds to the buffer; False at the end. Malformed, also as soon as a head that is not whole is wrong already.
+    `receive_more` appends to the buffer and returns False at the end of the stream. Returns None if the stream ends
+    before the head is complete. Raises Malformed as soon as the input is invalid, even if the head is incomplete.
     """
     checked = 0
     while (end := buffer.find(b"\r\n\r\n", max(0, checked - 3))) < 0:
-        # The last byte may be a CR whose LF is to come.
+        # The last byte may be a CR whose LF has not arrived yet.
         if _CONTROLS.search(buffer, max(0, checked - 1), len(buffer) - buffer.endswith(b"\r")):
             raise Malformed(_BAD_LINES)
         checked = len(buffer)
@@ -58,12 +62,12 @@ async def next_head(buffer: bytearray, receive_more: Callable[[], Awaitable[bool
 
 
 def parse_head(head: bytes) -> tuple[str, list[tuple[str, str]]]:
-    """Return the first line of a head that lacks its final empty line, and its fields' names and values; Malformed."""
+    """Parse a head from `next_head` into its start line and (name, value) pairs. Raises Malformed if it is invalid."""
     return _parse(head, head.decode("latin-1"), *_AS_TEXT)
 
 
 def parse_raw_head(head: bytes) -> tuple[bytes, list[tuple[bytes, bytes]]]:
-    """Return the same as bytes."""
+    """Parse a head like `parse_head`, but return bytes."""
     return _parse(head, head, *_AS_BYTES)
 
 
@@ -86,5 +90,5 @@ def _describe_error(head: bytes) -> str:
 
 
 def parse_content_length(text: bytes | str) -> int | None:
-    """Return the value of a field Content-Length; None if it is not one whole number."""
+    """Parse the value of a Content-Length field. Return None if it is not a single non-negative integer."""
     return int(text) if text.isascii() and text.isdigit() and len(text) <= LENGTH_DIGITS_MAX else None

@@ -1,6 +1,6 @@
-"""Connections as all use them that speak over TCP here: read ahead, sent to within a bound, kept open between uses.
+"""Buffered TCP streams with send timeouts, and a pool that reuses idle streams.
 
-Knows neither what is said over a connection nor with whom.
+This module is independent of the protocol and of the peer.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ READ_AHEAD_BYTES_MAX = 64 * 1024
 
 
 class BufferedStream:
-    """A connection; `buffer` has what came over it and nobody has taken yet.
+    """A connection with a receive buffer. `buffer` holds the bytes that were received but not yet consumed.
 
-    A side that breaks off and one that closes look the same to readers: the end. `stream`: what is spoken over the
-    socket, which is another one with TLS.
+    A broken connection and a closed connection both look like the end of the stream to readers. `transport` is the
+    socket. `stream` carries the data: it is the TLS stream if there is one, and otherwise the socket.
     """
 
     def __init__(self, transport: trio.SocketStream, stream: trio.abc.Stream | None = None) -> None:
@@ -36,7 +36,7 @@ class BufferedStream:
         self.idle_since_s = 0.0
 
     async def receive_more(self) -> bool:
-        """Read what comes next into the buffer; False at the end."""
+        """Receive more bytes into the buffer. Return False at the end of the stream."""
         try:
             received = await self.stream.receive_some(READ_BYTES)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
@@ -47,14 +47,17 @@ class BufferedStream:
         return bool(received)
 
     async def wait_for_eof(self) -> None:
-        """Read ahead, within a bound, until the other side closes."""
+        """Read ahead until the peer closes the connection. If the buffer fills up first, wait until cancelled."""
         while len(self.buffer) < READ_AHEAD_BYTES_MAX:
             if not await self.receive_more():
                 return
         await trio.sleep_forever()
 
     async def send(self, data: bytes | memoryview, stall_s: float) -> None:
-        """Send; trio.BrokenResourceError if the other side is gone, or takes nothing for `stall_s`."""
+        """Send all of `data`.
+
+        Raises trio.BrokenResourceError if the connection is closed, or the peer accepts no data for `stall_s` seconds.
+        """
         view = memoryview(data)
         for start in range(0, len(view), SEND_CHUNK_BYTES):
             try:
@@ -67,7 +70,7 @@ class BufferedStream:
         self.sent_bytes += len(view)
 
     async def send_last(self, data: bytes, stall_s: float) -> None:
-        """Send the end of an answer: as nearly all fit into the socket, with no wait."""
+        """Send the last part of a response. It usually fits in the socket buffer, so try a direct write first."""
         view = memoryview(data)
         if self.stream is self.transport and view:
             try:
@@ -79,11 +82,11 @@ class BufferedStream:
         await self.send(view, stall_s)
 
     def fileno(self) -> int:
-        """Return its descriptor, -1 once closed."""
+        """Return the socket's file descriptor, or -1 if the socket is closed."""
         return self.transport.socket.fileno()
 
     def is_reusable(self) -> bool:
-        """Whether it can be used again: nothing is left to read, and the other side has not closed it."""
+        """Return whether the connection has no unread data and has not been closed by either side."""
         if self.buffer or self.fileno() < 0:
             return False
         poll = select.poll()
@@ -91,7 +94,7 @@ class BufferedStream:
         return not poll.poll(0)
 
     def close(self) -> None:
-        """End it without a word."""
+        """Close the socket immediately, without a protocol-level shutdown."""
         self.transport.socket.close()
 
 
@@ -100,8 +103,10 @@ StreamT = TypeVar("StreamT", bound=BufferedStream)
 
 
 class StreamPool(Generic[DestinationT, StreamT]):
-    """Connections that wait for their next use, by where they lead. The newest is taken first, so that surplus ones
-    grow old."""
+    """A pool of idle connections, grouped by destination.
+
+    The most recently used connection is reused first, so that surplus connections age and can be closed.
+    """
 
     def __init__(self, per_destination_max: int = 1_000, count_max: int = 10_000) -> None:
         self._idle: dict[DestinationT, deque[StreamT]] = {}
@@ -110,7 +115,7 @@ class StreamPool(Generic[DestinationT, StreamT]):
         self._count = 0
 
     def take(self, destination: DestinationT) -> StreamT | None:
-        """Return one that is still good."""
+        """Remove and return a reusable connection to `destination`, or None if there is none."""
         while idle := self._idle.get(destination):
             stream = idle.pop()
             self._count -= 1
@@ -120,7 +125,7 @@ class StreamPool(Generic[DestinationT, StreamT]):
         return None
 
     def put(self, destination: DestinationT, stream: StreamT) -> None:
-        """Let a connection idle, or close it if enough do."""
+        """Add an idle connection to the pool, or close it if the pool is full."""
         idle = self._idle.setdefault(destination, deque())
         if len(idle) >= self._per_destination_max or self._count >= self._count_max:
             stream.close()
@@ -130,7 +135,7 @@ class StreamPool(Generic[DestinationT, StreamT]):
         self._count += 1
 
     def close(self, before_s: float = inf) -> None:
-        """End those that have idled since before that time."""
+        """Close the connections that have been idle since `before_s` or earlier. By default, close all of them."""
         for destination, idle in list(self._idle.items()):
             while idle and idle[0].idle_since_s <= before_s:
                 idle.popleft().close()

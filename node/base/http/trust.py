@@ -1,4 +1,4 @@
-"""Which certificates of servers are believed: those that curl and Docker believe."""
+"""Create TLS client contexts that accept the same server certificates as curl and Docker."""
 
 from __future__ import annotations
 
@@ -6,10 +6,13 @@ import ssl
 
 
 def client_tls_context(ca_file: str | None = None) -> ssl.SSLContext:
-    """Return a context that trusts a file's authorities, else this host's. Blocks while it reads them; OSError.
+    """Return a TLS context that trusts the CA certificates in `ca_file`, or by default the host's.
 
-    Python 3.13 by itself refuses chains that leave out what RFC 5280 asks for and nobody else misses, such as the
-    identifier of an authority's key: those of many companies' own authorities, and of Fofoca's etcd.
+    This call blocks while it reads the certificates, and raises OSError if it cannot.
+
+    Strict X.509 verification is disabled. With it, Python 3.13 rejects chains that omit fields which RFC 5280 requires
+    but other clients ignore, such as the authority key identifier. Many companies' private CAs omit them, and so does
+    the CA of Fofoca's etcd.
     """
     context = ssl.create_default_context(cafile=ca_file)
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT

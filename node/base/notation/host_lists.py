@@ -1,4 +1,4 @@
-"""Host lists as Slurm writes them: `n[1-3,7],login`."""
+"""Parse and format host lists in Slurm's notation, such as `n[1-3,7],login`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _NUMBERED = re.compile(r"(.*?)(\d+)(\D*)", re.ASCII | re.DOTALL)
 
 
 def expand_hosts(text: str, field: str = "nodelist") -> list[str]:
-    """Return the names of a host list such as `n[1-3,7],login`, in its order."""
+    """Return the host names in a list such as `n[1-3,7],login`, in the order given."""
     hosts: list[str] = []
     for part in _split_outside_brackets(text):
         hosts += _expand(part, text, field)
@@ -24,17 +24,17 @@ def expand_hosts(text: str, field: str = "nodelist") -> list[str]:
 
 
 def compress_hosts(hosts: Iterable[str]) -> str:
-    """Write names as a host list, sorted by name and number, as `squeue` does."""
+    """Format host names as a host list, sorted by name and number as in `squeue`."""
     return _format_hosts(sorted(set(map(_split_host, hosts))))
 
 
 def hosts_in_order(hosts: Iterable[str]) -> str:
-    """Write names as a host list that keeps their order."""
+    """Format host names as a host list, preserving their order."""
     return _format_hosts(dict.fromkeys(map(_split_host, hosts)))
 
 
 def consecutive_runs(numbers: list[int]) -> Iterator[tuple[int, int]]:
-    """Yield (first, last) of each run of numbers without a gap."""
+    """Yield (first, last) for each run of consecutive numbers."""
     start = 0
     for index in range(1, len(numbers) + 1):
         if index == len(numbers) or numbers[index] != numbers[index - 1] + 1:
@@ -43,11 +43,11 @@ def consecutive_runs(numbers: list[int]) -> Iterator[tuple[int, int]]:
 
 
 def _split_host(host: str) -> tuple[bool, str, str, int, int]:
-    """Split a name into its group and its number. Names without a number come first."""
+    """Split a host name into (has a number, prefix, suffix, width, number). Names without a number sort first."""
     match = _NUMBERED.fullmatch(host)
     if match is None:
         return False, host, "", 0, 0
-    # Numbers with zeros in front keep their width; others count as one digit wide.
+    # Numbers with leading zeros keep their width. All other numbers have width 1.
     return True, match[1], match[3], len(match[2]) if match[2].startswith("0") else 1, int(match[2])
 
 
@@ -102,7 +102,7 @@ def _expand(part: str, text: str, field: str) -> list[str]:
 
 
 def format_repeated_counts(counts: Sequence[int]) -> str:
-    """Write counts as Slurm does: `2(x3),1`."""
+    """Format counts in Slurm's run-length notation, such as `2(x3),1`."""
     groups: list[list[int]] = []
     for count in counts:
         if groups and groups[-1][0] == count:

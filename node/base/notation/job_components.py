@@ -1,7 +1,7 @@
-"""Jobs with several kinds of nodes (Slurm's `hetjob`): each component has the next ones of the job's nodes.
+"""Describe the components of a heterogeneous job (Slurm's `hetjob`) in the job's environment.
 
-Owns how components are written in a job's environment, and the variables that describe them to the job. All nodes of
-such a job have the size that its largest component needs.
+Each component takes the next nodes from the job's node list. All nodes of such a job have the size that the largest
+component needs.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from node.base.notation.host_lists import hosts_in_order
 
 VARIABLE = "FOFOCA_COMPONENTS"
 COMPONENT_VARIABLES = ("JOB_NODELIST", "JOB_NUM_NODES", "NTASKS", "CPUS_PER_TASK")
-"""Variables that each component has. Without a component's number they describe the first one."""
+"""The variables that exist for each component. Without a component number, they describe the first component."""
 
 
 class Component(NamedTuple):
-    """One component: how many nodes it has, and how many tasks run on them."""
+    """The size of one component of a heterogeneous job."""
 
     nodes: int
     tasks: int
@@ -25,12 +25,12 @@ class Component(NamedTuple):
 
 
 def format_components(components: Iterable[Component]) -> str:
-    """Return `NODESxTASKSxCPUS,...`."""
+    """Format components as `NODESxTASKSxCPUS,...`."""
     return ",".join("x".join(map(str, each)) for each in components)
 
 
 def variables(text: str, nodes: Sequence[str], job: str) -> dict[str, str]:
-    """Return the environment variables that describe its components to a job."""
+    """Return the environment variables that describe a job's components. `text` comes from `format_components`."""
     components = [Component(*map(int, each.split("x"))) for each in text.split(",")]
     env, first = {"SLURM_HET_SIZE": str(len(components))}, 0
     for index, each in enumerate(components):
@@ -43,5 +43,8 @@ def variables(text: str, nodes: Sequence[str], job: str) -> dict[str, str]:
 
 
 def component_variables(env: Mapping[str, str], index: int) -> dict[str, str]:
-    """Return the variables by which a step finds the nodes of one component. KeyError if there is no such component."""
+    """Return the variables that direct a job step to the nodes of one component.
+
+    Raises KeyError if the component does not exist.
+    """
     return {f"SLURM_{name}": env[f"SLURM_{name}_HET_GROUP_{index}"] for name in COMPONENT_VARIABLES}

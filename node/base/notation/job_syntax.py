@@ -1,4 +1,4 @@
-"""Parses a job's dependencies, counted resources and signals for `fofoca submit`, in Slurm's notation if it has one."""
+"""Parse the dependencies, resource counts and signals of `fofoca submit`, using Slurm's notation where it exists."""
 
 from __future__ import annotations
 
@@ -24,18 +24,21 @@ MAIL_TYPE_EVENTS = {
 }  # fmt: skip
 NAME_LENGTH_MAX = 63
 SUBMIT_LINE = "FOFOCA_SUBMIT_LINE"
-"""The variable that says how a job was asked for, word by word as it was typed."""
+"""The environment variable that holds the job's submit command line, exactly as it was typed."""
 
 
 def job_name(text: str) -> str:
-    """Turn any text into a valid job name that is as similar as possible."""
+    """Convert any text to the most similar valid job name."""
     letters = unicodedata.normalize("NFKD", text)
     plain = re.sub(r"[^A-Za-z0-9._-]+", "-", "".join(each for each in letters if not unicodedata.combining(each)))
     return plain.lstrip("._-")[:NAME_LENGTH_MAX] or "job"
 
 
 def parse_counts(pairs: tuple[str, ...], field: str, *, typed: bool = False) -> dict[str, int]:
-    """Read NAME[:COUNT] several times, or with types gpu:a100:2; without a count it is one."""
+    """Parse NAME[:COUNT] items into a count for each name. The default count is 1.
+
+    If `typed` is true, a name may include a type, as in `gpu:a100:2`.
+    """
     by_name: dict[str, int] = {}
     for pair in pairs:
         name, colon, count = pair.rpartition(":") if ":" in pair else (pair, "", "1")
@@ -48,7 +51,10 @@ def parse_counts(pairs: tuple[str, ...], field: str, *, typed: bool = False) -> 
 
 
 def parse_dependencies(text: str, unit: str = "s") -> dict[str, Any]:
-    """Return the dependencies that Slurm's notation names; `unit`: of times without one. InvalidValue."""
+    """Parse dependencies in Slurm's notation into job fields. `unit` applies to delays that have no unit.
+
+    Raises InvalidValue if the text is malformed.
+    """
     if text in ("", "0"):
         return {"after": []}
     if "," in text and "?" in text:
@@ -84,14 +90,14 @@ def _dependency(kind: str, target: str, text: str, unit: str) -> dict[str, Any]:
         )
     dependency: dict[str, Any] = {"kind": kind, "job": job}
     if match[2]:
-        from node.base.notation.quantities import parse_duration  # few need it, and it is slow to come
+        from node.base.notation.quantities import parse_duration  # rarely needed and slow to import
 
         dependency["delay_s"] = parse_duration(match[2] + unit * match[2].isdecimal(), "dependency")
     return dependency
 
 
 def parse_warning(text: str | None) -> dict[str, Any]:
-    """Parse `B:USR1@60`, as in sbatch's `--signal`; seconds if no unit is given."""
+    """Parse a warning signal such as `B:USR1@60`, as in sbatch's `--signal`. The default unit is seconds."""
     if not text:
         return {}
     prefix, colon, rest = text.rpartition(":")
@@ -105,9 +111,10 @@ def parse_warning(text: str | None) -> dict[str, Any]:
 
 
 def parse_mail_types(text: str) -> list[str]:
-    """Parse `END,FAIL`, as in sbatch's `--mail-type`: the events to notify of, none for NONE.
+    """Parse a list such as `END,FAIL`, as in sbatch's `--mail-type`, into the events that trigger a notification.
 
-    Notifications about used-up time and staged-out data are not supported.
+    NONE gives an empty list. Notifications about the elapsed share of the time limit and about staged-out data are not
+    supported.
     """
     words = [word.strip().upper() for word in text.split(",")]
     for word in words:
@@ -117,7 +124,7 @@ def parse_mail_types(text: str) -> list[str]:
 
 
 def parse_signal(text: str, option: str) -> str:
-    """Return the name by which a job has a signal; InvalidValue."""
+    """Return the name that job specifications use for a signal. Raises InvalidValue if it is not supported."""
     if not (name := signal_name(text)):
         from scheduler.model.spec.life import SIGNALS
 

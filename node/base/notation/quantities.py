@@ -1,7 +1,7 @@
-"""Parses amounts: `250m` and `1.5` cores, `64M` bytes, `60s`, `1h30m`, `5 min`, `01:30:00`.
+"""Parse quantities: CPU (`250m`, `1.5`), sizes (`64M`) and durations (`60s`, `1h30m`, `5 min`, `01:30:00`).
 
-Sizes count in powers of 1024, with or without the `i` (`64M` = `64Mi` = 67,108,864 bytes). All parsing is exact
-(fractions, no floats), so that what a user wrote and what admission reserves never differ by rounding.
+Size units are powers of 1024, with or without the `i`: `64M` and `64Mi` are both 67,108,864 bytes. Parsing uses
+fractions instead of floats, so rounding never makes the reserved amount differ from the amount that the user wrote.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _DURATION = re.compile(
     rf"{_NUMBER}\s*([mu]s|s(?:ec(?:ond)?s?)?|m(?:in(?:ute)?s?)?|h(?:(?:ou)?rs?)?|d(?:ays?)?|w(?:eeks?)?)\s*", re.ASCII
 )
 _CLOCK = re.compile(r"(?:(\d+)-)?(\d+):([0-5]\d):([0-5]\d)", re.ASCII)
-"""Hours, minutes and seconds, perhaps after days. Two numbers would be ambiguous."""
+"""Matches `[DAYS-]HOURS:MINUTES:SECONDS`. A form with only two numbers would be ambiguous."""
 _BARE = re.compile(_NUMBER, re.ASCII)
 
 _SIZE_UNITS = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4, "p": 5}
@@ -38,7 +38,10 @@ _SECONDS = {"s": Fraction(1), "m": Fraction(60), "h": Fraction(3600), "d": Fract
 
 
 def parse_cpu(text: str, field: str = "cpu") -> int:
-    """Return millicores; InvalidValue for anything finer than a millicore, zero or without sense."""
+    """Parse a CPU amount into millicores.
+
+    Raises InvalidValue if the amount is malformed, zero, too large, or not a whole number of millicores.
+    """
     match = _CPU.fullmatch(_bounded(text))
     if match is None:
         raise InvalidValue(field, text, EXPECTED_CPU)
@@ -49,7 +52,7 @@ def parse_cpu(text: str, field: str = "cpu") -> int:
 
 
 def parse_size(text: str, field: str = "memory") -> int:
-    """Return whole bytes, at least one."""
+    """Parse a size into whole bytes. Raises InvalidValue unless the size is at least one byte."""
     match = _SIZE.fullmatch(_bounded(text))
     if match is None:
         raise InvalidValue(field, text, EXPECTED_SIZE)
@@ -60,7 +63,7 @@ def parse_size(text: str, field: str = "memory") -> int:
 
 
 def parse_duration(text: str, field: str = "time") -> float:
-    """Return seconds; several units may follow each other, as in `1h30m`."""
+    """Parse a duration into seconds. Units can be combined, as in `1h30m`."""
     trimmed = _bounded(text)
     if _BARE.fullmatch(trimmed):
         seconds = Fraction(trimmed)
@@ -80,7 +83,7 @@ def parse_duration(text: str, field: str = "time") -> float:
 
 
 def format_elapsed(seconds: float) -> str:
-    """Write a time as Slurm does: `00:05:03`, `2-03:04:05`."""
+    """Format a duration as Slurm does, such as `00:05:03` or `2-03:04:05`."""
     minutes, rest = divmod(max(0, int(seconds)), 60)
     hours, minutes = divmod(minutes, 60)
     days, hours = divmod(hours, 24)
@@ -88,5 +91,5 @@ def format_elapsed(seconds: float) -> str:
 
 
 def _bounded(text: str) -> str:
-    # A user's million digits must not become a million-digit fraction.
+    # Reject long input, which could otherwise produce a fraction with a million digits.
     return text.strip() if len(text) <= TEXT_LENGTH_MAX else "?"

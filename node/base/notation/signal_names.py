@@ -1,4 +1,4 @@
-"""Parses signals as people and images write them: `SIGQUIT`, `quit` or `3`."""
+"""Parse signals as users and images specify them, such as `SIGQUIT`, `quit` or `3`."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import signal
 
 
 def is_systemd_halt_signal(text: str) -> bool:
-    """Whether it is the signal that halts systemd, as images and Compose files write it."""
+    """Return whether the text names systemd's halt signal, in the forms that images and Compose files use."""
     return text.strip().upper().removeprefix("SIG") in ("RTMIN+3", "37")
 
 
 def signal_name(text: str) -> str:
-    """Return the signal's name as jobs have it; "" for a signal that jobs can't name."""
-    from scheduler.model.spec.life import SIGNALS  # its import takes longer than most commands run
+    """Return the name that job specifications use for a signal, or "" if jobs cannot use the signal."""
+    from scheduler.model.spec.life import SIGNALS  # slow to import
 
     word = text.strip().upper().removeprefix("SIG")
     return next((name for name in SIGNALS if word in (name, str(signal.Signals[f"SIG{name}"].value))), "")

@@ -1,8 +1,9 @@
-"""Parses the ids of jobs and of array tasks: `1001`, `1001.3`, `1001_[0-24,30]`, `0-20:4`.
+"""Parse job ids and array task ranges, such as `1001`, `1001.3`, `1001_[0-24,30]` and `0-20:4`.
 
-Scripts written for Slurm expect each element of an array to have a job id of its own, and use it for names of folders
-and to requeue. So the job's home gives each element one. Elements from earlier releases have numbers far above all job
-ids, from which job and element can be computed; these numbers still work.
+Scripts written for Slurm expect each array element to have its own job id, which they use in directory names and to
+requeue the element. The job's home node therefore assigns an id to each element. Elements created by earlier releases
+instead have an *element number*, which is far above all job ids and encodes the job and the index. These numbers remain
+valid.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
     from scheduler.model.job import ArrayRange
 
 TASKS_MAX = 1_000_000
-"""The most tasks that a job may have."""
+"""The maximum number of tasks in a job."""
 PARTS_MAX = 5_000
 TEXT_LENGTH_MAX = 100_000
 RANGES_EXPECTED = "Use numbers and ranges, such as 1-5,7 or 0-20:4."
@@ -30,7 +31,10 @@ ELEMENT_INDICES = 10**7
 ELEMENT_JOBS = 10**11
 LONG_ELEMENTS_FROM = ELEMENTS_FROM + ELEMENT_JOBS * ELEMENT_INDICES
 LONG_ELEMENT_JOBS = 7 * 10**14
-"""The bound for jobs whose ids end in 000, which is left out here. With many homes such ids have many digits."""
+"""The upper bound for job ids that end in 000.
+
+Their element numbers omit those three digits, because the ids become long in a cluster with many home nodes.
+"""
 
 
 def id_of_element(job: int, index: int, array: ArrayRange) -> int:
@@ -40,7 +44,10 @@ def id_of_element(job: int, index: int, array: ArrayRange) -> int:
 
 
 def element_number(job: int, index: int) -> int:
-    """Return the number of an element that has no id; the job's own id if the number would not fit into 64 bits."""
+    """Return the element number of an array element that has no id of its own.
+
+    Returns the job's id if the number would not fit in 64 bits.
+    """
     if index >= ELEMENT_INDICES:
         return job
     if job % 1000 == 0 and job < LONG_ELEMENT_JOBS:
@@ -49,10 +56,10 @@ def element_number(job: int, index: int) -> int:
 
 
 def parse_job(text: str, field: str = "job id") -> tuple[int, Ranges]:
-    """Return a job's id and the ranges of its tasks that are meant, none for all: `7`, `7.3`, `7_[0-24,30%2]`, or the
-    number of an element that has no id.
+    """Parse a job reference into the job id and the selected task ranges. Empty ranges select all tasks.
 
-    Only the job's home knows whether an id is an element's.
+    The text has a form such as `7`, `7.3` or `7_[0-24,30%2]`, or is an element number. Only the job's home node can
+    determine whether a plain id belongs to an array element.
     """
     match = _JOB.fullmatch(text.strip())
     if match is None:
@@ -66,7 +73,10 @@ def parse_job(text: str, field: str = "job id") -> tuple[int, Ranges]:
 
 
 def parse_ranges(text: str, field: str = "array") -> Ranges:
-    """Return (first, last) pairs of a list such as `1-5,7`, in order and without overlap; InvalidValue."""
+    """Parse a list such as `1-5,7` into sorted, non-overlapping (first, last) pairs.
+
+    Raises InvalidValue if the list is malformed or too long.
+    """
     ranges: list[tuple[int, int]] = []
     for part in text.split(",") if len(text) <= TEXT_LENGTH_MAX else [""]:
         match = _PART.fullmatch(part)
@@ -81,5 +91,5 @@ def parse_ranges(text: str, field: str = "array") -> Ranges:
 
 
 def format_ranges(ranges: Ranges) -> str:
-    """Write ranges as they are read: `0-24,30`."""
+    """Format ranges in the notation that `parse_ranges` accepts, such as `0-24,30`."""
     return ",".join(str(first) if first == last else f"{first}-{last}" for first, last in ranges)

@@ -1,4 +1,4 @@
-"""Parses points in time as people write them: `now+1hour`, `tomorrow noon`, `16:30`, `12/24-8:00`, `2027-01-31T16:30`.
+"""Parse points in time such as `now+1hour`, `tomorrow noon`, `16:30`, `12/24-8:00` and `2027-01-31T16:30`.
 
 Times are in the local time zone. All forms of sbatch's `--begin` and sacct's `--starttime` are supported.
 """
@@ -29,7 +29,11 @@ _PART = re.compile(
 
 
 def parse_timestamp(text: str, field: str, now_unix_s: float, *, past: bool = False) -> float:
-    """Return seconds since 1970; InvalidValue. Without a day the next such time is meant, with `past` the last."""
+    """Parse a point in time into Unix seconds. Raises InvalidValue if the text is malformed.
+
+    A time without a date means its next occurrence, or today if `past` is true. A date without a year means its next
+    occurrence, or the most recent one if `past` is true.
+    """
     if match := _RELATIVE.fullmatch(text.replace(" ", "")):
         shift_s = int(match[2] or 0) * _UNITS[(match[3] or "")[:1].lower()]
         return now_unix_s - shift_s if match[1] == "-" else now_unix_s + shift_s
@@ -44,7 +48,10 @@ def parse_timestamp(text: str, field: str, now_unix_s: float, *, past: bool = Fa
 
 
 def parse_since(text: str, now_unix_s: float, field: str = "since") -> float:
-    """Return a moment that has been, as seconds since 1970: so long ago, the last such time of day, or a date."""
+    """Parse a point in the past into Unix seconds.
+
+    The text is an age, a date, or a time of day, which means its most recent occurrence.
+    """
     text = text.strip()
     if re.fullmatch(r"\d{10}(\.\d+)?", text, re.ASCII):
         return float(text)
@@ -62,7 +69,7 @@ def parse_since(text: str, now_unix_s: float, field: str = "since") -> float:
 
 
 def _parse_datetime(text: str, now: datetime, past: bool) -> datetime:
-    """Build a moment from a date and a time, either of which may be missing. Raises ValueError, KeyError."""
+    """Parse a date, a time of day, or both. Raises ValueError or KeyError if the text is malformed."""
     day, clock, has_year = None, None, True
     rest = text.strip()
     while rest:
@@ -94,7 +101,7 @@ def _parse_datetime(text: str, now: datetime, past: bool) -> datetime:
 
 
 def _hour(hour: int, meridiem: str) -> int:
-    """Return the hour of 24; with `am` or `pm` the text has one of 12."""
+    """Convert an hour to the 24-hour clock. `meridiem` is "am", "pm", or "" if no conversion is needed."""
     if not meridiem:
         return hour
     if not 1 <= hour <= 12:

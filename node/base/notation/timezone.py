@@ -1,4 +1,4 @@
-"""Names the time zone of this host's clock, or of the user who set another one."""
+"""Find the name of the local time zone, from `TZ` or else from the host's configuration."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ ZONEINFO_DIRECTORY = "/zoneinfo/"
 
 
 def local_timezone() -> str:
-    """Return a name such as America/Sao_Paulo; UTC where none is to be found."""
+    """Return the local time zone's name, such as America/Sao_Paulo, or UTC if it cannot be determined."""
     if (name := os.environ.get("TZ", "").removeprefix(":")) and Path("/usr/share/zoneinfo", name).is_file():
         return name
     return os.path.realpath("/etc/localtime").partition(ZONEINFO_DIRECTORY)[2] or "UTC"

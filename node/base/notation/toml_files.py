@@ -1,4 +1,4 @@
-"""Reads text and TOML files that people wrote, in any encoding that their editors use."""
+"""Read hand-written text and TOML files in any encoding that editors commonly use."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ BYTES_MAX = 1 << 20
 
 
 def read_text(path: str | Path, bytes_max: int = BYTES_MAX) -> str:
-    """Return a file's text; raises OSError, and BadText for one that is no text or too large."""
+    """Return a file's text. Raises OSError if it is unreadable, and BadText if it is too large or not text."""
     with Path(path).open("rb") as file:
         return read_stream(file, bytes_max)
 
@@ -25,5 +25,5 @@ def read_stream(file: IO[bytes], bytes_max: int = BYTES_MAX) -> str:
 
 
 def read_toml(path: str | Path, bytes_max: int = BYTES_MAX) -> dict[str, Any]:
-    """Return a file's tables; raises OSError, and BadText for one that is no TOML or too large."""
+    """Parse a TOML file. Raises OSError if it is unreadable, and BadText if it is too large or not valid TOML."""
     return parse_toml(read_text(path, bytes_max))

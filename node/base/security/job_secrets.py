@@ -1,4 +1,4 @@
-"""Seals the secrets and configs of jobs when a job is submitted; only the node that runs it opens them."""
+"""Encrypt a job's secrets and configs at submission, and decrypt them on the node that runs the job."""
 
 from __future__ import annotations
 
@@ -19,19 +19,20 @@ _Kind = TypeVar("_Kind", Secret, Config)
 
 
 class SecretUnreadable(NodeError):
-    """The key that sealed a secret has been removed. The text names the secret, never its content."""
+    """The key that encrypted a secret has been removed. The message names the secret but never shows its content."""
 
 
 class JobSecrets:
-    """Seals and opens with one cluster's keys. A ring of None: a node without a key, which accepts no secrets."""
+    """Encrypts and decrypts job secrets with the cluster's keys. If `ring` is None, the node rejects secrets."""
 
     def __init__(self, ring: KeyRing | None) -> None:
         self._box = SecretBox(ring, PURPOSE)
 
     def encrypt(self, owner: str, spec: JobSpec, existing: Files = _NO_FILES) -> JobSpec:
-        """Return the spec with its secrets and configs sealed. Raises InvalidValue, which never quotes a secret.
+        """Return the spec with its secrets and configs encrypted.
 
-        A sealed one among the `known` is returned as it is, so that the same spec gives the same result again.
+        If a secret is unchanged from the one in `existing`, its ciphertext is reused, so that the same spec gives the
+        same result. Raises InvalidValue, whose message never contains a secret.
         """
         files = spec.files
         if not files.secrets and not files.configs:
@@ -46,7 +47,7 @@ class JobSecrets:
         return msgspec.structs.replace(spec, files=files)
 
     def decrypt(self, owner: str, secret: Secret | Config) -> bytes:
-        """Return the content of a sealed secret. Raises SecretUnreadable."""
+        """Return the plaintext of an encrypted secret. Raises SecretUnreadable if no key decrypts it."""
         content = self._box.decrypt(secret.sealed, _context(owner, secret.path))
         if content is not None:
             return content

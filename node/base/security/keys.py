@@ -1,7 +1,7 @@
-"""The file with the cluster's keys, which only its owner can read.
+"""Read and write the cluster's key file, which only its owner may read.
 
-One key a line, 32 random bytes as base64; the first one seals. A line `# version N` counts the changes made to the
-cluster's keys: of two nodes' files, the one with the higher version is newer. A file of one line is version 0.
+Each line holds one key: 32 random bytes in base64. The first key is used for encryption. A line `# version N` counts
+the changes to the cluster's keys, so the file with the higher version is newer. A file without that line has version 0.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ Key = Annotated[bytes, msgspec.Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
 
 
 class ClusterKeys(msgspec.Struct, frozen=True, array_like=True, order=True, forbid_unknown_fields=True):
-    """The cluster's keys at one version, the one that seals first. Of two, nodes keep the greater."""
+    """One version of the cluster's keys, with the primary key first. When two nodes differ, the greater value wins."""
 
     version: Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
     keys: Annotated[tuple[Key, ...], msgspec.Meta(min_length=1, max_length=KEYS_MAX)]
@@ -40,12 +40,12 @@ class ClusterKeys(msgspec.Struct, frozen=True, array_like=True, order=True, forb
 
     @property
     def primary(self) -> bytes:
-        """The key that seals."""
+        """The key that is used for encryption."""
         return self.keys[0]
 
 
 def create_key(path: Path) -> None:
-    """Make a new key file that only its owner can read. Raises FileExistsError rather than overwrite one."""
+    """Create a key file that only its owner can read. Raises FileExistsError if the file exists."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     with os.fdopen(descriptor, "wb") as file:
         file.write(base64.b64encode(secrets.token_bytes(KEY_BYTES)) + b"\n")
@@ -54,7 +54,7 @@ def create_key(path: Path) -> None:
 
 
 def read_keys(path: Path) -> ClusterKeys:
-    """Return what a key file holds; InvalidConfig when it is missing, malformed or readable by others."""
+    """Read a key file. Raises InvalidConfig if it is missing, malformed or accessible to other users."""
     try:
         with path.open("rb") as file:
             if os.fstat(file.fileno()).st_mode & 0o077:
@@ -73,9 +73,12 @@ def read_keys(path: Path) -> ClusterKeys:
 
 
 def write_keys(path: Path, keys: ClusterKeys) -> None:
-    """Replace a key file in one step; blocks until it is durable. Raises OSError and leaves the old one."""
+    """Replace a key file atomically, and block until the change is durable.
+
+    If writing fails, this raises OSError and leaves the old file in place.
+    """
     lines = [b"# version %d" % keys.version, *(base64.b64encode(key) for key in keys.keys)]
-    # Agents on one host may share a file; one at a time writes it.
+    # Agents on the same host may share the file, so serialize the writes with a lock.
     directory_fd = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         fcntl.flock(directory_fd, fcntl.LOCK_EX)
@@ -85,7 +88,7 @@ def write_keys(path: Path, keys: ClusterKeys) -> None:
 
 
 def parse_key(text: str | bytes) -> bytes:
-    """Return the key that base64 stands for; ValueError."""
+    """Decode a base64 key. Raises ValueError if it is not a valid key."""
     key = base64.b64decode(text, validate=True)
     if len(key) != KEY_BYTES:
         raise ValueError(f"a key has {KEY_BYTES} bytes, not {len(key)}")

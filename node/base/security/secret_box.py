@@ -1,8 +1,9 @@
-"""Encrypts small secrets for storage, with a key derived from the cluster's keys for one purpose.
+"""Encrypt small secrets for storage, using a purpose-specific key that is derived from the cluster's keys.
 
-AES-256-GCM. The owner of a secret is part of what is authenticated, so nobody can have another's secret opened as their
-own. Layout: 12 random bytes, then ciphertext and tag. Secrets are sealed with the first key of the ring and opened with
-any of them. A secret is lost when its key is removed.
+The cipher is AES-256-GCM. The output is a random 12-byte nonce, followed by the ciphertext and the tag. The secret's
+owner is part of the authenticated data, so a user cannot have another user's secret decrypted as their own.
+
+Encryption uses the first key of the key ring, and decryption tries every key. A secret is lost when its key is removed.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ NONCE_BYTES = 12
 
 
 class SecretBox:
-    """Seals and opens secrets for one purpose. A ring of None: a node without a key, which can do neither."""
+    """Encrypts and decrypts secrets for one purpose. If `ring` is None, the node has no key and can do neither."""
 
     def __init__(self, ring: KeyRing | None, purpose: str) -> None:
         self._ring = ring
@@ -26,17 +27,17 @@ class SecretBox:
 
     @property
     def has_key(self) -> bool:
-        """Whether there is a key to seal with."""
+        """Whether a key is available for encryption."""
         return self._ring is not None
 
     def encrypt(self, content: bytes, context: str) -> bytes:
-        """Return the content as only this cluster can read it."""
+        """Encrypt `content` and bind it to `context`, which identifies its owner."""
         assert self._ring is not None, "the caller checks `has_key` first"
         nonce = os.urandom(NONCE_BYTES)
         return nonce + self._cipher(self._ring.keys[0]).encrypt(nonce, content, context.encode())
 
     def decrypt(self, encrypted: bytes, context: str) -> bytes | None:
-        """Return the content; None if no key opens it for this owner."""
+        """Return the plaintext, or None if no key decrypts it with this `context`."""
         nonce, ciphertext = encrypted[:NONCE_BYTES], encrypted[NONCE_BYTES:]
         for key in self._ring.keys if self._ring else ():
             try:

@@ -1,9 +1,12 @@
-"""Access tokens: signed with the cluster's key, so that any node can check them by itself.
+"""Access tokens, signed with the cluster's key so that any node can verify them locally.
 
-A token is `fof1.PAYLOAD.MAC`: the payload is msgpack [name, role, issued, expires] (unix seconds), the MAC is
-HMAC-SHA256 under a key derived from the cluster's for this purpose alone; both as url-safe base64 without padding.
-Its id is a digest of that, so that every token has one, those of the first release too. A token ends when it expires,
-when it is revoked (node/peers/token_registry.py), or when its key is removed from the cluster's ring.
+A token has the form `fof1.PAYLOAD.MAC`. The payload is the msgpack array [name, role, issued, expires], with times in
+Unix seconds. The MAC is HMAC-SHA256 with a key derived from the cluster's key for this purpose only. Both parts are in
+URL-safe base64 without padding.
+
+A token's id is a digest of these parts, so every token has an id, including tokens from the first release. A token
+becomes invalid when it expires, when it is revoked (see node/peers/token_registry.py), or when its key is removed from
+the cluster's key ring.
 """
 
 from __future__ import annotations
@@ -35,8 +38,10 @@ USER_NAME = re.compile(r"[a-z0-9_][a-z0-9._-]{0,31}", re.ASCII)
 
 
 class Role(StrEnum):
-    """What a caller may do: a user with their own jobs, an operator with all jobs, nodes and the cluster's settings, an
-    admin with everything, the door with the door.
+    """The permissions of a caller.
+
+    A user manages their own jobs. An operator manages all jobs, the nodes and the cluster's settings. An admin can do
+    everything. The `door` role can use only the gateway.
     """
 
     USER = "user"
@@ -47,12 +52,12 @@ class Role(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Principal:
-    """The authenticated caller of a request. `token`: the id of the caller's token, "" if there was none."""
+    """The authenticated caller of a request. `token` is the id of the caller's token, or "" if none was used."""
 
     name: str
     role: Role
     account: HostUser | None = None
-    """The principal's account on this host, if the kernel confirms it."""
+    """The principal's account on this host, if the kernel verified it."""
     token: str = field(default="", compare=False)
 
     @property
@@ -87,23 +92,24 @@ _decode_payload = msgspec.msgpack.Decoder(_Payload).decode
 
 
 class Tokens:
-    """Makes and checks the tokens of one cluster: signed with its first key, valid with any of them."""
+    """Creates and verifies a cluster's tokens. The first key signs new tokens, and any key can verify them."""
 
     def __init__(self, *cluster_keys: bytes) -> None:
         self._keys = [derive_key(each, "tokens") for each in cluster_keys]
 
     def create(self, name: str, role: str, now_unix_s: float, lifetime_s: float = LIFETIME_S_DEFAULT) -> str:
-        """Return a token. Raises InvalidValue, which names the name, role or lifetime that is wrong."""
+        """Return a new token. Raises InvalidValue if the name, role or lifetime is invalid."""
         if not 1 <= lifetime_s <= LIFETIME_S_MAX:
             raise InvalidValue("lifetime", lifetime_s, "The lifetime must be from one second to ten years.")
         issued, duration_s = int(now_unix_s), int(lifetime_s)
-        # Two that a user gets in the same second would be one, and revoked together: some end a little sooner.
+        # Shorten the lifetime by a small random amount. Otherwise two tokens that a user gets in the same second would
+        # be identical, and would be revoked together.
         expires = issued + duration_s - secrets.randbelow(duration_s // 1000 + 1)
         payload = msgspec.msgpack.encode(_Payload(check_user_name(name), check_role(role), issued, expires))
         return f"{PREFIX}.{_encode_base64(payload)}.{_encode_base64(mac_of(self._keys[0], payload))}"
 
     def read(self, token: str, now_unix_s: float) -> Claims:
-        """Return the claims of a token. Raises MalformedToken, ForgedToken, ExpiredToken."""
+        """Verify a token and return its claims. Raises MalformedToken, ForgedToken or ExpiredToken."""
         payload, mac = _split(token)
         if not any(hmac.compare_digest(mac, mac_of(key, payload)) for key in self._keys):
             raise ForgedToken("The token was not signed with this cluster's key. Ask an administrator for a new token.")
@@ -127,7 +133,7 @@ def id_of(token: str) -> str:
 
 
 def check_user_name(name: str) -> str:
-    """Return the name if it is valid for a user: it also names directories and ranges of ids."""
+    """Return a user name if it is valid, or raise InvalidValue. User names also name directories and id ranges."""
     if not isinstance(name, str) or USER_NAME.fullmatch(name) is None:
         raise InvalidValue(
             "user",
@@ -139,7 +145,7 @@ def check_user_name(name: str) -> str:
 
 
 def check_role(role: str) -> Role:
-    """Return the role with this name."""
+    """Return the role with this name. Raises InvalidValue if there is none."""
     try:
         return Role(role)
     except ValueError:

@@ -1,4 +1,4 @@
-"""Prints in locales that are not UTF-8: characters that they lack become question marks instead of errors."""
+"""Support locales other than UTF-8 by printing characters that cannot be encoded as question marks."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ ERRORS = "fofoca-question-marks"
 
 
 def configure_stdout_encoding() -> None:
-    """Let standard output accept any text."""
+    """Configure stdout so that printing never raises an encoding error."""
     out = sys.stdout
     if isinstance(out, io.TextIOWrapper) and out.encoding.lower() != "utf-8":
         codecs.register_error(ERRORS, _question_marks)
@@ -18,7 +18,11 @@ def configure_stdout_encoding() -> None:
 
 
 def _question_marks(error: UnicodeError) -> tuple[bytes, int]:
-    """Write undecodable bytes of file names and arguments, which Python keeps as surrogates, unchanged."""
+    """Replace characters that cannot be encoded with question marks.
+
+    Python represents undecodable bytes in file names and arguments as surrogates. These are written as the original
+    bytes.
+    """
     assert isinstance(error, UnicodeEncodeError)
     characters = error.object[error.start : error.end]
     return b"".join(

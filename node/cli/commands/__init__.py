@@ -1,1 +1,4 @@
-"""The commands of `fofoca`. Each module is imported when one of its commands is used."""
+"""The commands of `fofoca`, with one module per command or command group.
+
+The `COMMANDS` table in `program.py` maps each command to its module, which is imported only when the command is used.
+"""

@@ -1,4 +1,4 @@
-"""`fofoca keys` and `fofoca token`: manage the cluster's keys and the users' tokens."""
+"""`fofoca keys` and `fofoca token`: manage cluster keys and user tokens."""
 
 from __future__ import annotations
 
@@ -26,17 +26,20 @@ ROLES = ("user", "operator", "admin", "door")
 
 @click.group()
 def keys() -> None:
-    """The keys that seal what nodes say to each other, and sign users' tokens: one seals, every one opens.
+    """Manage the keys that encrypt traffic between nodes and sign user tokens.
 
-    To change the key of a running cluster: `fofoca keys add --new`, `use` the id it prints, make new tokens, `remove`
-    the old id. Each order is given to any node and carried out on all live ones; it may be repeated.
+    The primary key encrypts and signs. Every installed key can decrypt and verify.
+
+    To rotate the key of a running cluster, run `fofoca keys add --new`, pass the printed ID to `fofoca keys use`,
+    create new tokens, and pass the old ID to `fofoca keys remove`. You can send each command to any node, and it is
+    applied on all live nodes. The commands are safe to repeat.
     """
 
 
 @keys.command("create", short_help="Create a key file.")
 @click.argument("path", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path))
 def keys_create(path: Path) -> None:
-    """Make a new key file, readable by its owner alone. Copy it to every node, and to nobody else."""
+    """Create a key file that only its owner can read. Copy it to every node and keep it secret."""
     from node.base.security.keys import create_key
 
     try:
@@ -53,7 +56,11 @@ def keys_create(path: Path) -> None:
 @click.option("--new", is_flag=True, help="Generate the key on the node, so that the client does not send it.")
 @connect.connection_options
 def keys_add(path: Path | None, new: bool) -> None:
-    """Have every live node open what is sealed under one more key: a new one, or a key file's first; print its id."""
+    """Install an additional key on every live node and print its ID.
+
+    The key is the first key in FILE, or a generated key with --new. Nodes then accept messages that are encrypted with
+    it.
+    """
     import base64
 
     from node.base.security.keys import read_keys
@@ -70,7 +77,7 @@ def keys_add(path: Path | None, new: bool) -> None:
 @click.argument("key_id", type=KEY, metavar="ID")
 @connect.connection_options
 def keys_use(key_id: str) -> None:
-    """Have every live node seal and sign under a key that all of them have; refused while one of them lacks it."""
+    """Make every live node encrypt and sign with the key ID. The command fails if a live node does not have the key."""
     _check_applied_everywhere(_change_keys({"use": key_id}))
 
 
@@ -78,9 +85,9 @@ def keys_use(key_id: str) -> None:
 @click.argument("key_id", type=KEY, metavar="ID")
 @connect.connection_options
 def keys_remove(key_id: str) -> None:
-    """Have every live node forget a key, and with it the tokens signed under it.
+    """Remove a key from every live node. Tokens signed with the key become invalid.
 
-    A node that is down at the moment and knows no newer key is not heard any more when it comes back.
+    A node that is down now and has no newer key cannot communicate with the cluster when it returns.
     """
     _check_applied_everywhere(_change_keys({"remove": key_id}))
 
@@ -89,7 +96,7 @@ def keys_remove(key_id: str) -> None:
 @output.json_option(lambda response: KEY_TABLE(response["nodes"]))
 @connect.connection_options
 def keys_list() -> Any:
-    """Show which keys every node holds, by their ids, and which one seals. The keys themselves are never shown."""
+    """List the IDs of the keys on each node, and show which key is primary. The keys themselves are never shown."""
     return connect.agents().get("/v1/keys").json()
 
 
@@ -98,7 +105,10 @@ def _change_keys(change: dict[str, str]) -> Any:
 
 
 def _check_applied_everywhere(response: dict[str, Any]) -> None:
-    """Name the nodes that the order did not reach, also those that are down: they matter before a key is removed."""
+    """Report the nodes that the key change did not reach, and raise CommandError if any must be retried.
+
+    Nodes that are down are reported too, because they matter before a key is removed.
+    """
     for node in response["nodes"]:
         if node["why"] and node["name"] not in response["lacking"]:
             print(f"fofoca: {node['name']} was {node['why']}", file=sys.stderr)
@@ -109,7 +119,7 @@ def _check_applied_everywhere(response: dict[str, Any]) -> None:
 
 @click.group()
 def token() -> None:
-    """Tokens tell a node who calls; they are signed under the cluster's key."""
+    """Manage the tokens that authenticate users. Tokens are signed with the cluster key."""
 
 
 @token.command("list", short_help="List the tokens in use.")
@@ -124,7 +134,7 @@ def token() -> None:
 )
 @connect.connection_options
 def token_list() -> Any:
-    """Show the tokens that were shown to any node and are good still, by their ids; administrators see everybody's."""
+    """List the IDs of valid tokens that have been used on any node. Administrators see the tokens of all users."""
     return connect.agents().get("/v1/tokens").json()
 
 
@@ -157,7 +167,7 @@ def token_revoke(ids: tuple[str, ...]) -> None:
 
 
 def _revoke(text: str, agents: Agents) -> ApiResponse:
-    """Revoke a token by its id, or by itself. A token is never put into a request's path, only its id."""
+    """Revoke a token, given its ID or the token itself. Only the ID appears in the request path."""
     from node.base.security.tokens import PREFIX, id_of
 
     if not text.startswith(PREFIX):
@@ -168,7 +178,7 @@ def _revoke(text: str, agents: Agents) -> ApiResponse:
     except ApiProblem as problem:
         if problem.status not in (401, 403):
             raise
-        return agents.delete(path)  # one that opens nothing here, or only the door
+        return agents.delete(path)  # the token is invalid here or is a gateway token
 
 
 @token.command("create", short_help="Create a token and print it.")
@@ -181,9 +191,9 @@ def _revoke(text: str, agents: Agents) -> ApiResponse:
     help=f"Cluster key file. [default: the lab's key, or {DEFAULT_KEY_FILE}]",
 )  # fmt: skip
 def token_create(name: str | None, user: str | None, role: str, lifetime: str, path: Path | None) -> None:
-    """Print a new token for the user NAME: set FOFOCA_TOKEN to it.
+    """Create a token for the user NAME and print it. Set FOFOCA_TOKEN to the token to use it.
 
-    Its id, by which it can be revoked, is told on stderr.
+    The token's ID, which you can use to revoke it, is printed on stderr.
     """
     from node.base.security.keys import read_keys
     from node.base.security.tokens import Tokens, id_of

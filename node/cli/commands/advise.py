@@ -1,4 +1,4 @@
-"""`fofoca advise`: what jobs ask for and need, and what to ask for instead."""
+"""`fofoca advise`: recommend resource requests from measured usage."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from node.base.plain_text import printable
 from node.cli import connect, output
 
 MIN_RELATIVE_CHANGE = 0.1
-"""Changes of less than a tenth of what is asked for are not worth it."""
+"""The fraction of the current request that a change must exceed to be recommended."""
 
 
 @click.command()
@@ -22,10 +22,10 @@ MIN_RELATIVE_CHANGE = 0.1
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
 def advise(apply: bool, as_json: bool) -> None:
-    """Say what running jobs ask for, what they were seen to need, and what to ask for instead.
+    """Compare the resource requests of running jobs with their usage, and recommend new requests.
 
-    Needed is the most that a task used in some minutes, for as long as it is known; advised is a fifth more. Nodes know
-    a task after an hour.
+    A task's need is its highest recorded usage over a window of a few minutes. The recommendation adds 20%. A task must
+    run for an hour before it gets a recommendation.
     """
     agents = connect.agents()
     response = agents.get("/v1/advice")
@@ -84,10 +84,10 @@ def _amounts(cpu_milli: int, memory_bytes: int) -> str:
 
 
 def _apply(agents: Agents, rows: list[dict[str, Any]], out: TextIO) -> None:
-    """Change each service once. One that refuses is reported, and the others are still changed."""
+    """Update each service once. If an update is rejected, report it and continue with the other services."""
     done = set()
     for row in rows:
-        limit = max(row["memory_limit_bytes"], row["ask_memory_bytes"])  # the limit stays when a job asks for less
+        limit = max(row["memory_limit_bytes"], row["ask_memory_bytes"])  # lowering the request does not lower the limit
         body = {
             "cpu_milli": row["ask_cpu_milli"],
             "memory_bytes": row["ask_memory_bytes"],

@@ -1,4 +1,4 @@
-"""`fofoca agent`: runs this host's agent."""
+"""`fofoca agent`: run the agent on this host."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from node.cli.run_agent import run_agent
     help="Marker file that exists until this node's first start, which removes it.",
 )  # fmt: skip
 def agent(path: Path, check: bool, first_start: Path | None) -> None:
-    """Run this host's agent until SIGTERM; containers go on without it."""
+    """Run the agent on this host until it receives SIGTERM. Containers keep running when the agent stops."""
     if not check:
         run_agent(path, first_start)
         return

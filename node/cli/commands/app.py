@@ -1,4 +1,4 @@
-"""`fofoca app`: the applications that sites may run."""
+"""`fofoca app`: inspect the applications that sites can run."""
 
 from __future__ import annotations
 
@@ -18,14 +18,17 @@ APPLICATIONS = output.table(
 
 @click.group()
 def app() -> None:
-    """Applications: what sites may run, from the catalogue of the node that is asked (door.catalogue)."""
+    """Inspect the applications that sites can run.
+
+    Applications are defined in the catalogue (door.catalogue) of the node that you connect to.
+    """
 
 
 @app.command("list", short_help="List applications.")
 @output.json_option(APPLICATIONS)
 @connect.connection_options
 def list_apps() -> Any:
-    """List the applications, with their options; the first value of an option is its default."""
+    """List the applications and their options. The first value of each option is its default."""
     return connect.agents().get("/v1/applications").json()
 
 
@@ -34,7 +37,7 @@ def list_apps() -> Any:
 @output.json_option(lambda application: _print_application(application))
 @connect.connection_options
 def show_app(name: str) -> Any:
-    """Show an application as its catalogue has it."""
+    """Show an application's catalogue entry."""
     applications = connect.agents().get("/v1/applications").json()
     match = next((each for each in applications if each["name"] == name), None)
     if match is None:
@@ -54,7 +57,7 @@ def _print_application(application: dict[str, Any]) -> None:
 @app.command("check", short_help="Validate a catalogue file.")
 @click.argument("file", type=click.Path(dir_okay=False))
 def check(file: str) -> None:
-    """Check a catalogue before a node is given it; asks no node."""
+    """Validate a catalogue file before you install it on a node. This command does not connect to a node."""
     from node.gateway.proxy.catalogue import read_catalogue
     from node.gateway.proxy.site_builder import find_faults
 

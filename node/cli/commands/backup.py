@@ -1,4 +1,4 @@
-"""`fofoca node backup`, `restore` and `repair`: the ledger of this host's agent."""
+"""`fofoca node backup`, `restore` and `repair`: maintain an agent's ledger."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 BACKUP_TIMEOUT_S = 600.0
 LOST_SHOWN_MAX = 20
 SHOWN_TABLES = ("jobs", "tasks", "settings", "sites")
-"""The tables whose rows mean something to operators."""
+"""The ledger tables whose row counts are shown to operators."""
 
 
 @click.command(short_help="Back up the ledger of a running agent.")
@@ -32,8 +32,10 @@ SHOWN_TABLES = ("jobs", "tasks", "settings", "sites")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
 def backup(path: Path, as_json: bool) -> None:
-    """Write the ledger of the agent that is asked to FILE, as it is now: the jobs of this home, and the cluster's
-    settings. The agent goes on meanwhile. For administrators: it holds every job's command and environment.
+    """Write a snapshot of the agent's ledger to FILE. The agent keeps running.
+
+    The backup contains the cluster settings and the jobs submitted through this node. Only administrators can create
+    one, because it includes the command and environment of every job.
     """
     from node.ledger.replacement import read_backup
 
@@ -41,7 +43,7 @@ def backup(path: Path, as_json: bool) -> None:
     new = path.with_name(f".{path.name}.new")
     try:
         output.write_atomically(new, with_progress(chunks, "Downloading the ledger: "), 0o600)
-        snapshot = read_backup(new)  # before an older backup goes for it
+        snapshot = read_backup(new)  # validate it before it replaces an older backup
         new.replace(path)
     finally:
         new.unlink(missing_ok=True)
@@ -57,10 +59,10 @@ def backup(path: Path, as_json: bool) -> None:
 @click.argument("path", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path))
 @config_option
 def restore(path: Path, config: Path | None) -> None:
-    """Put a backup in the place of this host's ledger, while its agent is stopped; containers run on.
+    """Replace this host's ledger with a backup. Stop the agent first. Containers keep running.
 
-    Jobs that were taken since the backup are unknown afterwards, and what ended since may run again. The former ledger
-    is kept beside the new one.
+    Jobs submitted after the backup are lost, and tasks that finished after the backup may run again. The previous
+    ledger is saved next to the new one.
     """
     from node.agent.data_directory import DataDirectory
     from node.ledger import replacement
@@ -88,10 +90,11 @@ def restore(path: Path, config: Path | None) -> None:
 @click.option("--accept-loss", is_flag=True, help="Repair the ledger and discard unreadable data.")
 @config_option
 def repair(accept_loss: bool, config: Path | None) -> None:
-    """Say what is wrong with this host's ledger, and what can be kept of it, while its agent is stopped.
+    """Check this host's ledger for damage and report which data can be recovered. Stop the agent first.
 
-    With --accept-loss the agent goes on with that; the damaged ledger is kept beside the new one. Without, nothing is
-    changed, and the exit code is 1 where something is damaged. A backup may have more: see `fofoca node restore`.
+    With --accept-loss, the ledger is replaced with the recoverable data, and the damaged ledger is saved next to it.
+    Without the option, nothing is changed, and the exit code is 1 if there is damage. A backup may contain more data.
+    See `fofoca node restore`.
     """
     from node.agent.data_directory import DataDirectory
     from node.ledger import replacement
@@ -116,7 +119,7 @@ def repair(accept_loss: bool, config: Path | None) -> None:
 
 
 def _ledger_location(settings: AgentConfig) -> RecordLocator:
-    """Return where this host's record belongs."""
+    """Return the location where this host's ledger is stored."""
     from node.ledger.factory import ConfiguredLocator
     from node.ledger.managed_etcd.local_member import LocalMember
 

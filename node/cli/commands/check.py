@@ -1,4 +1,4 @@
-"""`fofoca node check` and `shutdown`: check this host as a node, and end its containers."""
+"""`fofoca node check` and `shutdown`: check this host's prerequisites, and stop its containers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 @click.group()
 def node() -> None:
-    """This host as a node: what it lacks, and the ledger of its agent."""
+    """Check this host, shut down its containers, or maintain its ledger."""
 
 
 for command in (backup, restore, repair):
@@ -35,12 +35,13 @@ for command in (backup, restore, repair):
 @click.option("--all", "everything", is_flag=True, help="Also print the checks that passed.")
 @config_option
 def check(as_json: bool, everything: bool, config: Path | None) -> None:
-    """Say what this host lacks to run containers well, what that means, and the command that fixes it. Looks, also at
-    the data directory, user ids and etcd that its agent's configuration names, starts one container for a trial, and
-    leaves nothing behind.
+    """Check that this host can run containers. Print each problem, its effect, and the command that fixes it.
 
-    An error keeps containers from running here, a warning bites sooner or later, a note is worth knowing. The exit code
-    is 1 if there is an error.
+    The check covers the data directory, user IDs and etcd in the agent's configuration. It starts one test container
+    and leaves nothing behind.
+
+    An error prevents containers from running. A warning will cause problems eventually. A note is informational. The
+    exit code is 1 if there is an error.
     """
     from node.base.host.preflight import checks, sysctls
     from node.base.host.preflight.firewall import check_firewall
@@ -64,10 +65,11 @@ def check(as_json: bool, everything: bool, config: Path | None) -> None:
     "--for-good", is_flag=True, help="Also remove everything that the node created outside its data directory."
 )
 def shutdown(config: Path | None, for_good: bool) -> None:
-    """End all containers here, each with its own grace, because the host is about to go down; stop the agent first.
+    """Stop all containers on this host before it shuts down. Stop the agent first.
 
-    Their unfinished tasks count as lost with the host, and run again as their jobs say. The unit
-    fofoca-containers.service calls this. To empty a node that stays up use `fofoca drain`.
+    Each container gets its own grace period. Unfinished tasks count as lost and run again according to their job's
+    policy. The systemd unit fofoca-containers.service runs this command. To empty a node that stays up, use `fofoca
+    drain`.
     """
     import trio
 
@@ -95,7 +97,7 @@ def shutdown(config: Path | None, for_good: bool) -> None:
 
 
 def check_containers(host: HostView) -> list[Finding]:
-    """Look at what containers need, and try one if nothing is missing."""
+    """Check the prerequisites for containers, and start a test container if there are no errors."""
     from node.base.host.preflight import checks
     from node.containers.runtime.smoke_test import try_container
 
@@ -104,7 +106,7 @@ def check_containers(host: HostView) -> list[Finding]:
 
 
 def build_host_view(settings: AgentConfig) -> HostView:
-    """Return this host as its agent's configuration sees it."""
+    """Return a `HostView` of this host that uses the agent's configuration."""
     from node.base.host.preflight.host_view import HostView
 
     runtime = settings.runtime
@@ -120,7 +122,10 @@ def build_host_view(settings: AgentConfig) -> HostView:
 
 
 def _find_node_network(address: str) -> tuple[str, str]:
-    """Return the network of this node's address, where others are, and the link to it; "" where there is none."""
+    """Return the directly connected network that contains `address`, and its interface.
+
+    Both are "" if there is none.
+    """
     from ipaddress import ip_address
 
     from node.containers.network.bridges import NetworkError
@@ -137,7 +142,7 @@ def _find_node_network(address: str) -> tuple[str, str]:
 
 
 def _check_etcd_members(settings: LedgerSection) -> Sequence[Finding]:
-    """Look at each member of the etcd that a configuration names."""
+    """Check each etcd member that the configuration lists."""
     if settings.kind != "etcd":
         return []
     import trio
@@ -159,7 +164,7 @@ def _check_etcd_members(settings: LedgerSection) -> Sequence[Finding]:
 
 
 def warn_about_firewall(settings: AgentConfig) -> None:
-    """Say what this host's firewall keeps from containers and other nodes."""
+    """Print a warning for each firewall problem that affects containers or other nodes."""
     from node.base.host.preflight.checks import Severity
     from node.base.host.preflight.firewall import check_firewall
 

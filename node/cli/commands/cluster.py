@@ -1,4 +1,4 @@
-"""`fofoca cluster`: creates a cluster on its first host, and lets others join it."""
+"""`fofoca cluster`: create a cluster on its first host, and add more hosts."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from node.cli.names import NODE
 STARTUP_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.5
 REQUIRED_POLLS = 2
-"""How often in a row the agent has to answer, because it may still be about to change its number."""
+"""The number of consecutive successful polls required, because the agent may be about to change its node number."""
 
 if TYPE_CHECKING:
     from node.base.client.api_client import AgentAddress
@@ -35,8 +35,11 @@ if TYPE_CHECKING:
 @connect.connection_options
 @click.pass_context
 def cluster(context: click.Context, as_json: bool) -> None:
-    """Make a cluster on its first host, and have others join it: `fofoca cluster create` there prints what to type on
-    them. Without a command: say how many hosts may be lost, and what happens then."""
+    """Create a cluster and add hosts to it.
+
+    Run `fofoca cluster create` on the first host. It prints the command to run on the other hosts. Without a
+    subcommand, show how many host failures the cluster tolerates and what their effect would be.
+    """
     if context.invoked_subcommand is None:
         status = connect.agents().get("/v1/cluster").json()
         output.print_json(status) if as_json else click.echo(protection.summary(status))
@@ -72,8 +75,11 @@ def create(
     cluster_name: str, name: str | None, address: str | None, network: str | None, path: Path, force: bool,
     as_json: bool, alone: bool, nat: bool, hosts: int,
 ) -> None:  # fmt: skip
-    """Make a cluster with this host as its first node: check the host, draw a key, write the configuration, have
-    systemd run the agent, and print what to type on the other hosts."""
+    """Create a cluster with this host as its first node.
+
+    The command checks the host, generates a key, writes the configuration and starts the agent with systemd. It then
+    prints the command to run on the other hosts.
+    """
     import base64
     import secrets
 
@@ -117,8 +123,10 @@ def create(
 @click.argument("names", nargs=-1, required=True, type=NODE, metavar="NODE...")
 @connect.connection_options
 def remove(names: tuple[str, ...]) -> None:
-    """Have the cluster forget hosts that are gone for good, within ten minutes instead of a day. One that answers is
-    refused: drain it, then type there `fofoca node shutdown --for-good`."""
+    """Remove hosts that are permanently gone. The cluster drops them within ten minutes instead of a day.
+
+    You cannot remove a host that still responds. Drain it, and then run `fofoca node shutdown --for-good` on it.
+    """
     agents = connect.agents()
 
     def forget(name: str) -> None:
@@ -142,8 +150,11 @@ def remove(names: tuple[str, ...]) -> None:
 @output.json_option(lambda invitation: _print_invitation(invitation))
 @connect.connection_options
 def invite(hosts: int, valid: str) -> Any:
-    """Let more hosts join, and print what to type on them. The token gives away the cluster's key: give it to nobody
-    else. It ends when as many hosts have come, in time, or with the agent that made it."""
+    """Create a join token and print the command to run on the new hosts.
+
+    Keep the token secret, because it gives access to the cluster key. It expires when all invited hosts have joined,
+    when its time is up, or when the agent that created it stops.
+    """
     return _invite(hosts, parse_duration(valid, "valid"))
 
 
@@ -155,8 +166,11 @@ def join(
     node_address: str, token: str, name: str | None, address: str | None, network: str | None, path: Path,
     force: bool, as_json: bool,
 ) -> None:  # fmt: skip
-    """Have this host join a cluster: check the host, get the cluster's key and a network for containers that no other
-    node has, write the configuration, and have systemd run the agent. ADDRESS is the node that made the invitation."""
+    """Join this host to a cluster. ADDRESS is the node that created the invitation.
+
+    The command checks the host, obtains the cluster key and an unused container network, writes the configuration and
+    starts the agent with systemd.
+    """
     import msgspec
 
     from node.base.client.api_client import parse_address
@@ -206,7 +220,7 @@ def _check_host(previous_config: AgentConfig, force: bool) -> None:
 
 
 def _start(path: Path, previous_config: AgentConfig, as_json: bool, *, joins: bool) -> bool:
-    """Start the agent if a service manager can; return whether it runs and is one of the cluster."""
+    """Start the agent if a service manager is available. Return whether it is running as a member of the cluster."""
     from node.cli.commands.check import warn_about_firewall
     from node.peers.joining import host_setup
 
@@ -226,7 +240,7 @@ def _start(path: Path, previous_config: AgentConfig, as_json: bool, *, joins: bo
 
 
 def _wait_until_ready(nodes_min: int) -> None:
-    """Wait until the agent answers steadily: after a change of its number it is away for a moment."""
+    """Wait until the agent responds consistently. It is briefly unreachable after it changes its node number."""
     agents, deadline, successful_polls = connect.agents(), time.monotonic() + STARTUP_TIMEOUT_S, 0
     while successful_polls < REQUIRED_POLLS and time.monotonic() < deadline:
         with suppress(ClientError):
@@ -240,7 +254,7 @@ def _wait_until_ready(nodes_min: int) -> None:
 
 
 def _make_image(as_json: bool) -> None:
-    """Make a first image from the host's busybox. Without one, images come from registries."""
+    """Import the host's busybox as the first image. If the host has none, images must come from registries."""
     from node.base.host.errors import HostError
     from node.cli.commands.image import import_busybox
 

@@ -1,4 +1,6 @@
-"""`fofoca hold`, `release`, `requeue`, `freeze`, `thaw`, `cordon`, `uncordon` and `drain`: steer jobs and nodes."""
+"""Commands that control jobs and nodes: `hold`, `release`, `requeue`, `freeze`, `thaw`, `cordon`, `uncordon` and
+`drain`.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +28,9 @@ POLL_INTERVAL_S = 1.0
 @IDS
 @connect.connection_options
 def hold(ids: tuple[JobTasks, ...]) -> None:
-    """Keep jobs, or tasks of arrays (12001.0-24,30), from starting anything more; running tasks go on.
+    """Prevent jobs or array tasks (12001.0-24,30) from starting. Running tasks continue.
 
-    Only operators release a job that an operator holds.
+    Only an operator can release a job that an operator has held.
     """
     _send_job_action("hold", ids)
 
@@ -37,9 +39,9 @@ def hold(ids: tuple[JobTasks, ...]) -> None:
 @IDS
 @connect.connection_options
 def release(ids: tuple[JobTasks, ...]) -> None:
-    """Let held jobs start, or tasks of arrays (12001.0-24,30).
+    """Allow held jobs or array tasks (12001.0-24,30) to start.
 
-    A job that is not held, and waits for something else, is named with what that is.
+    If a job is not held but is pending for another reason, the command prints that reason.
     """
     agents = connect.agents()
 
@@ -55,7 +57,7 @@ def release(ids: tuple[JobTasks, ...]) -> None:
 
 
 def _is_held(job: dict[str, Any]) -> bool:
-    """Whether the job is held, or any of its tasks."""
+    """Return whether the job or any of its tasks is held."""
     return job["waits_for"] == "hold" or "held" in job["untried"] or any(t["reason"] == "held" for t in job["listed"])
 
 
@@ -63,7 +65,7 @@ def _is_held(job: dict[str, Any]) -> bool:
 @IDS
 @connect.connection_options
 def requeue(ids: tuple[JobTasks, ...]) -> None:
-    """Stop jobs' running tasks and queue them again, whatever their --on-lost says. Ended tasks are not run again."""
+    """Stop the running tasks of jobs and queue them again, regardless of --on-lost. Finished tasks do not run again."""
     _send_job_action("requeue", ids)
 
 
@@ -71,7 +73,7 @@ def requeue(ids: tuple[JobTasks, ...]) -> None:
 @TASKS
 @connect.connection_options
 def freeze(tasks: tuple[str, ...]) -> None:
-    """Stop running tasks where they are, memory kept. Their time limit counts on."""
+    """Suspend running tasks. They keep their memory, and the time still counts toward their time limit."""
     _send_task_action(tasks, "freeze")
 
 
@@ -79,7 +81,7 @@ def freeze(tasks: tuple[str, ...]) -> None:
 @TASKS
 @connect.connection_options
 def thaw(tasks: tuple[str, ...]) -> None:
-    """Let frozen tasks go on where they stopped."""
+    """Resume frozen tasks."""
     _send_task_action(tasks, "thaw")
 
 
@@ -93,7 +95,10 @@ def _send_task_action(tasks: tuple[str, ...], action: str) -> None:
 @NODES
 @connect.connection_options
 def cordon(names: tuple[str, ...]) -> None:
-    """Have nodes take nothing new; their tasks go on. It lasts until `uncordon`, across restarts too."""
+    """Mark nodes as unschedulable. Running tasks continue.
+
+    A node stays cordoned, even across restarts, until you run `fofoca uncordon`.
+    """
     _send_node_action(connect.agents(), names, "cordon")
 
 
@@ -101,7 +106,7 @@ def cordon(names: tuple[str, ...]) -> None:
 @NODES
 @connect.connection_options
 def uncordon(names: tuple[str, ...]) -> None:
-    """Have cordoned or drained nodes take tasks again."""
+    """Mark cordoned or drained nodes as schedulable again."""
     _send_node_action(connect.agents(), names, "uncordon")
 
 
@@ -115,10 +120,11 @@ def uncordon(names: tuple[str, ...]) -> None:
 @click.option("--wait", is_flag=True, help="Wait until no tasks are running on the nodes.")
 @connect.connection_options
 def drain(names: tuple[str, ...], deadline: str | None, wait: bool) -> None:
-    """Empty nodes: they take nothing new, services move elsewhere now, batch tasks end or are requeued at the deadline.
+    """Cordon nodes and move their work elsewhere.
 
-    A service is stopped when it runs elsewhere, if another node has room. Tasks of jobs with --on-lost fail end as lost
-    at the deadline. `uncordon` ends it.
+    Services move immediately. If another node has capacity, each instance starts there before it is stopped here. Batch
+    tasks run until they finish or are requeued at the deadline. Tasks of jobs with --on-lost fail are marked as lost at
+    the deadline instead. Run `fofoca uncordon` to stop draining.
     """
     agents = connect.agents()
     _send_node_action(

@@ -1,4 +1,4 @@
-"""`fofoca cp`: copies files into and out of running tasks, as tar streams."""
+"""`fofoca cp`: copy files to and from running tasks as tar streams."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ BLOCK_BYTES = 64 * 1024
 @click.argument("target")
 @connect.connection_options
 def cp(source: str, target: str) -> None:
-    """Copy a file or folder into a running task, or out of it; `-` is a tar stream on standard input or output.
+    """Copy a file or directory to or from a running task. Use `-` for a tar stream on standard input or output.
 
-    A copy goes into the target where that is a folder, else it takes the target's name. Owners are kept by number
-    inside the task. Out of a task come no links that lead out of the copy.
+    If TARGET is a directory, the copy is created inside it. Otherwise the copy is named TARGET. Inside the task, owners
+    are preserved by numeric ID. Symbolic links that point outside the copied directory are not copied from the task.
 
     \b
     fofoca cp notes.txt 12001:/tmp/
@@ -65,7 +65,7 @@ def _parse_task_path(agents: Agents, text: str) -> tuple[int, int, str] | None:
 
 
 def put(session: ExecSession, source: str, archive_name: str = "") -> None:
-    """Copy into a task; `called`: what a folder or file is to be called there, as it is here if left out."""
+    """Copy `source` into a task under the name `archive_name`, which defaults to the source's own name."""
     if source == "-":
         session.feed(lambda size: os.read(sys.stdin.fileno(), size))
         _finish(session, lambda _data: None)
@@ -76,7 +76,7 @@ def put(session: ExecSession, source: str, archive_name: str = "") -> None:
     def read(size: int) -> bytes:
         chunk = os.read(reader, size)
         if not chunk and tar_writer.failed is not None:
-            session.close()  # or a cut-off copy would look complete
+            session.close()  # otherwise a truncated copy would look complete
             raise OSError(str(tar_writer.failed))
         return chunk
 
@@ -91,7 +91,10 @@ def put(session: ExecSession, source: str, archive_name: str = "") -> None:
 
 
 class TarWriter(threading.Thread):
-    """Writes a file or folder into a pipe, as a tar stream. `failed` is set before the pipe ends."""
+    """A thread that writes a file or directory to a pipe as a tar stream.
+
+    On error, it sets `failed` before it closes the pipe.
+    """
 
     def __init__(self, source: str, archive_name: str, writer: int) -> None:
         super().__init__(daemon=True)
@@ -111,7 +114,7 @@ class TarWriter(threading.Thread):
 
 
 def _reset_owner(entry: tarfile.TarInfo) -> tarfile.TarInfo:
-    """Make files belong to root inside the task, whatever their owner here."""
+    """Make the entry owned by root inside the task, regardless of its local owner."""
     entry.uid = entry.gid = 0
     entry.uname = entry.gname = ""
     return entry
@@ -136,8 +139,10 @@ def _get(session: ExecSession, target: str) -> None:
 
 
 class TarExtractor(threading.Thread):
-    """Unpacks a task's tar stream without trusting it: nothing is written outside the target, and there are no devices,
-    owners or set-id bits."""
+    """A thread that extracts an untrusted tar stream from a task.
+
+    It never writes outside the target, creates devices, or restores owners or set-ID bits.
+    """
 
     def __init__(self, reader: int, target: Path) -> None:
         super().__init__(daemon=True)
@@ -145,7 +150,7 @@ class TarExtractor(threading.Thread):
         self._target = target
         self.failed: Exception | None = None
         self.skipped_links: list[str] = []
-        """Symbolic links that lead out of the copy: here they would mean something else, or nothing."""
+        """Symbolic links that point outside the copy. On this host they would dangle or refer to a different file."""
         self.start()
 
     def run(self) -> None:
@@ -175,7 +180,7 @@ class TarExtractor(threading.Thread):
                     tar.extract(entry, directory, filter="data")
                 else:
                     _extract(tar, entry, directory)
-        for step in (_link, _unlink_if_escaping):  # a later link may turn an earlier one into a way out
+        for step in (_link, _unlink_if_escaping):  # a later link can make an earlier one escape
             for link in links:
                 try:
                     step(link, directory)
@@ -184,11 +189,11 @@ class TarExtractor(threading.Thread):
 
 
 class PathEscapeError(tarfile.TarError):
-    """A name or link leads out of the target."""
+    """A path or link in the archive points outside the target directory."""
 
 
 def _extract(tar: tarfile.TarFile, entry: tarfile.TarInfo, directory: Path) -> None:
-    """Extract safely on Python before 3.11.4, which has no filter for that."""
+    """Extract an entry safely on Python versions before 3.11.4, which have no extraction filters."""
     if not (entry.isreg() or entry.isdir() or entry.islnk()):
         raise tarfile.TarError(f"{entry.name} is a device or a pipe, which cannot be copied.")
     _require_inside(directory, entry.name, entry.name)
@@ -200,7 +205,7 @@ def _extract(tar: tarfile.TarFile, entry: tarfile.TarInfo, directory: Path) -> N
 
 
 def _link(entry: tarfile.TarInfo, directory: Path) -> None:
-    """Make a symbolic link. These come last, so that nothing is written through them."""
+    """Create a symbolic link. Links are created last, so that no file is written through them."""
     _require_inside(directory, entry.name, entry.name)
     _require_inside(directory, os.path.join(os.path.dirname(entry.name), entry.linkname), entry.name)
     path = directory / entry.name

@@ -1,4 +1,4 @@
-"""`fofoca events`: shows and follows what happens in the cluster."""
+"""`fofoca events`: show or follow cluster events."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Query = dict[str, Any]
 PAGE_SIZE = 1_000
 DEFAULT_LIMIT = 50
 READ_TIMEOUT_S = 60.0
-"""A followed node sends something more often than this."""
+"""The read timeout of an event stream. A node always sends data more often than this."""
 RETRY_S = 1.0
 RETRIES_MAX = 30
 
@@ -50,10 +50,13 @@ def events(
     limit: int | None,
     as_json: bool,
 ) -> None:
-    """Say what happened in the cluster, when and why, or to one job, node or service: what was submitted, placed,
-    started, restarted and ended, which nodes were lost and came back, and users' changes.
+    """Show the events of the cluster, or of one job, node or service.
 
-    Users see what happened to their jobs, operators everything. Nodes remember it for a week (`events.keep_s`).
+    Events record when and why jobs were submitted, placed, started, restarted and finished. They also record node
+    failures, node recoveries and changes made by users.
+
+    Users see the events of their own jobs, and operators see all events. Nodes retain events for a week
+    (`events.keep_s`).
     """
     agents = connect.agents()
     filters: Query = {"kind": kind, **_subject_filter(agents, about)}
@@ -63,7 +66,7 @@ def events(
     for event in past:
         _print(event, as_json=as_json)
     if follow:
-        sys.stdout.flush()  # past events are useful before the next one comes
+        sys.stdout.flush()  # show past events before waiting for new ones
         for event in _follow_events(agents, filters, after):
             _print(event, as_json=as_json)
             sys.stdout.flush()
@@ -72,7 +75,7 @@ def events(
 
 
 def _subject_filter(agents: Agents, about: str | None) -> dict[str, str | int]:
-    """Return the query for a job, a node or a service, as told by its name."""
+    """Return the query filter for a job ID, node name or service name."""
     if about is None:
         return {}
     if about[:1].isdigit() and about.isdigit():
@@ -82,7 +85,7 @@ def _subject_filter(agents: Agents, about: str | None) -> dict[str, str | int]:
 
 
 def _fetch_past_events(agents: Agents, filters: Query, limit: int | None) -> tuple[list[dict[str, Any]], str]:
-    """Return the last events so far, and the cursor behind them."""
+    """Return the most recent matching events and the cursor after them."""
     newest: deque[dict[str, Any]] = deque(maxlen=limit)
     after, missing = None, ""
     while True:
@@ -103,7 +106,7 @@ def _fetch_past_events(agents: Agents, filters: Query, limit: int | None) -> tup
 
 
 def _follow_events(agents: Agents, filters: Query, after: str) -> Iterator[dict[str, Any]]:
-    """Yield new events. If a node is lost, another one is asked."""
+    """Yield new events, and fail over to another node if the connection is lost."""
     failures = 0
     while True:
         try:
@@ -133,7 +136,7 @@ def _print(event: dict[str, Any], *, as_json: bool) -> None:
 
 
 def _subject(event: dict[str, Any]) -> str:
-    """Return what an event is about: `1001`, `1001.0-24`, `n2`."""
+    """Return the subject of an event, such as `1001`, `1001.0-24` or `n2`."""
     if "job" in event:
         tasks = event.get("tasks", "")
         tasks = tasks if len(tasks) <= 20 else f"{tasks[:17]}..."

@@ -1,4 +1,4 @@
-"""`fofoca exec`: runs a command inside a running task."""
+"""`fofoca exec`: run a command inside a running task."""
 
 from __future__ import annotations
 
@@ -30,12 +30,14 @@ FORWARDED_SIGNALS = {signal.SIGINT: "INT", signal.SIGTERM: "TERM", signal.SIGHUP
 @click.option("--tty", "-t", is_flag=True, help="Allocate a pseudo-TTY.")
 @connect.connection_options
 def exec(task: str, command: tuple[str, ...], interactive: bool, tty: bool) -> None:
-    """Run a command inside a running task, with the task's own limits, user and view; its exit code is passed on.
+    """Run a command inside a running task, and return its exit code.
+
+    The command has the same limits, user and view of the system as the task.
 
     \b
     fofoca exec 12001 -- ls /tmp
     fofoca exec -it 12001.3 -- sh
-    fofoca exec -it web -- sh              in one of the service's instances
+    fofoca exec -it web -- sh              in one instance of a service
     """
     command = command[1:] if command[0] == "--" else command
     if not command:
@@ -49,7 +51,7 @@ def exec(task: str, command: tuple[str, ...], interactive: bool, tty: bool) -> N
 
 
 def attach(session: ExecSession, *, interactive: bool, tty: bool) -> int:
-    """Connect this terminal to a session until its command ends; return its exit code."""
+    """Attach this terminal to a session until its command exits, and return the exit code."""
     try:
         with _forward_signals(session, tty), _raw_terminal(tty and interactive and sys.stdin.isatty()):
             return _run(session, interactive)
@@ -59,7 +61,7 @@ def attach(session: ExecSession, *, interactive: bool, tty: bool) -> int:
 
 def _run(session: ExecSession, interactive: bool) -> int:
     if interactive:
-        with contextlib.suppress(OSError):  # a pipe's pieces are larger where the kernel lets it be
+        with contextlib.suppress(OSError):  # enlarge the pipe buffer if the kernel allows it
             fcntl.fcntl(0, fcntl.F_SETPIPE_SZ, CHUNK_BYTES)
         session.feed(lambda size: os.read(sys.stdin.fileno(), size))
     else:
@@ -76,7 +78,10 @@ def _run(session: ExecSession, interactive: bool) -> int:
 
 @contextlib.contextmanager
 def _raw_terminal(enabled: bool) -> Iterator[None]:
-    """Pass every key to the command, Ctrl-C too. The terminal is restored on every exit that a process can handle."""
+    """Put the terminal in raw mode, so that every key, including Ctrl-C, reaches the command.
+
+    The terminal is restored on every exit that the process can handle.
+    """
     if not enabled:
         yield
         return
@@ -91,7 +96,7 @@ def _raw_terminal(enabled: bool) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _forward_signals(session: ExecSession, tty: bool) -> Iterator[None]:
-    """Pass signals to the command. The second of a kind also ends this side."""
+    """Forward signals to the command. A second signal of the same kind interrupts this process."""
     seen: set[int] = set()
 
     def forward(number: int, _frame: FrameType | None) -> None:

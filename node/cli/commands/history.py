@@ -1,4 +1,4 @@
-"""`fofoca history`: exports ended tasks, as CSV or as a trace for the simulator."""
+"""`fofoca history`: export finished tasks as CSV or as a trace for the simulator."""
 
 from __future__ import annotations
 
@@ -31,10 +31,12 @@ if TYPE_CHECKING:
 @click.option("--last", metavar="DAY", help="Export tasks that finished on or before this day.")
 @connect.connection_options
 def history(output: str | None, owner: str | None, first: str | None, last: str | None) -> None:
-    """Write a line for each task that has ended and that its home still remembers, with what it asked for, when it
-    was submitted, started and ended, and where. Users get their own, operators everybody's.
+    """Export one line for each finished task that its home node still stores.
 
-    `fofoca sim run` replays the file: what would the wait have been with another policy, or on fewer nodes?
+    Each line has the task's resource request, its node, and its submit, start and finish times. Users get their own
+    tasks, and operators get all tasks.
+
+    Replay the file with `fofoca sim run` to see how another policy or fewer nodes would affect wait times.
     """
     check_writable("--output", output)
     days = _parse_day("--first", first, 0.0), _parse_day("--last", last, 1e12) + 86_400.0
@@ -62,7 +64,7 @@ def _parse_day(option: str, text: str | None, default: float) -> float:
 
 
 def _processors(nodes: list[dict[str, Any]]) -> int:
-    """Return the whole cores that the nodes alive let tasks have."""
+    """Return the total number of whole allocatable cores on live nodes."""
     return sum(node["allocatable"]["cpu_milli"] // 1000 for node in nodes if node["state"] == "alive")
 
 
@@ -91,7 +93,11 @@ def _fetch_finished_tasks(
 
 
 def _write(tasks: list[EndedTask], output: str | None, processors: int) -> None:
-    """Write the tasks. SWF also has the machine's size: the cluster's cores, or more if more were in use at once."""
+    """Write the tasks as CSV or SWF.
+
+    SWF also records the machine size, which is the larger of the cluster's core count and the peak number of cores in
+    use.
+    """
     from sim.replay.workload import peak_processors
     from sim.traces.history import to_workload, write_history
     from sim.traces.swf import write_swf

@@ -1,4 +1,4 @@
-"""`fofoca image`: imports, builds, lists and removes images."""
+"""`fofoca image`: import, build, list and remove images."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from node.cli.exit_codes import TASK_FAILED, CommandError
 from node.cli.names import IMAGE
 from node.cli.progress import with_progress
 
-IMPORT_TIMEOUT_S = 600.0  # unpacking and syncing a large image takes the node a while
+IMPORT_TIMEOUT_S = 600.0  # the node needs time to extract and sync a large image
 DONE_PERCENT = 100
 USERS_SHOWN_MAX = 10
 DIGEST_SHOWN = len("sha256:") + 12
@@ -28,7 +28,7 @@ DIGEST_SHOWN = len("sha256:") + 12
 
 @click.group()
 def image() -> None:
-    """Images are root file systems, named NAME or NAME:TAG; every node gets one from a node that has it."""
+    """Manage images. An image is a root file system named NAME or NAME:TAG. Nodes fetch images from each other."""
 
 
 @image.command("import", short_help="Import a directory or an archive as an image.")
@@ -37,12 +37,14 @@ def image() -> None:
 @show.json_option(lambda image: _print_stored(image))
 @connect.connection_options
 def import_image(name: str, path: Path) -> Any:
-    """Import a root file system (a directory, or a tar as `docker export` writes it), an OCI layout (a directory or a
-    tar), or a docker-archive as `docker save` writes it. `-` is standard input.
+    """Import an image, and print its name, digest and size.
 
-    Tars may be plain or packed with gz, bz2, xz or zstd. Of a packed image, command, environment, user, working
-    directory and stop signal are taken over: they hold for jobs that say nothing else. Prints the
-    image's name, digest and size.
+    SOURCE is a root file system (a directory, or a tar from `docker export`), an OCI layout (a directory or a tar), or
+    an archive from `docker save`. Use `-` for standard input. A tar can be uncompressed, or compressed with gz, bz2, xz
+    or zstd.
+
+    The command, environment, user, working directory and stop signal of an OCI or Docker image become the defaults for
+    jobs that use it.
     """
     from node.containers.images import upload
 
@@ -55,12 +57,12 @@ def import_image(name: str, path: Path) -> Any:
 @show.json_option(lambda image: _print_stored(image))
 @connect.connection_options
 def make_busybox() -> Any:
-    """Make the image `busybox` of this host's static busybox: a shell and its tools in 3 MB."""
+    """Create the image `busybox` from this host's static busybox. It contains a shell and basic tools in 3 MB."""
     return _print_notes(import_busybox(connect.agents()))
 
 
 def import_busybox(agents: Agents) -> dict[str, Any]:
-    """Import the host's static busybox as an image. Raises HostError if there is none."""
+    """Import the host's static busybox as an image. Raises HostError if the host has none."""
     from tempfile import TemporaryDirectory
 
     from node.containers.images import upload
@@ -74,7 +76,7 @@ def import_busybox(agents: Agents) -> dict[str, Any]:
 
 
 def _print_notes(image: dict[str, Any]) -> dict[str, Any]:
-    """Tell on stderr what was not taken over as it was."""
+    """Print notes on stderr about anything that the import changed or skipped, and return `image`."""
     for note in image.get("notes", ()):
         print(f"note: {printable(note)}", file=sys.stderr)
     return image
@@ -83,7 +85,7 @@ def _print_notes(image: dict[str, Any]) -> dict[str, Any]:
 def _print_stored(image: dict[str, Any]) -> None:
     size = show.size(image["size_bytes"])
     print(f"{image['name']}:{image['tag']}  {image['digest']}  {size}", flush=True)
-    if size.isdigit():  # scripts read this line, so it gets no unit
+    if size.isdigit():  # scripts parse the line above, so it has no unit
         print(f"note: {size} is the image's size in bytes", file=sys.stderr)
 
 
@@ -97,7 +99,7 @@ def _print_stored(image: dict[str, Any]) -> None:
 @show.json_option(_print_stored)
 @connect.connection_options
 def build(name: str, suite: str, include: tuple[str, ...], variant: str | None) -> Any:
-    """Build an image with mmdebstrap on the node that answers; its steps are told on stderr.
+    """Build an image with mmdebstrap on the node that you connect to. Progress is printed on stderr.
 
     \b
     fofoca image build web:1 --suite bookworm --include nginx-light,ca-certificates
@@ -143,7 +145,7 @@ print_images = show.table(
 @show.json_option(lambda images: _print_image(images))
 @connect.connection_options
 def show_image(name: str) -> Any:
-    """Show an image: its size, the nodes that have it, the tasks that use it, and how it says it is run."""
+    """Show an image's size and run configuration, the nodes that have it, and the tasks that use it."""
     return connect.agents().get(f"/v1/images/{quote(name, safe=':')}").json()
 
 
@@ -192,7 +194,7 @@ image.add_command(click.Command("list", callback=list_images.callback, params=li
 @click.argument("names", nargs=-1, required=True, type=IMAGE, metavar="NAME[:TAG]...")
 @connect.connection_options
 def remove(names: tuple[str, ...]) -> None:
-    """Remove images; running tasks keep what they use until they end."""
+    """Remove images. Running tasks can use a removed image until they finish."""
     agents = connect.agents()
     for name in names:
         agents.delete(f"/v1/images/{quote(name, safe=':')}")
@@ -212,9 +214,9 @@ def remove(names: tuple[str, ...]) -> None:
 @show.json_option(lambda removed: _print_removed(removed))
 @connect.connection_options
 def prune(unused_for: str, keep_last: int | None, dry_run: bool) -> Any:
-    """Remove, on every node, unused images without a name, and unused copies that another node has, too.
+    """Remove unused images from all nodes: images without a name, and copies that also exist on another node.
 
-    With --keep-last the older tags of every name go as well, unless a task uses them.
+    With --keep-last, the older tags of each name are also removed, unless a task uses them.
     """
     unused_for_s = int(parse_duration(unused_for, "unused-for"))
     query = {"unused_for_s": unused_for_s, "keep_last": keep_last or 0}
@@ -238,7 +240,7 @@ def _print_removed(removed: dict[str, Any]) -> None:
 )
 @connect.connection_options
 def export(name: str, output: Path | None) -> None:
-    """Write an image's root file system as a tar."""
+    """Export an image's root file system as a tar archive."""
     if output is None and sys.stdout.isatty():
         raise CommandError("Cannot write an archive to a terminal. Use --output FILE or a pipe.")
     chunks = connect.agents().get_stream(f"/v1/images/{quote(name, safe=':')}/export", IMPORT_TIMEOUT_S)

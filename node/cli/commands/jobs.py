@@ -1,4 +1,4 @@
-"""`fofoca job`, `jobs`, `explain` and `cancel`: show jobs, say why they wait, and cancel them."""
+"""`fofoca job`, `jobs`, `explain` and `cancel`: show, explain and cancel jobs."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ ESTIMATE_BASIS = (
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
 def job(job: JobTasks, as_json: bool) -> None:
-    """Show one job and its tasks: the last failure, if any, where each task runs, and how it ended."""
+    """Show a job, its last failure, and the node and result of each task."""
     agents = connect.agents()
     if as_json:
         output.print_json(fetch_full_job(agents, job.path))
@@ -62,8 +62,8 @@ def job(job: JobTasks, as_json: bool) -> None:
 
 
 def _describe_request(request: dict[str, Any]) -> str:
-    """Say what the job runs, in which image, and what a task of it asks for."""
-    from scheduler.model.resources import format_amount  # with the models of the cluster, which lists need not wait for
+    """Describe the job's command, image and resource request per task."""
+    from scheduler.model.resources import format_amount  # slow import that job listings do not need
     from scheduler.model.spec.user import HOST_IMAGE
 
     default_command = (
@@ -85,7 +85,7 @@ def _describe_request(request: dict[str, Any]) -> str:
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
 def jobs(owner: str | None, state: str | None, name: str | None, last: int | None, as_json: bool) -> None:
-    """List the jobs of all homes that answer; those that did not are named on stderr."""
+    """List the jobs of all reachable home nodes. Nodes that do not respond are listed on stderr."""
     order = "newest" if last else None
     agents = connect.agents()
     print_jobs(agents, as_json=as_json, owner=owner, state=state, name=name, order=order, limit=last)
@@ -96,9 +96,9 @@ def jobs(owner: str | None, state: str | None, name: str | None, last: int | Non
 @output.json_option(lambda response: _print_explanation(response))
 @connect.connection_options
 def explain(job: JobTasks) -> Any:
-    """Say why a job waits: which resource is short on how many nodes, and its place in the queue.
+    """Explain why a job is pending: which resource is insufficient on how many nodes, and the job's queue position.
 
-    The last failure comes first, if there is one: how that attempt ended, when, and its last lines.
+    If an attempt has failed, the output starts with the time, cause and last output lines of the latest failure.
     """
     return connect.agents().get(f"{job.path}/explain").json()
 
@@ -128,7 +128,7 @@ def _print_explanation(response: dict[str, Any]) -> None:
 @click.argument("ids", nargs=-1, required=True, type=JOB_TASKS, metavar="ID[.TASKS]...")
 @connect.connection_options
 def cancel(ids: tuple[JobTasks, ...]) -> None:
-    """Cancel jobs, or tasks of arrays (12001.0-24,30): waiting tasks never start, running ones are stopped."""
+    """Cancel jobs or array tasks (12001.0-24,30). Pending tasks never start, and running tasks are stopped."""
     agents = connect.agents()
 
     def cancel_one(job: JobTasks) -> bool:
@@ -147,11 +147,11 @@ def cancel(ids: tuple[JobTasks, ...]) -> None:
 
 
 def _stop_orphans(agents: Agents, job: int) -> bool:
-    """End what nodes still run of a job whose record was lost; return whether there was any."""
+    """Stop the orphaned tasks of a job whose record was lost. Return whether there were any."""
     ended = False
     for node in agents.get("/v1/nodes").json():
         if node.get("orphans"):
-            with suppress(ApiProblem):  # it runs those of other jobs, or is of an earlier release
+            with suppress(ApiProblem):  # its orphans belong to other jobs, or it runs an older release
                 agents.delete(f"/v1/nodes/{quote(node['name'], safe='')}/tasks/{job}")
                 print(
                     f"fofoca: The record of job {job} is lost. Stopping its tasks on {node['name']}.", file=sys.stderr
@@ -161,7 +161,7 @@ def _stop_orphans(agents: Agents, job: int) -> bool:
 
 
 def failure_lines(failure: dict[str, Any]) -> list[str]:
-    """Return how an attempt failed, and below it what it wrote last."""
+    """Return a line that describes a failed attempt, followed by the attempt's last output lines."""
     task = f" of task {failure['task']}" if failure["task"] else ""
     when = f" {output.age(failure['unix_s'])} ago" if failure["unix_s"] else ""
     summary = f"attempt {failure['attempt']}{task} on {failure['node']} ended{when}: {failure['reason']}"
@@ -169,14 +169,14 @@ def failure_lines(failure: dict[str, Any]) -> list[str]:
 
 
 def reason_text(reason: Any) -> str:
-    """Return a reason as a line. The node words it in `text`, and may add fields."""
+    """Format a reason as one line. Use the node's `text` field if present, and otherwise list all fields."""
     if not isinstance(reason, dict):
         return str(reason)
     return str(reason.get("text") or ", ".join(f"{key} {value}" for key, value in reason.items()))
 
 
 def _task_table(tasks: list[dict[str, Any]]) -> tuple[list[str], list[list[Any]]]:
-    """Return the head and the rows of the table of tasks. HEALTH and PEAK are left out if they are empty."""
+    """Return the header and rows of the task table. The HEALTH and PEAK columns are omitted if they are empty."""
     columns = {
         "TASK": [task["index"] for task in tasks],
         "STATE": ["frozen" if task.get("frozen") else task["state"] for task in tasks],
@@ -194,7 +194,7 @@ def _task_table(tasks: list[dict[str, Any]]) -> tuple[list[str], list[list[Any]]
 
 
 def _peak(task: dict[str, Any]) -> str:
-    """Return the peak of a task's memory, if the task has ended and it was measured."""
+    """Format the task's peak memory usage, or return "" if the task is unfinished or was not measured."""
     peak_bytes = (task.get("result") or {}).get("memory_peak_bytes") or 0
     return output.size(peak_bytes) if peak_bytes else ""
 
@@ -204,7 +204,7 @@ def _ports(task: dict[str, Any]) -> str:
 
 
 def _reason(task: dict[str, Any]) -> str:
-    """Return the reason for a task's state; for a running one, what its last failed check said."""
+    """Return the message of the task's last failed health check, or else the reason for its state."""
     if task.get("health_reason"):
         return f"{task['health']}: {task['health_reason']}"
     return str(task["reason"])

@@ -1,4 +1,4 @@
-"""`fofoca lab`: runs a whole cluster on this machine, to try things out."""
+"""`fofoca lab`: run a complete test cluster on this machine."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ OVERCOMMIT_MAX = 10.0
 
 
 class Ratio(click.FloatRange):
-    """A ratio, or None for one that is to be learnt."""
+    """A click parameter type for an overcommit ratio.
+
+    `auto` converts to None, which means that the nodes learn the ratio.
+    """
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if value == "auto":
@@ -42,9 +45,9 @@ class Ratio(click.FloatRange):
 
 @click.group()
 def lab() -> None:
-    """A cluster on this machine, for trying things out.
+    """Run a test cluster on this machine.
 
-    As root every node has namespaces of its own; otherwise the nodes are plain processes on loopback ports.
+    If you run it as root, each node has its own namespaces. Otherwise the nodes are plain processes on loopback ports.
     """
 
 
@@ -75,7 +78,7 @@ def lab() -> None:
 def up(
     nodes: int, cpu: str, memory: str, runtime: str, overcommit: float | None, catalogue: str | None, protected: bool
 ) -> None:
-    """Start a lab, and return when all nodes see each other."""
+    """Start a lab and wait until all nodes can reach each other."""
     from node.gateway.proxy.catalogue import read_catalogue
     from node.lab import control
     from node.lab.configuration import NodeShape
@@ -93,7 +96,7 @@ def up(
 
 @lab.command(short_help="Stop the lab and remove all its data.")
 def down() -> None:
-    """Remove the lab and all its traces, also those of one that crashed."""
+    """Stop the lab and remove everything that it created. This also cleans up after a crashed lab."""
     from node.lab import control
 
     with progress_line() as progress:
@@ -104,7 +107,7 @@ def down() -> None:
 @lab.command(short_help="Show the lab's nodes.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def status(as_json: bool) -> None:
-    """Show the lab's nodes: the state of each, and where this machine's shell and browser reach it."""
+    """Show the state of each lab node, and the addresses at which you can reach it from this machine."""
     from node.lab import status as looking
 
     running = looking.running()
@@ -121,9 +124,9 @@ def status(as_json: bool) -> None:
 @lab.command(short_help="Log in to the web console.")
 @click.argument("name", metavar="[NODE]", required=False)
 def console(name: str | None) -> None:
-    """Print a link to a node's web console that logs you in as the lab's administrator, and open it in a browser.
+    """Print a link that logs you in to a node's web console as the lab's administrator.
 
-    The link lets anybody use the lab for an hour. Without a graphical desktop it is only printed.
+    Anyone who has the link can use the lab for an hour. On a graphical desktop, the link also opens in a browser.
     """
     from node.lab import administrator
     from node.lab import status as looking
@@ -145,12 +148,13 @@ def console(name: str | None) -> None:
 @click.argument("name", type=NODE, metavar="NODE")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 def execute(name: str, command: tuple[str, ...]) -> None:
-    """Run a command on a node: in its network and under its name, with FOFOCA_API and FOFOCA_TOKEN set to its agent's.
+    """Run a command on a node, in its network namespace and with its hostname.
 
-    The token is the administrator's, if you may read the lab's key. A command that goes on as another user gets none
-    (`runuser -u ana -- fofoca ...`, su, sudo, setpriv): there people are known by their account.
+    FOFOCA_API is set to the node's agent. FOFOCA_TOKEN is set to an administrator token if you can read the lab's key.
+    A command that switches users (`runuser -u ana -- fofoca ...`, su, sudo, setpriv) gets no token, because the agent
+    identifies local users by their account.
 
-    FOFOCA_DOOR is the request door of the first node that is on, whose front end such a command is.
+    FOFOCA_DOOR is set to the gateway of the first running node. The command can act as that gateway's reverse proxy.
     """
     from node.lab import administrator, host_process, layout
     from node.lab import status as looking
@@ -170,17 +174,17 @@ def execute(name: str, command: tuple[str, ...]) -> None:
         host_process.set_node_identity(Path(node.data))
     environment = {**os.environ, "FOFOCA_API": node.api_url, connect.IN_LAB: name}
     users = layout.users_socket(node.name)
-    if users.parent.is_dir():  # the socket itself is gone while its agent restarts
+    if users.parent.is_dir():  # the socket itself is missing while the agent restarts
         environment[connect.LAB_USERS] = f"{running.owner_uid}:unix://{users}"
     if Path(command[0]).name not in SWITCH_USER_COMMANDS and "FOFOCA_TOKEN" not in environment:
         with suppress(InvalidConfig):
             environment["FOFOCA_TOKEN"] = administrator.new_token()
     environment["FOFOCA_DOOR"] = looking.first_on(running).gateway_url
-    # Commands inside must find this `fofoca`, wherever it was called from.
+    # The command must be able to find this `fofoca` on its PATH, regardless of how it was invoked.
     interpreter_directory, public_directory = str(Path(sys.executable).parent), str(users.parent / PROGRAMS_DIRECTORY)
     interpreter_is_public = is_public(interpreter_directory) and is_public(
         sys.executable
-    )  # one may be root's, and the other the release's
+    )  # one may be private to root and the other public
     path = os.environ.get("PATH", os.defpath)
     search_path = (
         (path, interpreter_directory) if interpreter_is_public else (public_directory, path, interpreter_directory)
@@ -188,7 +192,7 @@ def execute(name: str, command: tuple[str, ...]) -> None:
     environment["PATH"] = os.pathsep.join(search_path)
     sys.stdout.flush()
     try:
-        os.execvpe(command[0], command, environment)  # noqa: S606 - a list, no shell
+        os.execvpe(command[0], command, environment)  # noqa: S606 - an argument list, no shell
     except OSError as error:
         raise CommandError(
             f"{command[0]}: {error.strerror}", 127 if isinstance(error, FileNotFoundError) else 126
@@ -199,7 +203,7 @@ def execute(name: str, command: tuple[str, ...]) -> None:
 @click.argument("name", type=NODE, metavar="NODE")
 @click.option("--host", is_flag=True, help="Kill the whole node at once: its network link, agent and containers.")
 def kill(name: str, host: bool) -> None:
-    """Kill a node's agent with SIGKILL: its containers run on. With --host take the whole node away."""
+    """Kill a node's agent with SIGKILL. Its containers keep running. With --host, kill the whole node."""
     from node.lab import control
 
     if host:
@@ -211,7 +215,7 @@ def kill(name: str, host: bool) -> None:
 @lab.command(short_help="Restart a killed agent or node.")
 @click.argument("name", type=NODE, metavar="NODE")
 def start(name: str) -> None:
-    """Bring a killed agent or node back, with its disk as it was."""
+    """Restart a killed agent or node. Its disk is preserved."""
     from node.lab import control
 
     is_responding = control.start(name)
@@ -223,7 +227,7 @@ def start(name: str) -> None:
 @click.argument("name", type=NODE, metavar="NODE")
 @click.argument("others", type=NODE, metavar="[OTHER]...", nargs=-1)
 def cut(name: str, others: tuple[str, ...]) -> None:
-    """Cut the links between a node and others (all others where none is named), both ways."""
+    """Cut the network links between NODE and each OTHER node, in both directions. The default is all other nodes."""
     from node.lab import control
 
     print(
@@ -234,7 +238,7 @@ def cut(name: str, others: tuple[str, ...]) -> None:
 
 @lab.command(short_help="Restore all cut network links.")
 def heal() -> None:
-    """Undo all cuts."""
+    """Restore all network links that `fofoca lab cut` has cut."""
     from node.lab import control
 
     control.heal()
@@ -244,7 +248,7 @@ def heal() -> None:
 @click.argument("name", type=NODE, metavar="NODE")
 @click.option("--lines", type=click.IntRange(1), default=50, show_default=True, help="Number of lines.")
 def log(name: str, lines: int) -> None:
-    """Print the end of an agent's log."""
+    """Print the last lines of an agent's log."""
     from node.lab import status as looking
 
     node = looking.node_of(looking.running(), name)
@@ -260,7 +264,10 @@ def log(name: str, lines: int) -> None:
     help="Runtime for tasks.",
 )
 def demo(runtime: str) -> None:
-    """Three nodes share work, lose an agent, lose a host, and leave no trace."""
+    """Run a demo in which three nodes share work and survive the loss of an agent and a host.
+
+    The demo cleans up afterwards.
+    """
     from node.lab import demo as tour
 
     with redirect_stdout(unfiltered(sys.stdout)):  # the tour draws on the terminal, and shows only its own jobs
@@ -268,7 +275,7 @@ def demo(runtime: str) -> None:
 
 
 def description(running: Lab) -> str:
-    """Return the kind of the lab in words."""
+    """Describe the lab's isolation mode and task runtime."""
     isolation = "each in its own namespaces" if running.isolated else "as plain processes on loopback"
     return f"{isolation}, tasks run by {'LXC' if running.runtime == 'lxc' else running.runtime}"
 

@@ -1,4 +1,4 @@
-"""`fofoca logs`: prints what the tasks of a job, a service or a site wrote."""
+"""`fofoca logs`: print the output of a job, service or site."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ from scheduler.model.ranges import size
 
 EXPLAINED_MAX = 3
 ENDED_MAX = 10
-"""If a service has no instances, how many of the last ended ones are shown."""
+"""The number of most recently finished instances to show for a service that has no current instances."""
 
 
 class LogSource(click.ParamType[JobTasks | str]):
-    """A job, tasks of it, or a service or a site by its name."""
+    """A click parameter type for a job, a selection of its tasks, a service name or a site key."""
 
     name = "source"
 
@@ -71,13 +71,16 @@ def logs(
     previous: bool,
     owner: str | None,
 ) -> None:
-    """Print what a job's tasks wrote: output first, then errors; with several tasks every line names its task.
+    """Print the output of a job, service or site.
 
-    Of a service it is what all instances wrote, in the order of time, each line with its instance's job; --follow goes
-    on with those that come. So it is of a site (b:u:shop:1), and of a job with --tail, --since or --timestamps.
+    For a job, stdout is printed before stderr. If there are several tasks, each line is prefixed with its task index.
 
-    Of a task that was started more than once it is what the newest attempt wrote, or the last one that wrote anything;
-    --follow goes on with those that come. Output that is no longer kept is named on stderr, and the exit code is 74.
+    For a service, the lines of all instances are sorted by time and prefixed with the instance's job ID. --follow
+    includes new instances. Lines are also sorted by time for sites (such as b:u:shop:1), and for jobs when you use
+    --tail, --since or --timestamps.
+
+    If a task ran more than once, the command prints the newest attempt that wrote any output. --follow includes later
+    attempts. If some output is no longer stored, the command reports it on stderr and exits with code 74.
     """
     if attempt is not None and previous:
         raise click.UsageError("Specify either --attempt or --previous, not both.")
@@ -105,7 +108,7 @@ def logs(
 
 @dataclass(frozen=True)
 class LogOptions:
-    """The options that hold for every task's output."""
+    """The options that apply to the output of every task."""
 
     agents: Agents
     outputs: Sequence[str]
@@ -121,7 +124,7 @@ class LogOptions:
         ]
 
     def task_streams(self, job_id: int, index: int, label: str) -> list[TimedStream]:
-        # With a time, earlier attempts may have output after it, too.
+        # With --since, earlier attempts may also have output after that time.
         alone = bool(self.attempt) or not (self.follow or self.since_unix_s is not None)
         make = partial(
             TimedStream,
@@ -138,9 +141,10 @@ class LogOptions:
 
 @dataclass
 class ServiceTasks(Iterable[TimedStream]):
-    """The outputs of a service's instances.
+    """The output streams of a service's instances.
 
-    The first iteration yields the present ones, and those since the wanted time; each later one yields the new ones.
+    Iteration yields the streams of the current instances and of those active since the --since time. A stream is
+    yielded only once, so later iterations yield only new instances.
     """
 
     options: LogOptions
@@ -157,7 +161,7 @@ class ServiceTasks(Iterable[TimedStream]):
         yield from self._new_streams(jobs)
 
     def poll_new_streams(self) -> list[TimedStream] | None:
-        """Return the outputs of new instances; None once the service is gone."""
+        """Return the streams of new instances, or None if the service has been removed."""
         try:
             return list(self._new_streams({each["job"] for each in self._fetch_status()["instances"]}))
         except (AgentUnreachable, ApiProblem) as error:
@@ -193,7 +197,7 @@ class ServiceTasks(Iterable[TimedStream]):
 
 
 class SiteTasks(ServiceTasks):
-    """The same of a site, which has one container at a time, or none while it sleeps."""
+    """The output streams of a site, which has one container at a time, or none while it is asleep."""
 
     def _fetch_status(self) -> dict[str, Any]:
         site = self.options.agents.get(f"/v1/sites/{quote(self.name, safe=':')}").json()
@@ -205,14 +209,14 @@ class SiteTasks(ServiceTasks):
 
 
 def _explain_missing_output(agents: Agents, job: JobTasks) -> None:
-    """Say why tasks that wrote nothing may not have run at all."""
+    """Print the state reason of tasks without output, because they may never have run."""
     for task in fetch_full_job(agents, job.path)["tasks"][:EXPLAINED_MAX]:
         if task["state"] in ("pending", "failed", "lost", "cancelled") and task.get("reason"):
             print(f"fofoca: Task {task['index']} has no output: {printable(task['reason'])}", file=sys.stderr)
 
 
 def _print_timed(options: LogOptions, timestamps: bool, tasks: Iterable[TimedStream]) -> bool:
-    """Print them line by line; return whether there was nothing at all."""
+    """Print the streams line by line in timestamp order. Return True if there was no output."""
     streams, printer = list(tasks), Printer(timestamps)
     for stream in streams:
         stream.others = streams
@@ -226,7 +230,7 @@ def _print_timed(options: LogOptions, timestamps: bool, tasks: Iterable[TimedStr
 
 
 def _print_raw(options: LogOptions, job: JobTasks) -> bool:
-    """Print every byte: output first, then errors; return whether there was none."""
+    """Print the raw output, stdout before stderr. Return True if there was no output."""
     tasks, selected_attempt = task_indices(options.agents, job), options.attempt
     alone = bool(selected_attempt) or not options.follow
     streams = [
@@ -250,7 +254,10 @@ def _exit_if_incomplete(streams: Iterable[Stream]) -> None:
 
 
 def _copy_existing(streams: list[Stream], *, auto_selected: bool) -> None:
-    """Print what there is now. Both outputs of a task are of the same attempt; if that is not the newest, say so."""
+    """Print the existing output, using the same attempt for both streams of a task.
+
+    If the attempt was selected automatically and is not the newest, print a notice.
+    """
     chosen: dict[int, int | str] = {}
     for stream in streams:
         stream.attempt = chosen.get(stream.task, stream.attempt)
@@ -274,12 +281,12 @@ def _since(text: str | None) -> float | None:
 def _streams(follow: bool, only_stdout: bool, only_stderr: bool) -> list[str]:
     if only_stdout != only_stderr:
         return ["stdout" if only_stdout else "stderr"]
-    # Followed, the two are printed as they come; afterwards one is printed after the other.
+    # When following, interleave the two streams. Otherwise print stdout and then stderr.
     return ["both"] if follow else ["stdout", "stderr"]
 
 
 def task_indices(agents: Agents, job: JobTasks) -> list[int]:
-    """Return the indices of a job's tasks, or of the named ones."""
+    """Return the indices of the selected tasks, or of all tasks if none are selected."""
     if size(job.tasks) == 1:
         return [job.tasks[0][0]]
     return [int(task["index"]) for task in fetch_full_job(agents, job.path)["tasks"]]

@@ -23,7 +23,7 @@ from scheduler.core.clock import format_time
 from scheduler.placement.requirements import FAILOVER_LABEL, PLAIN_PROCESSES, RUNTIME, VERSION, operator_labels
 
 WATCH_INTERVAL_S = 1.0
-BAR_WIDTH = 5  # with which a usual row fits into 80 columns
+BAR_WIDTH = 5  # lets a typical row fit in 80 columns
 
 
 @click.command()
@@ -34,7 +34,7 @@ BAR_WIDTH = 5  # with which a usual row fits into 80 columns
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
 def nodes(name: str | None, watch: bool, labels: bool, overcommit: bool, as_json: bool) -> None:
-    """Show the nodes with their committed, used and offered resources. Of one node also show its tasks."""
+    """List the nodes with their committed, used and allocatable resources. With NAME, show that node and its tasks."""
     agents = connect.agents()
     path = f"/v1/nodes/{quote(name, safe='')}" if name else "/v1/nodes"
     if as_json:
@@ -58,7 +58,7 @@ def nodes(name: str | None, watch: bool, labels: bool, overcommit: bool, as_json
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
 def members(watch: bool, as_json: bool) -> None:
-    """Show the members as the asked node's gossip sees them."""
+    """Show gossip membership from the view of the node that you connect to."""
     agents = connect.agents()
     if as_json:
         output.print_json(agents.get("/v1/members").json())
@@ -67,7 +67,10 @@ def members(watch: bool, as_json: bool) -> None:
 
 
 def fault_tolerance_note(agents: Agents) -> str:
-    """Say how many more hosts a protected cluster may lose; "" of another one, or where a node is too old to know."""
+    """Describe how many more host failures a highly available cluster tolerates.
+
+    Returns "" if the cluster is not highly available or the node runs an older release.
+    """
     with suppress(ClientError):
         status = agents.get("/v1/cluster").json()
         if status["protected"]:
@@ -81,7 +84,7 @@ def print_nodes(nodes: list[dict[str, Any]]) -> None:
 
 
 def print_tasks(agents: Agents, node: str) -> None:
-    """Print what runs on a node, as far as the caller may see it."""
+    """Print the tasks on a node that the caller is allowed to see."""
     rows = [
         [f"{job['id']}.{task['index']}", job["name"], job["owner"], *request_cells(job["asked"])]
         for job in agents.get("/v1/jobs", state="running", tasks="live").json()
@@ -96,10 +99,10 @@ def print_tasks(agents: Agents, node: str) -> None:
 
 
 def _unreachable_home_rows(agents: Agents, node: str) -> list[list[Any]]:
-    """Return tasks whose jobs are in no list, because only the node itself knows of them."""
+    """Return rows for tasks whose home node is unreachable. Only the executing node can report these tasks."""
     try:
         tasks = agents.get(f"/v1/nodes/{quote(node, safe='')}/tasks").json()
-    except ApiProblem as problem:  # the node is away, or of an earlier release
+    except ApiProblem as problem:  # the node is unreachable or runs an older release
         print(f"fofoca: Tasks on {node} whose home node is unreachable are not listed: {problem}", file=sys.stderr)
         return []
     return [
@@ -113,7 +116,9 @@ def _unreachable_home_rows(agents: Agents, node: str) -> list[list[Any]]:
 
 
 def print_overcommit(nodes: list[dict[str, Any]]) -> None:
-    """Print the table of `fofoca nodes --overcommit`: a line for each resource, of each node and of all live ones."""
+    """Print the table for `fofoca nodes --overcommit`, with one row per resource for each node and for all live nodes
+    combined.
+    """
     head = ["NODE", "OF", "HAS", "PERMITS", "COMMITTED", "USED", "PEAK", "CONFIDENCE", "WAITING"]
     alive = [node for node in nodes if node["state"] == "alive"]
     rows = []
@@ -131,7 +136,7 @@ def print_overcommit(nodes: list[dict[str, Any]]) -> None:
 
 
 def _aggregate_nodes(nodes: list[dict[str, Any]]) -> dict[str, Any]:
-    """Return nodes as if they were one: the sums, the least that any is sure of, the most that is waited for on any."""
+    """Aggregate nodes into one record, with summed amounts, the lowest confidence and the highest pressure."""
     fields = {"cpu": "cpu_milli", "memory": "memory_bytes"}
     summed_fields = ["allocatable", "committed", "used", *(["peak"] if all(node.get("peak") for node in nodes) else [])]
     sums = {
@@ -149,7 +154,7 @@ def _aggregate_nodes(nodes: list[dict[str, Any]]) -> dict[str, Any]:
 
 
 def print_labels(nodes: list[dict[str, Any]]) -> None:
-    """Print the table of `fofoca nodes --labels`; nodes with the same labels share a row."""
+    """Print the table for `fofoca nodes --labels`. Nodes with the same label value share a row."""
     nodes_by_label: dict[tuple[str, str], list[str]] = {}
     for node in nodes:
         for label, value in (node.get("labels") or {}).items():
@@ -177,11 +182,14 @@ def _label_notes(labels: dict[str, str]) -> list[str]:
 
 
 def _lost_host_row(node: dict[str, Any]) -> list[Any]:
-    """Its amounts, state of work and version are those of its stand-in, so none is shown."""
+    """Return the row for a failed host.
+
+    Its amounts, work state and version are omitted, because they are those of its failover node.
+    """
     failover_node = node["labels"][FAILOVER_LABEL]
     notes = (
         [f"{failover_node} has taken over its jobs"] if node.get("stand_in", failover_node) else []
-    )  # an older node doesn't say
+    )  # older nodes omit this field
     notes += _label_notes(node["labels"])
     return [node["name"], node["state"], "-", "", "-", "-", "", "-", "-", ", ".join(notes)]
 
@@ -207,7 +215,7 @@ def _node_row(node: dict[str, Any]) -> list[Any]:
     if labels.get(RUNTIME) == PLAIN_PROCESSES:
         notes.append("no containers")
     notes += _label_notes(labels)
-    if VERSION in labels:  # without the commit's hash, which --labels has
+    if VERSION in labels:  # omit the commit hash, which --labels shows
         notes.append(labels[VERSION].partition(".g")[0])
     return [
         node["name"],
@@ -230,7 +238,7 @@ def _format_reservation(window: dict[str, Any]) -> str:
 
 
 def _rough_cores(amounts: dict[str, int]) -> str:
-    """Format measured cores, without digits that change all the time."""
+    """Format measured CPU usage, rounded so that the digits do not change constantly."""
     milli = amounts.get("cpu_milli", 0)
     return output.cores(round(milli, -2) if milli > 1000 else milli)
 

@@ -1,4 +1,4 @@
-"""What a cluster loses with a host, and `fofoca cluster protect`, which has its jobs survive that."""
+"""`fofoca cluster protect` and `recover`, and the summary of a cluster's fault tolerance."""
 
 from __future__ import annotations
 
@@ -28,9 +28,15 @@ ATTEMPTS, RETRY_INTERVAL_S = 3, 2.0
 @output.json_option(lambda status: click.echo(short_summary(status)))
 @connect.connection_options
 def protect(hosts: tuple[str, ...], off: bool) -> Any:
-    """Have jobs survive the loss of the host that they were submitted through: three hosts keep all records together,
-    five where there are ten, in an etcd that the agents look after. Jobs go on meanwhile. HOSTs are three to five that
-    should do it; otherwise they are chosen. `fofoca cluster join` does this on the third host by itself."""
+    """Make the cluster highly available, so that jobs survive the loss of their home node (the node that accepted
+    them).
+
+    Three hosts replicate all job records in an etcd cluster that the agents manage. With ten or more hosts, five do.
+    Jobs keep running during the change.
+
+    To choose the etcd members yourself, list three to five HOSTs. `fofoca cluster join` runs this command automatically
+    when the third host joins.
+    """
     if off and hosts:
         raise click.UsageError("Cannot specify hosts with --off.", click.get_current_context())
     return set_high_availability(connect.agents(), protected=not off, hosts=hosts)
@@ -48,9 +54,14 @@ def protect(hosts: tuple[str, ...], off: bool) -> Any:
 @output.json_option(lambda status: click.echo(summary(status)))
 @connect.connection_options
 def recover(yes: bool, config: Path | None) -> Any:
-    """Go on after most hosts that keep jobs' records were lost for good, with what one of the others has of them; new
-    hosts then take the lost ones' places. Never while these may still run somewhere, cut off: what they take would be
-    lost. One that comes back later begins anew."""
+    """Recover after a majority of the etcd members has been lost permanently.
+
+    The cluster continues with the job records of one surviving member, and new hosts then replace the lost members. A
+    lost member that returns later starts without its data.
+
+    Never run this command while the lost hosts may still be running behind a network partition. Jobs that they accept
+    would be lost.
+    """
     if config is not None:
         return _recover_here(config, yes)
     agents = connect.agents()
@@ -85,9 +96,12 @@ def _recover_here(path: Path, yes: bool) -> Any:
 
 
 def enable_ha_if_undecided(agents: Agents) -> str:
-    """Protect a cluster of three hosts or more about which nobody has decided; return what to say, "" for nothing."""
+    """Enable high availability if the cluster has at least three hosts and no operator has chosen a mode.
+
+    Returns a message for the user, or "" if there was nothing to do.
+    """
     status: dict[str, Any] = {}
-    with suppress(ClientError):  # the node that is asked may be older
+    with suppress(ClientError):  # the node may run an older release
         status = agents.get("/v1/cluster").json()
     if not status or status["decided"] or len(agents.get("/v1/nodes").json()) < HOSTS_MIN:
         return ""
@@ -96,7 +110,7 @@ def enable_ha_if_undecided(agents: Agents) -> str:
             return short_summary(set_high_availability(agents, protected=True))
         except ClientError as error:
             last_error = error
-        if attempt < ATTEMPTS - 1:  # it may not have heard all of the others yet
+        if attempt < ATTEMPTS - 1:  # the node may not have discovered all other nodes yet
             time.sleep(RETRY_INTERVAL_S)
     return (
         f"The cluster is not highly available yet: {str(last_error).rstrip('.')}. Run `fofoca cluster protect` later."
@@ -104,7 +118,7 @@ def enable_ha_if_undecided(agents: Agents) -> str:
 
 
 def short_summary(status: Any) -> str:
-    """Say what is protected, and who keeps the records."""
+    """Describe in one line whether the cluster is highly available and which hosts store the job records."""
     if not status["protected"]:
         return "Each host stores only its own jobs. Run `fofoca cluster` for details."
     count = status["hosts_that_may_be_lost"]
@@ -116,13 +130,13 @@ def short_summary(status: Any) -> str:
 
 
 def summary(status: Any) -> str:
-    """Say in a few lines what may be lost, and what happens then."""
+    """Describe in a few lines which failures the cluster tolerates and what their effect would be."""
     return "\n".join(_ha_summary(status) if status["protected"] else _non_ha_summary(status))
 
 
 def _summary_prefix(status: Any) -> str:
-    """Name the cluster, and the hosts that are away just now."""
-    unreachable = status.get("away") or ()  # an older node doesn't say
+    """Return the start of the summary, with the cluster name and the unreachable hosts."""
+    unreachable = status.get("away") or ()  # older nodes omit this field
     return (
         f"Cluster {status['name']}: "
         f"{', '.join(unreachable)}{f' {_are(unreachable)} unreachable; ' if unreachable else ''}"
@@ -134,7 +148,7 @@ def _are(names: Sized) -> str:
 
 
 def describe_fault_tolerance(status: Any) -> str:
-    """Say how many more hosts a protected cluster may lose."""
+    """Describe how many more host failures a highly available cluster tolerates."""
     count = status["hosts_that_may_be_lost"]
     return f"{count or 'no'} more host{'s' * (count != 1)} can fail without losing a job"
 

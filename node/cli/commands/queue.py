@@ -1,4 +1,4 @@
-"""`fofoca queue`, `top` and `usage`: show waiting jobs, the live state of the cluster, and accounting."""
+"""`fofoca queue`, `top` and `usage`: show pending jobs, live cluster state and usage accounting."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ COUNTERS = ("attempts", "succeeded", "run_ms", "core_ms", "memory_mib_s", "charg
 @output.json_option(lambda response: print_queue(response, len(response["jobs"])))
 @connect.connection_options
 def queue() -> Any:
-    """Show the jobs that wait, best rank first, as the queue leader keeps them.
+    """List pending jobs in the queue leader's scheduling order.
 
-    STARTS is when a job's reservation begins, by the time limits of running tasks, or `scheduler.estimate_s`
-    where it has none; only the first in the queue have one.
+    STARTS is the time at which the job's reservation begins. It is estimated from the time limits of running tasks,
+    with `scheduler.estimate_s` for tasks that have no limit. Only the first jobs in the queue have a reservation.
     """
     return connect.agents().get("/v1/queue", asked=1).json()
 
@@ -61,7 +61,7 @@ def _queue_row(row: dict[str, Any]) -> list[Any]:
 
 
 def starts_in(start_in_s: float | None) -> str:
-    """Return when a job is expected to start; "-" if it is not known."""
+    """Format a job's expected start time, or return "-" if it is unknown."""
     return "-" if start_in_s is None else f"in {output.duration(start_in_s)}"
 
 
@@ -76,7 +76,7 @@ def _note(row: dict[str, Any]) -> str:
 @click.option("--once", is_flag=True, help="Print once and exit.")
 @connect.connection_options
 def top(once: bool) -> None:
-    """Watch the cluster: its nodes, the line of waiting jobs, and the newest jobs; until interrupted."""
+    """Monitor the nodes, the queue and the newest jobs until interrupted."""
     agents = connect.agents()
     if once or not sys.stdout.isatty():
         _print_top(agents)
@@ -114,7 +114,7 @@ def _counts(tasks: dict[str, int]) -> str:
 
 
 def _live(print_once: Callable[[], None]) -> None:
-    """Redraw without flicker on the terminal's alternate screen, so that nothing is left of it afterwards."""
+    """Redraw continuously without flicker. The terminal's alternate screen is used, so no output remains afterwards."""
     import io
     from contextlib import redirect_stdout
 
@@ -147,7 +147,7 @@ def _live(print_once: Callable[[], None]) -> None:
 @click.option("--json", "as_json", is_flag=True, help="Print JSON, with times in whole milliseconds.")
 @connect.connection_options
 def usage(keys: str, as_csv: bool, as_json: bool, **wanted: str | None) -> None:
-    """Show the resources that ended attempts reserved and used, added up by day, user, account or job."""
+    """Show the resources that finished attempts reserved and used, summed by day, user, account or job."""
     chosen = keys.split(",")
     unknown = next((key for key in chosen if key not in KEYS), None)
     if unknown is not None:
@@ -169,7 +169,7 @@ def usage(keys: str, as_csv: bool, as_json: bool, **wanted: str | None) -> None:
 
 
 def sum_by_keys(rows: list[dict[str, Any]], keys: list[str]) -> list[dict[str, Any]]:
-    """Add rows with the same keys. Nothing is rounded, so any grouping has the same sum."""
+    """Sum the counters of rows with the same keys. Nothing is rounded, so every grouping has the same total."""
     sums: defaultdict[tuple[Any, ...], dict[str, int]] = defaultdict(lambda: dict.fromkeys(COUNTERS, 0))
     for row in rows:
         totals = sums[tuple(row[key] for key in keys)]

@@ -16,7 +16,7 @@ from node.containers.images.reference import HUB, registry_host
 
 @click.group()
 def registry() -> None:
-    """Images of jobs are pulled from registries that are allowed here, and from nowhere else.
+    """Manage the allowed image registries. Nodes pull images only from these registries.
 
     \b
     fofoca registry allow registry.example:5000
@@ -26,7 +26,7 @@ def registry() -> None:
 
 
 def _registry_options(command: Any) -> Any:
-    """Options of how a registry is called."""
+    """Add the options that configure the connection to a registry."""
     options = (
         click.option(
             "--beside",
@@ -55,7 +55,10 @@ def _registry_options(command: Any) -> Any:
 @_registry_options
 @connect.connection_options
 def allow(host: str, **how: Any) -> None:
-    """Let every node pull images from a registry, or change how it is called; options not given stay."""
+    """Allow all nodes to pull images from a registry, or change its connection settings.
+
+    Omitted options keep their values.
+    """
     _put(host, _request_body(**how))
 
 
@@ -72,9 +75,9 @@ def allow(host: str, **how: Any) -> None:
 @_registry_options
 @connect.connection_options
 def login(host: str, user: str | None, password: str | None, password_stdin: bool, **how: Any) -> None:
-    """Allow a registry, and have every node pull from it as a user.
+    """Allow a registry, and make all nodes authenticate to it as a user.
 
-    The password is tried first, and kept sealed under the cluster's key.
+    The password is verified first, and is stored encrypted with the cluster key.
     """
     if password_stdin:
         password = sys.stdin.read().rstrip("\r\n")
@@ -100,7 +103,7 @@ def _request_body(
 
 def _put(host: str, body: dict[str, Any]) -> None:
     agents, path = connect.agents(), _path(host)
-    if "beside" in body:  # registries name one after the other, and need them all
+    if "beside" in body:  # append, because a registry reveals its redirect hosts one at a time and needs all of them
         known = (each for each in agents.get("/v1/registries").json() if each["host"] == registry_host(host))
         body["beside"] = list(dict.fromkeys([*next(known, {"beside": []})["beside"], *body["beside"]]))
     agents.put(path, body)
@@ -121,7 +124,7 @@ def _path(host: str) -> str:
 )
 @connect.connection_options
 def list_registries() -> Any:
-    """List the registries that images may be pulled from."""
+    """List the registries that nodes may pull images from."""
     return connect.agents().get("/v1/registries").json()
 
 
@@ -129,7 +132,7 @@ def list_registries() -> Any:
 @click.argument("hosts", nargs=-1, required=True, metavar="HOST[:PORT]...")
 @connect.connection_options
 def remove(hosts: tuple[str, ...]) -> None:
-    """Pull nothing more from registries, and forget the logins there. Images that are here stay."""
+    """Remove registries from the allowed list and delete their credentials. Images that were already pulled remain."""
     agents = connect.agents()
     for host in hosts:
         agents.delete(_path(host))

@@ -1,4 +1,4 @@
-"""`fofoca run`: runs a job in the foreground, with its output and exit code."""
+"""`fofoca run`: run a job in the foreground, stream its output and return its exit code."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from node.cli.task_pages import fetch_full_job, with_all_tasks
 EXPLAIN_AFTER_S = 1.0
 PROGRESS_S = 3.0
 STOP_S_MAX = 30.0
-"""How long to wait for the tasks of a cancelled job."""
+"""How long to wait for the tasks of a cancelled job to stop."""
 CODE_MAX = 255
 
 
@@ -44,14 +44,17 @@ CODE_MAX = 255
 @click.option("--tty", "-t", is_flag=True, help="Allocate a pseudo-TTY.")
 @connect.connection_options
 def run(command: tuple[str, ...], quiet: bool, interactive: bool, tty: bool, **given: Any) -> None:
-    """Run a job and stay with it: its tasks' output comes here, and the exit code is theirs.
+    """Run a job, stream its output, and return its exit code.
 
-    With several tasks every line names its task, and the exit code is the highest. A task that a signal ended counts
-    as 128 and the signal's number, one that never ran as 1. Ctrl-C cancels the job, as does a reader who goes away.
-    Standard input is passed on with -i; -it gives the command this terminal, as a shell wants it. The image needs `sh`.
+    If the job has several tasks, each line is prefixed with its task index, and the exit code is the highest of all
+    tasks. A task that was killed by a signal counts as 128 plus the signal number. A task that never ran counts as 1.
+    Pressing Ctrl-C or closing the output pipe cancels the job.
 
-    All that they write arrives, however slowly it is read: they wait, as in a pipe. Should anything be missing all the
-    same, stderr says what, and the exit code of tasks that succeeded is 74.
+    Use -i to forward standard input, or -it to attach this terminal, for example for a shell. Both require `sh` in the
+    image.
+
+    If you read the output slowly, the tasks block as they would on a pipe, so that no output is dropped. If output is
+    still missing, the command reports it on stderr and exits with code 74 instead of 0.
 
     \b
     fofoca run --image busybox -- echo hello
@@ -98,7 +101,7 @@ def _with_terminal(command: tuple[str, ...], options: dict[str, Any], *, interac
 
 
 def job_exit_code(finished_job: dict[str, Any]) -> int:
-    """Return the exit code for a job's end."""
+    """Return the exit code for a finished job."""
     codes = [_task_exit_code(task) for task in finished_job["tasks"]]
     return max(codes, default=TASK_FAILED) or (0 if finished_job["state"] == "succeeded" else TASK_FAILED)
 
@@ -106,7 +109,7 @@ def job_exit_code(finished_job: dict[str, Any]) -> int:
 def _task_exit_code(task: dict[str, Any]) -> int:
     if task["state"] == "succeeded":
         return 0
-    if task["state"] == "cancelled":  # how it took that may be known by now, or not
+    if task["state"] == "cancelled":  # its own exit status may not be known yet
         return TASK_FAILED
     if task.get("signal"):
         return 128 + int(task["signal"])
@@ -117,14 +120,17 @@ def _task_exit_code(task: dict[str, Any]) -> int:
 def _wait(agents: Agents, job_id: int, quiet: bool) -> dict[str, Any]:
     finished_job = wait_for(agents, job_id, time.monotonic() + EXPLAIN_AFTER_S, known=True)
     if finished_job is None and not quiet:
-        with contextlib.suppress(AgentUnreachable, ApiProblem):  # an agent may just be restarted
+        with contextlib.suppress(AgentUnreachable, ApiProblem):  # an agent may be restarting
             finished_job = _print_pending_reason(agents, job_id)
     finished_job = finished_job or wait_for(agents, job_id, None, known=True) or {"tasks": []}
     return with_all_tasks(finished_job, lambda first: agents.get(f"/v1/jobs/{job_id}", first=first).json())
 
 
 def _print_pending_reason(agents: Agents, job_id: int) -> dict[str, Any] | None:
-    """Say once why the job waits; on a terminal also show its image's progress. Return it if it ends meanwhile."""
+    """Print once why the job is pending. On a terminal, also show image download progress.
+
+    Returns the job if it finishes in the meantime, and otherwise None.
+    """
     last_printed, finished_job = "", None
     while finished_job is None:
         explained = agents.get(f"/v1/jobs/{job_id}/explain").json()
@@ -142,7 +148,7 @@ def _print_pending_reason(agents: Agents, job_id: int) -> dict[str, Any] | None:
 
 
 def _cancel(agents: Agents, job_id: int, quiet: bool, outputs: Sequence[_OutputThread]) -> None:
-    """Cancel the job, and wait for its end and its last output. A second Ctrl-C ends this wait."""
+    """Cancel the job, and wait for it to stop and for its remaining output. A second Ctrl-C stops waiting."""
     with contextlib.suppress(KeyboardInterrupt):
         agents.delete(f"/v1/jobs/{job_id}")
         deadline = time.monotonic() + STOP_S_MAX
@@ -157,9 +163,9 @@ def _cancel(agents: Agents, job_id: int, quiet: bool, outputs: Sequence[_OutputT
 
 
 class _OutputThread(threading.Thread):
-    """Prints one of the two streams of every task, across restarts of agents and for as long as it takes.
+    """A thread that prints either stdout or stderr of all tasks. It continues across agent restarts and has no timeout.
 
-    `unread`: the reader has gone. `incomplete`: some output is missing.
+    `pipe_closed` is set if the reader closed the pipe. `incomplete` is set if some output is missing.
     """
 
     def __init__(self, agents: Agents, job_id: int, name: str, descriptor: int) -> None:
@@ -174,7 +180,7 @@ class _OutputThread(threading.Thread):
         try:
             self._copy()
         except BrokenPipeError:
-            # End as a local command would: the main thread takes this signal for Ctrl-C.
+            # Exit as a local command would. The main thread handles this signal like Ctrl-C.
             self.pipe_closed = True
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
         except OSError as error:
@@ -184,7 +190,7 @@ class _OutputThread(threading.Thread):
 
     def _copy(self) -> None:
         streams: list[Stream] = []
-        last_response_at: float | None = time.monotonic()  # when the job was taken
+        last_response_at: float | None = time.monotonic()  # the job was just accepted
         while not streams or any(not stream.ended for stream in streams):
             try:
                 streams = streams or self._streams()

@@ -1,4 +1,4 @@
-"""`fofoca schedule`: what runs by the clock; `fofoca submit --every` makes it."""
+"""`fofoca schedule`: manage cron jobs, which `fofoca submit --every` creates."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ owner_option = click.option("--owner", metavar="USER", help="Owner of the schedu
 
 @click.group()
 def schedule() -> None:
-    """Jobs that run again and again; `fofoca submit --every` makes and changes them.
+    """Manage cron jobs. To create or change a schedule, use `fofoca submit --every`.
 
     \b
     fofoca submit --every day@03:00 --name backup --image backup:2 -- backup
@@ -45,7 +45,7 @@ _print_schedules = output.table(
 @output.json_option(_print_schedules, "Print JSON, including recent runs.")
 @connect.connection_options
 def list_schedules(owner: str | None) -> Any:
-    """List your schedules; operators see everybody's."""
+    """List your schedules. Operators see the schedules of all users."""
     return connect.agents().get("/v1/schedules", owner=owner).json()
 
 
@@ -63,12 +63,12 @@ def _print_schedule(status: dict[str, Any]) -> None:
 @output.json_option(_print_schedule)
 @connect.connection_options
 def show(name: str, owner: str | None) -> Any:
-    """Show when a schedule runs, and what became of its last ten runs."""
+    """Show when a schedule runs, and the results of its last ten runs."""
     return connect.agents().get(_path(name), owner=owner).json()
 
 
 def _add_action_command(name: str, text: str, help_text: str) -> None:
-    """Add a command that tells schedules to do something."""
+    """Register a subcommand that applies the action `name` to each given schedule."""
 
     @schedule.command(name, short_help=text, help=help_text)
     @names_argument
@@ -102,7 +102,10 @@ _add_action_command("rm", "Remove schedules.", "Remove schedules. Running jobs c
 def create(
     command: tuple[str, ...], options: dict[str, Any], times: dict[str, str | None], *, test: bool
 ) -> dict[str, Any]:
-    """Have a job run by the clock, or only `test` that. Without --name it changes no other schedule of the command."""
+    """Create or update a schedule, or only validate it if `test` is true.
+
+    Without --name, an existing schedule for the same command is never changed.
+    """
     body = {**job_body.build_submission(command, options), **{name: value for name, value in times.items() if value}}
     body.setdefault("timezone", local_timezone())
     flags = {"new": not options["name"], "strict": options["strict"], "test": test}
@@ -114,14 +117,14 @@ def create(
 
 
 def summary(status: dict[str, Any]) -> str:
-    """Return a line about a schedule."""
+    """Return a one-line summary of a schedule."""
     next_run = "paused" if status["paused"] else f"next at {format_local_time(status['next_unix_s'])}"
     activity = f"; {printable(status['doing'])}" if status["doing"] else ""
     return f"{status['name']}: every {status['every']} ({status['timezone']}), {next_run}{activity}"
 
 
 def format_local_time(unix_s: float | None) -> str:
-    """Write a moment in the time zone of who reads it."""
+    """Format a timestamp in the local time zone."""
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(unix_s)) if unix_s else "never"
 
 

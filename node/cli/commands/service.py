@@ -1,4 +1,4 @@
-"""`fofoca service`: deploys, scales and updates services, without a gap between versions."""
+"""`fofoca service`: deploy, scale and update services without downtime."""
 
 from __future__ import annotations
 
@@ -30,13 +30,16 @@ from scheduler.services.projects import LABEL, PROJECT_LENGTH_MAX, truncate_with
 POLL_S = 10.0
 READ_MARGIN_S = 15.0
 EXPLAINED_MAX = 20
-"""Of more services their keepers are not asked one by one."""
+"""The maximum number of services for which `ls` queries each service's controller for details."""
 ROLLBACK_S_MAX = 60.0
-"""How long to wait for the former version after a new one was given up."""
+"""How long to wait for the rollback to the previous version after a deployment has failed."""
 NAME, FILE_COMMAND, PER_SERVICE_ARGS, FIRST = "service_name", "service_file", "each_service", "first_word"
 PROJECT, AWAITED, COPIES = "service_project", "service_awaited", "service_copies_folders"
 DEFERRED_WAITS = "service_waits"
-"""While all services of a file are deployed: the waits for those that no other needs healthy."""
+"""The context key for deferred waits.
+
+When a whole file is deployed, services that no other service needs to be healthy are awaited last.
+"""
 
 name_argument = click.argument("name", type=SERVICE, metavar="NAME")
 owner_option = click.option("--owner", metavar="USER", help="Owner of the service (operators only).")
@@ -46,7 +49,9 @@ detach_option = click.option("--detach", "-d", is_flag=True, help="Do not wait u
 
 @click.group()
 def service() -> None:
-    """Services: so many instances of an image and command, under one name, on nodes of their own while there is room.
+    """Manage services. A service runs several instances of an image and command under one name.
+
+    Instances run on separate nodes as long as there is enough capacity.
 
     \b
     fofoca service deploy web --image shop:1.4 --replicas 3 --publish 8080:80 --health-http 80/
@@ -56,7 +61,10 @@ def service() -> None:
 
 
 class DeployCommand(job.JobCommand):
-    """Takes the service's name first, then the options of `submit`. A file may have all that is missing."""
+    """A command that takes the service name, followed by the options of `submit`.
+
+    A service file can supply any missing values.
+    """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         named = bool(args) and not args[0].startswith("-")
@@ -72,13 +80,16 @@ class DeployCommand(job.JobCommand):
         return rest
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Deploy the service, or one after the other all of a file, once each has been read."""
+        """Deploy one service, or all services of a file in order.
+
+        All services are parsed before the first is deployed.
+        """
         if PER_SERVICE_ARGS not in ctx.meta:
             return super().invoke(ctx)
         contexts = []
         for words in ctx.meta.pop(PER_SERVICE_ARGS):
             each = self.make_context(ctx.info_name, words, parent=ctx.parent)
-            contexts.append((each, dict(each.meta)))  # contexts of one program share it
+            contexts.append((each, dict(each.meta)))  # copy `meta`, which all contexts share
         deferred_waits: list[Callable[[], None]] = []
         for each, meta in contexts:
             if each.params["as_json"]:
@@ -96,7 +107,7 @@ class DeployCommand(job.JobCommand):
         return None
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
-        """A shell that completes the first word is to find names of services there."""
+        """Return the parameters, with an extra argument that completes service names in the first position."""
         first = ctx.resilient_parsing and ctx.meta.get(FIRST)
         return [*([click.Argument(["name"], type=SERVICE)] if first else ()), *super().get_params(ctx)]
 
@@ -105,7 +116,7 @@ class DeployCommand(job.JobCommand):
 
 
 def _wait_for_all(waits: list[Callable[[], None]]) -> None:
-    """One that does not get well keeps none of the others from being told."""
+    """Run all waits, then raise their errors together, so that one unhealthy service does not hide the others."""
     errors = []
     for wait in waits:
         try:
@@ -117,7 +128,9 @@ def _wait_for_all(waits: list[Callable[[], None]]) -> None:
 
 
 class FileOption(click.Option):
-    """The option for a service file. It is read first, and has to know the project."""
+    """The --file option. It is processed first, so it reads --project and --copy-folders directly from the raw
+    options.
+    """
 
     def handle_parse_result(self, ctx: click.Context, opts: Any, args: list[str]) -> tuple[Any, list[str]]:
         ctx.meta[PROJECT] = checked_project(opts.get("project") or "")
@@ -196,12 +209,14 @@ def deploy(
     named_volumes: tuple[str, ...],
     **given: Any,
 ) -> None:
-    """Start a service, or have it run something else: everything after `--` is the command, options are `submit`'s.
+    """Create or update a service. The options are those of `submit`, and everything after `--` is the command.
 
-    Returns when all instances are healthy. New ones start before old ones end; if they don't get well, the service goes
-    back by itself, and the exit code is 1. With `--publish 8088:8080` it is reached at port 8088 of every node.
+    The command returns when all instances are healthy. New instances start before old ones stop. If the new instances
+    do not become healthy, the service rolls back automatically and the exit code is 1. With `--publish 8088:8080`, the
+    service is reachable on port 8088 of every node.
 
-    Command, image, each option and each variable stay as they were unless given. A file describes the whole service.
+    The command, image, options and variables keep their previous values unless you specify them. A file, in contrast,
+    defines the whole service.
 
     \b
     fofoca service deploy web --image busybox --replicas 3 --publish 8088:8080 -- httpd -f -p 8080
@@ -251,7 +266,10 @@ def deploy(
 def _wait_until_started(
     agents: Agents, owner: str | None, status: dict[str, Any], deferred_waits: list[Callable[[], None]]
 ) -> None:
-    """Wait for a service that others only need started. If it runs and is unhealthy, they may be what it lacks."""
+    """Wait for a service that its dependents only need to have started.
+
+    If it is running but unhealthy, the health check is deferred, because the service may in turn need its dependents.
+    """
     name, target_version = status["name"], status["version"]
     status = _follow(agents, name, owner, status)
     if status["version"] == target_version and _unhealthy_reason(status):
@@ -263,7 +281,10 @@ def _wait_until_started(
 
 
 def _run_once(agents: Agents, name: str, body: dict[str, Any]) -> None:
-    """Run what other services of a Compose file wait for as a job, to its end: it is no service that runs on."""
+    """Run a Compose service as a batch job and wait for it to succeed.
+
+    This is used when other services depend on its completion.
+    """
     body = {key: value for key, value in body.items() if key not in ("replicas", "at_once")}
     body.get("networking", {}).pop("publish", None)
     with job_body.errors_with_option_names():
@@ -285,7 +306,7 @@ def _run_once(agents: Agents, name: str, body: dict[str, Any]) -> None:
 @output.json_option(lambda services: _print_services(services))
 @connect.connection_options
 def list_services(owner: str | None) -> Any:
-    """List your services; operators see everybody's."""
+    """List your services. Operators see the services of all users."""
     return connect.agents().get("/v1/services", owner=owner).json()
 
 
@@ -304,7 +325,11 @@ def _print_services(services: list[dict[str, Any]]) -> None:
 
 
 def _describe_problem(agents: Agents, service: dict[str, Any]) -> str:
-    """Say what is wrong with a service, also where all its instances run just now: its keeper knows."""
+    """Return a description of the service's problem, or "".
+
+    The details come from the service's controller, because a service can have a problem while all its instances are
+    running.
+    """
     with contextlib.suppress(ApiProblem, AgentUnreachable):
         service = agents.get(_path(service["name"]), owner=service["owner"]).json()
     reasons = (each["reason"] for each in service["instances"])
@@ -322,7 +347,7 @@ def _describe_failed_deployment(service: dict[str, Any]) -> str:
 @output.json_option(lambda status: _print_service(status))
 @connect.connection_options
 def show(name: str, owner: str | None) -> Any:
-    """Show a service: how it is, what is done for it, and where its instances are."""
+    """Show a service's state, its current activity, and the nodes that run its instances."""
     return connect.agents().get(_path(name), owner=owner).json()
 
 
@@ -339,7 +364,7 @@ _print_instances = output.table(
 
 def _print_service(status: dict[str, Any]) -> None:
     print(printable(_summary(status)))
-    if status.get("address"):  # a node of an earlier version doesn't tell
+    if status.get("address"):  # older nodes omit this field
         print(f"address: {status['address']} (reachable only from the cluster's containers and nodes)")
     if failure := _describe_failed_deployment(status):
         print(printable(failure))
@@ -355,7 +380,7 @@ def _print_service(status: dict[str, Any]) -> None:
 @owner_option
 @connect.connection_options
 def scale(name: str, replicas: int, detach: bool, as_json: bool, owner: str | None) -> None:
-    """Have so many instances of a service; those that are there and stay are not touched."""
+    """Set the number of instances of a service. The remaining instances are not restarted."""
     agents = connect.agents()
     status = agents.post(f"{_path(name)}/scale", {"replicas": replicas}, owner=owner).json()
     _wait_and_report(agents, name, owner, status, detach=detach, as_json=as_json)
@@ -368,8 +393,10 @@ def scale(name: str, replicas: int, detach: bool, as_json: bool, owner: str | No
 @owner_option
 @connect.connection_options
 def restart(name: str, detach: bool, as_json: bool, owner: str | None) -> None:
-    """Have new instances of what a service runs, as carefully as of a new version: after a change of files in a volume,
-    or where a program has got into a bad way."""
+    """Replace all instances of a service with a rolling update, as for a new version.
+
+    Use this after you change files in a volume, or when a program is stuck.
+    """
     agents = connect.agents()
     status = agents.post(f"{_path(name)}/restart", {}, owner=owner).json()
     _wait_and_report(agents, name, owner, status, detach=detach, as_json=as_json)
@@ -385,7 +412,7 @@ def restart(name: str, detach: bool, as_json: bool, owner: str | None) -> None:
 @owner_option
 @connect.connection_options
 def rollback(name: str, version: int | None, detach: bool, as_json: bool, owner: str | None) -> None:
-    """Have a service run the version before the present one again, as carefully as any new version."""
+    """Roll a service back to its previous version, with the same rolling update as for a new version."""
     agents = connect.agents()
     status = agents.post(f"{_path(name)}/rollback", {"version": version or 0}, owner=owner).json()
     _wait_and_report(agents, name, owner, status, detach=detach, as_json=as_json)
@@ -396,13 +423,16 @@ def rollback(name: str, version: int | None, detach: bool, as_json: bool, owner:
 @owner_option
 @connect.connection_options
 def remove(names: tuple[str, ...], owner: str | None) -> None:
-    """End all instances of services, and forget the services. An unknown name does not stop the rest."""
+    """Stop all instances of the services and remove the services.
+
+    If a name is unknown, the other services are still removed.
+    """
     agents = connect.agents()
     for_each(names, lambda name: agents.delete(_path(name), owner=owner))
 
 
 def plan_text(plan: dict[str, Any]) -> str:
-    """Return what a deployment would change, instance by instance."""
+    """Format a deployment plan, with one line per instance."""
     lines = [f"changes: {', '.join(plan['changes'])}"] if plan["changes"] else []
     for each in plan["instances"]:
         to = f" with version {plan['version']}" if each["action"] == "replace" else ""
@@ -433,13 +463,15 @@ def _report_result(status: dict[str, Any], target_version: int, *, as_json: bool
 
 
 def _unhealthy_reason(status: dict[str, Any]) -> str:
-    """Return why an instance of the present version has failed a check that only reports; earlier nodes don't tell."""
+    """Return why an instance of the current version failed a report-only health check, or "". Older nodes do not report
+    this.
+    """
     unhealthy = (each for each in status["instances"] if each.get("unhealthy") and each["version"] == status["version"])
     return next((printable(each["reason"]) or "its health checks failed" for each in unhealthy), "")
 
 
 def _follow(agents: Agents, name: str, owner: str | None, status: dict[str, Any]) -> dict[str, Any]:
-    """Print a service's progress until it is healthy, also if that is with another version; return its last state."""
+    """Print a deployment's progress until the service settles, possibly on another version. Return its last status."""
     target_version, last_printed, last_response_at, rollback_started_s = status["version"], "", time.monotonic(), None
     while not _is_settled(status, target_version):
         if status["doing"] and status["doing"] != last_printed:
@@ -462,7 +494,7 @@ def _follow(agents: Agents, name: str, owner: str | None, status: dict[str, Any]
 
 
 def _is_settled(status: dict[str, Any], target_version: int) -> bool:
-    """Whether there is nothing to wait for: it is healthy or unhealthy, has failed, or has a newer version."""
+    """Return whether the service is healthy, unhealthy, failed, or superseded by a newer version."""
     return (
         status["state"] in ("healthy", "failed")
         or status["version"] > target_version
@@ -487,7 +519,10 @@ def _deployment_error(status: dict[str, Any], target_version: int) -> str:
 
 
 def _state(status: dict[str, Any]) -> str:
-    """Return the state for people. The API's `degraded` also covers a service without a ready instance."""
+    """Return the state to display.
+
+    The API reports `degraded` even if no instance is ready, which is shown as `down`.
+    """
     return "down" if status["state"] == "degraded" and not status["ready"] else str(status["state"])
 
 

@@ -1,4 +1,4 @@
-"""`fofoca settings` and `fofoca reserve`: what operators set for the whole cluster."""
+"""`fofoca settings` and `fofoca reserve`: manage cluster-wide settings."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from scheduler.core.clock import format_time
 from scheduler.text_encoding import BadText, parse_json
 
 LISTS = {"users": ",", "accounts": ",", "nodes": ",", "constraints": ";"}
-"""The separators of fields with several values."""
+"""The separator for each field that holds a list."""
 DURATIONS = ("time_limit_max", "time_limit_default", "half_life", "run_min", "patience")
 FILE_BYTES_MAX = 16 << 20
 FIELDS = {
@@ -33,16 +33,20 @@ FIELDS = {
     "share_worth": "share_s",
     **{name: f"{name}_s" for name in DURATIONS},
 }
-"""Amounts: their names here, where they are typed with a unit, and in the API, where the name has the unit."""
+"""Maps the command-line name of an amount to its API field.
+
+On the command line the value has a unit, and in the API the name does.
+"""
 NAMES = {field: name for name, field in FIELDS.items()}
 SUSPICIOUS_CPU_MILLI = 100
-"""A smaller number of thousandths was probably meant as a number of cores."""
+"""A millicore value below this threshold was probably meant as a number of cores."""
 
 
 @click.group()
 def settings() -> None:
-    """What operators set for the whole cluster: partition, account, user, licence, reservation, ranking, preemption,
-    volumes.
+    """Manage cluster-wide settings.
+
+    The kinds are partition, account, user, licence, reservation, ranking, preemption and volumes.
 
     \b
     fofoca settings set licence/matlab count=5
@@ -76,9 +80,9 @@ def _format_fields(setting: dict[str, Any]) -> str:
 @click.option("--replace", is_flag=True, help="Replace the whole setting. Omitted fields are reset to their defaults.")
 @connect.connection_options
 def set_setting(name: str, fields: tuple[str, ...], replace: bool) -> None:
-    """Set the named fields, and leave the others as they are. FIELD= gives one its default.
+    """Set the given fields and leave the others unchanged. An empty value (FIELD=) resets a field to its default.
 
-    Amounts as elsewhere: cpu_max=1.5, memory_max=64G, time_limit_max=2h.
+    Write amounts in the usual notation: cpu_max=1.5, memory_max=64G, time_limit_max=2h.
     """
     path, values = f"/v1/settings/{_path(name)}", dict(_parse_field(each) for each in fields)
     agents = connect.agents()
@@ -92,8 +96,10 @@ def set_setting(name: str, fields: tuple[str, ...], replace: bool) -> None:
 @click.argument("file", type=click.File("rb"), metavar="FILE.json")
 @connect.connection_options
 def load_settings(file: Any) -> None:
-    """Set all that a file has, as `settings show --json` and `fofoca sim site` write it. Other settings stay as they
-    are."""
+    """Apply all settings in a file written by `fofoca settings show --json` or `fofoca sim site`.
+
+    Other settings are not changed.
+    """
     expected = f"{file.name} is not a valid settings file. Use a JSON list as printed by `fofoca settings show --json`."
     try:
         entries = parse_json(read_stream(file, FILE_BYTES_MAX))
@@ -111,7 +117,7 @@ def load_settings(file: Any) -> None:
 @click.argument("name", type=SETTING, metavar="KIND/NAME")
 @connect.connection_options
 def remove_setting(name: str) -> None:
-    """Remove one setting. Jobs that were taken under it don't change."""
+    """Remove a setting. Jobs that were already accepted are not affected."""
     connect.agents().delete(f"/v1/settings/{_path(name)}")
 
 
@@ -135,10 +141,13 @@ def reserve(
     start: str,
     duration: str,
 ) -> None:
-    """Keep nodes for some users and a time: `submit --reservation NAME` runs there then, and nothing else does.
+    """Reserve nodes for users or accounts during a time window.
 
-    Batch jobs that would still run when it begins, by their --time or by the nodes' `estimate_s`, don't start there.
-    Services run there until it begins, and then elsewhere, if there is a place. Nothing is stopped without another.
+    During the window, the nodes run only jobs submitted with `--reservation NAME`.
+
+    A batch job does not start on the nodes if it would still be running when the window begins, based on its --time or
+    the nodes' `estimate_s`. Services run on the nodes until the window begins, and then move if another node has
+    capacity. No instance is stopped without a replacement.
     """
     start_unix_s = parse_timestamp(start, "begin", time.time())
     body: dict[str, Any] = {
@@ -157,7 +166,7 @@ def reserve(
 
 
 def _warn_about_running_tasks(agents: Agents, nodes: list[str]) -> None:
-    """Warn that tasks on reserved nodes are not ended when the reservation begins."""
+    """Warn about tasks that are already running on the reserved nodes, because the reservation does not stop them."""
     advice = "Services will move, but batch tasks can run to completion. Use `fofoca drain` to set a deadline."
     for node in agents.get("/v1/nodes").json():
         if node["name"] in nodes and (count := node["containers"]):
@@ -176,7 +185,7 @@ def _fields_of(setting: dict[str, Any]) -> dict[str, Any]:
 
 
 def _parse_field(text: str) -> tuple[str, Any]:
-    """Parse one FIELD=VALUE, for the field's name in the API; None stands for its default."""
+    """Parse FIELD=VALUE into (API field name, value). A value of None selects the default."""
     name, equals, value = text.partition("=")
     if not equals:
         raise CommandError(f"{text!r} is not valid. Use FIELD=VALUE.")
@@ -194,7 +203,7 @@ def _parse_field(text: str) -> tuple[str, Any]:
 
 
 def _parse_amount(name: str, field: str, value: str) -> float:
-    """Parse an amount. In `cpu_milli_max` a whole number means thousandths, as the field's name says."""
+    """Parse an amount. For `cpu_milli_max`, a whole number is in millicores."""
     if value == "0":
         return 0
     if field.endswith("_bytes_max"):
@@ -210,12 +219,12 @@ def _parse_amount(name: str, field: str, value: str) -> float:
 
 
 def _has_effect(field: str, value: Any) -> bool:
-    """Whether a field limits or changes anything; a limit of 0 does not."""
+    """Return whether a field has any effect. A limit of 0 has none."""
     return value not in ("", [], None) and not (value == 0 and field.endswith("_max") and field != "times_max")
 
 
 def _format_field(field: str, value: Any) -> str:
-    """Format one field as `settings set` takes it."""
+    """Format a field in the syntax of `settings set`."""
     if isinstance(value, list):
         text = LISTS.get(field, ",").join(map(str, value))
     elif field == "cpu_milli_max":

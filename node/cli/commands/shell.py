@@ -16,7 +16,7 @@ def version() -> None:
 @click.command()
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def completion(shell: str) -> None:
-    """Print a shell's completion script: put `eval "$(fofoca completion bash)"` into ~/.bashrc."""
+    """Print a shell completion script. For bash, add `eval "$(fofoca completion bash)"` to ~/.bashrc."""
     from click.shell_completion import get_completion_class
 
     from node.cli.program import program
@@ -25,5 +25,5 @@ def completion(shell: str) -> None:
     if kind is None:
         raise click.UsageError(f"Completion is not available for {shell}.")
     print(kind(program, {}, "fofoca", "_FOFOCA_COMPLETE").source())
-    if shell == "bash":  # or `busybox:la` would be two words for it
+    if shell == "bash":  # otherwise bash splits `busybox:la` at the colon
         print("COMP_WORDBREAKS=${COMP_WORDBREAKS//:}")

@@ -1,4 +1,4 @@
-"""`fofoca sim`: the same machines as the agents run, in virtual time."""
+"""`fofoca sim`: run the agents' state machines in virtual time."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from node.cli.sim.worlds import gossip, world
 
 @click.group()
 def sim() -> None:
-    """Run the agents' own machines in virtual time, from a seed: same seed, same run."""
+    """Run deterministic simulations of the scheduler in virtual time. The same seed always produces the same run."""
 
 
 for command in (run, site, size, sweep, snapshot, what_if, model, gossip, world):

@@ -1,4 +1,4 @@
-"""`fofoca site`: shows, wakes and removes the sites behind the request door."""
+"""`fofoca site`: manage the sites behind the gateway."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ UNCHANGED_PREFIX = "it stays what it was"
 
 @click.group()
 def site() -> None:
-    """Sites: containers that start when somebody asks for them, and sleep when nobody does.
+    """Manage sites. A site is a container that starts when a request arrives and sleeps when it is idle.
 
-    A site's KEY is that of its backend, such as b:u:shimoo:1.
+    A site's KEY is the key of its backend, such as b:u:shimoo:1.
     """
 
 
@@ -34,7 +34,7 @@ def site() -> None:
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
 def list_sites(owner: str | None, as_json: bool) -> None:
-    """List your sites; operators see everybody's."""
+    """List your sites. Operators see the sites of all users."""
     response = connect.agents().get("/v1/sites", owner=owner)
     if as_json:
         output.print_json(response.json())
@@ -51,7 +51,7 @@ def list_sites(owner: str | None, as_json: bool) -> None:
 @output.json_option(lambda status: _print_site(status))
 @connect.connection_options
 def show_site(key: str) -> Any:
-    """Show a site: where it answers, or why it does not."""
+    """Show a site's address, or the reason why it is not serving requests."""
     return connect.agents().get(_path(key)).json()
 
 
@@ -68,7 +68,7 @@ def _print_site(status: dict[str, Any]) -> None:
               help="How long to wait for each site to respond.")  # fmt: skip
 @connect.connection_options
 def wake(keys: tuple[str, ...], wait_s: float) -> None:
-    """Start or thaw sites, and print where each answers."""
+    """Start or thaw sites, and print their addresses."""
     agents = connect.agents()
     for key in keys:
         status = agents.post(f"{_path(key)}/wake", {}, wait_s=f"{wait_s:g}").json()
@@ -82,7 +82,7 @@ def wake(keys: tuple[str, ...], wait_s: float) -> None:
 @click.argument("keys", nargs=-1, required=True, type=SITE, metavar=f"{KEY}...")
 @connect.connection_options
 def sleep(keys: tuple[str, ...]) -> None:
-    """End the containers of sites now; the next request starts them again."""
+    """Stop the containers of sites now. The next request starts them again."""
     agents = connect.agents()
     for key in keys:
         agents.post(f"{_path(key)}/sleep", {})
@@ -97,10 +97,10 @@ def sleep(keys: tuple[str, ...]) -> None:
 )
 @connect.connection_options
 def restart(keys: tuple[str, ...], application: str | None, owner: str | None, at_once: int) -> None:
-    """Replace the containers of sites, so that they run their images as these are now: after a security update, say.
+    """Replace the containers of sites so that they use the current image, for example after a security update.
 
-    Each gets a new container before the old one ends. One that is frozen ends, and starts anew at its next request.
-    One that is asleep has the new image for its work by the clock, too.
+    Each site's new container starts before the old one stops. A frozen site is stopped, and starts again on its next
+    request. A sleeping site also uses the new image for its scheduled work.
     """
     if bool(keys) == bool(application):
         raise CommandError("Specify either site keys or --application.")
@@ -125,7 +125,10 @@ def restart(keys: tuple[str, ...], application: str | None, owner: str | None, a
 
 
 def _wait_for_restart(agents: Agents, before: dict[str, Any]) -> str:
-    """Wait until another container serves a site, or none; return why that does not happen."""
+    """Wait until the site's container has been replaced or stopped.
+
+    Return "" on success, or the reason for the failure.
+    """
     deadline_s = time.monotonic() + RESTART_S
     while before["job"] is not None:
         if time.monotonic() > deadline_s:
@@ -143,7 +146,7 @@ def _wait_for_restart(agents: Agents, before: dict[str, Any]) -> str:
 @click.argument("keys", nargs=-1, required=True, type=SITE, metavar=f"{KEY}...")
 @connect.connection_options
 def remove(keys: tuple[str, ...]) -> None:
-    """End the containers of sites and forget them; a front end that asks for one makes it anew."""
+    """Stop the containers of sites and remove the sites. A site is created again if a reverse proxy requests it."""
     agents = connect.agents()
     for key in keys:
         agents.delete(_path(key))

@@ -1,4 +1,4 @@
-"""`fofoca slurm`: installs Slurm's commands into a folder."""
+"""`fofoca slurm`: install Slurm-compatible commands in a directory."""
 
 from __future__ import annotations
 
@@ -17,15 +17,16 @@ MODULES = ".fofoca-slurm"
 
 @click.group()
 def slurm() -> None:
-    """Have Slurm's commands: sbatch, squeue, srun and the others, for scripts and tools that speak Slurm."""
+    """Provide sbatch, squeue, srun and other commands for scripts and tools that were written for Slurm."""
 
 
 @slurm.command()
 @click.argument("folder", metavar="DIR", type=click.Path(file_okay=False, path_type=Path))
 def install(folder: Path) -> None:
-    """Put Slurm's commands into DIR, as links to one small program; have DIR in your PATH.
+    """Install Slurm-compatible commands in DIR.
 
-    Commands that are there and are not Fofoca's are left alone, and named.
+    The commands are links to one small program. Add DIR to your PATH. Existing commands that Fofoca did not install are
+    reported and left unchanged.
     """
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -42,7 +43,7 @@ def install(folder: Path) -> None:
 
 
 def _link(link: Path) -> bool:
-    """Make a link, unless a file of that name exists."""
+    """Create a link to `PROGRAM`. Return False if a different file with that name exists."""
     if link.is_symlink() and os.readlink(link) == PROGRAM:
         return True
     if link.is_symlink() or link.exists():

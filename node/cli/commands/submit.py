@@ -1,4 +1,4 @@
-"""`fofoca submit`: submits a job and prints its id."""
+"""`fofoca submit`: submit a job and print its ID."""
 
 from __future__ import annotations
 
@@ -35,10 +35,12 @@ def submit(
     missed: str | None,
     **given: Any,
 ) -> None:
-    """Submit a job to any node, and print its id alone: everything after `--` is the command.
+    """Submit a job to any node and print its ID. Everything after `--` is the command.
 
-    Without a command the image's own runs. Without `--` the first word may be a script: it runs where you are, as you,
-    on the nodes' own software, as its #SBATCH lines say, and writes slurm-ID.out.
+    If you omit the command, the image's default command runs.
+
+    Without `--`, the first argument can be a batch script. The script runs as you, in your current directory, on the
+    host file system of a node. Its #SBATCH directives apply, and its output goes to slurm-ID.out.
 
     \b
     fofoca submit --cpu 250m --memory 64M --image busybox -- echo hello
@@ -67,7 +69,7 @@ def submit(
 
 
 def forecast_text(forecast: dict[str, Any]) -> str:
-    """Return a line that says where and when a job would start."""
+    """Describe in one line where and when a job would start."""
     if forecast["places"]:
         return "would start now on " + ", ".join(f"{node} ({count})" for node, count in forecast["places"].items())
     in_s = forecast["start_in_s"]

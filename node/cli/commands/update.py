@@ -1,4 +1,4 @@
-"""`fofoca update`: changes limits and checks of a live job, or of one of its tasks."""
+"""`fofoca update`: change the limits and health checks of an active job or its tasks."""
 
 from __future__ import annotations
 
@@ -24,13 +24,16 @@ from scheduler.model.ranges import size
 @output.json_option(lambda response: _print_changed(response))
 @connect.connection_options
 def update(job: JobTasks, **options: Any) -> Any:
-    """Change limits of a live job without disturbing it: of all its tasks and of those to come, or of some that run.
+    """Change the limits of an active job without restarting it.
 
-    Restarts and health checks are changed, too; a check takes the place of the former one, with all its figures.
-    A job that waits may get another time, partition, other dependencies or nodes. A time limit counts from a task's
-    start; while it runs, only operators may give it more.
+    The change applies to all current and future tasks, or only to the running tasks that you select.
 
-    Each node decides whether it has the room. When one refuses, it is named with the reason, and nothing changes.
+    You can also change the restart policy and the health check. A new health check replaces the old one, including all
+    its settings. For a pending job, you can change the time, partition, dependencies and nodes. A time limit counts
+    from the start of a task, and only operators can extend it while the task is running.
+
+    Each node checks that it has enough capacity. If a node rejects the change, the command prints the node and the
+    reason, and nothing is changed.
 
     \b
     fofoca update 12001 --memory 512M --limit-cpu 2
@@ -42,7 +45,7 @@ def update(job: JobTasks, **options: Any) -> Any:
         raise click.UsageError(
             "Nothing to update. Specify a limit, such as --memory 512M.", click.get_current_context()
         )
-    single_task = job.tasks[0][0] if size(job.tasks) == 1 else None  # as agents of the first release know it
+    single_task = job.tasks[0][0] if size(job.tasks) == 1 else None  # the form that first-release agents accept
     path = job.path if single_task is None else f"/v1/jobs/{job.id}"
     with job_body.errors_with_option_names():
         return connect.agents().patch(path, body, task=single_task).json()
@@ -54,7 +57,7 @@ def _print_changed(response: dict[str, Any]) -> None:
 
 
 def body_of(options: dict[str, Any]) -> dict[str, Any]:
-    """Return the request's body, with only the fields to change."""
+    """Return the request body, which contains only the fields to change."""
     body = job_body.fields_of(options, (row for row in OPTIONS if row.live))
     if options["at_once"] is not None:
         body["at_once"] = options["at_once"]

@@ -1,4 +1,4 @@
-"""`fofoca volume`: users' own volumes, which a job makes by naming them."""
+"""`fofoca volume`: manage user volumes, which are created when a job first mounts them."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ RELEASE_TIMEOUT_S, RELEASE_POLL_S = 30.0, 0.2
 
 @click.group()
 def volume() -> None:
-    """Volumes of your own: `--volume data:/var/lib/data` makes one called data, and what names it later finds it."""
+    """Manage your volumes.
+
+    `--volume data:/var/lib/data` creates a volume named data. Later jobs that use the same name get the same volume.
+    """
 
 
 def _note(listed: dict[str, Any]) -> str:
@@ -48,7 +51,7 @@ def _note(listed: dict[str, Any]) -> str:
     NOTE=_note,
 ))  # fmt: skip
 def list_volumes(owner: str | None) -> Any:
-    """List your volumes, with the node on which each lies; operators see everybody's."""
+    """List your volumes and the node that stores each one. Operators see the volumes of all users."""
     return connect.agents().get("/v1/volumes", owner=owner).json()
 
 
@@ -58,7 +61,7 @@ def list_volumes(owner: str | None) -> Any:
 @click.option("--lost", is_flag=True, help="Forget volumes that are missing, or whose node is permanently gone.")
 @connect.connection_options
 def remove(names: tuple[str, ...], owner: str | None, lost: bool) -> None:
-    """Delete volumes with all that is in them. Nothing else ever does."""
+    """Delete volumes and all their data. Volumes are never deleted in any other way."""
     for name in names:
         connect.agents().delete(
             f"/v1/volumes/{quote(name, safe='')}", owner=owner or None, lost="yes" if lost else None
@@ -78,7 +81,7 @@ IMAGE = click.option(
 @IMAGE
 @connect.connection_options
 def export(name: str, image: str) -> None:
-    """Write all that is in a volume to standard output, as a tar: `fofoca volume export data > data.tar`."""
+    """Write a volume's contents to standard output as a tar archive: `fofoca volume export data > data.tar`."""
     if name not in volume_nodes():
         raise CommandError(f"You have no volume named {name!r}. Run `fofoca volume ls` to list your volumes.")
     with _mounted(name, image) as job:

@@ -1,4 +1,4 @@
-"""`fofoca wait`: waits until jobs have ended."""
+"""`fofoca wait`: wait for jobs to finish."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from node.cli.arguments import JOB_ID
 from node.cli.exit_codes import TASK_FAILED, TIMED_OUT, CommandError
 
 FINAL_STATES = frozenset({"succeeded", "failed", "cancelled", "lost"})
-LONG_POLL_S = 30.0  # how long one request may wait at the node
+LONG_POLL_S = 30.0  # how long the node may hold one request
 READ_MARGIN_S = 10.0
 RETRY_S = 0.3
-UNREACHABLE_S_MAX = 120.0  # without a time-out, how long an unreachable home is waited for
+UNREACHABLE_S_MAX = 120.0  # how long to retry an unreachable home node when there is no timeout
 FAILED_TASKS_SHOWN = 3
 UNAVAILABLE = 503
 
@@ -31,7 +31,10 @@ UNAVAILABLE = 503
 @click.option("--json", "as_json", is_flag=True, help="Print the jobs as JSON when all have finished.")
 @connect.connection_options
 def wait(ids: tuple[int, ...], timeout: str | None, as_json: bool) -> None:
-    """Wait until jobs have ended. The exit code is 0 if every task succeeded, 1 if one did not, 124 on time-out."""
+    """Wait for jobs to finish.
+
+    The exit code is 0 if every task succeeded, 1 if any task did not, and 124 on timeout.
+    """
     deadline = time.monotonic() + parse_duration(timeout, "timeout") if timeout else None
     agents = connect.agents()
     _check_ids(agents, ids)
@@ -50,7 +53,10 @@ def wait(ids: tuple[int, ...], timeout: str | None, as_json: bool) -> None:
 
 
 def _timeout_message(agents: Agents, job_id: int, timeout: str) -> str:
-    """Return what is known of a job that did not end in time: only its home can tell whether it has ended."""
+    """Return the error message for a timeout.
+
+    If the job's home node is unreachable, the job may have finished anyway.
+    """
     try:
         agents.get(f"/v1/jobs/{job_id}", count=0)
     except (AgentUnreachable, ApiProblem) as error:
@@ -59,7 +65,7 @@ def _timeout_message(agents: Agents, job_id: int, timeout: str) -> str:
 
 
 def _check_ids(agents: Agents, ids: tuple[int, ...]) -> None:
-    """Check all ids before waiting for any: a wrong one should not be reported hours later."""
+    """Validate all IDs before waiting, so that a wrong ID is not reported hours later."""
     for job_id in ids if len(ids) > 1 else ():
         try:
             agents.get(f"/v1/jobs/{job_id}", count=0)
@@ -69,9 +75,10 @@ def _check_ids(agents: Agents, ids: tuple[int, ...]) -> None:
 
 
 def wait_for(agents: Agents, job_id: int, deadline: float | None, *, known: bool = False) -> dict[str, Any] | None:
-    """Return the job once it has ended, or None at the deadline.
+    """Wait for a job to finish and return it, or return None at the deadline.
 
-    For a `known` job restarts of its home are waited out; else an agent must take the first request.
+    If `known` is true, the job is known to exist, and restarts of its home node are tolerated from the start. Otherwise
+    an agent must accept the first request.
     """
     began_at = time.monotonic()
     last_response_at = began_at if known else None
@@ -95,7 +102,10 @@ def wait_for(agents: Agents, job_id: int, deadline: float | None, *, known: bool
 
 
 def is_retryable(error: AgentUnreachable | ApiProblem, last_response_at: float | None) -> bool:
-    """Whether an error may be due to an agent's restart; `answered_at`: the last answer, None if there was none."""
+    """Return whether the error may be caused by an agent restart and should be retried.
+
+    `last_response_at` is the monotonic time of the last response, or None if there was none.
+    """
     if isinstance(error, ApiProblem) and error.status != 503:
         return False
     if last_response_at is None:
@@ -104,10 +114,10 @@ def is_retryable(error: AgentUnreachable | ApiProblem, last_response_at: float |
 
 
 def describe_outcome(job: dict[str, Any]) -> str:
-    """Return a line such as `job 1001 (name) failed: task 3 on n2: exit code 7; ...`"""
+    """Summarize a finished job, such as `job 1001 (name) failed: task 3 on n2: exit code 7; ...`."""
     unsuccessful = [task for task in job.get("tasks", []) if task["state"] != "succeeded"]
     parts = [_describe_task(task) for task in unsuccessful[:FAILED_TASKS_SHOWN]]
-    if not parts and (last := job.get("last_failure")):  # of a task that is not on the first page
+    if not parts and (last := job.get("last_failure")):  # the failed task is not on the first page
         parts = [f"task {last['task']} on {last['node']}: {printable(last['reason'])}"]
     count = sum(count for state, count in job.get("counts", {}).items() if state != "succeeded") or len(unsuccessful)
     if count > len(parts):

@@ -1,8 +1,7 @@
-"""The text of a Docker Compose file as tables, with the files that it includes and what its services take over from
-others by `extends`, and several files as one.
+"""Load Docker Compose files, resolve `include` and `extends`, and merge override files.
 
-All values stay the texts that are in the file: no port becomes a number to the base of 60, no `no` false. Paths in
-another file are from its own folder; here they are as the first file would say them.
+Scalars stay strings, so YAML never turns a port mapping into a base-60 number or `no` into false. Relative paths in
+other files are rewritten to be relative to the first file.
 """
 
 from __future__ import annotations
@@ -21,13 +20,13 @@ from node.cli.exit_codes import CommandError
 from scheduler.text_encoding import BadText
 
 REPLACED_LISTS = frozenset({"command", "entrypoint", "test"})
-"""Of these lists a service has its own or the other's."""
+"""List fields that an override replaces instead of extending."""
 MAPPING_FIELDS = frozenset({"annotations", "depends_on", "environment", "extra_hosts", "labels", "networks", "sysctls"})
-"""Tables that may be written as lists, of NAME=VALUE."""
+"""Mapping fields that can also be written as lists of NAME=VALUE."""
 VARIABLES = "x-files-of-variables"
-"""Where a file's own `.env` and those of the files that it includes are kept."""
+"""The document key that lists the `.env` files of a file and its includes."""
 SECTIONS = ("configs", "secrets", "volumes", "networks")
-"""What a file has beside services, each by its name."""
+"""The top-level sections, other than `services`, that map names to definitions."""
 TOP_LEVEL = ["services", *SECTIONS, "include", "name", "version"]
 FILES_MAX = 100
 """The most Compose files of one deploy, and the most `env_file` entries of one service."""
@@ -176,7 +175,7 @@ def _included(path: str, included: Any) -> Iterator[str]:
 
 
 def _rebase_paths(directory: str, declared: Any) -> Any:
-    """Return a service, config or secret of a file in another folder as one of this folder says it."""
+    """Prefix the relative paths of a service, config or secret with `directory`."""
     if directory == "." or not isinstance(declared, dict):
         return declared
     moved = {name: _rebase_path(directory, declared[name]) for name in ("file", "env_file") if declared.get(name)}
@@ -209,7 +208,7 @@ def _with_tags_of(original: Table, changed: Table) -> Table:
 
 
 def _merge(name: str, base: Any, override: Any) -> Any:
-    """Put two values of one field together as Compose does: the own one counts more."""
+    """Merge two values of the field `name` by Compose's rules. `override` takes precedence over `base`."""
     if name in MAPPING_FIELDS:
         base, override = _table(base), _table(override)
     if isinstance(base, dict) and isinstance(override, dict):
@@ -229,7 +228,7 @@ def _identity(value: Any) -> str:
 
 
 def _target(mount: Any) -> str:
-    """Return where a volume is inside; colons in variables part nothing."""
+    """Return the path at which a volume is mounted. Colons inside variable references are not separators."""
     if isinstance(mount, dict):
         return str(mount.get("target"))
     return re.split(r":(?![^{]*\})", str(mount), maxsplit=2)[:2][-1]

@@ -1,4 +1,4 @@
-"""What a Docker Compose file has a service find in its file system: volumes, files in memory, configs and secrets."""
+"""Translate the mounts of a Docker Compose service: volumes, tmpfs, configs and secrets."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from node.cli.compose.values import ComposeFieldError, ComposeFile, Table, inter
 from scheduler.model.spec.files import SECRET_BYTES_MAX
 
 TMPFS_SIZE = "64M"
-"""Of a file system in memory whose size the file leaves open."""
+"""The size of a tmpfs for which the file specifies none."""
 _VOLUME_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}")
 _HONOURED_OPTIONS = ("ro", "rw", "private", "rprivate", "")
 _LEFT_OUT_OPTIONS = ("z", "Z", "nocopy", "cached", "delegated", "consistent")
@@ -170,13 +170,13 @@ def _folder_name(mount: Mount) -> str:
 
 
 def _private_volume_name(service: str, target: str) -> str:
-    """Return what a volume is called that one service has at one place."""
+    """Return a volume name that is specific to one service and mount target."""
     words = _volume_name(f"{service}/{target.rpartition('/')[2].partition('.')[0]}")
     return f"{words[:25]}-{zlib.crc32(f'{service}:{target}'.encode()) & 0xFFFFFF:06x}".lstrip("-")
 
 
 def _volume_name(path: str) -> str:
-    """Return what a folder's volume is called: by its last names, as `./backend/src` is `backend-src`."""
+    """Derive a volume name from the last two words of a path, so that `./backend/src` becomes `backend-src`."""
     words = re.findall(r"[a-z0-9_]+", path.lower())
     return "-".join(words[-2:])[-32:].strip("-_")
 
@@ -207,7 +207,7 @@ def _kind(source: str) -> str:
 
 
 def _strip_trailing_slash(target: str) -> str:
-    """Return a path without a slash at its end, as Docker takes it."""
+    """Remove trailing slashes from a path, as Docker does."""
     return target.rstrip("/") or target
 
 
@@ -222,7 +222,9 @@ def tmpfs(value: Any, file: ComposeFile) -> Table:
 
 
 def secrets(value: Any, file: ComposeFile) -> Table:
-    """One whose target is a path is as a config: whoever runs inside may read it."""
+    """Translate `secrets`. A secret with an absolute target path becomes a config, which every user in the container
+    can read.
+    """
     options: dict[str, list[str]] = {"secret": [], "config": []}
     for name, target in _references(value):
         key, text = _source("secrets", name, ("file", "environment"), file)
@@ -259,7 +261,7 @@ def _source(section: str, name: str, keys: tuple[str, ...], file: ComposeFile) -
 
 
 def _references(value: Any) -> Iterator[tuple[str, str]]:
-    """Yield the names of secrets or configs, each with its target or ""."""
+    """Yield (name, target) for each secret or config. The target is "" if it is not set."""
     for each in list_of(value):
         table = each if isinstance(each, dict) else {"source": each}
         yield str(table["source"]), str(table.get("target") or "")

@@ -1,6 +1,7 @@
-"""A service of a Docker Compose file as options of `fofoca service deploy`, by their long names.
+"""Translate a Docker Compose service into options of `fofoca service deploy`, keyed by their long names.
 
-What a service can do without is left out, and told; what would make another service of it is refused by name.
+An unsupported field is ignored with a warning if the service works without it. If ignoring it would change the
+service's behaviour, the field is rejected with an error.
 """
 
 from __future__ import annotations
@@ -46,10 +47,10 @@ from scheduler.text_encoding import BadText
 
 PORTS_MAX = 32
 DEFAULT_MEMORY_LIMIT = "2G"
-"""What a service may use whose file sets no limit: databases need more than what is reserved for each by default."""
+"""The memory limit of a service whose file sets none. Databases need more than the default request."""
 PROFILES = "COMPOSE_PROFILES"
 DIRECT_FIELDS = {**{option.compose: option.name for option in OPTIONS if option.compose}, "scale": "replicas"}
-"""Fields whose value an option takes as it is."""
+"""Maps Compose fields to the options that accept their values unchanged."""
 FLAGS = frozenset(option.compose for option in OPTIONS if option.value.form == "flag")
 IGNORED_FIELDS = frozenset((
     "annotations", "attach", "blkio_config", "cgroup_parent", "cpu_count", "cpu_percent", "cpu_period", "cpu_quota",
@@ -57,14 +58,14 @@ IGNORED_FIELDS = frozenset((
     "label_file", "labels", "logging", "mem_swappiness", "memswap_limit", "oom_kill_disable", "oom_score_adj",
     "platform", "profiles", "pull_policy", "runtime", "security_opt", "storage_opt", "userns_mode",
 ))  # fmt: skip
-"""What a service can do without: all of them are always started again."""
+"""Unsupported fields that a service works without, and that are ignored with a warning."""
 DOCKER_HEALTH_DEFAULTS = {
     "health-interval": "30s",
     "health-timeout": "30s",
     "health-start": "0s",
     "unhealthy": "report",
 }
-"""Of a check, where its file says nothing."""
+"""Docker's defaults for health check settings that the file omits."""
 _PORT = re.compile(
     r"(?:(\[[^]]*\]|[^:]*):(?=[^:]*:))?(?:(?:(\d{1,5})(?:-(\d{1,5}))?)?:)?(\d{1,5})(?:-(\d{1,5}))?(/\w+)?", re.ASCII
 )
@@ -72,21 +73,22 @@ _CONSTRAINT = re.compile(r"node\.(?:labels\.([\w.-]+)|(hostname))\s*(==|!=)\s*(.
 
 
 class ComposeService(NamedTuple):
-    """A service as its file says it. `awaited`: the most that others wait for of it, by Compose's word; "": nothing."""
+    """A service read from a Compose file."""
 
     name: str
     options: Table
     project: str
     awaited: str
+    """The strictest `depends_on` condition that another service has on this one, or ""."""
 
 
 def read_compose(
     paths: Sequence[str], name: str, in_project: str = "", *, copy_directories: bool = False
 ) -> ComposeService:
-    """Return the service that is called so, or the only one. One that the command line calls otherwise is not of the
-    file's project.
+    """Return the service called `name`, or the file's only service.
 
-    Raises SeveralServices, OSError, BadText and CommandError.
+    If `name` differs from the name in the file, the service does not join the file's project. Raises SeveralServices,
+    OSError, BadText or CommandError.
     """
     path, *overrides = paths
     document, services = read_documents(path, overrides)
@@ -120,7 +122,7 @@ def read_compose(
 
 
 def _aliases(services: Table, name: str) -> list[str]:
-    """Return what else a service is called: by itself, in its networks, and by those that link to it."""
+    """Return a service's other names, from its own fields, its network aliases, and the links of other services."""
     declared = services[name] if isinstance(services[name], dict) else {}
     networks = declared.get("networks")
     aliases = [declared.get("container_name"), str(declared.get("hostname") or "").partition(".")[0]]
@@ -132,7 +134,7 @@ def _aliases(services: Table, name: str) -> list[str]:
 
 
 def _links(service: Any) -> list[tuple[str, str]]:
-    """Return the services that one links to, each with what it calls it, or ""."""
+    """Return (service, alias) for each of a service's links. The alias is "" if none is given."""
     declared = service.get("links") if isinstance(service, dict) else None
     return [(name, alias) for name, _, alias in (str(each).partition(":") for each in list_of(declared or []))]
 
@@ -146,7 +148,10 @@ def _dependency_condition(service: Any, name: str) -> str:
 
 
 def _variables(paths: list[str]) -> dict[str, str | None]:
-    """Return the shell's variables, and those of the files beside it, of which the first counts most."""
+    """Return the process environment merged with the variable files.
+
+    The environment takes precedence, followed by earlier files.
+    """
     known: dict[str, str | None] = dict(os.environ)
     for path in paths:
         known = {**(_read_variables(Path(path), known) if Path(path).is_file() else {}), **known}
@@ -154,7 +159,7 @@ def _variables(paths: list[str]) -> dict[str, str | None]:
 
 
 def _read_variables(path: Path, known: Mapping[str, str | None]) -> dict[str, str | None]:
-    """Read a file of variables as Compose does: values may name others, those known already or further up."""
+    """Read a variable file as Compose does. Values can refer to variables in `known` or on earlier lines."""
     outer = dict(known)
 
     def fill(value: str, above: Mapping[str, str | None]) -> str:
@@ -169,7 +174,7 @@ def _read_variables(path: Path, known: Mapping[str, str | None]) -> dict[str, st
 
 
 def _enabled_services(path: str, services: Table, variables: Mapping[str, str | None]) -> Table:
-    """Return the services that belong to no profile, or to one that COMPOSE_PROFILES names."""
+    """Return the services that have no profile or a profile listed in COMPOSE_PROFILES."""
     active_profiles = set((variables.get(PROFILES) or "").split(","))
     profiles = {name: list_of(each.get("profiles") or []) for name, each in services.items() if isinstance(each, dict)}
     disabled = [name for name, each in profiles.items() if each and not active_profiles & {"*", *each}]
@@ -186,7 +191,7 @@ def _enabled_services(path: str, services: Table, variables: Mapping[str, str | 
 
 
 def _check_dependencies(path: str, services: Table, disabled: list[str]) -> None:
-    """Refuse what Compose refuses: a service that needs one which does not start."""
+    """Raise CommandError if a service requires another service that will not start, as Compose does."""
     for name, each in services.items():
         declared = (isinstance(each, dict) and each.get("depends_on")) or ()
         for needed in declared:
@@ -208,12 +213,12 @@ def _project(path: str, declared_name: Any, variables: Table) -> str:
 
 
 def _normalize_name(name: Any) -> str:
-    """Return a service's name as it can be here."""
+    """Convert a Compose service name to a valid Fofoca name."""
     return str(name).replace("_", "-").lower()
 
 
 def _sort_by_dependencies(path: str, services: Table) -> list[str]:
-    """Return the names of services, each behind those that it depends on."""
+    """Return the service names in dependency order."""
     dependencies = {
         name: [
             *map(_normalize_name, (isinstance(each, dict) and each.get("depends_on")) or ()),
@@ -228,7 +233,7 @@ def _sort_by_dependencies(path: str, services: Table) -> list[str]:
 
 
 def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
-    options: Table = {"stop-grace": "10s"}  # Docker's, where stop_grace_period says nothing
+    options: Table = {"stop-grace": "10s"}  # Docker's default for stop_grace_period
     field_name = ""
     try:
         field_name = "environment"
@@ -254,7 +259,7 @@ def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
             f"{path}: services.{name}.{field_name}: The value does not match the Compose file format."
         ) from None
     if file.ignored:
-        # Ofelia's and swarm-cronjob's labels say when a service runs.
+        # Ofelia and swarm-cronjob use labels to schedule a service.
         schedule_hint = (
             " To run a job on a schedule, use `fofoca submit --every`." if ".schedule" in str(service) else ""
         )
@@ -268,7 +273,7 @@ def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
 
 
 def _built_image(path: str, service: Table, file: ComposeFile) -> str:
-    """Return what Compose calls the image that it builds for a service."""
+    """Return the name of the image that Compose would build for the service, and print how to import it."""
     if not service.get("build"):
         raise ComposeFieldError("The field is missing. Specify the image to run.")
     image = f"{file.variables[project.VARIABLE]}-{file.service}".lower()
@@ -303,8 +308,8 @@ def _field(name: str, value: Any, file: ComposeFile) -> Table:
 
 
 def _combine_options(options: Table) -> Table:
-    """Put together what two fields say of one thing."""
-    for amount in ("cpu", "memory"):  # what is only limited has as much for itself
+    """Combine options that several Compose fields affect, and apply the resource defaults."""
+    for amount in ("cpu", "memory"):  # a limit without a reservation also sets the request
         options.setdefault(amount, options.get(f"limit-{amount}"))
     if options["memory"] is None or (
         "limit-memory" not in options and parse_size(options["memory"]) < parse_size(DEFAULT_MEMORY_LIMIT)
@@ -312,9 +317,10 @@ def _combine_options(options: Table) -> Table:
         options["limit-memory"] = DEFAULT_MEMORY_LIMIT
     if options["cpu"] is None:
         options |= {"cpu": "100m", "cpu-weight": options.get("cpu-weight", "100")}
-    if options["memory"] == options.get("limit-memory"):  # the limit follows what is asked for, also where that changes
+    # omit the limit so that it follows later changes of the request
+    if options["memory"] == options.get("limit-memory"):
         options.pop("limit-memory", None)
-    if files := options.pop("env-file", None):  # what the file itself says counts more
+    if files := options.pop("env-file", None):  # `environment` overrides `env_file`
         options["env"] = files + options.get("env", [])
     entrypoint = options.pop("entrypoint", None)
     if entrypoint is not None:
@@ -337,7 +343,7 @@ def _environment(value: Any, file: ComposeFile) -> Table:
 
 
 def _variable(name: str, value: str | None = None, *, file: ComposeFile) -> str:
-    """Return one as the command line has it; a name alone is the project's own, from the shell or .env."""
+    """Format a variable for --env. A name without a value is looked up in the environment and in `.env`."""
     value = file.variables.get(name) if value is None else value
     return name if value is None else f"{name}={value}"
 
@@ -361,7 +367,7 @@ def _ports(value: Any, _: ComposeFile) -> Table:
 
 
 def _published(entry: Any) -> Iterator[str]:
-    """Yield the ports that one line stands for, as `--publish` has them."""
+    """Yield the `--publish` values for one entry of `ports`."""
     if isinstance(entry, dict):
         local = ":local" if entry.get("mode") == "host" else ""
         parts = [entry.get(name) for name in ("host_ip", "published", "target")]
@@ -372,7 +378,7 @@ def _published(entry: Any) -> Iterator[str]:
     if match is None:
         raise ComposeFieldError(f"{text!r} is not valid. Use HOST:PORT, such as 8080:80.")
     address, host, host_end, first, last, protocol = match.groups()
-    if address not in (None, "", "0.0.0.0", "[::]"):  # noqa: S104 - that it is everywhere is what counts
+    if address not in (None, "", "0.0.0.0", "[::]"):  # noqa: S104 - only compares the address
         raise ComposeFieldError(
             f"{text!r} binds only to {address}, but ports are published on all nodes and addresses. Remove the address."
         )
@@ -387,7 +393,10 @@ def _published(entry: Any) -> Iterator[str]:
 
 
 def _healthcheck(value: Any, _: ComposeFile) -> Table:
-    """Without a test its times are for the image's own. A time of 0 says nothing."""
+    """Translate `healthcheck`.
+
+    Without a `test`, the timings apply to the image's health check. A time of 0 counts as unset.
+    """
     declared = table_of(value)
     test = declared.get("test")
     kind, *words = test if isinstance(test, list) and test else ["CMD-SHELL", test]
@@ -406,7 +415,9 @@ def _is_zero(time: Any) -> bool:
 
 
 def _sysctls(value: Any, file: ComposeFile) -> Table:
-    """Those of the network; the others belong to the node, or only new kernels let a container change them."""
+    """Translate the network sysctls and ignore the rest, which either apply to the whole node or require a recent
+    kernel.
+    """
     declared = [f"{name}={each}" for name, each in value.items()] if isinstance(value, dict) else list_of(value)
     file.ignored += [f"sysctl {each.partition('=')[0]}" for each in declared if not each.startswith("net.")]
     return {"sysctl": [each for each in declared if each.startswith("net.")]}
@@ -473,7 +484,7 @@ def _bound(value: Any) -> str:
 
 
 def _hostname(value: Any, file: ComposeFile) -> Table:
-    """Its first label, as it can be here."""
+    """Translate `hostname`, using only its first label and replacing underscores with hyphens."""
     label, dot, _ = str(value).partition(".")
     file.ignored += ["the domain part of hostname"] if dot else []
     return {"hostname": label.replace("_", "-")}
@@ -486,7 +497,7 @@ def _extra_hosts(value: Any, _: ComposeFile) -> Table:
 
 
 def _networks(value: Any, file: ComposeFile) -> Table:
-    """Of one that all services are in nothing is left out: its aliases count."""
+    """Report networks other than `default` as ignored. Aliases are handled by `_aliases`."""
     file.ignored += ["networks"] if set(value if isinstance(value, dict) else list_of(value)) - {"default"} else []
     return {}
 
@@ -504,7 +515,9 @@ def _check_networks(file: ComposeFile) -> None:
 
 
 def _restart(service: Table) -> list[str]:
-    """Return the label of a service that is not to be started again when it has done its work."""
+    """Return the label for a service that must not be restarted after it completes, if its restart policy requires
+    one.
+    """
     policy = (service.get("deploy") or {}).get("restart_policy")
     declared = (policy.get("condition") or "any") if isinstance(policy, dict) else service.get("restart")
     return [] if declared in ("always", "unless-stopped", "any") else [completion.LABEL]
@@ -532,14 +545,14 @@ FIELDS: Mapping[str, Callable[[Any, ComposeFile], Table]] = {
     "secrets": secrets,
     "configs": configs,
     "network_mode": _network_mode,
-    "restart": lambda _value, _: {},  # a label says it
-    "depends_on": lambda _value, _: {},  # counts where all of a file are started
+    "restart": lambda _value, _: {},  # translated into a label
+    "depends_on": lambda _value, _: {},  # used when the whole file is deployed
     "read_only": lambda value, _: {"read-only-root": parse_bool(value)},
     "extra_hosts": _extra_hosts,
     "networks": _networks,
     "hostname": _hostname,
     "pids_limit": lambda value, _: {"pids": None if int(value) <= 0 else value},
-    "cpu_shares": lambda value, _: {"cpu-weight": str(max(1, int(value) * 100 // 1024))},  # a core has 1024 there
-    "links": lambda _value, _: {},  # what they call others these are called in the whole project
+    "cpu_shares": lambda value, _: {"cpu-weight": str(max(1, int(value) * 100 // 1024))},  # 1024 shares equal one core
+    "links": lambda _value, _: {},  # link aliases apply to the whole project
     "container_name": lambda _value, _: {},
 }

@@ -1,4 +1,4 @@
-"""What fields of a Docker Compose file are read with: the forms that most of them have, and how a wrong one is told."""
+"""Shared types, value parsers and variable interpolation for Docker Compose fields."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ _BRACE = re.compile(r"[{}]")
 _VARIABLE = re.compile(r"\$(?:(\$)|([A-Za-z_]\w*)|\{)", re.ASCII)
 _IN_BRACES = re.compile(r"([A-Za-z_]\w*)(?:(:?[-?+])(.*))?", re.ASCII | re.DOTALL)
 STARTED, HEALTHY, COMPLETED = "service_started", "service_healthy", "service_completed_successfully"
-"""What a service may wait for of another."""
+"""The conditions that `depends_on` supports."""
 TRUE, FALSE = ("true", "yes", "on", "y"), ("false", "no", "off", "n")
 
 
 class ComposeFieldError(Exception):
-    """What is wrong with a field, in words."""
+    """A Compose field is invalid or unsupported. The caller adds the file and field name to the message."""
 
 
 class SeveralServices(Exception):
-    """A file has several services, and none was named; `names` has them in the order in which they can start."""
+    """The file defines several services and none was selected. `names` lists them in dependency order."""
 
     def __init__(self, names: list[str]) -> None:
         super().__init__(", ".join(names))
@@ -37,7 +37,7 @@ class SeveralServices(Exception):
 
 @dataclass
 class ComposeFile:
-    """What fields of a service refer to, and what was left out of it. `own`: the service's `environment`."""
+    """The context for translating one service of a Compose file."""
 
     directory: Path
     document: Table
@@ -47,7 +47,9 @@ class ComposeFile:
     service: str = ""
     copy_directories: bool = False
     environment: Mapping[str, str] = field(default_factory=dict)
+    """The variables from the service's `environment` field."""
     ignored: list[str] = field(default_factory=list)
+    """Descriptions of the fields that were ignored, for a warning."""
     warnings: list[str] = field(default_factory=list)
 
 
@@ -62,7 +64,7 @@ def list_of(value: Any) -> list[Any]:
 
 
 def parse_bool(value: Any) -> bool:
-    """Read a truth value in any of YAML's spellings."""
+    """Parse a boolean in any YAML spelling."""
     word = str(value).lower()
     if word not in (*TRUE, *FALSE):
         raise ComposeFieldError(f"{value!r} is not valid. Use true or false.")
@@ -118,14 +120,14 @@ def _lookup(name: str, known: Mapping[str, str | None], *, blank: bool) -> str:
 
 @cache
 def _warn_unset(name: str) -> None:
-    """Once, however many services name it."""
+    """Warn about an unset variable. The cache ensures that each variable is reported only once."""
     print(
         f"fofoca: The variable {name} is not set in the environment or in .env. Using an empty string.", file=sys.stderr
     )
 
 
 def _find_closing_brace(text: str, begin: int) -> int:
-    """Return where the brace closes that opened before `begin`."""
+    """Return the index of the brace that closes the one opened before `begin`."""
     depth = 1
     for brace in _BRACE.finditer(text, begin):
         depth += 1 if brace[0] == "{" else -1

@@ -1,1 +1,6 @@
-"""Options of `fofoca submit` by the part of the spec they fill; each module has OPTIONS and body()."""
+"""Convert command-line options, batch scripts and service files into job options.
+
+Start with `job.py`, which builds the click options from the scheduler's option table. `forms.py` parses the values.
+`script.py` reads batch scripts, `service_file.py` reads service files, and `service.py` translates Docker Compose
+files.
+"""

@@ -1,8 +1,8 @@
-"""Options of `fofoca submit`: variables of a task, one by one or from a file such as Docker Compose's `.env`.
+"""Read a task's environment variables from --env options and from files in Docker Compose's `.env` format.
 
-Lines of a file that are empty or begin with `#` count for nothing; `export` may stand before a name, and a colon for
-the `=`. What is in quotation marks may have several lines, and between double ones \\n, \\" and the like. A name alone
-is a variable of whoever submits.
+In a file, empty lines and lines that start with `#` are ignored. A name can be preceded by `export`, and a colon can
+replace the `=`. Quoted values can span lines, and double-quoted values support escapes such as \\n and \\". A name
+without a value takes its value from the submitter's environment.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _ESCAPES = {"n": "\n", "r": "\r", "t": "\t", '"': '"', "\\": "\\", "$": "$", "\n
 
 
 def variables(files: Iterable[str], pairs: Iterable[str]) -> dict[str, str]:
-    """Return a task's variables: those of the files, then those that were given one by one. CommandError."""
+    """Return a task's variables. `pairs` override the variables from `files`. Raises CommandError for invalid input."""
     values: dict[str, str | None] = {}
     for path in files:
         values |= read_variables(path)
@@ -77,7 +77,7 @@ def _value(line: re.Match[str], fill: Fill, above: Mapping[str, str | None]) -> 
 
 
 def read_lines(path: str) -> dict[str, str | None]:
-    """Return what a file says whose values are as they stand, quotation marks and all."""
+    """Parse a variable file in raw format, in which values are taken literally, including quotation marks."""
     lines = (line.partition("=") for line in _text(path).split("\n") if line.strip() and not line.startswith("#"))
     return {name: value if equals else None for name, equals, value in lines}
 
@@ -96,7 +96,10 @@ def _unescape(match: re.Match[str]) -> str:
 
 
 def _resolve_from_environment(given: dict[str, str | None]) -> dict[str, str]:
-    """Put in what names alone stand for, which is no part of a file or a command that others may read."""
+    """Resolve names without a value from this process's environment.
+
+    This keeps the values out of files and command lines that other users can read.
+    """
     values = {name: os.environ.get(name) if value is None else value for name, value in given.items()}
     if missing := [name for name, value in values.items() if value is None]:
         print(f"fofoca: Skipping variables that are not set in your environment: {', '.join(missing)}", file=sys.stderr)

@@ -1,7 +1,7 @@
-"""How each value that is said of a job is written, by the forms that scheduler/model/options.py names.
+"""Parse job option values, with one reader for each value form in scheduler/model/options.py.
 
-A reader gets what click made of the option, and the option's name for what it refuses (InvalidValue, CommandError). One
-whose option says several fields returns them by their last words.
+A reader receives the value from click and the option name, which it uses in errors (InvalidValue or CommandError). If
+an option sets several fields, its reader returns a dictionary keyed by the last component of each field path.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ SELF = "self"
 
 
 def repeated(read: Callable[[str], Any]) -> Reader:
-    """Return a reader of an option that may be given often."""
+    """Return a reader for a repeatable option that applies `read` to each value."""
     return lambda texts, _: [read(text) for text in texts]
 
 
 def size(text: str, name: str) -> int:
-    """Read bytes; 0 is none."""
+    """Parse a size in bytes. Unlike other sizes, 0 is allowed."""
     return 0 if text == "0" else parse_size(text, name)
 
 
@@ -64,7 +64,7 @@ def _rlimit(text: str) -> dict[str, Any]:
 
 
 def published(text: str) -> dict[str, Any]:
-    """Read `8080:80`, `80` or `53/udp`, each also with `:local` at its end."""
+    """Parse `8080:80`, `80` or `53/udp`, each with an optional `:local` suffix."""
     mapping = text.removesuffix(":local")
     ports, _, protocol = mapping.partition("/")
     host, colon, port = ports.rpartition(":")
@@ -81,7 +81,7 @@ def published(text: str) -> dict[str, Any]:
 
 
 def _host(text: str) -> str:
-    """Read `NAME:ADDRESS` or `NAME=ADDRESS`, IPv6 also in brackets."""
+    """Parse `NAME:ADDRESS` or `NAME=ADDRESS`. An IPv6 address can be in brackets."""
     name, _, address = text.replace("=", ":", 1).partition(":")
     return f"{name}={address.strip('[]')}"
 
@@ -108,18 +108,18 @@ def _statuses(text: str, name: str) -> dict[str, int]:
 
 
 def _capability(name: str) -> str:
-    """Return a capability's name as jobs have it: `NET_RAW` and `CAP_NET_RAW` are net_raw."""
+    """Normalize a capability name, so that `NET_RAW` and `CAP_NET_RAW` become `net_raw`."""
     return name.lower().removeprefix("cap_")
 
 
 def _error_file(text: str, name: str) -> str:
-    if re.fullmatch(r"[A-Za-z_]\w*=[^/%]*", text, re.ASCII):  # -e is docker's word for --env
+    if re.fullmatch(r"[A-Za-z_]\w*=[^/%]*", text, re.ASCII):  # in docker, -e means --env
         raise InvalidValue(name, text, f"This option (-e) sets the stderr file. To set a variable, use --env {text}.")
     return text
 
 
 def _volume(text: str) -> dict[str, Any]:
-    """`homes:shimoo/home:/home/shimoo[:ro]`, `homes/shimoo/home:/home/shimoo` or `data:/data:ro`."""
+    """Parse `homes:shimoo/home:/home/shimoo[:ro]`, `homes/shimoo/home:/home/shimoo` or `data:/data:ro`."""
     words = text.split(":")
     read_only = words[-1] == "ro"
     words = words[:-1] if words[-1] in ("ro", "rw") else words
@@ -138,7 +138,7 @@ def _volume(text: str) -> dict[str, Any]:
 
 
 def _tmpfs(text: str) -> dict[str, Any]:
-    """`/run:16M`."""
+    """Parse TARGET:SIZE, such as `/run:16M`."""
     target, colon, size = text.rpartition(":")
     if not colon:
         raise CommandError(f"tmpfs: {text!r} is not valid. Use TARGET:SIZE, such as /run:16M.")
@@ -146,14 +146,17 @@ def _tmpfs(text: str) -> dict[str, Any]:
 
 
 def _scratch(text: str) -> dict[str, Any]:
-    """`1G` or `1G:/work`."""
+    """Parse SIZE[:TARGET], such as `1G` or `1G:/work`."""
     size, colon, target = text.partition(":")
     fields = {"size_bytes": parse_size(size, "scratch")}
     return {**fields, "target": target} if colon else fields
 
 
 def _secret(text: str) -> dict[str, Any]:
-    """A content is never an argument itself: everybody on the host reads those."""
+    """Parse a secret and read its content.
+
+    The content cannot be given inline, because all users on the host can read command lines.
+    """
     name, equals, source = text.partition("=")
     if not (name and equals and (source == "-" or source[:1] in "@$") and source):
         raise CommandError(f"secret: {name}=... is not valid. Use NAME=@FILE, NAME='$VARIABLE' or NAME=-.")
@@ -161,7 +164,7 @@ def _secret(text: str) -> dict[str, Any]:
 
 
 def _config(text: str) -> dict[str, Any]:
-    """One that is a program here is one inside."""
+    """Parse a config and read its content. A file that is executable locally is also executable in the task."""
     target, _, source = text.partition("=")
     kind, colon, content = source.partition(":")
     if not target.startswith("/") or not (source == "-" or source[:1] in ("@", "$") or (colon and kind == "text")):
@@ -176,7 +179,7 @@ def _config(text: str) -> dict[str, Any]:
 
 
 def _content(name: str, source: str) -> bytes:
-    from scheduler.model.spec.files import SECRET_BYTES_MAX  # with the parts of a spec, for the few jobs with files
+    from scheduler.model.spec.files import SECRET_BYTES_MAX  # slow import that only jobs with files need
 
     if source == "-":
         return sys.stdin.buffer.read(SECRET_BYTES_MAX + 1)
@@ -231,6 +234,6 @@ READERS: Mapping[str, Reader] = {
 
 
 def read(form: str, value: Any, name: str) -> Any:
-    """Return a value as the API has it."""
+    """Parse an option value into its API representation."""
     parsed = READERS[form](value, name)
     return list(parsed) if isinstance(parsed, Sequence) and not isinstance(parsed, str) else parsed

@@ -1,5 +1,7 @@
-"""The options of every command that makes or changes a job, made of the one table there is of them
-(scheduler/model/options.py); `node/cli/job_body.py` makes the request."""
+"""Build the click options for commands that create or update a job.
+
+The options come from the table in scheduler/model/options.py. `job_body.py` converts their values into a request.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ from scheduler.model.options import GROUPS, OPTIONS, SAME_OPTION, Option, Value
 
 DASHES = "after --"
 COMMON = "Options"
-"""The heading of those that most people need."""
+"""The help heading for the most commonly used options."""
 SUBMISSION_OPTIONS = (
     click.option("--args", is_flag=True, help="Pass the arguments after -- to the image's entrypoint."),
     click.option(
@@ -24,17 +26,17 @@ SUBMISSION_OPTIONS = (
     ),
     click.option("--strict", is_flag=True, help="Treat warnings as errors: reject the job and exit with code 2."),
 )
-"""What is said of the submission, and no field of the job."""
+"""Options that control the submission and are not fields of the job."""
 
 
 def options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add everything that may be said of a job."""
+    """Add the command argument and all job options to a click command."""
     words = click.argument("command", nargs=-1, type=click.UNPROCESSED)
     return _apply_options(command, (words, *map(_click_option, command_line_rows(OPTIONS)), *SUBMISSION_OPTIONS))
 
 
 def live_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add what may be said of a job that lives."""
+    """Add the options that can be changed on an active job."""
     return _apply_options(command, map(_click_option, command_line_rows(each for each in OPTIONS if each.live)))
 
 
@@ -45,12 +47,12 @@ def _apply_options(command: Callable[..., Any], options: Iterable[Callable[..., 
 
 
 def parameter(name: str) -> str:
-    """Return what functions call an option."""
+    """Return the Python parameter name for an option name."""
     return name.replace("-", "_")
 
 
 def command_line_rows(rows: Iterable[Option]) -> Iterator[Option]:
-    """Yield the rows that are options of their own."""
+    """Yield the table rows that have their own command-line option."""
     return (row for row in rows if row.name and row.value != SAME_OPTION)
 
 
@@ -80,16 +82,20 @@ def _type(value: Value) -> Any:
 
 
 _FOREIGN_OPTION_NAMES = {word: row.name for row in OPTIONS for word in (row.docker, row.slurm) if word}
-"""What `docker run` and `sbatch` call an option."""
+"""Maps option names of `docker run` and `sbatch` to Fofoca's option names."""
 
 
 class JobCommand(click.Command):
-    """Knows whether the words after the options came after `--`: then they are a command, whatever they name."""
+    """A click command with job options.
+
+    It records whether the positional arguments followed `--`. If they did, they are always a command, even if the first
+    one names a script.
+    """
 
     allow_interspersed_args = False
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """The common options first, then the rest by what they are about."""
+        """Write the common options first, followed by the other options grouped by topic."""
         records = {
             each.name: record
             for each in self.get_params(ctx)
@@ -119,7 +125,7 @@ class JobCommand(click.Command):
 
 @cache
 def groups() -> dict[str, list[str]]:
-    """Return the parameters' names under the headings of the help."""
+    """Return the parameter names for each heading of the help."""
     common = [parameter(row.name) for row in command_line_rows(OPTIONS) if row.common]
     rest = {
         title: [parameter(row.name) for row in command_line_rows(rows) if not row.common]

@@ -1,4 +1,4 @@
-"""Which project services are deployed in: as the command line says, else as Docker Compose names that of a file."""
+"""Determine the project of a deployment: from the command line, or else by Docker Compose's naming rules."""
 
 from __future__ import annotations
 
@@ -24,10 +24,13 @@ def checked_project(name: str) -> str:
 
 
 def project_of_file(path: str, declared_name: str, variables: Mapping[str, str | None]) -> str:
-    """Return the project of a Compose file: as the variable says, else by its `own` name, else by its folder."""
+    """Return a Compose file's project name.
+
+    The sources, in order, are COMPOSE_PROJECT_NAME, `declared_name` and the file's directory.
+    """
     if from_variable := checked_project(variables.get(VARIABLE) or ""):
         return from_variable
     directory = Path(os.path.abspath(path)).parent.name
     names = (_INVALID_CHARACTER.sub("", text.lower()).lstrip("-_") for text in (declared_name, directory))
-    # Compose refuses a folder without any such letter.
+    # Compose rejects a directory name without any valid character. Use a checksum instead.
     return next(filter(None, names), f"p{zlib.crc32(os.fsencode(directory)):08x}")

@@ -1,4 +1,4 @@
-"""Scripts that `fofoca submit` is given: which words are one, and the job that its #SBATCH lines ask for."""
+"""Detect batch scripts passed to `fofoca submit`, and build a job from their #SBATCH directives."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from scheduler.text_encoding import SAMPLE_BYTES
 
 
 def find_script(words: tuple[str, ...]) -> Path | None:
-    """Return the script that a job's words begin with; None where they are a command."""
+    """Return the path of the script that the first argument names, or None if the arguments are a plain command."""
     path = Path(words[0]) if words else None
     try:
         if path is None or not path.is_file():
@@ -30,7 +30,7 @@ def find_script(words: tuple[str, ...]) -> Path | None:
 
 
 def script_body(path: Path, arguments: tuple[str, ...], export: str | None) -> dict[str, Any]:
-    """Return the body of a job that runs a script as its #SBATCH lines say."""
+    """Return the request body for a job that runs a script with its #SBATCH directives."""
     try:
         text = check_script(path.read_bytes())
         parsed, *others = script_components(text)

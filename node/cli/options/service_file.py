@@ -1,13 +1,14 @@
-"""A service written down in a file, as defaults for the command line: a TOML file has the options of `fofoca service
-deploy` by their own names; a Compose file says them in its own words (service.py).
+"""Read a service file, whose values become defaults for the command-line options.
 
-name = "web"
-image = "busybox"
-replicas = 3
-publish = ["8088:8080"]
-health-http = "8080/"
-env = { V = "1" }
-command = ["httpd", "-f", "-p", "8080"]
+Compose files are translated by `service.py`. A TOML file uses the option names of `fofoca service deploy`:
+
+    name = "web"
+    image = "busybox"
+    replicas = 3
+    publish = ["8088:8080"]
+    health-http = "8080/"
+    env = { V = "1" }
+    command = ["httpd", "-f", "-p", "8080"]
 """
 
 from __future__ import annotations
@@ -29,21 +30,25 @@ COMPOSE_SUFFIXES = (".yaml", ".yml")
 
 
 class ServiceFile(NamedTuple):
-    """A service as its file says it: its name, its command, defaults for the command line's options, and the project of
-    a Compose file. `awaited`: what others of that file wait for of it."""
+    """A service read from a file."""
 
     name: str
     command: tuple[str, ...]
     defaults: dict[str, Any]
+    """Default values for the command-line options, keyed by parameter name."""
     project: str
     awaited: str
+    """The `depends_on` condition that other services in the Compose file have on this service, or ""."""
 
 
 def read_service_file(
     paths: Sequence[str], name: str, project: str, command: click.Command, *, copy_directories: bool = False
 ) -> ServiceFile:
-    """Read a service. `name`, `project`: what the command line calls them, "" for nothing. `copies_folders`: those of
-    this machine that a Compose file names."""
+    """Read a service from TOML or Compose files.
+
+    `name` and `project` come from the command line and are "" if they are not given. `copy_directories` allows copying
+    the local directories that a Compose file mounts.
+    """
     path = ", ".join(paths)
     try:
         service_name, values, project, awaited = _read(paths, name, project, copy_directories)
@@ -70,7 +75,7 @@ def _read(
     paths: Sequence[str], name: str, project: str, copy_directories: bool
 ) -> tuple[str, dict[str, Any], str, str]:
     if all(each.lower().endswith(COMPOSE_SUFFIXES) for each in paths):
-        from node.cli.compose.service import read_compose  # few have such a file, and what reads it is slow to come
+        from node.cli.compose.service import read_compose  # slow import that is rarely needed
 
         return read_compose(paths, name, project, copy_directories=copy_directories)
     if len(paths) > 1:
@@ -99,7 +104,7 @@ def _words(path: str, command: Any) -> tuple[str, ...]:
 
 
 def _value(path: str, name: str, value: Any, option: click.Option) -> Any:
-    """Return a value as the command line would have it: an option that may be given often as a list."""
+    """Convert a file value to its command-line form. A repeatable option gets a list."""
     if isinstance(value, dict) and option.multiple:
         return [f"{key}={_text(path, f'{name}.{key}', each)}" for key, each in value.items()]
     if option.multiple:
@@ -113,7 +118,7 @@ def _value(path: str, name: str, value: Any, option: click.Option) -> Any:
 
 
 def _text(path: str, name: str, value: Any) -> str:
-    """Return a single value as it was written."""
+    """Convert a scalar value to a string."""
     if isinstance(value, dict | list):
         raise CommandError(f"{path}: {name}: {value!r} is not valid. Use a single value.")
     return str(value).lower() if isinstance(value, bool) else str(value)

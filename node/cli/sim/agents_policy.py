@@ -1,4 +1,4 @@
-"""`fofoca sim run TRACE --policy fofoca`: the agents' own queue, with a cluster's nodes and settings."""
+"""`fofoca sim run TRACE --policy fofoca`: replay a trace with the agents' queue and a cluster's nodes and settings."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ settings_option = click.option(
 
 
 def read_settings(path: str | None, policies: Sequence[str], *, through_agents: bool = False) -> Settings:
-    """Read what `fofoca settings show --json` prints, for policies that heed it, or for whole agents on a cluster."""
+    """Read a file with the output of `fofoca settings show --json`.
+
+    Raises CommandError if the file is invalid, or if no selected policy uses settings and `through_agents` is false.
+    """
     if path is None:
         return ()
     from sim.replay.jobs import AGENTS
@@ -46,7 +49,7 @@ def read_settings(path: str | None, policies: Sequence[str], *, through_agents: 
 
 
 def to_settings(entries: object, path: str) -> Settings:
-    """Return settings as the cluster keeps them, from how `GET /v1/settings` lists them."""
+    """Convert entries in the format of `GET /v1/settings` to the scheduler's setting objects."""
     from node.api.cluster.settings import setting
     from node.containers.volumes import quotas
     from scheduler.model.errors import InvalidSpec
@@ -58,7 +61,7 @@ def to_settings(entries: object, path: str) -> Settings:
     for entry in entries:
         fields: dict[str, Any] = dict(entry) if isinstance(entry, dict) else {}
         kind, name = str(fields.pop("kind", "")), str(fields.pop("name", ""))
-        if kind == quotas.KIND:  # no job of a trace has volumes
+        if kind == quotas.KIND:  # Jobs in traces have no volumes.
             continue
         if kind not in KINDS or not name:
             raise CommandError(
@@ -75,7 +78,7 @@ def to_settings(entries: object, path: str) -> Settings:
 
 
 def cluster_options(source: BatchTrace, cluster: Cluster | None, settings: Settings) -> dict[str, Any]:
-    """Return what whole agents (`sim.agents.many_homes`) have to know of a cluster; without one, nothing."""
+    """Return the `ManyHomesConfig` fields that describe a cluster, or an empty dictionary if there is no cluster."""
     from sim.planning.site import hosts_of
     from sim.results.waits import details_of
 
@@ -88,7 +91,10 @@ def make_queue_replay(
     source: BatchTrace, cluster: Cluster | None, settings: Settings, outages: Sequence[Outage], findings: Findings,
     clairvoyant: bool,
 ) -> Play:  # fmt: skip
-    """Return what plays the trace by the agents' own queue; `said` gets what that assumes, and whom it refuses."""
+    """Return a function that replays the trace with the agents' queue.
+
+    Assumptions and rejected jobs go to `findings`.
+    """
     from sim.planning.site import hosts_of
     from sim.replay.agents_queue import AgentsQueue, Rules
     from sim.replay.job_shapes import Host
@@ -97,7 +103,7 @@ def make_queue_replay(
 
     settings = applicable_settings(source, settings, findings, on_nodes=cluster is not None)
     rules = Rules(details_of(source), settings, begin_unix_s=source.begin_unix_s, outages=outages)
-    # One that may fail needs a name, as others have it.
+    # Failures need individual named nodes, so a pool is used only without them.
     pool = cluster is None and not outages
     hosts = [Host("machine", source.processors)] if pool else hosts_of(cluster, source)
 
@@ -121,7 +127,7 @@ def _refers_to_nodes(value: AnySetting) -> bool:
 
 
 def without_nodes(settings: Settings, findings: Findings) -> Settings:
-    """Return settings for nodes that are yet to be bought: partitions have all of them, and none is reserved."""
+    """Adapt settings to hypothetical nodes: every partition contains all nodes, and reservations are removed."""
     from msgspec.structs import replace
 
     from scheduler.model.settings import Partition, Reservation
@@ -138,8 +144,10 @@ def without_nodes(settings: Settings, findings: Findings) -> Settings:
 
 
 def applicable_settings(source: BatchTrace, settings: Settings, findings: Findings, *, on_nodes: bool) -> Settings:
-    """Return the settings that can count for a trace; `said` gets what is assumed. Without nodes, CommandError for
-    settings that name some."""
+    """Return the settings that apply to a trace, and record assumptions in `findings`.
+
+    Raises CommandError if a setting refers to nodes and `on_nodes` is false.
+    """
     from scheduler.model.settings import Preemption, PreemptMode, Reservation
 
     if any(isinstance(value, Preemption) and value.mode is PreemptMode.FREEZE for _, value in settings):

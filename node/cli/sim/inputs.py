@@ -1,4 +1,4 @@
-"""What the commands that read traces share: which lines count, and telling what was assumed, wrong or left out."""
+"""Options and diagnostics for the commands that read traces: assumptions, bad lines and skipped rows."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Command = Callable[..., Any]
 
 
 def filter_option(command: Command) -> Command:
-    """Which jobs of a batch trace count."""
+    """Add the --filter option, which selects the jobs of a batch trace."""
     choice = click.Choice(["none", "strong"])
     return click.option(
         "--filter",
@@ -37,14 +37,14 @@ def filter_option(command: Command) -> Command:
 
 
 def strict_option(command: Command) -> Command:
-    """Whether bad lines are fatal."""
+    """Add the --strict option, which makes bad lines fatal."""
     return click.option("--strict", is_flag=True, help="Stop at the first bad line instead of skipping it.")(command)
 
 
 def print_findings(*files: Findings, rows: str = "rows") -> None:
-    """Say of each file what was assumed, which lines were bad (the first of them) and what was left out, and why.
+    """Print each file's assumptions, first bad lines and skipped rows to stderr.
 
-    Raises BadTrace where too much makes no sense.
+    Raises BadTrace if too many rows of a file are invalid.
     """
     for findings in files:
         findings.check_share()
@@ -53,7 +53,7 @@ def print_findings(*files: Findings, rows: str = "rows") -> None:
 
 
 def format_findings(*files: Findings, rows: str = "rows") -> list[str]:
-    """Return the same as lines, which also stand on a report's page."""
+    """Format the diagnostics of the files as lines, for stderr and for HTML reports."""
     lines = []
     for findings in files:
         lines += [f"assumed: {findings.path}: {assumption}" for assumption in findings.assumed]
@@ -65,7 +65,7 @@ def format_findings(*files: Findings, rows: str = "rows") -> list[str]:
 
 
 def note_averaging_period(findings: Findings, visits: Sequence[Visit]) -> None:
-    """Note over which time means are taken, where tasks come and go."""
+    """Record the period over which averages are taken for tasks that arrive and leave."""
     from node.cli.output import duration
 
     span = duration(visits[-1].arrive_s - visits[0].arrive_s)
@@ -73,7 +73,7 @@ def note_averaging_period(findings: Findings, visits: Sequence[Visit]) -> None:
 
 
 def findings_document(*files: Findings) -> dict[str, Any]:
-    """Return the same for JSON, all files together."""
+    """Return the combined diagnostics of all files as a JSON-compatible dictionary."""
     left_out: dict[str, int] = {}
     for findings in files:
         for reason, count in findings.left_out.items():
@@ -88,7 +88,7 @@ def findings_document(*files: Findings) -> dict[str, Any]:
 
 
 def fingerprint(*paths: str | None) -> str:
-    """Return a short text that changes with the contents of these files; None and what is no file count for nothing."""
+    """Return a checksum of the files' contents. Arguments that are None or not regular files are ignored."""
     sum_ = 0
     for path in paths:
         if path is not None and Path(path).is_file():

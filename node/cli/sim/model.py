@@ -1,4 +1,4 @@
-"""`fofoca sim model`: workloads drawn from models, as traces that the other commands read."""
+"""`fofoca sim model`: generate synthetic traces for the other `sim` commands."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from node.cli.sim.progress import check_writable, open_result
 
 @click.group(short_help="Generate a synthetic workload.")
 def model() -> None:
-    """Draw batch jobs or containers from a model, as a trace. The same seed gives the same file."""
+    """Generate a trace of batch jobs or containers from a statistical model. The same seed produces the same file."""
 
 
 @model.command(short_help="Generate batch jobs (Lublin-Feitelson model).")
@@ -25,8 +25,10 @@ def model() -> None:
 )
 @click.option("--seed", type=int, default=1, show_default=True, help="Random seed.")
 def lublin(output: str, processors: int, **options: Any) -> None:
-    """Draw batch jobs: many sizes that are powers of two, run times that depend on them, a daily cycle (Lublin and
-    Feitelson, JPDC 2003); users' estimates are added. Play them with `fofoca sim run OUT.swf`.
+    """Generate batch jobs from the model of Lublin and Feitelson (JPDC 2003), with run time estimates added.
+
+    Many job sizes are powers of two, run times depend on size, and arrivals follow a daily cycle. Replay the trace with
+    `fofoca sim run OUT.swf`.
     """
     from sim.replay.workload import lublin as draw
     from sim.traces.swf import write_swf
@@ -47,8 +49,9 @@ def lublin(output: str, processors: int, **options: Any) -> None:
     help="Daily variation of the arrival rate, from 0 (constant) to 1 (between zero and twice the mean).")  # fmt: skip
 @click.option("--seed", type=int, default=1, show_default=True, help="Random seed.")
 def services(output: str, **options: Any) -> None:
-    """Draw containers that come as a Poisson process with a daily cycle. Play them with `fofoca sim run --cluster
-    CLUSTER.toml --pods OUT.csv --arrivals trace`.
+    """Generate containers that arrive as a Poisson process with a daily cycle.
+
+    Replay the trace with `fofoca sim run --cluster CLUSTER.toml --pods OUT.csv --arrivals trace`.
     """
     from sim.replay.workload import services as draw
 

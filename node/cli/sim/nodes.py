@@ -1,4 +1,4 @@
-"""`fofoca sim run --nodes --pods`: arrivals placed on a list of nodes, one run for each policy and seed."""
+"""`fofoca sim run --nodes --pods`: place tasks on a list of nodes, once for each policy and seed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def place_on_nodes(
     seeds: int, strict: bool, as_json: bool, report: str | None, csv: str | None, mapping: str | None, days: int,
     **overcommit_options: str | None,
 ) -> bool:  # fmt: skip
-    """Run, print and write; return whether all runs came to their end."""
+    """Run the replays, print the results and write the output files. Return False if a run was interrupted."""
     from sim.replay.policies import check_policy
 
     for policy in policies:
@@ -86,7 +86,7 @@ def _run_overcommit(
     pods: str, specs: list[NodeSpec], node_findings: Findings, policies: Sequence[str], arrivals: str, seed: int,
     strict: bool, as_json: bool, mapping: str | None, overcommit_options: dict[str, str | None],
 ) -> bool:  # fmt: skip
-    """Tasks that come and go, with what they use and nodes that fail."""
+    """Replay arriving and departing tasks with overcommit, usage or node failures."""
     from node.cli.sim import overcommit
     from sim.traces.history import read_tasks
 
@@ -114,7 +114,9 @@ def _specs(nodes: str | None, cluster: str | None, strict: bool) -> tuple[list[N
 def _make_replay(
     pods: str, specs: list[NodeSpec], arrivals: str, strict: bool, mapping: str | None, landed: bool
 ) -> tuple[Callable[[str, int], Outcome], Findings]:
-    """Read the pods; return what plays them under a policy with a seed."""
+    """Read the pods, and return a function that replays them for a policy and seed, together with the file's
+    findings.
+    """
     from sim.replay.tasks import inflate, place, visit
     from sim.tables import first_lines
     from sim.traces.history import matches_format, read_tasks
@@ -148,7 +150,10 @@ def _make_replay(
 
 
 def summarize_runs(policy: str, outcomes: list[Outcome], about: dict[str, int]) -> dict[str, Any]:
-    """The means over the seeds, and the main figure of each seed; an interrupted one counts only where it is alone."""
+    """Return the metrics averaged over all seeds, and each seed's allocated fraction.
+
+    An interrupted run is included only if it is the only run.
+    """
     complete = outcomes[-1].complete
     if not complete and len(outcomes) > 1:
         outcomes = outcomes[:-1]

@@ -1,7 +1,7 @@
-"""`fofoca sim run` with overcommit, use and failures: what promising more than there is would bring, and cost.
+"""`fofoca sim run` with --overcommit, --usage or --failures: simulate the benefits and costs of overcommit.
 
-Tasks come and go at a trace's times; or, with a folder of recorded machines alone, as many such machines as the nodes
-permit, all the time.
+Tasks arrive and leave at the times in a trace. If there is only a directory of machine recordings, the nodes are kept
+as full of such machines as they permit.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from sim.text_files import Findings
 
 AUTO_COMPARISON = "auto,1,2:1,4:1,6:1,5sigma,p99,5sigma+p99"
-"""What `--overcommit auto` alone is compared with."""
+"""The ratios and rules that are compared when the option is just `--overcommit auto`."""
 TRACE = "trace"
 DAY_S = 86_400.0
 FIGURES: dict[str, Callable[[Result], str]] = {
@@ -39,17 +39,20 @@ FIGURES: dict[str, Callable[[Result], str]] = {
     "EVICTED": lambda each: str(each.evicted),
     "REFUSED": lambda each: str(each.refused),
 }
-"""Where ratios are learnt, a line a run: CPU promised by what there is, time with too little, and the share of
-what was wanted that was not had."""
+"""The table columns for runs with learned ratios.
+
+USABLE CPU is committed CPU relative to capacity, OVERLOADED is the fraction of time with a CPU shortage, and UNMET CPU
+is the fraction of demand that was not served.
+"""
 
 
 def play(
     specs: Sequence[NodeSpec], visits: Sequence[Visit], policies: Sequence[str], files: Sequence[Findings],
     overcommit: str | None, usage: str | None, failures: str | None, seed: int, as_json: bool, **results: str | None,
 ) -> bool:  # fmt: skip
-    """Run every policy at every ratio, print and write; return whether all runs came to their end.
+    """Run every policy at every ratio, print the results and write the output files.
 
-    `files` has what is to be said of those that were read before.
+    `files` holds the findings of the inputs that were already read. Return False if a run was interrupted.
     """
     from sim.replay.overcommit import overcommit as run
 
@@ -69,7 +72,7 @@ def fill(
     specs: Sequence[NodeSpec], directory: str, days: int, policies: Sequence[str], files: Sequence[Findings],
     overcommit: str | None, seed: int, as_json: bool, **results: str | None,
 ) -> bool:  # fmt: skip
-    """Keep the nodes full of machines such as were recorded; otherwise as `play`."""
+    """Like `play`, but keep the nodes full of tasks that are sampled from machine recordings."""
     from sim.replay.overcommit import fill as run
 
     source, findings = _recordings(directory, seed)
@@ -114,7 +117,10 @@ def _play_all(
 
 
 def parse_ratios(text: str) -> list[Ratios]:
-    """Read `1,1.5,2:1.2,auto`: CPU and memory alike, or CPU:MEMORY. A rule is for CPU, unless memory has its own."""
+    """Parse a list such as `1,1.5,2:1.2,auto`.
+
+    Each item is CPU:MEMORY or a single value. A single ratio applies to both resources, and a single rule only to CPU.
+    """
     from sim.errors import BadValue
     from sim.replay.overcommit import Ratios, check_ratios
     from sim.replay.overcommit_rules import EXPECTED, parse_amount
@@ -135,7 +141,7 @@ def parse_ratios(text: str) -> list[Ratios]:
 
 
 def read_usage(text: str | None, seed: int, visits: Sequence[Visit] = ()) -> tuple[Usage | None, list[Findings]]:
-    """Return the use of a file, a folder, a model or of the tasks themselves, and what is to be said of the file."""
+    """Return the usage source that --usage selects (a file, a directory, the trace or a model) and its findings."""
     from sim.replay.tasks import MeasuredVisit
     from sim.replay.usage import TraceUsage, parse_model, read_series
     from sim.text_files import Findings
@@ -173,7 +179,10 @@ def _recordings(directory: str, seed: int) -> tuple[Recordings, Findings]:
 def read_failures(
     text: str | None, names: Sequence[str], from_s: float, until_s: float, seed: int
 ) -> tuple[list[Outage], list[Findings]]:
-    """Return the outages of a file, or those that a rate brings between two moments; and what is to be said of it."""
+    """Read outages from a file, or generate them from a rate between `from_s` and `until_s`.
+
+    Also return the findings.
+    """
     from sim.replay.outages import by_rate, parse_rate, read_outages
     from sim.text_files import Findings
 

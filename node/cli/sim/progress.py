@@ -1,4 +1,4 @@
-"""What long simulations on a terminal share: progress, interruption, and where results go."""
+"""Progress display, Ctrl-C handling and output files for long simulations."""
 
 from __future__ import annotations
 
@@ -18,14 +18,16 @@ REFRESH_S = 0.1
 
 
 def check_writable(option: str, path: str | None) -> None:
-    """Say now, and not after a long replay, that a result has no place to go."""
+    """Raise CommandError if `path` is a directory or its parent is missing, so that a long replay does not fail at the
+    end.
+    """
     if path is not None and (Path(path).is_dir() or not Path(path).absolute().parent.is_dir()):
         raise CommandError(f"{option}: Cannot write {path}. Specify a file in an existing directory.")
 
 
 @contextmanager
 def open_result(path: str, label: str = "") -> Iterator[Any]:
-    """Open a result; with several policies, each one's name goes before the suffix."""
+    """Open an output file. If `label` is given, it is inserted before the file's suffix."""
     target = Path(path)
     if label:
         target = target.with_name(f"{target.stem}-{label}{target.suffix}")
@@ -38,7 +40,7 @@ def open_result(path: str, label: str = "") -> Iterator[Any]:
 
 @contextmanager
 def watching(title: str, total: int) -> Iterator[Callable[[int, float], bool]]:
-    """A watcher that shows progress on a terminal and ends the replay on Ctrl-C."""
+    """Yield a `watch` callback that shows progress on a terminal and stops the replay on Ctrl-C."""
     stopped = []
     before = signal.signal(signal.SIGINT, lambda _number, _frame: stopped.append(True))
     is_terminal = sys.stderr.isatty()
@@ -61,7 +63,7 @@ def watching(title: str, total: int) -> Iterator[Callable[[int, float], bool]]:
 
 
 def progress_counter(total: int, done: int = 0) -> Callable[[], None]:
-    """Return what is called after each run, and shows on a terminal how many there were."""
+    """Return a function to call after each run. It updates a progress bar if stderr is a terminal."""
     began, first = time.monotonic(), done
 
     def advance() -> None:

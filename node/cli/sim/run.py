@@ -1,7 +1,7 @@
-"""`fofoca sim run`: replay a trace under one or several policies, and say how it went.
+"""`fofoca sim run`: replay a trace under one or more policies and report the results.
 
-Only what the command line adds is here: options, progress, interruption, files. The rest is the package `sim`, which is
-imported when the command runs.
+This module handles options, progress, interruption and output files. The simulation is in the `sim` package, which is
+imported only when the command runs.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from sim.traces.batch_trace import BatchTrace
 
 
-# What belongs to one of the two kinds of trace only.
+# Options that apply to only one of the two kinds of trace.
 BATCH_OPTIONS = ("processors", "clairvoyant", "strong", "schedule", "homes", "gossip", "loss", "faster", "settings")
 HOMES_OPTIONS = ("gossip", "loss", "faster")
 NODE_OPTIONS = ("arrivals", "seed", "seeds", "overcommit", "usage", "failures", "days")
@@ -94,15 +94,16 @@ SHARED_OPTIONS = ("seed", "failures")
 @click.option("--report", metavar="OUT.html", help="Write a self-contained HTML report with tables and plots.")
 @click.pass_context
 def run(context: click.Context, /, trace: str | None, policies: tuple[str, ...], **options: Any) -> None:
-    """Replay a batch trace (SWF, what sacct prints, or a CSV with a mapping; plain or gzip) on a machine of equal
-    processors, or arrivals on a list of nodes.
+    """Replay a batch trace on a pool of identical processors, or place pods on a list of nodes.
+
+    TRACE is an SWF file, sacct output, or a CSV file with --mapping. It can be gzip-compressed.
 
     \b
     fofoca sim run KTH-SP2.swf.gz --processors 100 --policy easy --filter strong
     fofoca sim run KTH-SP2.swf.gz --policy easy --policy sjbf --report compare.html
     fofoca sim run --nodes NODES.csv --pods PODS.csv --policy best-fit --policy fragmentation --seeds 10
 
-    Ctrl-C ends the replay and gives the results so far (exit code 130).
+    Ctrl-C stops the replay and prints the partial results (exit code 130).
     """
 
     complete = _run(context, trace, policies, options)
@@ -204,7 +205,7 @@ def _batch(
 
 
 def _machine(cluster: str | None, processors: int | None) -> tuple[Cluster | None, int]:
-    """Return the nodes, where a file says them, and how many processors there are; 0: the trace has to say."""
+    """Return the cluster, if one was given, and the number of processors. A count of 0 means that the trace decides."""
     from sim.planning.cluster import read_cluster
 
     if processors is not None and processors < 1:
@@ -230,7 +231,10 @@ def _gossip_s(text: str) -> float:
 def _failures(
     source: BatchTrace, cluster: Cluster | None, text: str | None, seed: int
 ) -> tuple[Sequence[Host], list[Outage], list[Findings]]:
-    """Return the nodes, and when which of them is down; without a cluster they are n1, n2, ..., one a processor."""
+    """Return the hosts, their outages and the findings.
+
+    Without a cluster, each processor is a host named n1, n2, ...
+    """
     from node.cli.sim.overcommit import read_failures
     from sim.planning.site import hosts_of
 
@@ -244,7 +248,7 @@ def _failures(
 def _through_agents(
     source: BatchTrace, outages: Sequence[Outage], seed: int, **setting: Any
 ) -> Callable[..., Schedule]:
-    """Return what plays the trace under a policy on such nodes."""
+    """Return a function that replays the trace with complete agents under a given policy."""
     from sim.agents.many_homes import ManyHomesConfig, replay_homes
 
     config = ManyHomesConfig(outages=tuple(outages), seed=seed, **setting)

@@ -1,4 +1,4 @@
-"""`fofoca sim site`: a Slurm site's nodes, rules and last weeks, played by the agents' queue."""
+"""`fofoca sim site`: import a Slurm site's nodes and rules, and replay its history with the agents' queue."""
 
 from __future__ import annotations
 
@@ -44,9 +44,11 @@ if TYPE_CHECKING:
 def site(
     conf: str, dump: str | None, assoc: str | None, output: str, strict: bool, as_json: bool, report: str | None
 ) -> None:
-    """Make a cluster file and settings of a slurm.conf, and say what they leave out. With a dump of sacct, play its
-    jobs by the agents' own queue: as it is, and with one change each: a node more, a third of the nodes down on a
-    Tuesday, a limit for users, preemption, deeper backfilling. The mean waits stand beside those that the dump has.
+    """Convert a slurm.conf to a cluster file and settings, and list the directives that were not imported.
+
+    With --sacct, also replay the site's jobs with the agents' queue: once unchanged, and once for each of several
+    changes. The changes are an extra node, a third of the nodes down on a Tuesday, a per-user limit, preemption and
+    deeper backfilling. The simulated mean waits are shown next to the actual waits from the dump.
 
     \b
     sacct --allusers --parsable2 --duplicates --starttime 2026-11-01 --endtime now \\
@@ -94,7 +96,10 @@ def _associations(path: str) -> list[dict[str, str]]:
 
 
 def _included(directory: Path, name: str) -> str | None:
-    """Return a file that a slurm.conf includes. A copy from the site has it beside itself, whatever its path there."""
+    """Return the text of a file that slurm.conf includes, or None if it is missing.
+
+    The file is looked up next to slurm.conf first, because a copied configuration rarely keeps its original paths.
+    """
     from sim.text_files import read_text
 
     candidates = (
@@ -145,7 +150,7 @@ def _write(directory: Path, cluster: Cluster, settings: list[dict[str, Any]]) ->
 
 
 def _replay(read: SlurmSite, cluster: Cluster, settings: Any, dump: str, strict: bool, **out: Any) -> bool:
-    """Play the jobs as it was and with each change; return whether the watcher let it."""
+    """Replay the jobs unchanged and in each scenario. Return False if the replay was interrupted."""
     from sim.planning.site import build_scenarios, queue_of, replay_site
     from sim.results.waits import waits_columns, warn_about_long_tail
     from sim.traces.batch import read_batch
@@ -171,7 +176,7 @@ def _replay(read: SlurmSite, cluster: Cluster, settings: Any, dump: str, strict:
 
 
 def _what_ifs(source: BatchTrace, changes: Sequence[Scenario]) -> dict[str, Schedule]:
-    """Return how it goes with each change, by its name; after Ctrl-C with those that are through."""
+    """Return the schedule of each scenario by name. After Ctrl-C, return only the completed scenarios."""
     from sim.planning.site import replay_all
 
     played: dict[str, Schedule] = {}

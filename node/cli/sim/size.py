@@ -1,4 +1,4 @@
-"""`fofoca sim size`: the fewest nodes, or the cheapest mix, that meet what is wanted."""
+"""`fofoca sim size`: find the fewest nodes, or the cheapest mix of nodes, that meet the targets."""
 
 from __future__ import annotations
 
@@ -61,14 +61,15 @@ def size(
     mapping: str | None, resamples: int, confidence: float, as_json: bool, strong: str, strict: bool,
     settings: str | None,
 ) -> None:  # fmt: skip
-    """Find the fewest nodes that meet the targets, by bisection, on the trace and on resamples of it.
+    """Find the fewest nodes that meet the targets, by bisection on the trace and on resamples of it.
 
     \b
     fofoca sim size KTH-SP2.swf.gz --target 'p95_wait<10h'
     fofoca sim size --pods PODS.csv --target 'refused<0.5%' \\
         --node-type big:cpu=64,memory=256G,price=3.2 --node-type small:cpu=16,memory=64G,price=0.9
 
-    With several node types and prices it looks for the cheapest mix. Ctrl-C shows what was tried (exit code 130).
+    With several priced node types, the command searches for the cheapest mix. Ctrl-C stops the search and prints the
+    sizes tried so far (exit code 130).
     """
 
     from sim.planning.sizing import size as search
@@ -85,7 +86,7 @@ def size(
     if trace is not None:
         from sim.traces.batch import read_batch
 
-        # Whatever the file says of its machine: the machine is what is looked for.
+        # Ignore the cluster size in the trace, because the search determines the size.
         source = read_batch(trace, 1 << 30, strong == "strong", strict, mapping)
         judge, start = _batch(source, policy or "easy", rules, types, inputs, on_nodes=bool(type_texts))
         findings = source.bad
@@ -100,7 +101,7 @@ def size(
 
             def evaluate(fleet: tuple[int, ...]) -> Sequence[Mapping[str, float]] | None:
                 if not as_json:
-                    show(f"trying {_format_fleet(types, fleet)}")  # a search can take minutes
+                    show(f"trying {_format_fleet(types, fleet)}")  # A search can take minutes.
                 return judge(fleet)
 
             sizing = search(evaluate, types, targets, confidence, start, tried.append)
@@ -134,7 +135,10 @@ def _batch(
     source: BatchTrace, policy: str, settings: Settings, types: Sequence[NodeType], inputs: Sequence[int], *,
     on_nodes: bool,
 ) -> tuple[Judge, int]:  # fmt: skip
-    """`on_nodes`: the agents' own queue knows the types' nodes, and not only their processors."""
+    """Return the evaluation function for a batch trace and the size at which to start the search.
+
+    With `on_nodes`, the agents' queue places jobs on individual nodes instead of a processor pool.
+    """
     from sim.errors import BadValue
     from sim.planning.cluster import Cluster
     from sim.planning.trials import BatchInputs
@@ -155,7 +159,7 @@ def _batch(
         cluster = Cluster(tuple(each.with_count(count) for each, count in zip(types, fleet, strict=True)))
         return cluster if uses_agents_queue and on_nodes else cluster.processors
 
-    if uses_agents_queue:  # on so many nodes only the settings refuse, or that no node has what a job needs
+    if uses_agents_queue:  # Count the jobs that are rejected at any cluster size.
         ample = trials.queue(0, machine([max(AMPLE, -(-trials.largest // each)) for each in cores]))
         record_rejected_jobs(ample, source, source.bad)
         refused = ample.refusals(source.workload).total()
@@ -191,7 +195,7 @@ def _nodes(
 
 
 def _replay_inputs(inputs: Sequence[int], play: Callable[[int], Mapping[str, float]]) -> list[Mapping[str, float]]:
-    """Play each input, on all cores; return the figures in the inputs' order."""
+    """Replay all inputs in parallel, and return their metrics in input order."""
     from sim.planning.sweep import sweep
 
     ended = sweep([{"input": each} for each in inputs], lambda run: play(run["input"]))

@@ -1,4 +1,4 @@
-"""`fofoca sim snapshot`: the live cluster with its jobs, or its nodes alone, as a file that the simulator reads."""
+"""`fofoca sim snapshot`: write the live cluster with its jobs, or only its nodes, to a file for the simulator."""
 
 from __future__ import annotations
 
@@ -18,11 +18,13 @@ from node.cli.sim import snapshot_client
 )
 @connect.connection_options
 def snapshot(output: str | None) -> None:
-    """Write a copy of the live cluster: nodes, settings, and every unfinished job with its tasks, for `fofoca sim
-    what-if --snapshot` and `sim run --cluster`. Nothing is changed. It is for operators; commands, environments and
-    secrets are not in it.
+    """Save the nodes, settings and unfinished jobs of the live cluster, for `fofoca sim what-if --snapshot` and `fofoca
+    sim run --cluster`.
 
-    With FILE.toml it has the nodes that are alive alone, as a cluster file that people can edit.
+    Only operators can take a snapshot. It does not change the cluster, and it contains no commands, environment
+    variables or secrets.
+
+    If the output file ends in .toml, write an editable cluster file that contains only the live nodes.
     """
     from sim.planning.cluster import format_snapshot
     from sim.planning.live_snapshot import encode_live

@@ -1,4 +1,4 @@
-"""The live cluster as the simulator's copy of it: asked for page by page, read from a file, or both refused clearly."""
+"""Fetch a snapshot of the live cluster for the simulator, page by page from each node."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ PAGES_MAX = 100_000
 
 
 def fetch_snapshot() -> Live:
-    """Ask every node for what it knows; those that don't answer are named in the copy and on stderr."""
+    """Request a snapshot from every node. Unreachable nodes are listed in the snapshot's `missing` field and on stderr.
+
+    Raises CommandError if the caller is not an operator.
+    """
     from scheduler.snapshot import NodeSnapshot
     from sim.planning.live_snapshot import Live, decode_page, merge_pages
 

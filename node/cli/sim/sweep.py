@@ -1,4 +1,4 @@
-"""`fofoca sim sweep`: a grid of replays on all cores, kept in a file, gone on with after an interruption."""
+"""`fofoca sim sweep`: run a grid of replays in parallel, with a result file that allows resuming."""
 
 from __future__ import annotations
 
@@ -65,15 +65,16 @@ SHOWN_METRICS = {
 )
 @click.option("--json", "as_json", is_flag=True, help="Print all results as one JSON document.")
 def sweep(out: str, as_json: bool, processes: int, **options: Any) -> None:
-    """Replay every combination of the given settings; a run that is in OUT already, of files with the same contents, is
-    not repeated.
+    """Replay every combination of the given settings.
+
+    Runs that are already in OUT are skipped, unless the contents of the input files have changed.
 
     \b
     fofoca sim sweep KTH-SP2.swf.gz --policy easy,sjbf --processors 100,110,120 --out sweep.jsonl
     fofoca sim sweep --cluster CLUSTER.toml --pods PODS.csv --policy best-fit,spread \\
         --overcommit 1,1.5,2 --nodes 50%,75%,100% --out overcommit.jsonl
 
-    Ctrl-C keeps what has ended; the same command goes on from there.
+    After Ctrl-C, completed runs are saved. Repeat the command to resume.
     """
 
     check_writable("--out", out)
@@ -123,7 +124,7 @@ def _plan(
 
 
 class _ClusterSizes(NamedTuple):
-    """What a batch trace is played on: so many processors, or these shares of a cluster's nodes."""
+    """The cluster sizes for a batch sweep: either processor counts, or fractions of a cluster file's nodes."""
 
     processors: str | None
     cluster: str | None
@@ -233,7 +234,7 @@ def _integer(option: str, text: str) -> int:
 
 
 def _sweep(out: str, runs: list[Parameters], work: Work, processes: int) -> bool:
-    """Run what is not in the file yet; return whether all of it is there now."""
+    """Execute the runs that are not yet in the result file. Return False if interrupted."""
     from sim.planning.sweep import key, read_results, sweep, truncate_partial_line, write_result
 
     stored = read_results(out)
@@ -260,7 +261,7 @@ def _results(out: str, runs: Sequence[Parameters]) -> list[tuple[Parameters, Map
 
 
 def _print(kind: str, results: Sequence[tuple[Parameters, Mapping[str, Any]]]) -> None:
-    """The settings that vary, and the main figures."""
+    """Print a table of the parameters that vary and the main metrics."""
     if not results:
         return
     axes = [name for name in results[0][0] if len({str(run[name]) for run, _ in results}) > 1]

@@ -1,4 +1,4 @@
-"""`fofoca sim what-if`: a copy of the live cluster goes on as it is and as it would be; only the copy is touched."""
+"""`fofoca sim what-if`: simulate a snapshot of the live cluster with and without changes, and compare the results."""
 
 from __future__ import annotations
 
@@ -54,9 +54,10 @@ def what_if(
     file: str | None, drains: tuple[str, ...], removed: tuple[str, ...], added: tuple[str, ...], types: tuple[str, ...],
     cluster: str | None, ratios: tuple[str, ...], job_files: tuple[str, ...], owner: str, horizon: str, as_json: bool,
 ) -> None:  # fmt: skip
-    """Take a copy of the live cluster and its jobs, let it go on in virtual time with the agents' own code, once as it
-    is and once with the changes, and say what differs: which tasks find no place again, when waiting jobs would start,
-    how full nodes would be. The cluster itself is not touched.
+    """Forecast the effect of changes by simulating a snapshot of the live cluster with and without them.
+
+    The simulation runs the agents' real scheduler. The output shows which tasks cannot be rescheduled, when pending
+    jobs would start, and how full the nodes would be. The live cluster is not modified.
 
     \b
     fofoca sim what-if --drain n3
@@ -100,7 +101,7 @@ def what_if(
         raise CommandError("The simulation was interrupted, so the results are partial.", INTERRUPTED)
 
 
-# --- options
+# --- Options
 
 
 def _ratios(texts: tuple[str, ...]) -> dict[str, float]:
@@ -171,11 +172,11 @@ def _jobs(path: str) -> list[JobSpec]:
     return submission if isinstance(submission, list) else [submission]
 
 
-# --- what is told
+# --- Output
 
 
 def document(copy: Live, comparison: Comparison) -> dict[str, Any]:
-    """Return everything, `now` and `then` side by side."""
+    """Return the forecasts without (`now`) and with (`then`) the changes as a JSON-compatible dictionary."""
     return {
         "taken_unix_s": copy.taken_unix_s,
         "cluster": dict(copy.counts),
@@ -278,7 +279,7 @@ def _format_nodes(wait: Wait) -> str:
 
 
 def _not_started(future: Future, horizon_s: float) -> str:
-    """What is known of something that has not started."""
+    """Describe the start time of a task that did not start within the forecast."""
     if not future.complete:
         return "not yet"
     return f"after {output.duration(future.until_s)}" if future.until_s >= horizon_s else "never"

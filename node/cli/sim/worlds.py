@@ -1,4 +1,4 @@
-"""`fofoca sim gossip` and `sim world`: clusters of the agents' own machines, in virtual time, from a seed."""
+"""`fofoca sim gossip` and `fofoca sim world`: deterministic simulations of the agents' real state machines."""
 
 from __future__ import annotations
 
@@ -48,8 +48,10 @@ from node.cli.progress import replace_line
               help="Use Fofoca's timing, or memberlist's LAN defaults.")  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def gossip(nodes: int, seed: int, delay_ms: float, as_json: bool, **script: Any) -> None:
-    """Run gossip on many nodes, and say how fast news and failures are known, which nodes were wrongly declared dead,
-    and the cost. The same options give the same report, byte for byte.
+    """Simulate gossip, and report how quickly updates and failures propagate, how often nodes are wrongly declared
+    dead, and the bandwidth used.
+
+    The same options always produce the same report.
     """
     from sim.gossip.run import format_report, run_gossip
 
@@ -78,8 +80,9 @@ def world(
     nodes: int | None, homes: int | None, jobs: int | None, seed: int, seeds: int, gossip: bool, trace: bool,
     shrinks: bool,
 ) -> None:  # fmt: skip
-    """Run whole nodes under crashes, partitions and lost messages, and check the promises. The exit code is 1 if one
-    was broken; its seed shows it again.
+    """Simulate complete nodes under crashes, partitions and message loss, and check Fofoca's guarantees.
+
+    The exit code is 1 if a guarantee is violated. Run the reported seed again to reproduce the violation.
     """
     from sim.faults.shrink import format_shrunk, shrink
     from sim.faults.world import format_world, run_world

@@ -1,6 +1,6 @@
-"""Translates an allocation into a container's spec, and a container's exit into a task's result.
+"""Translate an allocation into a container spec, and a container's exit into a task result.
 
-Pure translation: the words of the scheduler on one side, those of the runtime on the other.
+These pure functions form the boundary between the scheduler's types and the runtime's.
 """
 
 from __future__ import annotations
@@ -26,13 +26,16 @@ from scheduler.model.task import Allocation, Result
 from scheduler.overcommit.relief import kernel_score
 
 TMPFS_SHARE_MAX = 2
-"""A container's temporary files in memory are charged to it; they may fill one part in this many of its memory."""
+"""A container's /tmp is charged to its memory, and can use at most 1/TMPFS_SHARE_MAX of it."""
 
 PLACEHOLDER_COMMAND = ("/bin/sleep", "infinity")
-"""The command of a gang's members that only reserve room for the script on the first node. Their PATH is the user's."""
+"""The command of gang members that only reserve resources for the script on the first node.
+
+The path is absolute, because the user controls PATH.
+"""
 
 NO_MPI_BINDING = {"OMPI_MCA_hwloc_base_binding_policy": "none", "PRTE_MCA_hwloc_default_binding_policy": "none"}
-"""Open MPI binds tasks to a node's first cores, those of every job to the same ones, unless told otherwise."""
+"""Disables Open MPI's default binding, which would bind the tasks of every job to the same first cores of a node."""
 
 ALLOCATION = "allocation"
 LEASE_EXPIRED = "its lease expired without a response from its home node"
@@ -40,11 +43,11 @@ NO_MEMORY = "killed because its node ran out of memory, although it used no more
 
 
 class NoCommand(ImageError):
-    """Neither the job nor its image says what to run; no other node could tell either."""
+    """Neither the job nor its image specifies a command. The job would fail on every other node too."""
 
 
 class OfferedResources(msgspec.Struct, frozen=True):
-    """What a node has for tasks. `memory_once`: it promises no memory to two of them."""
+    """The resources that a node offers to tasks. `memory_once` is true if memory is never overcommitted."""
 
     cpu_milli: int
     memory_bytes: int
@@ -61,11 +64,13 @@ def container_spec(
     user_base: int,
     cluster: str = "",
 ) -> ContainerSpec:
-    """Return the container for an allocation, without a network.
+    """Return the container spec for an allocation, without a network.
 
-    A limit that the job leaves open is set all the same: memory to what was requested, CPU to what the node offers to
-    tasks, so that idle cores may be used and the host's own share may not. What the job leaves open of its command,
-    environment, user and directory is as its image says. Raises ImageError.
+    Limits that the job does not set get defaults. Memory is limited to the request. CPU is limited to the node's
+    allocatable CPU, so the task can use idle cores but not the host's reserve. The command, environment, user and
+    working directory default to the image's.
+
+    Raises ImageError if the image cannot run the job.
     """
     spec = allocation.spec
     user = image.user(spec.security.user) if image is not None else None
@@ -124,7 +129,7 @@ def _host(text: str) -> tuple[str, str]:
 
 
 def labels_of(allocation: Allocation) -> tuple[tuple[str, str], ...]:
-    """Return the labels that a container keeps of its allocation, for an agent that has lost its ledger."""
+    """Return the labels that store an allocation with its container, for an agent that has lost its ledger."""
     return ((ALLOCATION, b64encode(msgspec.msgpack.encode(allocation)).decode("ascii")),)
 
 
@@ -134,7 +139,7 @@ def allocation_of(spec: ContainerSpec | None) -> Allocation | None:
 
 
 def base_limits(spec: JobSpec, settings: RuntimeSettings, offered: OfferedResources) -> dict[str, Any]:
-    """Return the limits that every container has, by the fields of ContainerSpec."""
+    """Return the limits that every container has, as keyword arguments for `ContainerSpec`."""
     cpu_limit_milli = spec.limit.cpu_milli or max(offered.cpu_milli, spec.request.cpu_milli)
     return {
         "memory_bytes": spec.limit.memory_bytes or spec.request.memory_bytes,
@@ -152,13 +157,13 @@ def _oom_score(spec: JobSpec, offered: OfferedResources) -> int:
 
 
 def _pids_max(spec: JobSpec, settings: RuntimeSettings) -> int:
-    """Return how many processes and threads a job may have, its operator's setting aside."""
+    """Return this node's limit on a job's processes and threads. Host users can exceed the configured limit."""
     host_user_limit = PIDS_PER_CORE * max(1, spec.request.cpu_milli // 1000) if spec.user is not None else 0
     return max(settings.pids_max, host_user_limit)
 
 
 def runs_script(allocation: Allocation) -> bool:
-    """Whether this task is the one of its gang that runs the script, or is in none."""
+    """Return whether this task runs the script. In a gang with a leader, only the first task does."""
     return not allocation.spec.has_leader or allocation.id.index == 0
 
 
@@ -179,17 +184,17 @@ def _argv(allocation: Allocation, image: ImageStack | None) -> tuple[str, ...]:
 
 
 def _directory(spec: JobSpec) -> str:
-    """Return where a job's command is to run. A script without a user of the hosts has its own folder nowhere."""
+    """Return the working directory that a job requests, or "". A script's directory applies only to host users."""
     return spec.script.directory if spec.script is not None and not spec.script.has_text else ""
 
 
 def _environment(
     allocation: Allocation, node: str, config: ImageConfig, user: User | None, cluster: str, cores: int
 ) -> tuple[tuple[str, str], ...]:
-    """Return the task's clean environment: ours, then the image's, so that the user's word is the last. For plain
-    processes the runtime sets the home directory.
+    """Return a task's environment: the defaults, overridden by the image's variables and then by the job's.
 
-    But for a script: it may come with the whole environment of another job, in which it was submitted.
+    For a script, the task and Slurm variables take precedence, because it may have inherited the environment of the job
+    that submitted it. For plain processes, the runtime sets HOME.
     """
     account = allocation.spec.user
     task_variables = {
@@ -204,7 +209,7 @@ def _environment(
         **({"HOSTNAME": _hostname(allocation)} if user is not None else {}),
         **({"HOME": user.home} if user is not None else {}),
         **({"TERM": "xterm"} if allocation.spec.life.terminal else {}),
-        **({"TMPDIR": "/tmp"} if allocation.spec.script is not None else {}),  # noqa: S108 (the job's own)
+        **({"TMPDIR": "/tmp"} if allocation.spec.script is not None else {}),  # noqa: S108 (private to the job)
         **dict(config.variables),
         **(_account_environment(account) if account is not None else {}),
         **(NO_MPI_BINDING if allocation.spec.script is not None and not _has_own_cores(allocation.spec) else {}),
@@ -220,12 +225,12 @@ def _has_own_cores(spec: JobSpec) -> bool:
 
 
 def _account_environment(account: HostUser) -> dict[str, str]:
-    """As login(1) sets it."""
+    """Return the variables that login(1) sets."""
     return {"HOME": account.home, "USER": account.name, "LOGNAME": account.name, "SHELL": account.shell}
 
 
 def _gang_environment(allocation: Allocation) -> dict[str, str]:
-    """Return the variables for a member of a gang: its rank, the number of members, and where the others are."""
+    """Return the variables for a gang member: its rank, the gang's size, and the locations of its peers."""
     gang, job = allocation.spec.gang, allocation.id.job
     if gang is None:
         return {}
@@ -240,10 +245,10 @@ def _gang_environment(allocation: Allocation) -> dict[str, str]:
 
 
 def result(exit_: Exit, spec: JobSpec) -> Result:
-    """Return the result of an attempt whose container ended like this.
+    """Return the result of an attempt from its container's exit.
 
-    One stopped by its lease has none of its own; nor has one that was killed for what others took: that is its node's
-    fault, and homes of the first release know no other way to be told so.
+    The result has no exit code if the lease expired, or if the task was killed because other tasks used up the memory.
+    The latter is the node's fault, and home nodes of the first release recognize it only by the missing exit code.
     """
     oom_victim = exit_.killed_for_others and exit_.exit_code != 0 and not exit_.timed_out
     innocent = oom_victim and not _exceeded_request(exit_, spec)
@@ -264,6 +269,6 @@ def result(exit_: Exit, spec: JobSpec) -> Result:
 
 
 def _exceeded_request(exit_: Exit, spec: JobSpec) -> bool:
-    """Whether a task had more memory than it asked for, as far as it may; files that it read count with the rest."""
+    """Return whether a task was allowed to exceed its memory request and did so. The page cache counts as usage."""
     requested_bytes = spec.request.memory_bytes
     return spec.limit.memory_bytes > requested_bytes and exit_.memory_peak_bytes > requested_bytes

@@ -1,6 +1,7 @@
-"""Decides whether a failed start was the node's fault, so that another node may be tried, or the job's.
+"""Decide whether a failed start was the fault of the node or of the job.
 
-Such an attempt costs its job no try: other nodes are asked, and this one later. All else is taken for the job's own.
+If it was the node's fault, the attempt does not count against the job's retries. Other nodes are tried first, and this
+node again later. All other failures are attributed to the job.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from node.containers.network.bridges import NetworkError, NetworkMissing, PoolEx
 from node.containers.runtime.errors import ContainerError
 
 EXPECTED_ERRORS = (ContainerError, NodeError, NetworkError, MountError, HostError, OSError)
-"""What may go wrong with one container on a sound node; said to its user."""
+"""The errors that can occur for a single container on a healthy node. They are reported to the job's user."""
 _NODE_ERRORS = (
     ImageUnreachable,
     FetchInterrupted,
@@ -36,7 +37,7 @@ _NODE_ERRORS = (
 _ERRNOS = frozenset(
     {errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.ENOMEM, errno.EMFILE, errno.ENFILE, errno.ENOBUFS}
 )
-"""What a host says when its disk, its memory or its tables are full or broken."""
+"""The errors that indicate that a host's disk, memory or kernel tables are full or broken."""
 
 
 def is_node_fault(error: BaseException | None) -> bool:

@@ -1,8 +1,10 @@
-"""Freezes and thaws containers, for their owners or for preemption. Neither thaws what the other froze.
+"""Freeze and thaw containers, either at their owner's request or for preemption.
 
-Carries out FreezeContainer and ThawContainer and answers each with what the kernel says; serves owners, and doors for
-their sites. Orders for one container are carried out one after the other. `scheduler/executor/freezing.py`
-decides.
+An owner cannot thaw a preempted container, and preemption does not take over a container that its owner froze. The
+gateway freezes sites in the same way as an owner.
+
+This module executes the FreezeContainer and ThawContainer actions of `scheduler/executor/freezing.py`, and posts the
+outcome that the kernel reports. Operations on the same container are serialized.
 """
 
 from __future__ import annotations
@@ -29,8 +31,9 @@ _FREEZE_ERRORS = (ContainerError, CgroupError, OSError)
 
 
 class Freezer:
-    """Freezes containers of one node. `live`: whether a container still runs; `frozen` is told of each that was frozen,
-    or may go on.
+    """Freezes and thaws the containers of one node.
+
+    `live` returns whether a container is still running. `frozen` is called whenever a container is frozen or thawed.
     """
 
     def __init__(
@@ -50,11 +53,11 @@ class Freezer:
         self._locks = KeyedLocks()
 
     def recover(self, preempted: Mapping[AllocationId, int]) -> None:
-        """After a restart, before any request: set which containers preemption has frozen, and for which jobs."""
+        """Restore which containers are frozen by preemption, and for which jobs. Call this before any other method."""
         self._preempted = dict(preempted)
 
     async def set_frozen(self, container: str, frozen: bool) -> None:
-        """Freeze a container for its owner, or let it go on. Raises NotFound, CallerError."""
+        """Freeze or thaw a container at its owner's request. Raises NotFound or CallerError."""
         async with self._locks.acquire(container):
             job = self._preempted.get(AllocationId.parse(container))
             if job is not None:
@@ -92,7 +95,7 @@ class Freezer:
         self._post(ContainerFrozen(action.id, reason))
 
     async def _try_freeze(self, name: str, action: FreezeContainer) -> str:
-        """Freeze a container; return the reason if that is impossible."""
+        """Freeze a container for preemption. Return the reason if that fails, and otherwise ""."""
         if not action.recovering and self._runtime.is_frozen(name):
             return "its owner froze it"
         self._preempted[action.id] = action.job
@@ -104,7 +107,7 @@ class Freezer:
         return ""
 
     async def _thaw(self, id: AllocationId) -> None:
-        """Thaw a container, again and again until it succeeds or the container is gone."""
+        """Thaw a container, retrying until it succeeds or the container has exited."""
         name = str(id)
         async with self._locks.acquire(name):
             while self._live(id):

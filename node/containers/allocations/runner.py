@@ -1,11 +1,11 @@
-"""Runs allocations: from an allocation to a container, and back to a result.
+"""Run allocations as containers and report their results.
 
-Carries out StartContainer, StopContainer and RemoveContainer, and posts ContainerStarted and ContainerEnded. Owns what
-lies around the runtime: the image, the owner's user ids, the address, the kept output. Decides nothing: which
-allocations there are is the scheduling machine's business, how a container is made is the runtime's.
+This module executes StartContainer, StopContainer and RemoveContainer, and posts ContainerStarted and ContainerEnded.
+It provides everything around the runtime: the image, the owner's user ids, the network address and the stored output.
+The scheduler's state machine decides which allocations exist.
 
-Each container has one task of its own from its start to its end, and one for its removal. Nothing that goes wrong with
-one of them, our bugs included, may reach the others: a job that trips one node must not trip all, one after the other.
+Each container has one trio task from its start to its exit, and another for its removal. No error in one of them,
+including a bug in Fofoca, may affect the others. Otherwise a job that crashes one node would crash every node in turn.
 """
 
 from __future__ import annotations
@@ -60,16 +60,20 @@ REMOVE_RETRY_S = 30.0
 PAUSED_S = 1.0
 FETCH_REPORT_INTERVAL_S = 1.0
 NOT_FOUND = 127
-"""A shell's exit code for a command that does not exist. It counts as the job's result, so no other node tries it."""
+"""A shell's exit code for a missing command.
+
+It counts as the job's result, so the job is not retried on another node.
+"""
 
 HOST_RESTARTED = "the host was restarted"
 
 
 @dataclass(slots=True)
 class _LiveContainer:
-    """A container between StartContainer, or what was said before it, and its end.
+    """The state of a container from `prepare_early` or StartContainer until its exit.
 
-    `ordered`: the ledger knows it; before then its command does not run, and nobody hears of it.
+    `committed` is set when the allocation is in the ledger. Until then, the command does not run and no events are
+    posted.
     """
 
     allocation: Allocation
@@ -89,7 +93,10 @@ class AllocationRunner:
         self._post = post
         self._live: dict[AllocationId, _LiveContainer] = {}
         self._exited: set[AllocationId] = set()
-        """Those that have ended, until they are removed: what was decided before that was heard starts none again."""
+        """The containers that have exited but are not yet removed.
+
+        A start that was decided before the exit was reported must not run them again.
+        """
         self._containers: Sequence[RecoveredContainer] | None = None
         self._recovered: dict[AllocationId, RecoveredContainer] = {}
         self._images: dict[str, tuple[str, ...]] = {}
@@ -101,24 +108,26 @@ class AllocationRunner:
         self.ranges = RangeRunner(services, self._spec, self._adopt, post, nursery)
 
     def _adopt(self, spec: ContainerSpec) -> None:
-        """A task has left its range; `start` follows, and finds it running."""
+        """Track a task that has left its range. The following `start` call finds it already running."""
         self._recovered[AllocationId.parse(spec.name)] = self._services.runtime.adopt(spec.name)
 
     async def find_allocations(self) -> Sequence[Allocation]:
-        """After a restart, first of all: return the allocations whose containers run, or ran and are still here.
+        """Return the allocations whose containers are running or have run. Call this method first after a restart.
 
-        The ledger should know them all; where it was lost, they know themselves.
+        The allocations are read from the containers themselves, in case the ledger was lost.
         """
         self._containers = await self._services.runtime.recover()
         allocations = (allocation_of(container.spec) for container in self._containers if _was_seen_running(container))
         return [allocation for allocation in allocations if allocation is not None]
 
     async def recover(self, held: Iterable[Allocation], *, restarted: bool = False) -> None:
-        """After a restart: bring every allocation the machine holds and every container found into agreement.
+        """After a restart, reconcile the state machine's allocations with the containers that were found.
 
-        A held allocation goes on where it was (or is set up now, if it never was); a container that nothing holds is
-        removed. `restarted`: the host was, too. Then nothing goes on, and what left no trace of having run may have
-        run all the same, so it has ended.
+        An allocation in `held` continues, or is set up now if it never was. A container without an allocation is
+        removed.
+
+        If `restarted` is true, the host has also rebooted and nothing continues. An allocation that left no trace may
+        still have run, so it is reported as exited.
         """
         wanted = {str(allocation.id): allocation for allocation in held}
         if self._containers is None:
@@ -137,7 +146,7 @@ class AllocationRunner:
         for allocation in wanted.values():
             if restarted and not _was_seen_running(self._recovered.get(allocation.id)):
                 self._report_lost(allocation)
-            # One that may run under a lease only, and does not run, is started when there is a lease again.
+            # An allocation that needs a lease and is not running starts only when it gets a new lease.
             elif allocation.id in self._recovered or not allocation.single:
                 self.start(allocation)
 
@@ -152,13 +161,16 @@ class AllocationRunner:
         self._post(ContainerEnded(id, outcome))
 
     def prepare_early(self, allocation: Allocation) -> None:
-        """Set up the container in the background, all but its command: `start` follows, or the end of this agent, and
-        the next one removes it. Not where others that may start wait for the container that it would take."""
+        """Set up a container in the background without running its command.
+
+        `start` must follow. If the agent exits first, the next agent removes the container. Tasks that share containers
+        are skipped, because they would block tasks that are ready to start.
+        """
         if not allocation.spec.shares_containers:
             self._ensure_live(allocation)
 
     def start(self, allocation: Allocation, lease_until_s: float | None = None) -> None:
-        """Set up and start the container in the background. A second call for the same id renews its lease at most."""
+        """Set up and start a container in the background. A repeated call for the same id only renews its lease."""
         live = self._ensure_live(allocation)
         if live is None:
             log.info("not restarting an allocation that has exited", allocation=str(allocation.id))
@@ -177,7 +189,10 @@ class AllocationRunner:
         return live
 
     def renew(self, id: AllocationId, until_s: float) -> None:
-        """Let the container run until this moment on trio's clock; its supervisor stops it then, unless renewed."""
+        """Extend a container's lease to `until_s` on trio's clock.
+
+        Its supervisor stops it then, unless it is renewed.
+        """
         live = self._live.get(id)
         if live is not None:
             live.lease_until_s = until_s
@@ -191,15 +206,17 @@ class AllocationRunner:
             log.warning("cannot renew a lease", allocation=str(live.allocation.id), why=str(error))
 
     async def _send_lease(self, live: _LiveContainer) -> None:
-        """Tell the supervisor; if this process was paused meanwhile, tell it again with what is left. Raises OSError:
-        what has no lease yet must not start."""
+        """Send the lease to the supervisor. If this process was paused meanwhile, send the remaining time again.
+
+        Raises OSError on failure, because a container must not start without its lease.
+        """
         sent_s = -math.inf
         while live.lease_until_s is not None and trio.current_time() - sent_s > PAUSED_S:
             sent_s = trio.current_time()
             await self._services.runtime.set_lease(str(live.allocation.id), max(0.0, live.lease_until_s - sent_s))
 
     def stop(self, id: AllocationId, grace_s: float, reason: str) -> None:
-        """End the container; ContainerEnded follows, at once when there is none."""
+        """Stop a container. ContainerEnded follows, immediately if the container does not exist."""
         live = self._live.get(id)
         log.info("stopping", allocation=str(id), why=reason)
         if live is None:
@@ -212,7 +229,7 @@ class AllocationRunner:
             self._nursery.start_soon(self._stop, str(id), grace_s)
 
     def remove(self, id: AllocationId) -> None:
-        """Remove what is left of an ended container, in the background; its output is kept."""
+        """Remove an exited container in the background. Its output is stored."""
         self._exited.discard(id)
         self._remove_soon(str(id))
 
@@ -251,13 +268,13 @@ class AllocationRunner:
     def _last_lines(self, name: str) -> str:
         try:
             return last_lines(self._services.runtime.read_log, name)
-        except (UnknownContainerError, OSError):  # it was never set up, or its disk is gone
+        except (UnknownContainerError, OSError):  # it was never set up, or its disk is unavailable
             return ""
 
     async def _run_to_exit(self, live: _LiveContainer) -> Exit:
         recovered = self._recovered.pop(live.allocation.id, None)
         if recovered is not None and recovered.exit is not None and recovered.exit.started_unix_s is None:
-            await self._services.runtime.remove(recovered.name)  # the former agent ended in the middle of its set-up
+            await self._services.runtime.remove(recovered.name)  # the previous agent exited during its setup
             recovered = None
         if recovered is None:
             await self._set_up(live)
@@ -269,7 +286,10 @@ class AllocationRunner:
         return await self._watch(live, recovered)
 
     async def _take_over(self, allocation: Allocation, container: RecoveredContainer) -> None:
-        """A former agent may have ended in the middle of a change, so the limits of the allocation are set again."""
+        """Manage a recovered container.
+
+        Its limits are set again, because the previous agent may have died during a change.
+        """
         if not container.running or container.spec is None:
             return
         await self._services.limiter.started(container.spec, allocation.spec.limits)
@@ -277,7 +297,10 @@ class AllocationRunner:
             log.warning("cannot apply a job's limits to its container", container=container.name, why=reason)
 
     def change(self, allocation: Allocation, revision: int) -> None:
-        """Give a running container its changed job's limits, in the background; ContainerUpdated tells how it went."""
+        """Apply a changed job's limits to its running container in the background.
+
+        ContainerUpdated reports the outcome.
+        """
         self._nursery.start_soon(self._change_and_report, allocation, revision)
 
     async def _change_and_report(self, allocation: Allocation, revision: int) -> None:
@@ -296,7 +319,10 @@ class AllocationRunner:
         self._start_checks(live)
 
     async def _change(self, allocation: Allocation) -> str:
-        """Return what is wrong, if anything; then the former limits hold."""
+        """Apply an allocation's limits.
+
+        Return "" on success, or the reason why the previous limits remain in effect.
+        """
         services, current = self._services, self._services.limiter.spec(str(allocation.id))
         if current is None:
             return "it is not running"
@@ -327,7 +353,11 @@ class AllocationRunner:
         return await self._services.runtime.wait(str(id))
 
     def _start_checks(self, live: _LiveContainer, *, new: bool = False) -> None:
-        """That its image has a check is told at once: nobody else knows, and would take the task for well."""
+        """Start a container's health checks.
+
+        If the check comes from the image, that is reported immediately. Other nodes cannot see the check, and would
+        assume that the task is healthy.
+        """
         id, spec = live.allocation.id, live.allocation.spec
         images = self._images.get(str(id)) if uses_image_check(spec) else None
         image_check = self._services.images.stack(images).config.health if images else None
@@ -340,7 +370,7 @@ class AllocationRunner:
             self._nursery.start_soon(self._watch_health, live, None)
 
     async def _watch_health(self, live: _LiveContainer, check: Health | None) -> None:
-        """While it runs. One that is not checked any more by an error of ours is left as it is."""
+        """Check a container's health while it runs. After an internal error, its health state stays unchanged."""
         id, network = live.allocation.id, self._services.network
         if live.stop_grace_s is not None:
             return
@@ -359,7 +389,7 @@ class AllocationRunner:
             await self._services.runtime.stop(name, grace_s)
         except UnknownContainerError:
             log.debug("a container exited before it was stopped", container=name)
-        except Exception as error:  # Its home asks again until it has ended.
+        except Exception as error:  # its home node retries until it has exited
             log.exception("cannot stop a container", container=name, why=str(error))
 
     async def _set_up(self, live: _LiveContainer) -> None:
@@ -387,7 +417,7 @@ class AllocationRunner:
             await services.grants.volumes_mounted(live.allocation.owner, job)
 
     async def _spec(self, allocation: Allocation, image: ImageStack | None) -> ContainerSpec:
-        """Return an allocation's container, without devices and network."""
+        """Return an allocation's container spec, without devices and network."""
         services = self._services
         spec = container_spec(
             allocation,
@@ -403,10 +433,10 @@ class AllocationRunner:
         return without_unsupported(await services.limiter.add(spec, allocation.spec.limits), services.runtime.features)
 
     async def _user_base(self, allocation: Allocation) -> int:
-        """Return the container's first id, which is its owner's.
+        """Return the first host id for a container, from its owner's range.
 
-        It is another for one with the host's own files. These are shown to it as its root's, so nothing that a user
-        chooses may ever run as that root, as it does in other containers of the same owner.
+        A container on the host's file system uses a separate range. The host's files appear in it as owned by its root
+        user, so user code must never run as that root, as it does in the owner's other containers.
         """
         ranges, spec = self._services.ranges, allocation.spec
         if spec.user is not None:
@@ -419,7 +449,7 @@ class AllocationRunner:
         with trio.move_on_after(timeout_s) as limit:
             await runtime.prepare(spec)
             if not live.committed.is_set():
-                limit.deadline = math.inf  # the ledger is slow, not the container
+                limit.deadline = math.inf  # waiting for the ledger does not count
                 await live.committed.wait()
                 limit.deadline = trio.current_time() + timeout_s
             if live.stop_grace_s is not None:
@@ -429,11 +459,14 @@ class AllocationRunner:
             await self._send_lease(live)
             await runtime.start(spec)
             return
-        await runtime.remove(spec.name)  # or it might still start when the scheduler has given it up
+        await runtime.remove(spec.name)  # so that it cannot start after the failure is reported
         raise NodeError(f"its setup took longer than {timeout_s:g} s (runtime.start_timeout_s)")
 
     async def _image(self, live: _LiveContainer) -> ImageStack | None:
-        """Return the job's images, fetched if need be and held; None if the wait for them was cut short."""
+        """Fetch the job's images if necessary and hold them.
+
+        Return None if none is needed or the fetch was cancelled.
+        """
         digests = live.allocation.spec.image_digest
         if not digests or "rootfs" not in self._services.runtime.features:
             return None
@@ -450,7 +483,7 @@ class AllocationRunner:
 
     @contextmanager
     def _reporting_fetches(self, allocation: Allocation) -> Iterator[None]:
-        """Meanwhile let the task's condition say what is being fetched, and how far that is."""
+        """Report the progress of image fetches in the task's condition during the block."""
         scope = trio.CancelScope()
         self._nursery.start_soon(self._report_fetches, allocation, scope)
         try:
@@ -465,12 +498,12 @@ class AllocationRunner:
         with scope:
             while True:
                 await trio.sleep(FETCH_REPORT_INTERVAL_S)
-                with suppress(OSError):  # what is looked at may be moved to its place meanwhile
+                with suppress(OSError):  # the files may be moved concurrently
                     progress = (images.fetch_progress(digest, name or digest) for digest, name in named)
                     self.conditions.set(allocation.id, activity=next(filter(None, progress), ""))
 
     def _hold_images(self, allocation: Allocation) -> None:
-        """Keep the images of a container that was found from being removed until it is."""
+        """Hold the images of a recovered container until the container is removed."""
         if digests := allocation.spec.image_digest:
             self._images[str(allocation.id)] = self._services.images.acquire_local(
                 split_stack(digests), str(allocation.id)
@@ -482,7 +515,7 @@ class AllocationRunner:
             self._nursery.start_soon(self._remove, name)
 
     async def _remove(self, name: str) -> None:
-        """Remove a container for good, however often it takes; only then its address and image are free."""
+        """Remove a container, retrying until it succeeds. Only then are its address and images released."""
         await self._store_output(name)
         removed = await self._try_remove(name)
         while not removed:
@@ -508,7 +541,7 @@ class AllocationRunner:
         try:
             if self._services.output.has_output(self._services.runtime, name):
                 await trio.to_thread.run_sync(self._services.output.adopt, self._services.runtime, name)
-        except Exception as error:  # A full disk, mostly: the more reason to remove the container.
+        except Exception as error:  # usually a full disk, so the removal must continue
             log.exception("cannot store a container's output", container=name, why=str(error))
 
 

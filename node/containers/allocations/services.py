@@ -1,4 +1,4 @@
-"""The parts of a node that its containers are made from."""
+"""The node components that the allocation runner uses to create containers."""
 
 from __future__ import annotations
 
@@ -33,4 +33,7 @@ class RunnerServices:
     host: HostGrants
     cluster: str = ""
     address: str = ""
-    """Where other nodes reach its containers; empty where these have addresses of their own for that."""
+    """The address at which other nodes reach this node's containers.
+
+    It is empty if containers have routable addresses.
+    """

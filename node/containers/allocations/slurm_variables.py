@@ -1,8 +1,8 @@
-"""The variables that Slurm sets for batch jobs, for scripts and tools that read them.
+"""Generate the environment variables that Slurm sets for batch jobs.
 
-After sbatch(1), "output environment variables". What depends on how a job was asked for comes with it
-(node/slurm/request.py). To scripts that come without, from clients of earlier releases, it is told as well as can be
-seen: their cores are shared among the tasks that they may start.
+They follow "output environment variables" in sbatch(1). Variables that depend on how the job was requested are sent by
+the client (see node/slurm/request.py). Clients of earlier releases do not send them, so for their scripts they are
+inferred by dividing the cores among the tasks.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from scheduler.model.task import Allocation
 GPU = "gpu"
 SUBMIT_DIR = "SLURM_SUBMIT_DIR"
 NODE_INDEX_VARIABLE = "FOFOCA_NODE_PLACE"
-"""The node's place in SLURM_JOB_NODELIST, for `srun` (node/containers/runtime/srun.c)."""
+"""The variable with the node's index in SLURM_JOB_NODELIST, for `srun` (see node/containers/runtime/srun.c)."""
 
 
 def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int = 0) -> dict[str, str]:
-    """Return them for one task; none for a job without a script. `cores`: all that the node has."""
+    """Return the Slurm variables for one task, or none if its job has no script. `cores` is the node's total."""
     spec, script = allocation.spec, allocation.spec.script
     if script is None:
         return {}
@@ -53,7 +53,7 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         "TASK_PID": 2,
         "CPUS_ON_NODE": cpus,
         "JOB_CPUS_PER_NODE": format_repeated_counts([cpus] * len(nodes)),
-        "GPUS_ON_NODE": spec.request.get(GPU) or None,  # also of nodes that count theirs, and name no devices
+        "GPUS_ON_NODE": spec.request.get(GPU) or None,  # also on nodes that only count their GPUs
         "TASKS_PER_NODE": format_repeated_counts(per_node),
         "SUBMIT_HOST": allocation.home,
         "JOB_PARTITION": spec.queueing.partition or ALL_NODES,
@@ -84,7 +84,7 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
 
 
 def whole_node(spec: JobSpec) -> str:
-    """Return what of its nodes an exclusive job has for itself, by what its script is told of what it asked for."""
+    """Return which resources of its nodes an exclusive job gets, as inferred from its Slurm variables."""
     names = {name for name, _ in spec.env}
     if "SLURM_CPUS_ON_NODE" in names:
         return "memory"
@@ -94,12 +94,12 @@ def whole_node(spec: JobSpec) -> str:
 
 
 def has_all_gpus(spec: JobSpec) -> bool:
-    """Whether it is a script that asked for whole nodes, which in Slurm come with their GPUs."""
+    """Return whether a job is a script that requested whole nodes. In Slurm, such a job gets all their GPUs."""
     return spec.is_batch_script and spec.queueing.exclusive and whole_node(spec) != "memory"
 
 
 def _inferred_variables(allocation: Allocation, members_here: int, nodes: int) -> dict[str, object]:
-    """Return what a script whose client told nothing was probably asked for with."""
+    """Infer the request variables for a script whose client did not send them."""
     spec, script = allocation.spec, allocation.spec.script
     assert script is not None
     return {
@@ -117,7 +117,7 @@ def _positive_int_or_one(text: str) -> int:
 
 
 def file_values(allocation: Allocation, node: str) -> dict[str, str]:
-    """Return what the placeholders of file names mean for a task (script.PLACEHOLDERS)."""
+    """Return the values of the file name placeholders for a task (see `script.PLACEHOLDERS`)."""
     job, index = str(allocation.id.job), str(allocation.id.index)
     in_array = allocation.spec.array is not None
     rank = index if allocation.spec.gang is not None else "0"
@@ -126,7 +126,7 @@ def file_values(allocation: Allocation, node: str) -> dict[str, str]:
     job_id = str(_slurm_job_id(allocation))
     return {
         "A": job,
-        "a": index if in_array else "4294967294",  # what Slurm writes where there is no array
+        "a": index if in_array else "4294967294",  # Slurm's value for a job that is not an array
         "J": job_id,
         "j": job_id,
         "N": node,
@@ -139,12 +139,12 @@ def file_values(allocation: Allocation, node: str) -> dict[str, str]:
 
 
 def default_output(allocation: Allocation) -> str:
-    """Return the pattern of the file that a script's output goes to."""
+    """Return the default file name pattern for a script's output."""
     return "slurm-%A_%a.out" if allocation.spec.array is not None else "slurm-%j.out"
 
 
 def _slurm_job_id(allocation: Allocation) -> int:
-    """Return the job's id, or that of the array's element: no two of them have the same."""
+    """Return the job's id, or the unique id of the array element."""
     job, array = allocation.id.job, allocation.spec.array
     return id_of_element(job, allocation.id.index, array) if array is not None else job
 
@@ -173,5 +173,5 @@ def _array_variables(allocation: Allocation) -> dict[str, int]:
 
 
 def _per_node(tasks: int, nodes: int) -> list[int]:
-    """Deal tasks to nodes, the first ones one more where it does not come out even."""
+    """Distribute tasks evenly over nodes. The first nodes get one more if there is a remainder."""
     return [tasks // nodes + (node_index < tasks % nodes) for node_index in range(nodes)]

@@ -1,7 +1,7 @@
-"""Builds Debian and Ubuntu root file systems with mmdebstrap, and reports each step.
+"""Build Debian and Ubuntu root file systems with mmdebstrap, and report progress.
 
-Owns what may be asked for, the call of the program and its bounds; knows no image store. The packages' own scripts run
-as root in a mount namespace and a chroot of mmdebstrap's: users who may build must be trusted with the host.
+This module validates build requests and runs mmdebstrap with time and size limits. Package scripts run as root in
+mmdebstrap's mount namespace and chroot, so users who may build images must be trusted with the host.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _LOG_LINE = re.compile(rb"[IWE]: ")
 
 
 class BuildRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What is to be built: packages on top of a variant of a distribution's release."""
+    """A request to build an image: a distribution release, a variant and additional packages."""
 
     suite: str
     include: tuple[str, ...] = ()
@@ -48,7 +48,7 @@ _decode = msgspec.json.Decoder(BuildRequest).decode
 
 
 def parse_build_request(body: bytes) -> BuildRequest:
-    """Read and check an order's JSON; raises InvalidValue."""
+    """Parse and validate the JSON of a build request. Raises InvalidValue if it is invalid."""
     try:
         request = _decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -70,9 +70,10 @@ def parse_build_request(body: bytes) -> BuildRequest:
 async def build(
     request: BuildRequest, target: Path, scratch: Path, settings: ImagesSection
 ) -> AsyncGenerator[str, None]:
-    """Build a root file system's tar at `target`, in a new folder `scratch`; yield what the program tells.
+    """Build a root file system tar at `target`, and yield mmdebstrap's progress messages.
 
-    Raises ImageError where the program is missing, fails, or takes too long. Whatever happens, it does not go on.
+    `scratch` is created as the working directory. Raises ImageError if mmdebstrap is missing, fails or times out. Its
+    process group is always killed on exit.
     """
     program = shutil.which("mmdebstrap")
     if program is None:
@@ -113,7 +114,7 @@ async def _read_stderr(process: trio.Process, deadline: float, timeout_s: float)
 
 
 class _BuildLog:
-    """Parts a program's output at line ends, bounds it, and remembers why it failed."""
+    """Splits mmdebstrap's output into a limited number of log lines, and records the first error."""
 
     def __init__(self) -> None:
         self._rest = b""
@@ -139,7 +140,7 @@ def _format_line(line: bytes) -> str:
 def _command(program: str, request: BuildRequest, target: Path, settings: ImagesSection) -> list[str]:
     command = [program, f"--variant={request.variant}", "--format=tar"]
     if os.geteuid() == 0:
-        # Its own user for downloads could not reach the closed folder.
+        # APT's download user cannot access the private directory.
         command.append('--aptopt=APT::Sandbox::User "root"')
     if request.include:
         command.append(f"--include={','.join(request.include)}")
@@ -149,7 +150,7 @@ def _command(program: str, request: BuildRequest, target: Path, settings: Images
 
 
 def _sources(suite: str, mirror: str | None) -> list[str]:
-    """Return where packages come from: the operator's mirror, or the host's own sources if they have the suite."""
+    """Return the package sources: the configured mirror, or else the host's APT sources if they include the suite."""
     if mirror:
         return [mirror]
     word = re.compile(rf"(?m)^(?!#).*\b{re.escape(suite)}\b")

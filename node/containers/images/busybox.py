@@ -1,6 +1,6 @@
-"""Builds the lab's image without any download: one static busybox, and a link for each of its commands.
+"""Build the lab's image without a download, from a static busybox and a symlink for each of its commands.
 
-Two hosts with the same busybox build the same image, digest included.
+Hosts with the same busybox build the same image, with the same digest.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ _ETC_FILES = {
     "hosts": "",
     "resolv.conf": "",
 }
-_PROGRAM_INTERPRETER = 3  # ELF's PT_INTERP: a dynamically linked program has one
+_PROGRAM_INTERPRETER = 3  # ELF's PT_INTERP, present in dynamically linked programs
 
 
 def build_busybox_rootfs(dest: Path) -> None:
-    """Create `dest` with a root file system of a few MB.
+    """Create a root file system of a few MB at `dest`.
 
-    Raises HostError if this host has no static busybox, or `dest` exists.
+    Raises HostError if this host has no static busybox or if `dest` exists.
     """
     busybox = _find_static_busybox()
     listed = subprocess.run([busybox, "--list-full"], check=True, capture_output=True, text=True, timeout=10)
@@ -58,7 +58,7 @@ def _find_static_busybox() -> Path:
 
 
 def _is_static(path: Path) -> bool:
-    """Say whether an ELF program needs no interpreter, so that it runs in an otherwise empty root."""
+    """Return whether an ELF program is statically linked, so that it can run in an otherwise empty root."""
     content = path.read_bytes()
     if content[:4] != b"\x7fELF":
         return False
@@ -86,7 +86,7 @@ def _copy_program(source: Path, target: Path) -> None:
 
 
 def _link_command(dest: Path, command: str) -> None:
-    """Link one of busybox's commands, relatively, so that the tree works wherever it lies."""
+    """Create the symlink for a busybox command. It is relative so that the tree can be moved."""
     link = dest / command
     if link.exists() or ".." in link.parts:
         return
@@ -95,6 +95,6 @@ def _link_command(dest: Path, command: str) -> None:
 
 
 def _reset_mtimes(dest: Path) -> None:
-    """Let every host with this busybox build the same image: digests cover modification times."""
+    """Reset all modification times. They are part of the digest, which must be the same on every host."""
     for path in [*dest.rglob("*"), dest]:
         os.utime(path, (0, 0), follow_symlinks=False)

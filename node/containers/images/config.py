@@ -1,10 +1,11 @@
-"""The run configuration of an image: command, environment, user, working directory. Pure.
+"""The run configuration of an image: command, environment, user and working directory.
 
-Travels with the content, in a record of the canonical tar, so that it counts for the digest and reaches every node.
-The fields are those of the OCI image specification ("config" of an image configuration) that say what runs; ports,
-volumes and labels are the job's business here.
+The configuration is a record in the canonical tar, so it is covered by the digest and reaches every node with the
+content. It has the fields of the OCI image configuration's "config" object that define the process. Ports, volumes and
+labels are set by the job instead.
 
-An image's HEALTHCHECK is kept among its variables, where every release passes it on: they refuse further fields.
+An image's HEALTHCHECK is stored as an environment variable. Released versions reject unknown fields, but they all
+preserve variables.
 """
 
 from __future__ import annotations
@@ -28,13 +29,13 @@ _WORKDIR = re.compile(r"/[^\0\n]{0,1023}")
 
 
 class ImageConfig(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """Defaults of a job on this image; every field may be empty."""
+    """The defaults for jobs that use this image. Every field may be empty."""
 
     entrypoint: tuple[str, ...] = ()
     cmd: tuple[str, ...] = ()
     env: tuple[tuple[str, str], ...] = ()
     user: str = ""
-    """A name or number, with a group after a colon or without."""
+    """A user name or ID, optionally followed by a colon and a group."""
     workdir: str = ""
 
     @property
@@ -43,12 +44,12 @@ class ImageConfig(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknow
 
     @property
     def variables(self) -> tuple[tuple[str, str], ...]:
-        """Those that its programs get."""
+        """The environment variables for the image's programs, without the stored health check."""
         return tuple(each for each in self.env if each[0] != HEALTHCHECK)
 
     @property
     def health(self) -> Health | None:
-        """Its own check."""
+        """The image's health check, if it has one."""
         encoded = dict(self.env).get(HEALTHCHECK)
         return None if encoded is None else msgspec.json.decode(encoded, type=Health)
 
@@ -65,12 +66,12 @@ _decode = msgspec.json.Decoder(ImageConfig).decode
 
 
 def encode(config: ImageConfig) -> bytes:
-    """Return the one form that is part of the digest; b"" for a configuration that says nothing."""
+    """Return the canonical encoding that the digest covers. An empty configuration is encoded as b""."""
     return msgspec.json.encode(config) if config else b""
 
 
 def decode(text: bytes) -> ImageConfig:
-    """Read and check what `encode` wrote; raises ArchiveError."""
+    """Decode and validate the output of `encode`. Raises ArchiveError if it is invalid."""
     if not text:
         return EMPTY
     try:
@@ -80,7 +81,7 @@ def decode(text: bytes) -> ImageConfig:
 
 
 def validate_config(config: ImageConfig) -> ImageConfig:
-    """Return the configuration unchanged; raises ArchiveError for what no container could be given."""
+    """Return the configuration unchanged. Raises ArchiveError if a container could not run with it."""
     for word in config.command:
         _require(
             "\0" not in word and _encodable(word), "command", word, "Arguments must be valid text without NUL bytes."

@@ -1,16 +1,16 @@
-"""Creates, checks, lists and removes stored images on disk. Blocking; the store calls it from threads.
+"""Create, verify, list and remove stored images on disk. These functions block, so the store calls them from threads.
 
     images/
         names.json                  {"busybox:latest": "sha256:..."}
-        <64 hex digits>/            one image; complete from the moment it bears this name
-            image.json              size, time, how it is run; its own modification time is that of the last use
-            entries.msgpack         what the root file system holds, sorted: owners and modes as the archive had them
+        <64 hex digits>/            one image, complete as soon as it has this name
+            image.json              size, import time and run configuration (mtime: last use)
+            entries.msgpack         sorted entries, with the archive's owners and modes
             rootfs/                 the files
-        incoming/                   everything unfinished; emptied when the store opens, but for broken downloads
-        pulls/<digest>-<platform>/  parts of an image that comes from a registry; goes when it is stored, or grows old
+        incoming/                   unfinished work, cleared on startup except for partial downloads
+        pulls/<digest>-<platform>/  blobs from a registry, removed once imported or stale
 
-A crash leaves either no image or a whole one: the folder is built under incoming/, synced, renamed, and the rename
-synced. The rootfs must not be changed by anyone; every container of this node shares it.
+A crash leaves either a complete image or none. An image is built under incoming/, synced and renamed, and then the
+rename is synced. The rootfs must never be modified, because all containers on this node share it.
 """
 
 from __future__ import annotations
@@ -45,18 +45,18 @@ PARTIAL_NAME = re.compile(r"[0-9a-f]{64}\.part")
 
 
 class ImageMetadata(msgspec.Struct, frozen=True):
-    """What is known of a stored image, whatever its names."""
+    """The metadata of a stored image, independent of its names."""
 
     digest: str
     size_bytes: int
-    """The sum of its files."""
+    """The total size of the image's files."""
     imported_unix_s: int
     format: int = FORMAT
     config: ImageConfig = EMPTY
     fetched: bool = False
-    """Whether it is a copy of another node's: that node keeps it."""
+    """Whether this is a copy from another node. That node retains the image."""
     pulled: tuple[str, ...] = ()
-    """The digests that registries have for it, each with the platform: it can be had from there again."""
+    """The image's registry digests, each with its platform. The image can be pulled again under these."""
     stop_signal: str = ""
 
 
@@ -68,7 +68,7 @@ def build(
     fetched: bool = False,
     pulled: tuple[str, ...] = (),
 ) -> tuple[ImageMetadata, UnpackedImage]:
-    """Build an image in a new folder, durable but not yet under its own name; raises ArchiveError."""
+    """Build an image in a new directory and sync it, without publishing it. Raises ArchiveError on failure."""
     with _wrap_os_errors("Cannot store the image"):
         directory.mkdir(mode=0o700)
         content = source(directory / "rootfs", check_cancelled)
@@ -88,9 +88,10 @@ def build(
 
 
 def publish(directory: Path, images: Path, metadata: ImageMetadata) -> ImageMetadata:
-    """Give a built image its own name; if the same content is there already, throw the new copy away.
+    """Move a built image to its final path, and return the stored metadata.
 
-    Returns what is written of the one that stays. One that is damaged gives way; its files go with the next opening.
+    If the same content is already stored, the new copy is discarded. A damaged copy is replaced, and its files are
+    deleted the next time the store opens.
     """
     final = images / hex_of(metadata.digest)
     if (existing := read_metadata(final)) is not None:
@@ -105,13 +106,13 @@ def publish(directory: Path, images: Path, metadata: ImageMetadata) -> ImageMeta
 
 
 def write_metadata(images: Path, metadata: ImageMetadata) -> None:
-    """Replace what is written of a stored image, durably and in one step."""
+    """Replace a stored image's metadata atomically and durably."""
     with _wrap_os_errors("Cannot store the image's metadata"):
         _replace(images, images / hex_of(metadata.digest) / "image.json", msgspec.json.encode(metadata))
 
 
 def read_metadata(directory: Path) -> ImageMetadata | None:
-    """Return what image.json says, None if the folder is no image that this version can use."""
+    """Read image.json. Return None if the directory is not an image that this version can use."""
     try:
         metadata = msgspec.json.decode((directory / "image.json").read_bytes(), type=ImageMetadata)
     except (OSError, msgspec.DecodeError):
@@ -121,12 +122,12 @@ def read_metadata(directory: Path) -> ImageMetadata | None:
 
 
 def last_used_unix_s(directory: Path) -> float:
-    """Return when somebody last began or ended to use the image, or when it came."""
+    """Return when the image was last acquired, released or imported."""
     return (directory / "image.json").stat().st_mtime
 
 
 def mark_used(directory: Path) -> None:
-    """Remember that the image is used now, as well as the disk lets us."""
+    """Record that the image is in use now. Disk errors are ignored."""
     with suppress(OSError):
         os.utime(directory / "image.json")
 
@@ -142,9 +143,9 @@ def read_canonical_tar(directory: Path, metadata: ImageMetadata) -> CanonicalTar
 
 
 def unpublish(directory: Path, incoming: Path) -> Path:
-    """Take a stored image's name away for good and return where its files are, to be removed.
+    """Durably move a stored image out of the store, and return the new path for the caller to delete.
 
-    Refuses while anything is mounted in it, because a removal would go into the mount.
+    Raises ImageInUse if anything is mounted inside the image, because deleting it would descend into the mount.
     """
     mounted = _mount_below(directory)
     if mounted is not None:
@@ -157,7 +158,7 @@ def unpublish(directory: Path, incoming: Path) -> Path:
 
 
 def write_names(images: Path, names: dict[str, str]) -> None:
-    """Replace names.json, durably and in one step."""
+    """Replace names.json atomically and durably."""
     with _wrap_os_errors("Cannot store the image's name"):
         _replace(images, images / "names.json", msgspec.json.format(msgspec.json.encode(names, order="sorted")))
 
@@ -184,14 +185,12 @@ def read_names(images: Path) -> dict[str, str]:
 
 
 def hex_of(digest: str) -> str:
-    """Return a digest without its prefix: the name of the image's folder."""
+    """Return a digest without its prefix, which is the name of the image's directory."""
     return digest.removeprefix(DIGEST_PREFIX)
 
 
 def clear_incoming(incoming: Path) -> None:
-    """Remove what a crash left unfinished. A broken download stays, so that the next one of the same image can resume
-    it.
-    """
+    """Remove unfinished work left by a crash. Partial downloads are retained so that they can be resumed."""
     incoming.mkdir(mode=0o700, exist_ok=True)
     for path in incoming.iterdir():
         if path.is_dir() and not path.is_symlink():
@@ -201,7 +200,7 @@ def clear_incoming(incoming: Path) -> None:
 
 
 def clear_old_pulls(pulls: Path, keep_count: int, current: Path) -> None:
-    """Remove what is left of broken pulls, except the newest ones and the one that begins."""
+    """Remove the leftovers of interrupted pulls, except for `current` and the newest `keep_count` others."""
     directories = sorted(pulls.glob("*"), key=lambda path: path.stat().st_mtime, reverse=True)
     for path in [each for each in directories if each != current][keep_count:]:
         shutil.rmtree(path, ignore_errors=True)

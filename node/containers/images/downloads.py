@@ -1,6 +1,7 @@
-"""Downloads files with a bound and resumes broken ones. Callers that want the same file share one download.
+"""Resumable downloads with a size limit. Concurrent requests for the same file share one download.
 
-Knows no HTTP and no image format: it gets a way to open the peer's stream at an offset, and a way to store what came.
+This module is independent of HTTP and of image formats. The caller supplies one function that opens the peer's stream
+at an offset and another that stores the result.
 """
 
 from __future__ import annotations
@@ -18,13 +19,13 @@ BACKOFF_S = 0.2
 PARTIAL_FILES_MAX = 4
 
 OpenStream = Callable[[int], AsyncIterator[bytes]]
-"""Opens a peer's stream at a byte offset; raises FetchInterrupted or OSError where another try may help."""
+"""Opens a peer's stream at a byte offset. Raises FetchInterrupted or OSError if a retry may succeed."""
 StoreArchive = Callable[[Path], Awaitable[None]]
-"""Checks and stores a whole download; raises ArchiveError if it is not what was wanted."""
+"""Verifies and stores a completed download. Raises ArchiveError if the content is wrong."""
 
 
 async def download(target: Path, stream: AsyncIterator[bytes], bytes_max: int) -> None:
-    """Append a stream to a file; raises ArchiveError when the file would pass `bytes_max`."""
+    """Append a stream to a file. Raises ArchiveError if the file would exceed `bytes_max`."""
     file = await trio.to_thread.run_sync(lambda: target.open("ab"))
     try:
         size_bytes = file.tell()
@@ -41,9 +42,10 @@ async def download(target: Path, stream: AsyncIterator[bytes], bytes_max: int) -
 
 
 async def download_resuming(target: Path, open_stream: OpenStream, bytes_max: int) -> None:
-    """Download to a file, from where it ends, as often as the transfer breaks; FetchInterrupted when it keeps breaking.
+    """Download to a file, resuming from its current size after each interruption.
 
-    Only tries that brought nothing count.
+    Retries use exponential backoff, and an attempt that makes progress resets the count. Raises FetchInterrupted after
+    `ATTEMPTS_MAX` attempts.
     """
     attempt, offset = 0, await trio.to_thread.run_sync(_size_bytes, target)
     while True:
@@ -67,7 +69,7 @@ class _Fetch:
 
 
 class SharedFetches:
-    """All downloads under way, by what is wanted. What arrived of a broken one stays for the next call."""
+    """The downloads in progress, by key. A partial download stays on disk so that the next call can resume it."""
 
     def __init__(self, directory: Path, bytes_max: int) -> None:
         self._directory = directory
@@ -75,13 +77,14 @@ class SharedFetches:
         self._fetches: dict[str, _Fetch] = {}
 
     def progress(self) -> dict[str, tuple[int, int]]:
-        """Return how many bytes have come, and about how many are to come in all (0: not known), of each download."""
+        """Return the bytes received and the approximate total (0 if unknown) for each download."""
         return {key: (_size_bytes(self._partial(key)), fetch.total_bytes) for key, fetch in self._fetches.items()}
 
     async def fetch(self, key: str, open_stream: OpenStream, store: StoreArchive, total_bytes: int = 0) -> None:
-        """Download and store, or wait for another caller that does already, and share its outcome.
+        """Download and store a file, or share the outcome of a download in progress for the same key.
 
-        Returns without having stored only if that caller was cancelled: ask again then. Raises ImageError.
+        If the caller that started that download is cancelled, this method returns with nothing stored and must be
+        called again. Raises ImageError on failure.
         """
         ongoing = self._fetches.get(key)
         if ongoing is not None:
@@ -106,7 +109,7 @@ class SharedFetches:
             await download_resuming(partial, open_stream, self._bytes_max)
             await store(partial)
         except ArchiveError:
-            # Wrong, or without room: there is nothing to resume. After a cancellation the file is still good.
+            # Wrong content or a full disk leaves nothing to resume. After a cancellation the file is still usable.
             await trio.to_thread.run_sync(partial.unlink, True)
             raise
         await trio.to_thread.run_sync(partial.unlink)
@@ -115,7 +118,7 @@ class SharedFetches:
         return self._directory / f"{key}.part"
 
     def _prune_partial_files(self) -> None:
-        """Bound the broken downloads that wait for another try: the oldest go."""
+        """Delete the oldest inactive partial downloads in excess of `PARTIAL_FILES_MAX`."""
         waiting = [path for path in self._directory.glob("*.part") if path.stem not in self._fetches]
         waiting.sort(key=lambda path: path.stat().st_mtime)
         for path in waiting[: max(0, len(waiting) - PARTIAL_FILES_MAX)]:

@@ -1,4 +1,4 @@
-"""Errors about images. Every text is fit for a user's eyes."""
+"""Errors that concern images. All messages are suitable for display to users."""
 
 from __future__ import annotations
 
@@ -9,29 +9,30 @@ from node.base.host.errors import HostError
 
 
 class ImageError(HostError, CallerError):
-    """The caller's fault: an image that does not exist, is in use, or has an impossible name."""
+    """A caller error, such as an image that does not exist, is in use or has an invalid name."""
 
 
 class ImageInUse(ImageError):
-    """The image cannot be removed now."""
+    """The image cannot be removed while it is in use."""
 
 
 class ArchiveError(ImageError):
-    """The archive or directory is refused whole; names the entry and what would be right. Nothing was stored."""
+    """The archive or directory was rejected and nothing was stored. The message names the offending entry."""
 
 
 class NoSpace(ArchiveError, DiskFull):
-    """The disk is full, or the store has no room by its bound. Nothing was stored."""
+    """The disk is full or the store has reached its size limit. Nothing was stored."""
 
 
 def storage_error(failure: str, error: OSError) -> ArchiveError:
+    """Convert an OSError into NoSpace or ArchiveError, with `failure` as the start of the message."""
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return NoSpace(f"{failure}: no space left on this node's disk.")
     return ArchiveError(f"{failure}: {error.strerror}.")
 
 
 class ImageUnreachable(ImageError):
-    """No node that can be asked at the moment has the image."""
+    """No reachable node has the image."""
 
     def __init__(self, image: str) -> None:
         super().__init__(f"Image {image} is not available on any reachable node.")
@@ -39,4 +40,4 @@ class ImageUnreachable(ImageError):
 
 
 class FetchInterrupted(ImageError):
-    """The peer's fault: the transfer broke and may be resumed."""
+    """The transfer from a peer was interrupted and can be resumed."""

@@ -1,7 +1,7 @@
-"""Counts the users of each image, and removes unused images when others need the room, the longest unused first.
+"""Reference counts for images, and least-recently-used eviction under a size limit.
 
-Owns the counts of use and the bound on all images' files. Images go in the order of least recent use, and `expendable`
-says which ones the cluster still needs. Knows neither names nor disks.
+Only unused images are evicted, and only if the `expendable` callback confirms that the cluster does not need this
+node's copy.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ MARK_INTERVAL_S = 1.0
 
 
 class UnusedImage(msgspec.Struct, frozen=True):
-    """A stored image that nobody uses now."""
+    """A stored image that is not in use."""
 
     digest: str
     size_bytes: int
@@ -29,8 +29,11 @@ class UnusedImage(msgspec.Struct, frozen=True):
 
 
 class ImageUseCounts:
-    """Counts of use by digest and user. `mark` is called when a use begins or ends, at most once a second for an image,
-    because many short containers may share one."""
+    """Reference counts by digest and user.
+
+    `mark` is called when an image is acquired or released. Consecutive calls for the same image are limited to one per
+    second, because many short-lived containers may share an image.
+    """
 
     def __init__(self, mark: Callable[[str], None]) -> None:
         self._mark = mark
@@ -72,7 +75,7 @@ class ImageUseCounts:
         return sorted(self._users.get(digest, ()))
 
     def last_unix_s(self, digest: str) -> float:
-        """Return when somebody last began or ended to use it, or when it came; 0 for what is gone by now."""
+        """Return when the image was last acquired, released or imported, or 0 if it has been removed."""
         return self._last_unix_s.get(digest, 0.0)
 
 
@@ -81,7 +84,10 @@ async def _never(digest: str) -> bool:
 
 
 class ImageSpace:
-    """The bound on all images' files. `idle` lists what nobody uses, longest unused first; `remove` removes one."""
+    """Enforces the limit on the total size of all images.
+
+    `idle` lists the unused images, least recently used first. `remove` removes one of them.
+    """
 
     def __init__(
         self,
@@ -100,7 +106,7 @@ class ImageSpace:
 
     @asynccontextmanager
     async def reserve(self, size_bytes: int) -> AsyncGenerator[None, None]:
-        """Keep room for an image that is about to be stored; raises NoSpace where there is none to be made."""
+        """Reserve space for an image that is about to be stored. Raises NoSpace if eviction cannot free enough."""
         async with self._eviction_lock:
             if size_bytes:
                 await self._evict_for(size_bytes)

@@ -1,7 +1,7 @@
-"""Shares images between nodes: resolves names, finds a node that has the content, and fetches it.
+"""Share images between nodes: resolve names, locate content and fetch it.
 
-A name given on one node is told to all others at once and again to every node that appears, so that a job may name it
-anywhere; the content travels only when a container needs it, checked by its digest (node/containers/images/store.py).
+A name assigned on one node is replicated to all other nodes immediately, and later to each node that joins, so a job
+can use it anywhere. Content is transferred only when a container needs it, and the store verifies its digest.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ _decode_read = msgspec.msgpack.Decoder(_ReadRequest).decode
 
 
 class ImageExchange:
-    """The images of the cluster as one node sees them. `alive` names the other nodes that can be asked."""
+    """One node's view of the cluster's images. `alive` returns the other reachable nodes."""
 
     def __init__(
         self,
@@ -72,7 +72,7 @@ class ImageExchange:
         settings: ImagesSection | None = None,
         client: RegistryClient | None = None,
     ) -> None:
-        """`client`: what reads from registries; without it nothing comes from any."""
+        """Without a registry `client`, no images are pulled from registries."""
         self.store = store
         self._names = names
         self._peers = peers
@@ -85,7 +85,7 @@ class ImageExchange:
         self.pulls = ClusterPulls(store, client, peers, alive, self._name_pulled) if client is not None else None
         self._name_exchange = MapExchange(names, "image.names", peers, alive, self._on_name_changed)
         self.sync_with = self._name_exchange.sync_with
-        """Exchanges names with a node that appeared."""
+        """Synchronizes image names with a node that has joined."""
         peers.register("image.has", self._on_has)
         peers.register("image.read", self._on_read)
 
@@ -102,7 +102,7 @@ class ImageExchange:
     # --- names
 
     async def digest_of(self, reference: str) -> str:
-        """Return what a user's image reference means now, in digests; UnknownImage when no node knows it."""
+        """Resolve a user's image reference to digests. Raises UnknownImage if it cannot be resolved."""
         try:
             parts = split_stack(reference)
         except ImageError as error:
@@ -129,7 +129,7 @@ class ImageExchange:
         return await self._resolve_at_registry(name, known)
 
     async def _resolve_pinned(self, reference: str, name: ImageName, digest: str) -> str:
-        """Return what NAME@DIGEST means: content that is here, or what a registry has under that digest."""
+        """Resolve NAME@DIGEST to content stored in the cluster, or else to a registry reference."""
         if self.store.resolve(digest) is not None or await self._holders(digest):
             return digest
         if self.pulls is None or not self.pulls.is_allowed(name.name):
@@ -137,7 +137,7 @@ class ImageExchange:
         return f"{name}@{digest}" if ":" in reference.partition("@")[0].rpartition("/")[2] else f"{name.name}@{digest}"
 
     async def _resolve_at_registry(self, name: ImageName, known: NamedImage | None) -> str:
-        """Return what a tag means at its registry now; where that does not answer, what it meant the last time."""
+        """Resolve a tag at its registry. If the registry is unreachable, fall back to the last known digest."""
         last = f"{name}@{known.registry_digest}" if known is not None else ""
         if self.pulls is None or not self.pulls.is_allowed(name.name):
             if last:
@@ -163,13 +163,15 @@ class ImageExchange:
         )
 
     def stop_signal(self, digests: str) -> str:
-        """Return what asks the command of such a stack to end, "" if none of its images said so, as far as is known."""
+        """Return the stop signal of the topmost image in a stack that is known to define one, or ""."""
         return next(filter(None, map(self._names.stop_signal, split_stack(digests))), "")
 
-    # --- what the API shows
+    # --- API operations
 
     def list(self) -> Sequence[Image]:
-        """Return the images whose content is on this node, or on its way here: once for each name in the cluster."""
+        """Return the images that are stored on this node or being fetched, once for each of their names in the
+        cluster.
+        """
         local_images = {image.digest: image for image in self.store.images()}
         incoming = {digest: _incoming_image(digest, *progress) for digest, progress in self.store.fetching().items()}
         names = self._names.by_digest()
@@ -181,14 +183,14 @@ class ImageExchange:
         return sorted(named, key=lambda image: (not image.name, image.name, image.tag, image.digest))
 
     async def put(self, name: str, tag: str, tar: AsyncIterator[bytes]) -> Image:
-        """Import a root file system's tar and tell all nodes its name; raises ImageError with nothing stored."""
+        """Import a tar archive and replicate its name to all nodes. Raises ImageError if nothing was stored."""
         self._names.require_capacity(f"{name}:{tag}")
         image = await self.store.import_tar(f"{name}:{tag}", tar)
         await self._publish_name(f"{image.name}:{image.tag}", image.digest, image.size_bytes, image.stop_signal)
         return image
 
     async def build(self, name: str, tag: str, request: BuildRequest) -> AsyncGenerator[str | Image, None]:
-        """Build an image on this node and tell all nodes its name; yield what is done meanwhile, then the image."""
+        """Build an image on this node and replicate its name. Yields progress messages and then the image."""
         self._names.require_capacity(f"{name}:{tag}")
         async with aclosing(self.store.build(f"{name}:{tag}", request, self.settings)) as steps:
             async for step in steps:
@@ -197,11 +199,11 @@ class ImageExchange:
                 yield step
 
     async def prune(self, unused_for_s: float, dry_run: bool) -> Sequence[UnusedImage]:
-        """Remove images here that were unused for this time and that the cluster can do without; return them."""
+        """Remove and return the local images that are expendable and have been unused for `unused_for_s`."""
         return await self.garbage_collector.prune(unused_for_s, dry_run)
 
     def outdated_names(self, keep_last: int) -> Sequence[str]:
-        """Return of every NAME all but its `keep_last` newest tags."""
+        """Return all tagged names except the `keep_last` newest tags of each NAME."""
         tags: dict[str, list[NamedImage]] = {}
         for entry in self._names.entries():
             if entry.digest:
@@ -210,7 +212,10 @@ class ImageExchange:
         return sorted(entry.name for entries in ordered for entry in entries[keep_last:])
 
     async def remove(self, name: str, tag: str) -> None:
-        """Remove a name everywhere, and the content from this node; ImageInUse while containers need it here."""
+        """Remove a name from the cluster and its content from this node.
+
+        Raises ImageInUse if local containers use it.
+        """
         reference = f"{name}:{tag}"
         digest = self._names.digest(reference)
         if self.store.resolve(reference) is not None:
@@ -221,7 +226,10 @@ class ImageExchange:
         await self._remove_unnamed(reference, digest)
 
     async def export(self, name: str, tag: str) -> AsyncIterator[bytes]:
-        """Return an image's canonical tar, fetched from another node first if it is not here; NotFound."""
+        """Return an image's canonical tar, fetching the image first if necessary.
+
+        Raises NotFound for an unknown name.
+        """
         digest = self._names.digest(f"{name}:{tag}")
         if digest is None:
             raise NotFound(f"Image {name}:{tag} not found.")
@@ -231,7 +239,7 @@ class ImageExchange:
     # --- content
 
     async def ensure_content(self, image: str) -> str:
-        """Return the digest of a job's image, which is here then: fetched from another node, or pulled; ImageError."""
+        """Fetch or pull a job's image if necessary, and return its content digest. Raises ImageError on failure."""
         if "@" not in image:
             await self.ensure(image)
             return image
@@ -245,14 +253,14 @@ class ImageExchange:
         return local_image.digest
 
     async def ensure(self, digest: str) -> Path:
-        """Return the image's root file system on this node, fetched from another if need be; ImageError."""
+        """Return the image's local root file system, fetching it if necessary. Raises ImageError on failure."""
         if self.store.resolve(digest) is None:
             holders = await self._holders(digest)
             if not holders:
                 raise ImageUnreachable(digest)
             log.info("fetching image", digest=digest, sources=" ".join(holders))
             nodes = list(holders)
-            random.shuffle(nodes)  # so that not all fetch from the same one
+            random.shuffle(nodes)  # spread the load across the nodes
             stream = partial(self._stream, cycle(nodes), digest)
             try:
                 await self.store.fetch(digest, stream, size_bytes=max(holders.values()))
@@ -261,10 +269,9 @@ class ImageExchange:
         return self.store.rootfs(digest)
 
     async def acquire(self, images: Sequence[str], user: str) -> tuple[str, ...]:
-        """Fetch the images that are missing here, and hold all of them for a user, who has to release each; return
-        their digests.
+        """Fetch any missing images, acquire all of them for `user`, and return their digests.
 
-        Raises ImageError, and none is held.
+        The caller must release each image. If ImageError is raised, no image remains acquired.
         """
         held = []
         with ExitStack() as undo:
@@ -295,14 +302,14 @@ class ImageExchange:
         return self.store.pulled(pull_key(image)) if "@" in image else self.store.resolve(image)
 
     def acquire_local(self, images: Sequence[str], user: str) -> tuple[str, ...]:
-        """Hold those of these images that are here for a user; return their digests."""
+        """Acquire those `images` that are stored locally for `user`, and return their digests."""
         digests = tuple(image.digest for image in map(self._find_local, images) if image is not None)
         for digest in digests:
             self.store.acquire(digest, user)
         return digests
 
     def stack(self, digests: Sequence[str]) -> ImageStack:
-        """Return the root file systems of images that are here, and how the topmost that says so is run."""
+        """Return the root file systems of locally stored images, with the topmost non-empty run configuration."""
         configs = [self.store.metadata(digest).config for digest in digests]
         return ImageStack(
             tuple(self.store.rootfs(digest) for digest in digests),
@@ -311,7 +318,7 @@ class ImageExchange:
         )
 
     async def _stream(self, holders: Iterator[str], digest: str, offset: int) -> AsyncIterator[bytes]:
-        """Yield the canonical tar from an offset on; each try is with the next holder."""
+        """Yield the canonical tar from `offset` onward. Each call uses the next node in `holders`."""
         holder = self._sources[digest] = next(holders)
         while True:
             read = _ReadRequest(digest, offset, READ_BYTES_MAX)
@@ -325,7 +332,7 @@ class ImageExchange:
             yield chunk
 
     async def _holders(self, digest: str) -> dict[str, int]:
-        """Return the other nodes that have it, as far as they answer, each with its size there."""
+        """Return the other reachable nodes that store the image, each with the size that it reports."""
 
         async def query_size(node: str) -> int:
             with suppress(PeerError, Busy, ValueError):
@@ -335,11 +342,11 @@ class ImageExchange:
         return {node: size for node, size in (await call_all(self._alive(), query_size)).items() if size}
 
     def _can_pull(self, digest: str) -> bool:
-        """Whether a registry that is allowed has the content, as far as is known."""
+        """Return whether the content is known to be available from an allowed registry."""
         names = [entry.name for entry in self._names.entries() if entry.digest == digest and entry.registry_digest]
         return self.pulls is not None and any(self.pulls.is_allowed(parse_image_name(each).name) for each in names)
 
-    # --- the wire
+    # --- peer communication
 
     async def _publish_name(
         self, name: str, digest: str, size_bytes: int, stop_signal: str = "", pulled: str = ""
@@ -347,13 +354,13 @@ class ImageExchange:
         entry = NamedImage(name, digest, 0, size_bytes, stop_signal, pulled)
         await self._name_exchange.broadcast(
             await self._names.put(entry, keep_on_error=not digest)
-        )  # a full disk needs removals
+        )  # removal must work on a full disk
 
     async def _name_pulled(self, image: Image, name: str, registry_digest: str) -> None:
         await self._publish_name(name, image.digest, image.size_bytes, image.stop_signal, registry_digest)
 
     async def _on_name_changed(self, previous: NamedImage | None, entry: NamedImage) -> None:
-        """Another node named an image. Other content that it meant here stays, as waiting jobs may need it."""
+        """Apply a name change from another node. The name's previous content is retained for pending jobs."""
         if not entry.digest:
             await self._remove_unnamed(entry.name, previous.digest if previous else None)
             return
@@ -362,7 +369,10 @@ class ImageExchange:
             await self.store.forget_name(entry.name)
 
     async def _remove_unnamed(self, name: str, digest: str | None) -> None:
-        """Remove the content of a removed name. Content whose name only moved stays, as waiting jobs may need it."""
+        """Remove the content of a deleted name.
+
+        If the name was only reassigned, the content is retained for pending jobs.
+        """
         try:
             if self.store.resolve(name) is not None:
                 await self.store.remove(name)

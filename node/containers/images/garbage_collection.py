@@ -1,9 +1,13 @@
-"""Removes images that a node can do without: for room, on an operator's request, and after some time.
+"""Remove expendable images: when space is needed, when an operator prunes, and periodically.
 
-The rule, one for all three: content in use stays. The node where an image was imported keeps it as long as it has a
-name anywhere. A fetched copy may go while another node that answers has the content, too, and what a registry has can
-be had again while that is allowed. Content without a name may go, but is kept for a while where nothing presses, for
-jobs that wait may still mean it.
+The same rules apply in all three cases:
+
+- Content that is in use is never removed.
+- The node that imported an image retains it as long as it has a name anywhere.
+- A fetched copy is expendable while another reachable node has the content.
+- An image from a registry is expendable while that registry is allowed.
+- Unnamed content is expendable, but the periodic sweep retains it for a while because pending jobs may still refer to
+  it.
 """
 
 from __future__ import annotations
@@ -24,11 +28,11 @@ SWEEP_INTERVAL_S = 300.0
 log = logs.get("images")
 
 Holders = Callable[[str], Awaitable[Mapping[str, int]]]
-"""Returns the other nodes that have some content."""
+"""Returns the other nodes that store a digest."""
 
 
 class ImageGarbageCollector:
-    """Decides which images one node's store may drop, and sets itself as the store's `expendable`."""
+    """Decides which images a node's store may remove. Installs itself as the store's `expendable` callback."""
 
     def __init__(
         self,
@@ -45,10 +49,10 @@ class ImageGarbageCollector:
         self._unnamed_keep_s = unnamed_keep_s
         store.space.expendable = self.expendable
         self.needed: Callable[[str], bool] = lambda _digest: False
-        """Whether a job is still to come that has this content, whatever its name means by now."""
+        """Returns whether a future job refers to this digest, even if the name has since been reassigned."""
 
     async def run(self) -> None:
-        """Collect content without a name once nobody has used it for `unnamed_keep_s`; until cancelled."""
+        """Periodically remove unnamed content that has been unused for `unnamed_keep_s`. Runs until cancelled."""
         while True:
             await trio.sleep(SWEEP_INTERVAL_S)
             await self.sweep()
@@ -59,12 +63,12 @@ class ImageGarbageCollector:
         )
 
     async def prune(self, unused_for_s: float, dry_run: bool) -> list[UnusedImage]:
-        """Remove all images that were unused for this time and that the cluster can do without; return them."""
+        """Remove and return all expendable images that have been unused for `unused_for_s`."""
         candidates = [idle for idle in self._unused(unused_for_s) if await self.expendable(idle.digest)]
         return candidates if dry_run else await self._remove(candidates)
 
     async def expendable(self, digest: str) -> bool:
-        """Whether the cluster can do without this node's copy."""
+        """Return whether this node's copy can be removed without loss to the cluster."""
         if not self._is_referenced(digest):
             return True
         return self._can_pull(digest) or (self._store.metadata(digest).fetched and bool(await self._holders(digest)))

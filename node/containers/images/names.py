@@ -1,4 +1,4 @@
-"""Maps image names to digests, the same on all nodes (shared_map.py)."""
+"""The replicated map from image names to digests. See `shared_map.py` for the replication."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ NAMES_MAX = 10_000
 
 
 class NamedImage(msgspec.Struct, frozen=True, array_like=True):
-    """One name's newest meaning; an empty digest says that the name was removed."""
+    """The latest value of an image name. An empty digest is a tombstone for a removed name."""
 
     name: str
     digest: str
     version: int
     size_bytes: int = 0
     stop_signal: str = ""
-    """What asks its command to end: the image said so, but it is no part of the digest."""
+    """The stop signal that the image defines. It is not part of the digest."""
     registry_digest: str = ""
-    """What the image's registry has for it; "" for one that was imported or built."""
+    """The image's digest at its registry, or "" for an imported or built image."""
 
 
 def _rank(entry: NamedImage) -> tuple[int, object]:
-    # The newer fields last: a node that does not know them passes entries on without.
+    # Newer fields rank last, because older nodes drop them when they forward an entry.
     return entry.version, (entry.digest, entry.stop_signal, entry.registry_digest)
 
 
 def _validated(entry: NamedImage) -> NamedImage | None:
-    """Return what a node says, under the image's usual name; None for what none would: errors must not spread."""
+    """Return the entry with its name normalized, or None if it is invalid, so that bad entries do not spread."""
     try:
         name = str(parse_image_name(entry.name))
     except ImageError:
@@ -50,7 +50,7 @@ _decode = msgspec.msgpack.Decoder(list[NamedImage]).decode
 
 
 def decode(data: bytes) -> list[NamedImage]:
-    """Read what `encode` wrote, less what no node would say; ValueError for anything else."""
+    """Decode the output of `encode`, dropping invalid entries. Raises ValueError if the data is malformed."""
     return [valid for entry in _decode(data) if (valid := _validated(entry)) is not None]
 
 
@@ -67,7 +67,7 @@ class ImageNames(SharedMap[NamedImage]):
         return entry if entry is not None and entry.digest else None
 
     def stop_signal(self, digest: str) -> str:
-        """Return what asks the command of this content to end, "" if its image did not say."""
+        """Return the stop signal for a digest, or "" if the image defines none."""
         return next((entry.stop_signal for entry in self._entries.values() if entry.digest == digest), "")
 
     def by_digest(self) -> dict[str, list[str]]:
@@ -81,9 +81,10 @@ class ImageNames(SharedMap[NamedImage]):
         return any(entry.digest == digest for entry in self._entries.values())
 
     def merge(self, entries: Iterable[NamedImage]) -> list[NamedImage]:
-        """Take over what is newer; return those entries.
+        """Merge the entries that are newer than the local ones, and return them.
 
-        Beyond the bound removed names are forgotten, then those of registries, which know them. Others never are.
+        Beyond `NAMES_MAX`, tombstones are dropped first, and then names that a registry can resolve again. Other names
+        are never dropped.
         """
         newer = super().merge(entries)
         if (surplus := len(self._entries) - NAMES_MAX) > 0:
@@ -93,7 +94,7 @@ class ImageNames(SharedMap[NamedImage]):
         return newer
 
     def require_capacity(self, name: str) -> None:
-        """Raise ImageError for a name too many."""
+        """Raise ImageError if adding `name` would exceed `NAMES_MAX`."""
         if (
             self.find(name) is None
             and sum(not each.registry_digest for each in self.entries() if each.digest) >= NAMES_MAX

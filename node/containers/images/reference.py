@@ -1,9 +1,10 @@
-"""Parses image references: NAME, NAME:TAG, NAME[:TAG]@sha256:DIGEST, sha256:DIGEST, or a stack of several. Pure.
+"""Parse image references: NAME, NAME:TAG, NAME[:TAG]@sha256:DIGEST, sha256:DIGEST, or a stack of these.
 
-Names are docker's: one may begin with a registry and its port, as in registry.example:5000/team/app:1.2, and
-docker.io/library/busybox is busybox.
+Names follow Docker's conventions. A name may begin with a registry and its port, as in
+registry.example:5000/team/app:1.2, and docker.io/library/busybox is the same as busybox.
 
-A stack `app;runtime;base` is one root file system of several images, each laid over those behind it.
+A stack such as `app;runtime;base` combines several images into one root file system. Each image overlays the ones after
+it.
 """
 
 from __future__ import annotations
@@ -22,16 +23,16 @@ STACK_MAX = 8
 NAME_LENGTH_MAX = 255
 HUB = "docker.io"
 HUB_PREFIXES = (f"{HUB}/", f"index.{HUB}/")
-"""What docker leaves out of a name, with the library/ after it."""
+"""Prefixes that Docker omits from a name, together with a following "library/"."""
 HUB_HOSTS = (f"index.{HUB}", f"registry-1.{HUB}", "hub.docker.com")
-"""By what Docker's tools and pages call the registry of names without one."""
+"""Other host names that Docker's tools and websites use for Docker Hub."""
 _NAME = re.compile(r"([a-z0-9][a-z0-9._-]*:[0-9]{1,5}/)?[a-z0-9][a-z0-9._/-]*")
 _TAG = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,127}")
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 
 
 class ImageName(msgspec.Struct, frozen=True, order=True):
-    """A checked name and tag."""
+    """A validated image name and tag."""
 
     name: str
     tag: str = DEFAULT_TAG
@@ -41,14 +42,14 @@ class ImageName(msgspec.Struct, frozen=True, order=True):
 
 
 class Origin(msgspec.Struct, frozen=True):
-    """Where a name's images are pulled from."""
+    """The registry and repository from which an image is pulled."""
 
     host: str
     repository: str
 
 
 def origin_of(name: str) -> Origin:
-    """Return the registry and repository that a name without its tag means."""
+    """Return the registry and repository for an image name without a tag."""
     host, slash, rest = name.partition("/")
     if slash and ("." in host or ":" in host or host == "localhost"):
         return Origin(host, rest)
@@ -56,16 +57,17 @@ def origin_of(name: str) -> Origin:
 
 
 def registry_host(text: str) -> str:
-    """Return a registry as images' names begin with it, of what people know it by: an address in a browser, a line of
-    docker's configuration."""
+    """Normalize a registry address, such as a URL from a browser or Docker's configuration, to the host in image
+    names.
+    """
     host = re.sub(r"^https?://", "", text.strip().lower())
     host = re.sub(r"/(v[12]/?)?$", "", host)
     return HUB if host in HUB_HOSTS else host
 
 
 def parse_image_name(text: str) -> ImageName:
-    """Return the name and tag in NAME[:TAG]; raises ImageError saying what would be right."""
-    registry, slash, rest = text.rpartition("/")  # a colon before the last slash is that of a registry's port
+    """Parse NAME[:TAG]. Raises ImageError if it is invalid."""
+    registry, slash, rest = text.rpartition("/")  # a colon before the last slash marks a registry port
     last, colon, tag = rest.partition(":")
     name = registry + slash + last
     if len(name) > NAME_LENGTH_MAX or not _NAME.fullmatch(name) or name == "sha256":
@@ -95,13 +97,16 @@ def parse_digest(text: str) -> str:
 
 
 def split_pin(reference: str) -> tuple[str, str]:
-    """Return NAME[:TAG] of NAME[:TAG]@DIGEST, and the digest, "" if there is none; ImageError."""
+    """Split NAME[:TAG]@DIGEST into the name and the digest, which is "" if absent.
+
+    Raises ImageError for an invalid digest.
+    """
     name, pinned, digest = reference.partition("@")
     return name, parse_digest(digest) if pinned else ""
 
 
 def split_stack(reference: str) -> tuple[str, ...]:
-    """Return the images of a stack, topmost first; ImageError for too many, for an empty one or the same one twice."""
+    """Return the images of a stack, topmost first. Raises ImageError for empty, duplicate or too many images."""
     parts = tuple(reference.split(STACK_SEPARATOR))
     if not all(parts) or len(parts) > STACK_MAX or len(set(parts)) < len(parts):
         raise ImageError(
@@ -116,7 +121,7 @@ def join_stack(parts: Iterable[str]) -> str:
 
 
 def check_reference(reference: str) -> None:
-    """Raise ImageError unless this is a name, a digest or a stack of them."""
+    """Raise ImageError unless `reference` is a name, a digest or a stack of these."""
     for part in split_stack(reference):
         if not is_digest(part):
             parse_image_name(split_pin(part)[0])

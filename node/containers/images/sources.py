@@ -1,7 +1,7 @@
-"""Unpacks what a user brings into an image's files, with one function for each kind of source. Blocking.
+"""Unpack each kind of image source into a root file system. These functions block.
 
-An archive is a root file system or a packed image, by what is in it; a packed image's layers are unpacked one upon the
-other, and each must be what the image's configuration says it is.
+An archive's content determines whether it is a root file system or an image archive. An image's layers are applied in
+order, and each must match its digest in the image's configuration.
 """
 
 from __future__ import annotations
@@ -28,29 +28,29 @@ from node.containers.images.config import ImageConfig
 from node.containers.images.errors import ArchiveError
 
 ROOTFS = b"rootfs"
-"""Where LXC keeps a container's files, and Incus an image's, with what is said of them beside it."""
+"""The subdirectory in which LXC containers and Incus images store their files, next to their metadata."""
 
 CancelCheck = Callable[[], None]
-"""Called often. Raises once the result is not wanted any more."""
+"""Called frequently during unpacking. Raises an exception if the operation has been cancelled."""
 
 
 class UnpackedImage(msgspec.Struct, frozen=True):
-    """What was put into a new root file system."""
+    """The result of unpacking a source into a new root file system."""
 
     entries: list[Entry]
     config: ImageConfig = image_config.EMPTY
     stop_signal: str = ""
-    """What asks its command to end, as jobs have it; no part of the image's digest."""
+    """The stop signal, in the form that jobs use. It is not part of the image's digest."""
     notes: tuple[str, ...] = ()
-    """What was changed or left out."""
+    """Notes about entries that were changed or skipped."""
 
 
 Source = Callable[[Path, CancelCheck], UnpackedImage]
-"""Fills a root file system's folder, which it makes; raises ArchiveError."""
+"""Creates and populates the directory of a root file system. Raises ArchiveError on failure."""
 
 
 def from_root_tar(archive: Path, bounds: ArchiveLimits) -> Source:
-    """Return the source that unpacks a root file system's tar, such as another node's canonical one."""
+    """Return a source that unpacks a root file system tar, such as another node's canonical tar."""
     return partial(_unpack_rootfs, archive, bounds)
 
 
@@ -80,7 +80,10 @@ def from_layers(config: ArchiveFile, layers: Sequence[ArchiveFile], bounds: Arch
 def _unpack_rootfs(
     archive: Path, bounds: ArchiveLimits, rootfs: Path, check_cancelled: CancelCheck, directory: bytes = b""
 ) -> UnpackedImage:
-    """Unpack a root file system. `folder`: where it lies in the archive; found out, and then begun anew."""
+    """Unpack a root file system from `directory` within the archive.
+
+    If the root file system turns out to be under rootfs/, unpacking restarts with that directory.
+    """
     builder = RootfsBuilder(rootfs, bounds)
     with open_decompressed(archive, bounds, check_cancelled) as content:
         reader = TarReader(content)
@@ -127,7 +130,7 @@ def _add_layer(builder: LayeredBuilder, layer: Layer, bounds: ArchiveLimits, che
 
 
 class _HashingReader:
-    """Passes bytes on and keeps their digest."""
+    """Passes bytes through and computes their digest."""
 
     def __init__(self, inner: ByteSource) -> None:
         self._inner = inner

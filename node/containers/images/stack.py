@@ -1,7 +1,7 @@
-"""Resolves paths and users in a stack of images, as a container on these images would see them.
+"""Resolve paths and users in a stack of images, as a container would.
 
-Reads the images' files without ever following a link on the host's side: a link's text is the image author's. Links are
-resolved within the stack, as the container's kernel would.
+Symlink targets are controlled by the image's author, so they are never followed on the host. They are resolved within
+the stack instead.
 """
 
 from __future__ import annotations
@@ -30,41 +30,43 @@ class User(msgspec.Struct, frozen=True):
     gid: int = 0
     home: str = "/root"
     groups: tuple[int, ...] = ()
-    """Further ones."""
+    """Supplementary group IDs."""
 
 
 class ImageStack(msgspec.Struct, frozen=True):
-    """Root file systems, topmost first, and how the topmost that says so is run."""
+    """A stack of root file systems, topmost first, with the topmost non-empty run configuration."""
 
     roots: tuple[Path, ...]
     config: ImageConfig = EMPTY
     stop_signal: str = ""
 
     def user(self, wanted: str = "") -> User:
-        """Return the user that is wanted, by default the image's; blocks. ImageError for one its files don't know."""
+        """Look up a user, by default the image's. This call blocks. Raises ImageError if the image has no such user."""
         name = wanted or self.config.user
         return find_user(self.roots, name) if name else User()
 
     def groups(self, wanted: tuple[str, ...]) -> tuple[int, ...]:
-        """Return the ids of groups, given by names or numbers; blocks. ImageError for one its files don't know."""
+        """Resolve group names or numbers to IDs. This call blocks. Raises ImageError if the image has no such group."""
         return tuple(_id(f"Group {name!r}", _group(self.roots, name)) for name in wanted)
 
     def is_systemd(self, command: str) -> bool:
-        """Whether a command is systemd, by its name or as the `init` that leads to it; busybox's does not. Blocks."""
+        """Return whether a command is systemd, or an `init` that links to it (unlike busybox's). This call blocks."""
         if os.path.basename(command) == "init":
             command = real_path(self.roots, command if "/" in command else "/sbin/init") or ""
         return os.path.basename(command) == "systemd"
 
 
 def locate(roots: tuple[Path, ...], path: str) -> Path | None:
-    """Return the file a path means in a container on these roots; None if there is none. What is found is no link."""
+    """Return the host path of a container path, or None if it does not exist. The result is never a symlink."""
     real = real_path(roots, path)
     return _topmost(roots, real) if real is not None else None
 
 
 def real_path(roots: tuple[Path, ...], path: str) -> str | None:
-    """Return what a path means in a container on these roots, whether or not it is there, without links and relative
-    to the root; None for links without an end."""
+    """Resolve the symlinks in a container path, which need not exist.
+
+    The result is relative to the root. Returns None for a symlink loop.
+    """
 
     def target_at(entry_path: bytes) -> bytes | None:
         topmost = _topmost(roots, os.fsdecode(entry_path))
@@ -75,7 +77,7 @@ def real_path(roots: tuple[Path, ...], path: str) -> str | None:
 
 
 def _topmost(roots: tuple[Path, ...], path: str) -> Path | None:
-    """Return the topmost entry of a path without links; a file above hides a directory below, as overlayfs has it."""
+    """Return the topmost entry at a resolved path. As in overlayfs, a file hides a directory in a lower image."""
     parts = path.split("/") if path else []
     for root in roots:
         full = root
@@ -90,7 +92,7 @@ def _topmost(roots: tuple[Path, ...], path: str) -> Path | None:
 
 
 def merged_directories(roots: tuple[Path, ...], path: str) -> list[Path]:
-    """Return the directories that are one in a container, at a path without links; topmost first."""
+    """Return the directories that a container sees merged at a resolved path, topmost first."""
     directories: list[Path] = []
     for root in roots:
         full = str(root)
@@ -110,9 +112,9 @@ def _is_directory(path: Path) -> bool:
 
 
 def find_user(roots: tuple[Path, ...], wanted: str) -> User:
-    """Return the user and group that `USER[:GROUP]` means, names or numbers.
+    """Resolve `USER[:GROUP]`, given as names or numbers.
 
-    Without a group the user is in all that /etc/group puts them in.
+    Without a group, the user gets all supplementary groups listed in /etc/group.
     """
     name, _, group = wanted.partition(":")
     entries = _table(roots, "/etc/passwd")

@@ -1,14 +1,13 @@
-"""Stores a node's images: read-only root file systems, by digest, with names and counts of use.
+"""A node's image store: read-only root file systems by digest, with names and reference counts.
 
-Owns the images folder of the data directory (layout: `disk_layout`) and its bound: what nobody uses goes, longest
-unused first, when something new needs the room (`eviction`). Knows nothing of containers or HTTP: callers pass a
-function that opens a peer's stream, and `acquire` an image while a container uses it. Everything slow happens in
-threads; the loop only ever moves references.
+The store manages the images directory (see `disk_layout.py`) and its size limit. When space is needed, unused images
+are evicted in least-recently-used order (see `eviction.py`). Callers supply a function that opens a peer's stream, and
+`acquire` an image while a container uses it. All slow work runs in threads, and the event loop only updates the index.
 
-An image's digest is the SHA-256 of its canonical tar (`canonical_tar`), which is also what `export` gives:
-`fofoca image export X | sha256sum` prints it.
+An image's digest is the SHA-256 hash of its canonical tar, which is what `export` yields. `fofoca image export X |
+sha256sum` prints it.
 
-Never open a path under `rootfs()` from the host by following links: a link's text is the image author's.
+Never follow symlinks under `rootfs()` on the host, because the image's author controls their targets.
 """
 
 from __future__ import annotations
@@ -52,10 +51,10 @@ IMPORTS_AT_ONCE_MAX = 2
 EXPORT_CHUNK_BYTES = 1024 * 1024
 DISK_BYTES_MAX = 64 << 30
 TAR_ENTRY_BYTES_MAX = 4 << 10
-"""What an entry of a tar takes beside its content, with long names."""
+"""The maximum overhead of a tar entry, including long names."""
 EXPORT = "an export"
 PARTIAL_PULLS_MAX = 4
-"""Broken pulls whose parts wait for another try."""
+"""The number of interrupted pulls whose blobs are retained for a retry."""
 
 log = logs.get("images")
 
@@ -64,7 +63,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Image:
-    """One name of a stored image; name and tag are "" if it has none."""
+    """A stored image under one of its names. `name` and `tag` are "" for an unnamed image."""
 
     name: str
     tag: str
@@ -76,16 +75,16 @@ class Image:
     config: ImageConfig = EMPTY
     users: tuple[str, ...] = ()
     percent: int = 100
-    """How much of it is here already."""
+    """The percentage that has been downloaded."""
     stop_signal: str = ""
     notes: tuple[str, ...] = ()
-    """What a new import changed or left out."""
+    """Notes about entries that a new import changed or skipped."""
 
 
 class ImageStore:
-    """All images of one node; made by `open`.
+    """The images stored on one node. Create it with `open`.
 
-    `room.expendable` is asked, before an unused image makes room for another, whether the cluster can do without it.
+    Before an unused image is evicted, `space.expendable` is called to confirm that the cluster does not need it.
     """
 
     def __init__(
@@ -95,7 +94,7 @@ class ImageStore:
         self._incoming = directory / "incoming"
         self._pulls = directory / "pulls"
         bounds = bounds or ArchiveLimits()
-        # What could never be kept is not unpacked to the end, nor read: while it is, it is on the disk.
+        # Stop reading and unpacking an image that can never fit, because it occupies the disk in the meantime.
         self._bounds = replace(bounds, total_bytes_max=min(bounds.total_bytes_max, disk_bytes_max))
         self._archive_bytes_max = min(bounds.total_bytes_max, disk_bytes_max + bounds.entries_max * TAR_ENTRY_BYTES_MAX)
         self._stored: dict[str, ImageMetadata] = {}
@@ -106,7 +105,7 @@ class ImageStore:
         self.on_remove: Callable[[Path], None] = lambda rootfs: None
         """Called in a thread before an image's files are removed."""
         self.on_change: Callable[[], None] = lambda: None
-        """Called when other content is here than before."""
+        """Called when the set of stored images changes."""
         self._fetches = SharedFetches(self._incoming, self._archive_bytes_max)
         self._index_lock = trio.Lock()
         self._builders = trio.CapacityLimiter(IMPORTS_AT_ONCE_MAX)
@@ -117,19 +116,22 @@ class ImageStore:
     async def open(
         cls, directory: Path, bounds: ArchiveLimits | None = None, disk_bytes_max: int = DISK_BYTES_MAX
     ) -> ImageStore:
-        """Open the store at `folder`, created if absent; clears away what a crash left unfinished."""
+        """Open or create the store in `directory`, and clean up after any crash."""
         store = cls(directory, bounds, disk_bytes_max)
         await trio.to_thread.run_sync(store._load)
         return store
 
     def images(self) -> list[Image]:
-        """Return every name, then every image without one; sorted."""
+        """Return one entry per name, sorted, followed by the unnamed images."""
         named = [self._image(self._stored[digest], name) for name, digest in sorted(self._names.items())]
         unnamed = set(self._stored) - set(self._names.values())
         return named + [self._image(self._stored[digest]) for digest in sorted(unnamed)]
 
     def resolve(self, reference: str) -> Image | None:
-        """Return the image called NAME, NAME:TAG or sha256:DIGEST, None if absent; ImageError if it is no name."""
+        """Look up NAME, NAME:TAG or sha256:DIGEST. Return None if it is absent.
+
+        Raises ImageError for an invalid name.
+        """
         if is_digest(reference):
             metadata = self._stored.get(reference)
             return self._image(metadata) if metadata else None
@@ -138,7 +140,7 @@ class ImageStore:
         return self._image(self._stored[digest], name) if digest else None
 
     def rootfs(self, digest: str) -> Path:
-        """Return the folder to mount read-only; `acquire` the image first."""
+        """Return the directory to mount read-only. Call `acquire` first."""
         self._require(digest)
         return self._directory / disk_layout.hex_of(digest) / "rootfs"
 
@@ -155,7 +157,7 @@ class ImageStore:
                 await self._set_names({each: digest for each, digest in self._names.items() if each != removed})
 
     def acquire(self, digest: str, user: str = "somebody") -> None:
-        """Keep the image from being removed; one `release` for each. `user` is shown to people."""
+        """Protect the image from removal until the matching `release`. `user` appears in messages."""
         self._require(digest)
         self._uses.acquire(digest, user)
 
@@ -166,7 +168,7 @@ class ImageStore:
         return self._uses.users(digest)
 
     def idle(self) -> list[UnusedImage]:
-        """Return the images nobody uses, longest unused first."""
+        """Return the unused images, least recently used first."""
         unused = [
             UnusedImage(digest, metadata.size_bytes, self._uses.last_unix_s(digest), metadata.fetched)
             for digest, metadata in self._stored.items()
@@ -179,13 +181,14 @@ class ImageStore:
         return sum(metadata.size_bytes for metadata in self._stored.values())
 
     def fetching(self) -> dict[str, tuple[int, int]]:
-        """Return (bytes here, bytes in all, 0 if not known) of each image that is being fetched."""
+        """Return the bytes received and the total bytes (0 if unknown) for each image that is being fetched."""
         return {DIGEST_PREFIX + key: progress for key, progress in self._fetches.progress().items()}
 
     async def import_tar(self, name: str, stream: AsyncIterator[bytes]) -> Image:
-        """Store an archive (plain, gzip, bzip2, xz or zstd) under NAME[:TAG]: a root file system or a packed image.
+        """Import a root file system or an image archive under NAME[:TAG].
 
-        A name that exists moves to the new content. Raises ArchiveError, and then nothing was stored.
+        The tar may be uncompressed or compressed with gzip, bzip2, xz or zstd. An existing name is reassigned to the
+        new content. If ArchiveError is raised, nothing was stored.
         """
         image_name = parse_image_name(name)
         archive = self._new_path("tar")
@@ -195,7 +198,7 @@ class ImageStore:
         finally:
             await _run_in_thread_shielded(partial(archive.unlink, missing_ok=True))
 
-    # --- from registries
+    # --- registry pulls
 
     def pulled(self, key: str) -> Image | None:
         pulled = next((metadata for metadata in self._stored.values() if key in metadata.pulled), None)
@@ -209,12 +212,12 @@ class ImageStore:
         return self._pulls / key.replace("/", "-").replace(" ", "-").replace(":", "-")
 
     async def free_space(self, size_bytes: int) -> None:
-        """Make room for this many bytes, or raise NoSpace."""
+        """Evict images until `size_bytes` fit. Raises NoSpace if that is impossible."""
         async with self.space.reserve(size_bytes):
             pass
 
     async def import_pulled(self, key: str, config: ArchiveFile, layers: Sequence[ArchiveFile]) -> Image:
-        """Store what was pulled; its parts go. Raises ArchiveError."""
+        """Import a pulled image and delete its downloaded blobs. Raises ArchiveError on failure."""
         directory = self.pull_directory(key)
         image = await self._import_source(sources.from_layers(config, layers, self._bounds), None, pulled=(key,))
         await _run_in_thread_shielded(partial(shutil.rmtree, directory, ignore_errors=True))
@@ -222,7 +225,7 @@ class ImageStore:
         return image
 
     async def mark_pulled(self, digest: str, key: str, stop_signal: str) -> None:
-        """Remember what a registry calls an image that came from another node; ImageError."""
+        """Record the registry key of an image that was fetched from another node. Raises ImageError on failure."""
         async with self._index_lock:
             metadata = self.metadata(digest)
             if key not in metadata.pulled:
@@ -234,7 +237,7 @@ class ImageStore:
     async def build(
         self, name: str, request: BuildRequest, settings: ImagesSection
     ) -> AsyncGenerator[str | Image, None]:
-        """Build what is ordered and store it under NAME[:TAG]; yield what is done meanwhile, then the image."""
+        """Build an image and store it under NAME[:TAG]. Yields progress messages and then the image."""
         image_name = parse_image_name(name)
         archive, scratch = self._new_path("tar"), self._new_path("build")
         if self._building:
@@ -251,9 +254,9 @@ class ImageStore:
             await _run_in_thread_shielded(partial(archive.unlink, missing_ok=True))
 
     async def remove(self, reference: str) -> None:
-        """Remove a name, and the content with its last name; a digest removes all names.
+        """Remove a name, and the content if that was its last name. A digest removes all names.
 
-        Raises ImageInUse while somebody uses the content, ImageError for what does not exist.
+        Raises ImageInUse if the content is in use, and ImageError if the image does not exist.
         """
         async with self._index_lock:
             image = self.resolve(reference)
@@ -281,7 +284,7 @@ class ImageStore:
             raise ImageInUse(
                 f"Image {digest} is in use by {', '.join(self.users(digest)[:8])}. Stop its containers first."
             )
-        # Out of the index first, with its names, so that nobody acquires it meanwhile.
+        # Remove the image and its names from the index first, so that it cannot be acquired in the meantime.
         metadata, names = self._stored.pop(digest), self._names
         self._names, self._exporting = remaining, None
         directory = self._directory / disk_layout.hex_of(digest)
@@ -293,12 +296,10 @@ class ImageStore:
             raise
         self._uses.forget(digest)
         self.on_change()
-        await _run_in_thread_shielded(
-            partial(shutil.rmtree, trash_path, ignore_errors=True)
-        )  # else at the next opening
+        await _run_in_thread_shielded(partial(shutil.rmtree, trash_path, ignore_errors=True))  # retried on startup
 
     async def export(self, digest: str, offset: int = 0) -> AsyncGenerator[bytes, None]:
-        """Yield the canonical tar from a byte offset on, in pieces of about 1 MiB; the image is in use meanwhile."""
+        """Yield the canonical tar from `offset` onward, in chunks of about 1 MiB. The image is acquired meanwhile."""
         self.acquire(digest, EXPORT)
         try:
             pieces = (await self._canonical_tar(digest)).stream(offset)
@@ -308,7 +309,7 @@ class ImageStore:
             self.release(digest, EXPORT)
 
     async def _canonical_tar(self, digest: str) -> CanonicalTar:
-        # A peer reads piece by piece; the list of entries is not to be read anew for each.
+        # A peer reads one chunk per request, so cache the list of entries between requests.
         if self._exporting is None or self._exporting[0] != digest:
             directory = self.rootfs(digest).parent
             tar = await trio.to_thread.run_sync(disk_layout.read_canonical_tar, directory, self._stored[digest])
@@ -316,11 +317,10 @@ class ImageStore:
         return self._exporting[1]
 
     async def fetch(self, digest: str, open_stream: OpenStream, name: str | None = None, size_bytes: int = 0) -> Image:
-        """Get an image from a peer unless it is here. Callers that want the same one share one download.
+        """Fetch an image from a peer unless it is already stored. Concurrent callers share one download.
 
-        `size_bytes`: about how much it is, if that is known; for `fetching` and to make room beforehand.
-        A broken transfer is resumed where it stopped (`downloads`). The content is checked against the digest.
-        Raises ImageError.
+        `size_bytes` is the approximate size, if known. It is used to report progress and to free space in advance. An
+        interrupted transfer is resumed, and the content is verified against the digest. Raises ImageError on failure.
         """
         image_name = parse_image_name(name) if name else None
 
@@ -329,7 +329,7 @@ class ImageStore:
 
         while parse_digest(digest) not in self._stored:
             async with self.space.reserve(size_bytes):
-                pass  # Better no room before the transfer than after it.
+                pass  # Fail before the transfer if there is no space.
             await self._fetches.fetch(disk_layout.hex_of(digest), open_stream, store, size_bytes)
         async with self._index_lock:
             self._require(digest)
@@ -343,7 +343,10 @@ class ImageStore:
         expected_digest: str | None = None,
         pulled: tuple[str, ...] = (),
     ) -> Image:
-        """Build an image in a thread, check it, then store and name it; a cancelled or failed one leaves nothing."""
+        """Unpack an image in a thread, then verify, store and name it.
+
+        Failure or cancellation leaves nothing behind.
+        """
         directory = self._new_path("image")
         fetched = expected_digest is not None
         check = trio.from_thread.check_cancelled
@@ -367,7 +370,7 @@ class ImageStore:
         written = await _run_in_thread_shielded(partial(disk_layout.publish, directory, self._directory, fresh))
         metadata = existing or written
         if existing is not None:
-            # Imported here now: this node is to keep it. Or a registry has it, too.
+            # A local import makes this node responsible for the image. A pull adds a registry key.
             pulled = tuple(dict.fromkeys((*existing.pulled, *fresh.pulled)))
             metadata = msgspec.structs.replace(existing, fetched=existing.fetched and fresh.fetched, pulled=pulled)
             if metadata != existing:
@@ -426,7 +429,7 @@ class ImageStore:
 
 
 async def _run_in_thread_shielded(work: Callable[[], T]) -> T:
-    """Run what must not stop half-way, whether or not the caller is cancelled."""
+    """Run `work` in a thread, shielded from cancellation."""
     result: list[T] = []
     with trio.CancelScope(shield=True):
         result.append(await trio.to_thread.run_sync(work))
@@ -434,7 +437,7 @@ async def _run_in_thread_shielded(work: Callable[[], T]) -> T:
 
 
 def _next_chunk(pieces: Iterator[bytes]) -> bytes:
-    """Join pieces to about one chunk, so that a thousand small files are not a thousand trips to a thread."""
+    """Combine pieces into about one chunk, to avoid a thread switch for every small file."""
     chunk = bytearray()
     for piece in pieces:
         chunk += piece

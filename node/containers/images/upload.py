@@ -1,6 +1,6 @@
-"""Reads a local directory or tar as a stream of bytes, to upload it as an image.
+"""Stream a local directory or tar archive for upload as an image.
 
-What is inside is checked by the node that receives it, not here. Memory is bounded by a few chunks.
+The receiving node validates the content. Memory use is limited to a few chunks.
 """
 
 from __future__ import annotations
@@ -33,14 +33,16 @@ _CAPABILITY = "security.capability"
 
 
 def read(path: Path) -> Iterator[bytes]:
-    """A directory's tar, or a tar as it is, in chunks; `-` is standard input. Raises InvalidValue at once where the
-    path is neither."""
+    """Return the chunks of a tar of a directory, or of an existing tar archive. `-` means standard input.
+
+    Raises InvalidValue immediately if the path is neither.
+    """
     try:
         if path.is_dir():
             os.listdir(path)
             return _stream_directory(path)
         source = sys.stdin.buffer if str(path) == "-" else path.open("rb")
-        first = source.read(CHUNK_BYTES)  # of a pipe it can be read only once
+        first = source.read(CHUNK_BYTES)  # a pipe can only be read once
         _check_archive(path, first)
         return _stream_file(first, source, path)
     except OSError as error:
@@ -52,7 +54,7 @@ def _invalid_path(path: Path, expected: str) -> InvalidValue:
 
 
 def _check_archive(path: Path, first: bytes) -> None:
-    """Raise InvalidValue for what is surely no tar; how sound it is, the node that unpacks it finds out."""
+    """Raise InvalidValue if the file is clearly not a tar archive. The receiving node performs the full validation."""
     if ZSTD.match(first):
         return
     if first.startswith(b"hsqs"):
@@ -89,7 +91,7 @@ def _stream_directory(path: Path) -> Iterator[bytes]:
             with os.fdopen(writer, "wb") as pipe, tarfile.open(fileobj=pipe, mode="w|", bufsize=CHUNK_BYTES) as tar:
                 tar.add(path, arcname=".", filter=partial(_normalize_entry, path))
         except BrokenPipeError:
-            pass  # the reader gave up, and knows why
+            pass  # the reader stopped and reports its own error
         except OSError as error:
             errors.append(error)
 
@@ -105,7 +107,7 @@ def _stream_directory(path: Path) -> Iterator[bytes]:
 
 
 def _normalize_entry(root: Path, entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
-    """Leave devices out; what belongs to the importing user belongs to the image's root."""
+    """Skip devices, and assign the importing user's files to root in the image."""
     if entry.type in _SKIPPED_TYPES:
         return None
     if os.geteuid() != 0 and entry.uid == os.geteuid():

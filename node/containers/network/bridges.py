@@ -1,6 +1,6 @@
-"""Sets up the host's side of the containers' network: bridges, hardware addresses, forwarding.
+"""Set up the host side of the container network: bridges, MAC addresses and forwarding.
 
-records.py knows who has which address, rules.py who may reach whom, and routes.py the way to the containers of other
+See `records.py` for address assignments, `rules.py` for the firewall, and `routes.py` for routes to containers on other
 nodes.
 """
 
@@ -19,39 +19,42 @@ SYSCTL_NET = Path("/proc/sys/net")
 IP_TIMEOUT_S = 10
 MTU_DEFAULT = 1500
 NEIGHBOUR_RETRY_MS = 50
-"""The pause between questions for a hardware address on a bridge; the kernel's default is a second."""
+"""The interval between ARP and neighbour discovery retries on a bridge. The kernel's default is one second."""
 IFF_UP = 0x1
 ADDRESS_WAS_SET = "3"
-"""NET_ADDR_SET of the kernel's include/uapi/linux/netdevice.h."""
+"""NET_ADDR_SET from the kernel's include/uapi/linux/netdevice.h."""
 BRIDGE_ALIAS = "containers of Fofoca"
-"""The alias of bridges that an agent has made."""
+"""The interface alias that marks bridges created by an agent."""
 
 
 class NetworkError(Exception):
-    """The host's network cannot do what is asked: names the bridge or the pool, and the reason."""
+    """A host network operation failed. The message names the bridge or pool and the reason."""
 
 
 class PoolExhausted(NetworkError):
-    """What was asked for exists, but all of it is in use."""
+    """All addresses or ports of the requested kind are in use."""
 
 
 class NetworkMissing(NetworkError):
-    """Something has removed parts of the host's network that containers need. The agent puts them back."""
+    """Parts of the host network that containers need were removed externally. The agent restores them."""
 
 
 class RulesRefused(NetworkError):
-    """The kernel refuses the agent's own rules, so no job is to blame."""
+    """The kernel rejected the agent's own rules. This is not the fault of any job."""
 
 
 def mac_address(name: str) -> str:
-    """A locally administered hardware address: the same for the same name, so that caches stay true."""
+    """Derive a locally administered MAC address from a name. It is stable, so neighbour caches stay valid."""
     digest = hashlib.sha256(name.encode()).digest()
     return ":".join(f"{byte:02x}" for byte in (0x02, *digest[:5]))
 
 
 def ensure_bridge(bridge: str, *addresses: str, mtu: int | None = None) -> bool:
-    """Makes the bridge where there is none, gives it the addresses it lacks, and has it up. True if it was made. Blocks
-    for some milliseconds. Raises NetworkError where that isn't permitted, or the name belongs to something else."""
+    """Create the bridge if necessary, add missing addresses and bring it up. Return True if it was created.
+
+    This call blocks for a few milliseconds. Raises NetworkError if it lacks permission or the name belongs to another
+    kind of interface.
+    """
     exists = (INTERFACES / bridge / "bridge").exists()
     if not exists and (INTERFACES / bridge).exists():
         raise NetworkError(
@@ -70,7 +73,7 @@ def ensure_bridge(bridge: str, *addresses: str, mtu: int | None = None) -> bool:
             _enable_ipv6(bridge)
         for address in addresses:
             run_ip("address", "replace", address, "dev", bridge, *(("nodad",) if ":" in address else ()))
-        if not exists:  # set by hand it doesn't follow its ports
+        if not exists:  # an explicit MTU does not change with the ports
             run_ip("link", "set", bridge, "mtu", str(mtu or uplink_mtu()))
         run_ip("link", "set", bridge, "up")
         _pin_mac_address(bridge)
@@ -83,49 +86,55 @@ def ensure_bridge(bridge: str, *addresses: str, mtu: int | None = None) -> bool:
 
 
 def join_bridge(port: str, bridge: str) -> None:
-    """Put the host's end of a container's interface on its bridge, if it is there and on none. Raises NetworkError."""
+    """Attach the host end of a container's interface to a bridge, if it exists and is unattached.
+
+    Raises NetworkError.
+    """
     if has_interface(port) and not (INTERFACES / port / "brport").exists():
         run_ip("link", "set", port, "master", bridge)
 
 
 def enable_hairpin(port: str) -> None:
-    """Let a container reach itself by an address that leads to it: with br_netfilter such packets don't leave the
-    bridge, which returns none otherwise."""
-    with suppress(OSError):  # it is gone, or not there yet
+    """Enable hairpin mode, so that a container can reach itself through a translated address.
+
+    With br_netfilter such packets stay on the bridge, which by default never sends a packet back out of its incoming
+    port.
+    """
+    with suppress(OSError):  # the port was removed or does not exist yet
         (INTERFACES / port / "brport/hairpin_mode").write_text("1")
 
 
 def is_agent_bridge(bridge: str) -> bool:
-    """Whether an agent made this bridge."""
+    """Return whether an agent created this bridge."""
     return read_text_or_empty(INTERFACES / bridge / "ifalias").strip() == BRIDGE_ALIAS
 
 
 def _pin_mac_address(bridge: str) -> None:
-    """Fix the bridge's hardware address at its present value.
+    """Pin the bridge's MAC address to its current value.
 
-    Until it is set, a bridge has the lowest address of its ports, so it may change with each container that comes or
-    goes. Others would then send to the former address for up to a quarter of a minute.
+    By default a bridge uses the lowest address of its ports, which can change whenever a container starts or stops.
+    Neighbours would then send to the old address for up to 15 seconds.
     """
     if (INTERFACES / bridge / "addr_assign_type").read_text().strip() != ADDRESS_WAS_SET:
         run_ip("link", "set", bridge, "address", (INTERFACES / bridge / "address").read_text().strip())
 
 
 def _enable_ipv6(bridge: str) -> None:
-    """Have IPv6 on the bridge also where the host switches it off for new links, or a VPN did for all."""
+    """Enable IPv6 on the bridge, even if the host disables it for new links or a VPN has disabled it for all links."""
     path = SYSCTL_NET / "ipv6/conf" / bridge / "disable_ipv6"
-    with suppress(OSError):  # then the address is refused, which says why
+    with suppress(OSError):  # adding the address then fails with the reason
         if path.read_text().strip() != "0":
             path.write_text("0")
 
 
 def _shorten_neighbour_retry(bridge: str) -> None:
-    """Have the kernel repeat questions for hardware addresses soon.
+    """Shorten the retry interval for ARP and neighbour discovery.
 
-    Otherwise a container that is asked for before its link is up can't be reached for a second.
+    Otherwise a container that is contacted before its link is up stays unreachable for a second.
     """
     for family in ("ipv4", "ipv6"):
         path = SYSCTL_NET / family / "neigh" / bridge / "retrans_time_ms"
-        with suppress(OSError):  # no IPv6, or /proc/sys can't be written: then that second is lost at times
+        with suppress(OSError):  # no IPv6, or /proc/sys is read-only: accept the delay
             path.write_text(str(NEIGHBOUR_RETRY_MS))
 
 
@@ -134,25 +143,25 @@ def bridge_mtu(bridge: str) -> int:
 
 
 def uplink_mtu(routes: Path = Path("/proc/net/route")) -> int:
-    """Return the largest packet of the link that leads out of this host: a larger one may be lost without a word."""
+    """Return the MTU of the default route's interface. Larger packets may be dropped silently."""
     lines = [line.split() for line in routes.read_text().splitlines()[1:]] if routes.exists() else []
     defaults = [(int(words[6]), words[0]) for words in lines if words[1] == words[7] == "00000000"]
     return bridge_mtu(min(defaults)[1]) if defaults else MTU_DEFAULT
 
 
 def has_ipv6() -> bool:
-    """Whether the kernel has IPv6, and it is not switched off."""
+    """Return whether the kernel supports IPv6 and has it enabled."""
     return read_text_or_empty(SYSCTL_NET / "ipv6/conf/all/disable_ipv6").strip() == "0"
 
 
 def disabled_forwarding_sysctls(ipv6: bool) -> list[str]:
-    """Return the settings, below net/, that keep the host from routing between its links."""
+    """Return the forwarding sysctls that are disabled, as paths under net/."""
     names = ["ipv4/ip_forward", *(["ipv6/conf/all/forwarding"] if ipv6 else [])]
     return [name for name in names if (SYSCTL_NET / name).read_text().strip() != "1"]
 
 
 def enable_forwarding(ipv6: bool) -> None:
-    """Let the host route between bridges and its own links. Raises NetworkError."""
+    """Enable forwarding between the bridges and the host's other interfaces. Raises NetworkError on failure."""
     try:
         for name in disabled_forwarding_sysctls(ipv6):
             if "ipv6" in name:
@@ -163,10 +172,11 @@ def enable_forwarding(ipv6: bool) -> None:
 
 
 def _preserve_default_routes() -> None:
-    """Keep the host's IPv6 default routes: a host that forwards drops those that routers advertise.
+    """Preserve the host's IPv6 default routes, because enabling forwarding drops routes from router advertisements.
 
-    Links have to accept them explicitly (accept_ra 2 in the kernel's ip-sysctl.rst). Of bridges only those that have
-    such a route do: on others containers could advertise one. Raises OSError.
+    Interfaces must then accept advertisements explicitly (accept_ra=2 in the kernel's ip-sysctl.rst). A bridge does so
+    only if it already has such a route, because containers could advertise one on other bridges. Raises OSError on
+    failure.
     """
     learned = set(run_ip("-6", "route", "show", "default", "proto", "ra").split())
     for path in (SYSCTL_NET / "ipv6/conf").glob("*/accept_ra"):
@@ -185,7 +195,7 @@ def is_up(name: str) -> bool:
 
 
 def remove_interface(name: str) -> None:
-    """Remove a bridge that an agent made, or the host's end of a veth pair that LXC left. Idempotent."""
+    """Remove a bridge that an agent created, or the host end of a veth pair that LXC left behind. Idempotent."""
     if has_interface(name):
         with suppress(NetworkError):
             run_ip("link", "delete", name)
@@ -196,7 +206,7 @@ def run_ip(*arguments: str, text: str = "") -> str:
 
 
 def run(*command: str, text: str = "") -> str:
-    """Return what a program prints; raises NetworkError with what it complains of."""
+    """Run a program and return its output. Raises NetworkError with its stderr if it fails."""
     try:
         done = subprocess.run(command, input=text, capture_output=True, text=True, timeout=IP_TIMEOUT_S, check=False)
     except (OSError, subprocess.TimeoutExpired) as error:

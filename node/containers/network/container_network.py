@@ -1,9 +1,8 @@
-"""The containers' network on this node: gives each container its addresses and ports, and keeps the kernel's rules in
-step.
+"""Assign addresses and ports to this node's containers, and keep the kernel's rules in sync with them.
 
-Owns the order of steps: a record is written before its rule, and a rule before the container starts; at the end it is
-the other way round. After an agent's death all rules are made anew from the records of wanted containers, so no rule is
-left over. May not know how LXC makes an interface, nor why a container is wanted.
+The order of steps makes crashes safe. A container's record is written before its rules, and its rules are loaded before
+it starts. Teardown runs in the reverse order. After an agent restarts, it rebuilds all rules from the records of the
+containers that should exist, so no stale rule survives.
 """
 
 from __future__ import annotations
@@ -50,16 +49,20 @@ from scheduler.model.spec.networking import HOST_NETWORK, MTU_MIN, SHARED, Netwo
 from scheduler.model.task import NO_ENDPOINT, Allocation, Endpoint
 
 DEFAULT_NETWORK = ""
-"""The name of the network that every container is in."""
+"""The name of the network that every container joins."""
 SAVED_STATE_TTL_S = 60.0
-"""For so long after its start an agent also uses what was saved of the cluster, until gossip has told everything."""
+"""How long after startup the agent also uses the saved cluster state, while gossip converges."""
 
 log = logs.get("network")
 
 
 @dataclass(frozen=True, slots=True)
 class NetworkSettings:
-    """The operator's settings. `networks`: the node's own one under OWN, and others by name."""
+    """The operator's network settings.
+
+    `networks` maps each network's name to its bridge and address range. The node's own network is under
+    `DEFAULT_NETWORK`.
+    """
 
     networks: Mapping[str, tuple[str, AddressRange]]
     cgroup_root: str
@@ -69,16 +72,18 @@ class NetworkSettings:
     names: bool = True
     routed: bool = False
     blocked_ports: tuple[int, ...] = ()
-    """Ports of all nodes that no container may reach: the agents' own."""
+    """The agents' ports, which containers may not reach on any node."""
     internal_port: int = 0
-    """A port at the gateways that all containers of this node may reach; 0: none."""
+    """A port on the gateway addresses that all local containers may reach, or 0 for none."""
     services: str = POOL
-    """The network of services' own addresses."""
+    """The subnet of the services' virtual addresses."""
 
 
 def open_network(settings: NetworkSettings, directory: Path) -> ContainerNetwork:
-    """Make bridges and rules; without IPv6 in the kernel there is none for containers. Blocks. Raises NetworkError,
-    also where a bridge or a pool is the host's own."""
+    """Create the bridges and rules. Containers get IPv6 only if the kernel has it.
+
+    This call blocks. Raises NetworkError on failure, or if the host uses a bridge or pool for something else.
+    """
     if not has_ipv6():
         networks = {name: (bridge, each._replace(network6=None)) for name, (bridge, each) in settings.networks.items()}
         settings = replace(settings, networks=networks)
@@ -89,7 +94,7 @@ def open_network(settings: NetworkSettings, directory: Path) -> ContainerNetwork
 
 
 def _check_networks(networks: Mapping[str, tuple[str, AddressRange]]) -> None:
-    """Refuse bridges and pools that the host uses for something else."""
+    """Reject bridges and pools that the host uses for something else."""
     routes = host_routes(every_table=True)
     for name, (bridge, range_) in networks.items():
         named = f"network.networks.{name}" if name != DEFAULT_NETWORK else ""
@@ -100,10 +105,13 @@ def _check_networks(networks: Mapping[str, tuple[str, AddressRange]]) -> None:
 
 
 class ContainerNetwork:
-    """The network of one node's containers. Blocking calls, each of some milliseconds at most."""
+    """The network of one node's containers. The methods block for at most a few milliseconds."""
 
     def __init__(self, settings: NetworkSettings, directory: Path, rule_loader: Nftables) -> None:
-        """Nothing is made in the kernel yet: links come with `make_links`, rules with `recover`."""
+        """Load the records without changing the kernel.
+
+        `make_links` creates the links and `recover` loads the rules.
+        """
         self._settings = settings
         networks = self._networks = settings.networks
         self._directory = directory
@@ -117,7 +125,7 @@ class ContainerNetwork:
         self._ports = PortPool(settings.published, settings.dynamic_ports, keys)
         self._exited: set[str] = set()
         self._rule_loader = rule_loader
-        # Changes of the cluster come from another thread, perhaps while all rules are made anew.
+        # Cluster updates arrive on another thread, possibly while all rules are being reloaded.
         self._rules_lock = threading.Lock()
         self._remotes: set[rules.RemoteContainer] = set()
         self._saved_cluster, self._routes, self._addresses = known_cluster.read(directory)
@@ -135,26 +143,28 @@ class ContainerNetwork:
         )
         self._context = self._context_for(self._saved_cluster)
         self.names = settings.names
-        """Whether a resolver answers on the bridges."""
+        """Whether a DNS resolver listens on the bridges."""
         self.load_count = 0
-        """How often all rules were loaded."""
+        """The number of times that the full rule set has been loaded."""
         self.last_missing_s = -inf
-        """When something was last missing, on the monotonic clock."""
+        """The monotonic time at which part of the network was last found missing."""
         self.on_change: Callable[[], None] = lambda: None
-        """Called when a container came or went."""
+        """Called when a container is attached or detached."""
 
     def make_links(self) -> None:
-        """Make what is missing of the bridges and their addresses, and have the host forward. Raises NetworkError, also
-        where one is the host's own."""
+        """Create missing bridges and addresses, and enable forwarding.
+
+        Raises NetworkError on failure, or if the host uses a bridge or pool for something else.
+        """
         _check_networks(self._networks)
         for bridge, range_ in self._networks.values():
             ensure_bridge(bridge, *range_.gateways)
         enable_forwarding(any(range_.network6 for _, range_ in self._networks.values()))
-        # This host's own programs ask services, too, and not every host has a default route.
+        # Programs on the host also connect to services, and not every host has a default route.
         run_ip("route", "replace", self._settings.services, "dev", self._networks[DEFAULT_NETWORK][0])
 
     def restore_links(self) -> None:
-        """Make links as above, and put the containers that run on them again. Raises NetworkError."""
+        """Run `make_links` and reattach the running containers to their bridges. Raises NetworkError on failure."""
         self.make_links()
         for attachment in [*self._records.attachments.values()]:
             for interface in attachment.interfaces:
@@ -164,7 +174,10 @@ class ContainerNetwork:
     # --- containers
 
     def recover(self, wanted: Iterable[str]) -> None:
-        """Forget containers that are gone, and make all rules anew. Raises NetworkError."""
+        """Drop the records of containers that are not in `wanted`, and reload all rules.
+
+        Raises NetworkError on failure.
+        """
         with self._rules_lock:
             hurries, refuses = self._kernel_supports(SYN_TIMEOUTS), self._kernel_supports(rules.EARLY_REFUSAL)
             self._context = replace(self._context, has_syn_timeout=hurries, has_early_reject=refuses)
@@ -178,9 +191,9 @@ class ContainerNetwork:
         self.load_rules()
 
     def attach(self, allocation: Allocation, owner_mark: int) -> NetworkSpec | None:
-        """Give a container the network that it asks for, or the same as before if it has one. None: only loopback.
+        """Set up the network that a container requests, or return its existing one.
 
-        Raises NetworkError.
+        Returns None if the container uses only loopback or the host's network. Raises NetworkError on failure.
         """
         if allocation.spec.network in ("none", HOST_NETWORK):
             return None
@@ -191,14 +204,14 @@ class ContainerNetwork:
         return self._spec(allocation, attachment)
 
     def _find_attachment(self, name: str) -> Attachment | None:
-        """Return a container's attachment, perhaps a shared one. Its own is tried first, which is quick."""
+        """Return a container's attachment, which may be shared. The fast lookup by its own name comes first."""
         attachment = self._records.attachments.get(name)
         if attachment is not None and name in attachment.containers:
             return attachment
         return next((each for each in self._records.attachments.values() if name in each.members), None)
 
     def _join_shared(self, allocation: Allocation) -> Attachment | None:
-        """Let a container share the network of another task of its gang, if both ask for that."""
+        """Add a container to the network of another task in its gang, if both request a shared network."""
         if allocation.spec.network != SHARED:
             return None
         candidates = (each for each in self._records.attachments.values() if each.can_join(allocation.id))
@@ -210,9 +223,9 @@ class ContainerNetwork:
         return attachment
 
     def release_exited(self, name: str) -> None:
-        """Free the ports and the hardware address of a container whose processes have ended. Idempotent.
+        """Release the ports and MAC address of a container whose processes have exited. Idempotent.
 
-        The next container may need them before this one is removed. Its other addresses stay taken until then.
+        The next container may need them before this one is removed. Its IP addresses stay allocated until then.
         """
         attachment = self._records.attachments.get(name)
         if attachment is None or attachment.members:
@@ -225,7 +238,7 @@ class ContainerNetwork:
         self._remove_rules(name, rules.unpublish_ports(self._context.table, attachment))
 
     def detach(self, name: str) -> None:
-        """Free everything that a removed container had. Idempotent."""
+        """Release all network resources of a removed container. Idempotent."""
         attachment = self._find_attachment(name)
         if attachment is None:
             return
@@ -258,13 +271,13 @@ class ContainerNetwork:
         return self._records.find_by_address(address)
 
     def remove(self) -> None:
-        """Remove all rules: for a node that is taken down for good."""
+        """Remove all rules, when the node is shut down permanently."""
         self._rule_loader.run(rules.remove_all(self._context.table))
 
     # --- the cluster
 
     def update_cluster(self, pools: Iterable[str], hosts: Iterable[str]) -> None:
-        """Know the pools and addresses of all nodes, this one's included. Raises NetworkError."""
+        """Update the pools and addresses of all nodes, including this one. Raises NetworkError on failure."""
         known = KnownCluster(frozenset(pools), frozenset(hosts))
         if time.monotonic() < self._saved_until_s:
             known = KnownCluster(known.pools | self._saved_cluster.pools, known.hosts | self._saved_cluster.hosts)
@@ -288,7 +301,10 @@ class ContainerNetwork:
             log.warning("cannot save the cluster's network state", why=str(error))
 
     def update_remotes(self, removed: Set[rules.RemoteContainer], added: Set[rules.RemoteContainer]) -> None:
-        """Allow traffic with containers on other nodes whose owners also have some here. Raises NetworkError."""
+        """Allow traffic with remote containers whose owners also have containers here.
+
+        Raises NetworkError on failure.
+        """
         with self._rules_lock:
             removed, added = removed & self._remotes, added - self._remotes
             if removed or added:
@@ -297,7 +313,10 @@ class ContainerNetwork:
                 self._remotes |= added
 
     def update_services(self, routes: Routes, addresses: AddressRoutes) -> None:
-        """Lead the published ports and the addresses of services to these instances. Raises NetworkError."""
+        """Route the services' published ports and virtual addresses to their instances.
+
+        Raises NetworkError on failure.
+        """
         with self._rules_lock:
             before, after = (self._routes, self._addresses), (routes, addresses)
             if after == before:
@@ -332,7 +351,7 @@ class ContainerNetwork:
             if attachment is not None:
                 enable_hairpin(attachment.interfaces[0].host_end)
 
-    # --- what this node is
+    # --- node properties
 
     @property
     def table(self) -> str:
@@ -340,12 +359,12 @@ class ContainerNetwork:
 
     @property
     def routed(self) -> bool:
-        """Whether containers of other nodes are reached at their own addresses."""
+        """Whether containers on other nodes are reachable at their own addresses."""
         return self._context.routed
 
     @property
     def links(self) -> dict[str, tuple[str, ...]]:
-        """The bridges, each with its addresses and the lengths of their prefixes."""
+        """The bridges, each with its addresses in CIDR notation."""
         return {bridge: range_.gateways for bridge, range_ in self._networks.values()}
 
     @property
@@ -354,18 +373,21 @@ class ContainerNetwork:
 
     @property
     def local_pools(self) -> list[str]:
-        """The networks of the containers in this node's own network, which other nodes may route to."""
+        """The subnets of this node's default network, which other nodes may route to."""
         return [str(each) for each in self._networks[DEFAULT_NETWORK][1] if each is not None]
 
     def set_dns_port(self, port: int) -> None:
-        """Lead containers' questions for names to this port of the gateways. Raises NetworkError."""
+        """Redirect the containers' DNS queries to this port on the gateway addresses.
+
+        Raises NetworkError on failure.
+        """
         if port != self._context.dns_port:
             with self._rules_lock:
                 self._context = replace(self._context, dns_port=port)
             self.load_rules()
 
     def labels(self) -> dict[str, str]:
-        """Return the network's features that jobs may ask for, as labels of the node."""
+        """Return node labels for the network features that jobs can request."""
         features = ["hosts", "isolation", "local-ports", "mac", "mtu", "publish"]
         features += ["ipv6"] if self._networks[DEFAULT_NETWORK][1].network6 else []
         features += ["rates"] if shutil.which("tc") else []
@@ -376,7 +398,7 @@ class ContainerNetwork:
         labels |= {"networks": ",".join(named)} if named else {}
         return labels | ({"classes": ",".join(sorted(self._settings.classes))} if self._settings.classes else {})
 
-    # --- inside
+    # --- internals
 
     def _kernel_supports(self, part: str) -> bool:
         try:
@@ -388,11 +410,11 @@ class ContainerNetwork:
     def _try_reload_rules(self) -> None:
         try:
             self.load_rules()
-        except NetworkError as error:  # the container is gone all the same, and the next start tries again
+        except NetworkError as error:  # the container is gone anyway, and the next start retries
             log.error("cannot remove stale rules", why=str(error))
 
     def load_rules(self) -> None:
-        """Make all rules anew, in one go. Raises NetworkError."""
+        """Reload all rules atomically. Raises NetworkError on failure."""
         with self._rules_lock:
             containers = [*self._records.attachments.values()]
             self.load_count += 1
@@ -445,7 +467,7 @@ class ContainerNetwork:
             self._redirect_udp(_udp_ports([attachment]))
 
     def _service_ports(self, allocation: Allocation) -> tuple[Publish, ...]:
-        """Return the ports to publish for an instance whose own address means nothing to other nodes."""
+        """Return the ports to publish for a service instance whose address is not routable from other nodes."""
         member = allocation.spec.service
         if member is None or self._settings.routed:
             return ()
@@ -517,7 +539,7 @@ def _udp_ports(attachments: Iterable[Attachment]) -> dict[int, set[Backend]]:
 
 
 def _group(name: str) -> str:
-    """Return a name for a group's own records, which no container has."""
+    """Return the name for a shared network's records. It cannot collide with a container's name."""
     return f"{name}.net"
 
 
@@ -540,7 +562,10 @@ def _within(range_: AddressRange, quarantined: Mapping[str, float]) -> dict[str,
 
 
 def _merge_overlapping(pools: Iterable[str]) -> frozenset[str]:
-    """Merge pools that overlap: the kernel would refuse the whole set, and no node would be followed any more."""
+    """Merge overlapping pools.
+
+    The kernel would otherwise reject the whole set, which would block all cluster updates.
+    """
     networks = [ip_network(each) for each in pools]
     four = collapse_addresses(each for each in networks if isinstance(each, IPv4Network))
     six = collapse_addresses(each for each in networks if isinstance(each, IPv6Network))

@@ -1,7 +1,7 @@
-"""Has Docker's rules let containers' packets pass: beside it this host drops all forwarded packets that no rule names.
+"""Allow container traffic through Docker's firewall, which drops all forwarded packets that no rule accepts.
 
-Docker has a chain for the rules of others, which it never changes, and asks it first. What containers send to Docker's
-own networks goes back to Docker's rules, which know what is published there.
+Docker evaluates its DOCKER-USER chain first and never modifies it, so the rules are added there. Packets from
+containers to Docker's own networks return to Docker's rules, which handle the ports published there.
 """
 
 from __future__ import annotations
@@ -14,14 +14,17 @@ from node.containers.network.bridges import NetworkError, has_interface, run
 
 LINK, CHAIN = "docker0", "DOCKER-USER"
 PROGRAMS = ("iptables", "ip6tables")
-"""They know whether Docker's rules are tables of nftables or of iptables-legacy."""
+"""These programs work whether Docker's rules are in nftables or in iptables-legacy."""
 FORWARDED = f"-m mark --mark {FORWARDED_MARK} -j ACCEPT"
 """Accepts connections to published ports that are forwarded to another node. Accepting all translated connections would
 bypass the operator's own rules for Docker's published ports."""
 
 
 def allow_bridges(bridges: Iterable[str]) -> bool:
-    """Add what is missing in Docker's chain, if there is one; return whether anything was. Raises NetworkError."""
+    """Add missing rules to Docker's chain, if it exists.
+
+    Return whether any were added. Raises NetworkError on failure.
+    """
     changed, groups = False, [*([*_rules(bridge)] for bridge in bridges), [FORWARDED]]
     for program, present in _chains() if has_interface(LINK) else ():
         for rules in groups:
@@ -34,7 +37,7 @@ def allow_bridges(bridges: Iterable[str]) -> bool:
 
 
 def remove(bridges: Iterable[str]) -> None:
-    """Take the rules back. Raises NetworkError."""
+    """Remove the rules from Docker's chain. Raises NetworkError on failure."""
     rules = [*(rule for bridge in bridges for rule in _rules(bridge)), FORWARDED]
     for program, present in _chains():
         _remove(program, present, rules)
@@ -47,18 +50,18 @@ def _remove(program: str, present: Iterable[str], rules: Iterable[str]) -> None:
 
 
 def _chains() -> Iterator[tuple[str, list[str]]]:
-    """Yield the programs that know Docker's chain, each with its rules."""
+    """Yield each program that has Docker's chain, with the chain's rules."""
     for program in PROGRAMS:
         if shutil.which(program) is not None:
             try:
                 present = run(program, "-w", "-S", CHAIN).splitlines()
-            except NetworkError:  # there is no such chain
+            except NetworkError:  # the chain does not exist
                 continue
             yield program, present
 
 
 def _rules(bridge: str) -> Iterator[str]:
-    """Yield the rules in their order, as iptables prints them."""
+    """Yield the rules in order, formatted as iptables prints them."""
     yield f"-o {bridge} -j ACCEPT"
     yield f"-i {bridge} -o docker+ -j RETURN"
     yield f"-i {bridge} -o br-+ -j RETURN"

@@ -1,8 +1,7 @@
-"""Finds the bridges and routes that the host already has, so that the agent does not take them over.
+"""Inspect the host's existing bridges and routes, so that the agent does not take them over.
 
-Decides whether a bridge belongs to the agent. The agent marks bridges that it makes. It may also use another one if
-containers are on it, if it has the address that containers expect (an operator set it up for them), or if nothing uses
-it.
+The agent marks the bridges that it creates. It may also use an unmarked bridge if containers are attached to it, if an
+operator gave it the address that containers expect, or if it is unused.
 """
 
 from __future__ import annotations
@@ -19,16 +18,18 @@ from node.containers.network.bridges import INTERFACES, NetworkError, is_agent_b
 FORMER_DEFAULT = "br0"
 """The default of `runtime.bridge` in the first release."""
 AGENTS_PROTOCOL = 247
-"""The protocol number of routes to other nodes' containers. Of the 256 in rtnetlink(7) it is used neither by iproute2's
-rt_protos nor by FRR (186 to 198)."""
+"""The protocol number of routes to other nodes' containers. See rtnetlink(7).
+
+Neither iproute2's rt_protos nor FRR (186 to 198) uses this number.
+"""
 _CONTAINERS_PORT = re.compile(r"ff[0-9a-f]{12}[0-9]?")
-"""As interface.py names them."""
+"""Matches the interface names that `host_end` generates."""
 
 Network = IPv4Network | IPv6Network
 
 
 class HostBridge(NamedTuple):
-    """An existing bridge. Addresses include the length of their prefix; link-local ones are left out."""
+    """An existing bridge. `addresses` are in CIDR notation and exclude link-local addresses."""
 
     is_marked: bool
     addresses: frozenset[str]
@@ -39,7 +40,7 @@ class HostBridge(NamedTuple):
         return any(map(_CONTAINERS_PORT.fullmatch, self.ports))
 
     def conflicting_use(self, addresses: Iterable[str], *, may_have_ports: bool = False) -> str:
-        """Return what else the host uses it for; "" if the agent may use it with these addresses."""
+        """Describe the host's conflicting use of this bridge, or return "" if the agent may use it with `addresses`."""
         if self.is_marked or self.has_containers:
             return ""
         if others := self.addresses - set(addresses):
@@ -50,7 +51,7 @@ class HostBridge(NamedTuple):
 
 
 class HostRoute(NamedTuple):
-    """A route of the host. `connected`: the network is reached without a router."""
+    """A route on the host. `connected` means that the network is reachable without a router."""
 
     network: Network
     device: str
@@ -60,7 +61,7 @@ class HostRoute(NamedTuple):
 
 
 def find_bridge(name: str) -> HostBridge | None:
-    """Return a bridge as it is now; None if there is none of this name. Raises NetworkError."""
+    """Return a bridge's current state, or None if it does not exist. Raises NetworkError on failure."""
     directory = INTERFACES / name
     if not (directory / "bridge").exists():
         return None
@@ -70,7 +71,7 @@ def find_bridge(name: str) -> HostBridge | None:
 
 
 def bridge_in_use(wanted: str, default: str, addresses: Iterable[str]) -> str:
-    """Return the bridge for a node's containers: the former default if containers are still on it. NetworkError."""
+    """Choose the container bridge, preferring the former default if containers still use it. Raises NetworkError."""
     if wanted != default or (INTERFACES / default).exists():
         return wanted
     former, expected = find_bridge(FORMER_DEFAULT), set(addresses)
@@ -80,7 +81,7 @@ def bridge_in_use(wanted: str, default: str, addresses: Iterable[str]) -> str:
 
 
 def check_bridge(setting: str, name: str, addresses: Collection[str], *, may_have_ports: bool = False) -> None:
-    """Refuse a bridge that the host uses for something else. Raises NetworkError, which names the setting."""
+    """Raise NetworkError, naming `setting`, if the host uses the bridge for something else."""
     bridge = find_bridge(name)
     if bridge is not None and (use := bridge.conflicting_use(addresses, may_have_ports=may_have_ports)):
         raise NetworkError(
@@ -90,9 +91,9 @@ def check_bridge(setting: str, name: str, addresses: Collection[str], *, may_hav
 
 
 def check_pool(setting: str, address: str, bridge: str, routes: Iterable[HostRoute]) -> None:
-    """Refuse a pool if the host reaches neighbours at its addresses by another interface.
+    """Raise NetworkError, naming `setting`, if the pool overlaps a network on another interface of the host.
 
-    `address`: the bridge's, with the length of its prefix. Raises NetworkError, which names the setting.
+    `address` is the bridge's address in CIDR notation.
     """
     pool = ip_interface(address).network
     for route in conflicting_routes(pool, (each for each in routes if each.device != bridge)):
@@ -104,7 +105,10 @@ def check_pool(setting: str, address: str, bridge: str, routes: Iterable[HostRou
 
 
 def _release_from_old_bridge(former: str, address: str) -> bool:
-    """Take the address from the bridge of former settings. Raises NetworkError if containers are still on it."""
+    """Remove the address from a previously configured bridge, and return whether it was removed.
+
+    Raises NetworkError if containers still use that bridge.
+    """
     bridge = find_bridge(former)
     if bridge is None or address not in bridge.addresses or not (bridge.is_marked or former == FORMER_DEFAULT):
         return False
@@ -117,16 +121,16 @@ def _release_from_old_bridge(former: str, address: str) -> bool:
 
 
 def host_routes(*, every_table: bool = False) -> list[HostRoute]:
-    """Return the routes of this host's main table, or of all, but for default ones. Raises NetworkError."""
+    """Return the non-default routes in the host's main table, or in all tables. Raises NetworkError on failure."""
     where = ("table", "all") if every_table else ()
     lines = [each for version in ("-4", "-6") for each in _ip_json(version, "route", "show", *where)]
     return [_route(each) for each in lines if each["dst"] != "default" and each.get("type", "unicast") == "unicast"]
 
 
 def conflicting_routes(pool: Network, routes: Iterable[HostRoute]) -> list[HostRoute]:
-    """Return the host's routes to others at addresses of a pool.
+    """Return the host's routes that conflict with a pool.
 
-    A route by a router to a much larger network does not count: a VPN may lead to all of 10.0.0.0/8.
+    A route through a router to a larger network is not a conflict, because a VPN may route all of 10.0.0.0/8.
     """
     others = (each for each in routes if each.protocol != str(AGENTS_PROTOCOL) and each.network.version == pool.version)
     return [

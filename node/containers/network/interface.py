@@ -1,4 +1,4 @@
-"""A container's network interfaces, and the names of their ends on the host."""
+"""A container's network interfaces and the names of their host ends."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ INTERFACES_MAX = 8
 
 @dataclass(frozen=True, slots=True)
 class NetworkSpec:
-    """One interface, a veth pair on a bridge of the host: `eth0`, and `more` as eth1, eth2, ..."""
+    """A container interface, which is a veth pair on a host bridge.
+
+    This one is eth0, and `more` lists eth1, eth2 and so on.
+    """
 
     bridge: str
     address: str
@@ -21,20 +24,22 @@ class NetworkSpec:
     address6: str | None = None
     gateway6: str | None = None
     rate_in: int = 0
-    """Bytes per second that reach the container; 0: not limited."""
+    """The limit on incoming traffic in bytes per second, or 0 for no limit."""
     nameserver: str | None = None
-    """None: the image's own resolv.conf."""
+    """The DNS server, or None to use the image's resolv.conf."""
     search: str | None = None
-    """Domains in which short names are looked up, separated by blanks."""
+    """DNS search domains, separated by spaces."""
     more: tuple[NetworkSpec, ...] = ()
-    """Further interfaces; they have no gateway and no interfaces of their own."""
+    """Additional interfaces. These have no gateway and no additional interfaces of their own."""
     group: str = ""
-    """Containers of one group belong to one owner and share one network namespace with this interface; "": it has its
-    own."""
+    """The name of a shared network namespace, or "" for a private one.
+
+    All containers in a group have the same owner.
+    """
 
 
 def host_end(cgroup: str, index: int = 0) -> str:
-    """Name the host's end of a veth pair: the same for the same container, at most 15 characters."""
+    """Return the name of the host end of a veth pair. It is stable for a container and has at most 15 characters."""
     return "ff" + hashlib.sha256(cgroup.encode()).hexdigest()[:12] + (str(index) if index else "")
 
 

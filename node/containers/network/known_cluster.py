@@ -1,8 +1,8 @@
-"""Saves what was last heard of the cluster's network: the pools and addresses of nodes, where services' ports and
-addresses lead.
+"""Persist the last known state of the cluster's network: node pools, node addresses and service routes.
 
-Containers outlive their agent. A new agent that had to hear of the other nodes first would load rules without them, and
-packets from containers to other nodes would leave with this host's address, which others trust.
+Containers outlive their agent. Without this state, a restarted agent would load rules that omit the other nodes until
+gossip converges. Packets from containers to other nodes would then leave with this host's address, which other nodes
+trust.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from node.containers.network.services.service_addresses import AddressRoutes
 from node.containers.network.services.service_ports import Routes, ServiceRoute
 
 FILE, ROUTES_FILE, ADDRESSES_FILE = "cluster", "services", "addresses"
-"""They lie beside the containers' records, whose names end in .json."""
+"""These files share a directory with the containers' records, whose names end in .json."""
 T = TypeVar("T")
 
 
 class KnownCluster(msgspec.Struct, frozen=True):
-    """Pools as networks, hosts as addresses, of both versions."""
+    """The cluster's container pools and host addresses, both IPv4 and IPv6."""
 
     pools: frozenset[str] = frozenset()
     hosts: frozenset[str] = frozenset()
 
 
 def read(directory: Path) -> tuple[KnownCluster, Routes, AddressRoutes]:
-    """Return the cluster, and where services' published ports and addresses led; nothing of what can't be read."""
+    """Load the saved cluster state, port routes and address routes. A missing or corrupt file counts as empty."""
     routes = _load(directory / ROUTES_FILE, list[tuple[PortKey, ServiceRoute]])
     addresses = _load(directory / ADDRESSES_FILE, AddressRoutes)
     return _load(directory / FILE, KnownCluster) or KnownCluster(), dict(routes or ()), addresses or {}
@@ -44,12 +44,15 @@ def _load(path: Path, type_: type[T]) -> T | None:
 
 
 def write(directory: Path, known: KnownCluster) -> None:
-    """Replace the file in one step. It is not synced, because containers end with the host. Raises OSError."""
+    """Save the cluster state atomically. Raises OSError on failure.
+
+    The file is not synced, because containers do not survive a host crash either.
+    """
     _replace(directory, FILE, msgspec.json.encode(known))
 
 
 def write_services(directory: Path, routes: Routes, addresses: AddressRoutes) -> None:
-    """Replace both, each in one step, likewise. Raises OSError."""
+    """Save the port routes and address routes, each atomically and without syncing. Raises OSError on failure."""
     _replace(directory, ROUTES_FILE, msgspec.json.encode(list(routes.items())))
     _replace(directory, ADDRESSES_FILE, msgspec.json.encode(addresses))
 

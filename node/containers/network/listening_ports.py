@@ -1,4 +1,4 @@
-"""Finds the ports that programs of this host listen on, so that no container is given them. Reads /proc/net."""
+"""Find the ports on which the host's programs listen, so that they are not assigned to containers. Reads /proc/net."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from node.containers.network.rules import DNS_PORT
 
 PROC_NET = Path("/proc/self/net")
 LISTENING, UNCONNECTED = "0A", "07"
-"""The kernel's states of TCP sockets that listen, and of UDP sockets that receive from any address."""
+"""The kernel's state codes for listening TCP sockets and unconnected UDP sockets."""
 
 
 LOOPBACK = re.compile(r"[0-9A-F]{6}7F|0{24}01000000|0000000000000000FFFF0000[0-9A-F]{6}7F")
-"""Its addresses in those tables."""
+"""Matches loopback addresses in the format of /proc/net."""
 PORTS_NAMED_MAX = 3
 
 
 def unreachable_port_hint(port: int, proc_net: Path) -> str:
-    """Say where programs listen that nobody reaches at this TCP port; "" where that explains nothing."""
+    """Return a hint about why a TCP port is unreachable, based on the listening sockets, or "" if there is none."""
     listened: dict[int, bool] = {}
     for table in ("tcp", "tcp6"):
         for address, number in _listening(proc_net / table, LISTENING):
@@ -36,9 +36,10 @@ def unreachable_port_hint(port: int, proc_net: Path) -> str:
 
 
 def listening_ports(gateways: Iterable[str] = ()) -> frozenset[tuple[str, int]]:
-    """Return (protocol, port) of all; a table that can't be read counts as empty.
+    """Return the (protocol, port) pairs of all listening sockets. An unreadable table counts as empty.
 
-    Names at these `gateways` don't count: the rules never lead them elsewhere, so a service may have their port.
+    DNS sockets on `gateways` are excluded. The rules never redirect queries to them, so a service may publish the DNS
+    port.
     """
     ports, dns_sockets = set(), {(_proc_format(each), DNS_PORT) for each in gateways}
     for table in ("tcp", "tcp6", "udp", "udp6"):
@@ -48,12 +49,12 @@ def listening_ports(gateways: Iterable[str] = ()) -> frozenset[tuple[str, int]]:
 
 
 def _proc_format(address: str) -> str:
-    """The kernel writes each four bytes as a number of this machine."""
+    """Format an address as /proc/net does, with each group of four bytes as a native-endian number."""
     return "".join(f"{word:08X}" for (word,) in struct.iter_unpack("=I", ip_address(address).packed))
 
 
 def _listening(table: Path, state: str) -> Iterator[tuple[str, int]]:
-    """Yield addresses, as the kernel writes them, and ports."""
+    """Yield the address, in the format of /proc/net, and the port of each socket in `state`."""
     lines = read_text_or_empty(table).splitlines()[1:]
     for words in map(str.split, lines):
         if words[3] == state:

@@ -1,7 +1,7 @@
-"""Asks the kernel about a node's network by netlink(7). A question takes some ten microseconds, where running `ip` or
-`nft` takes milliseconds, so it can be asked every second.
+"""Query the kernel's network state through netlink(7).
 
-Owns the layout of the few messages for this (linux/netlink.h, rtnetlink.h, nfnetlink.h).
+A query takes tens of microseconds, whereas running `ip` or `nft` takes milliseconds, so polling every second is cheap.
+The messages are defined in linux/netlink.h, rtnetlink.h and nfnetlink.h.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from collections.abc import Iterator
 from ipaddress import IPv4Address, IPv6Address
 
 ROUTE, NETFILTER = 0, 12
-"""Families of netlink."""
+"""Netlink families."""
 _REQUEST, ACKNOWLEDGED, DUMP = 0x1, 0x5, 0x301
 _ERROR, _DONE = 2, 3
 _GET_ADDRESS, _GET_ROUTE, _GET_TABLE = 22, 26, 10 << 8 | 1
 _SOL_NETLINK, _STRICT = 270, 12
-"""An option with which the kernel itself filters the answer (Linux 4.20)."""
+"""The socket option that makes the kernel filter its responses (Linux 4.20)."""
 _MAIN_TABLE, _TABLE_NAME, _TABLE_HANDLE = 254, 1, 4
 _HEADER = struct.Struct("=IHHII")
 _PIECE_BYTES = 1 << 16
@@ -26,10 +26,10 @@ _TIMEOUT_S = 5.0
 
 
 def table_handle(family: int, name: str) -> int:
-    """Return the kernel's number of an nftables table, which is a new one each time the table is made; 0: there is
-    none.
+    """Return the handle of an nftables table, or 0 if it does not exist. The handle changes when the table is
+    recreated.
 
-    `family`: as in linux/netfilter.h. Raises OSError.
+    `family` is defined in linux/netfilter.h. Raises OSError on failure.
     """
     wanted = name.encode() + b"\0"
     attribute = struct.pack("=HH", 4 + len(wanted), _TABLE_NAME) + wanted + bytes(-len(wanted) % 4)
@@ -53,7 +53,7 @@ def has_address(interface: str, address: IPv4Address | IPv6Address) -> bool:
 
 
 def count_routes(protocol: int) -> int:
-    """Return how many routes of a protocol there are in the main table, of both versions of IP. Raises OSError."""
+    """Count the IPv4 and IPv6 routes with this protocol in the main table. Raises OSError on failure."""
     requests = (struct.pack("=8BI", _family(version), 0, 0, 0, _MAIN_TABLE, protocol, 0, 0, 0) for version in (4, 6))
     return sum(1 for each in requests for _ in query_netlink(ROUTE, _GET_ROUTE, DUMP, each))
 
@@ -63,7 +63,7 @@ def _family(version: int) -> int:
 
 
 def query_netlink(family: int, kind: int, flags: int, body: bytes) -> Iterator[bytes]:
-    """Send a message of this kind, and yield the content of each that answers it. Raises OSError."""
+    """Send a netlink message and yield the payload of each response. Raises OSError on failure."""
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, family) as connection:
         connection.settimeout(_TIMEOUT_S)
         if family == ROUTE:

@@ -1,6 +1,6 @@
-"""Loads nftables rules in this process, by nft's own library if it is installed: a fortieth of the cost of the command.
+"""Load nftables rules, using libnftables in this process if it is installed.
 
-A text is applied as a whole or not at all. Knows no rules of its own.
+The library is about 40 times cheaper than running `nft`. Each script is applied atomically.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ ERROR_LENGTH_MAX = 400
 
 
 class Nftables:
-    """Runs texts as `nft -f` would, one after the other; blocks for some hundred microseconds each."""
+    """Runs scripts as `nft -f` would, one at a time. Each call blocks for a few hundred microseconds."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._library, self._context = _open_library()
 
     def run(self, text: str) -> None:
-        """Carry out a whole text or nothing of it; raises RulesRefused with the first complaint."""
+        """Apply a script atomically. Raises RulesRefused with the first error."""
         error_text = self._run_with_library(text) if self._library is not None else _run_with_command(text)
         if error_text is not None:
             raise RulesRefused(f"nftables rejected a rule: {' '.join(error_text.split())[:ERROR_LENGTH_MAX]}")

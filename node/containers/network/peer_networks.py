@@ -1,10 +1,12 @@
-"""Finds the tasks on other nodes whose owners also have some here, for DNS names and for the firewall's rules.
+"""Track tasks on other nodes whose owners also have tasks on this node, for DNS and the firewall.
 
-Every node gossips a card: its pools, its address, and a version and short digests of its containers' owners. A node
-that has an owner in common with a changed card asks the card's node for that owner's tasks, by a sealed call. So a node
-keeps and hears only what concerns its own owners, and needs no home or leader for it. An answer holds for as long as
-its node is a member. If two owners have the same digest, one question too many is asked; answers name the owner in
-full. Without routes between the nodes' containers, a card has only pools and the address.
+Each node gossips a `NetworkStatus` with its pools, its address, a version and short digests of its containers' owners.
+When a status changes, every node that shares an owner with it requests that owner's tasks through an encrypted call. A
+node therefore stores and receives only data about its own owners, and needs no home node or leader for this. A response
+stays valid for as long as its sender is a cluster member.
+
+A digest collision only causes an unnecessary request, because responses contain the full owner name. If containers are
+not routed between nodes, a status contains only the pools and the address.
 """
 
 from __future__ import annotations
@@ -35,24 +37,27 @@ from scheduler.model.task import AllocationId
 KEY = "net"
 METHOD = "network.tasks"
 DIGESTS_MAX = 24
-"""Bounded because a node may gossip only a thousand bytes in all."""
+"""Limited because a node may gossip only about a thousand bytes in total."""
 POOLS_MAX = 8
 TASKS_MAX = 100_000
 DIGEST_CACHE_SIZE = 4096
 CALL_TIMEOUT_S = 5.0
 BATCH_SIZE = 200
 ANSWERS_MAX = 5_000
-"""More addresses than fit into any DNS answer."""
+"""More addresses than fit in any DNS response."""
 SETTLE_S = 0.1
 RETRY_S = 1.0
 RESYNC_INTERVAL_S = 10.0
-"""The interval at which routes and rules are checked while no node's pools change."""
+"""The interval between checks of routes and rules while no node's pools change."""
 
 log = logs.get("neighbours")
 
 
 class NetworkStatus(msgspec.Struct, frozen=True, array_like=True):
-    """What a node gossips about its containers' network. `many`: it has too many owners for `digests`, so ask it."""
+    """The status of a node's container network, as it is gossiped.
+
+    `many` means that the node has too many owners to list in `digests`, so peers must always query it.
+    """
 
     version: int
     address: str
@@ -69,7 +74,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class _RemoteTask(NamedTuple):
-    """How to reach a task of another node."""
+    """The owner and routable addresses of a task on another node."""
 
     owner: str
     address: str
@@ -77,24 +82,24 @@ class _RemoteTask(NamedTuple):
 
 
 class _PeerNode(msgspec.Struct):
-    """Another node: its card, and its answer about the owners that it was asked for."""
+    """Another node's gossiped status and the tasks that it last reported."""
 
     status: NetworkStatus
     queried: tuple[int, frozenset[str]] | None = None
     tasks: tuple[TaskAddresses, ...] = ()
     resolvable: tuple[TaskAddresses, ...] = ()
-    """Of these tasks, only the addresses that can be reached: programs try the first one they get."""
+    """`tasks` with only their reachable addresses, because programs try the first address that they receive."""
     remote_tasks: tuple[_RemoteTask, ...] = ()
-    """Of these tasks, only addresses in the node's own pools."""
+    """`tasks` with only the addresses in the node's own pools."""
     owners: frozenset[str] = frozenset()
     admitted: frozenset[RemoteContainer] = frozenset()
-    """Of these tasks, those that the firewall lets in, or is about to."""
+    """The containers that the firewall admits or is about to admit."""
     is_dirty: bool = False
-    """Whether `let_in` has to be computed again."""
+    """Whether `admitted` must be recomputed."""
 
 
 def pools_of(status: bytes) -> tuple[str, ...]:
-    """Return the pools that a node's gossiped card names; none where it can't be understood."""
+    """Return the pools in a node's gossiped status, or none if it cannot be decoded."""
     try:
         return _decode_status(status).pools
     except msgspec.MsgspecError:
@@ -120,7 +125,7 @@ class PeerNetworks:
         self._version = boot_epoch << 20
         self._nodes: dict[str, _PeerNode] = {}
         self._to_query: dict[str, None] = {}
-        """Nodes that may have news about this node's owners."""
+        """Nodes whose tasks for this node's owners may have changed."""
         self._queried_owners = frozenset[str]()
         self._tasks_by_job: dict[int, dict[int, tuple[TaskAddresses, ...]]] = {}
         """Tasks on other nodes, by job and index."""
@@ -129,19 +134,19 @@ class PeerNetworks:
         self._admitted: Counter[RemoteContainer] = Counter()
         """How many nodes report each container."""
         self._pending_rules: set[RemoteContainer] = set()
-        """Containers for which the firewall still has to be changed."""
+        """Containers with pending firewall changes."""
         self._needs_sync = True
         self._synced_s = -inf
         self._wake = trio.Event()
         self.routes = 0
-        """How many routes to other nodes' containers there should be."""
+        """The expected number of routes to other nodes' containers."""
         self._unrouted_pools = frozenset[str]()
         peers.register(METHOD, self._on_tasks_request)
 
-    # --- what others ask
+    # --- queries
 
     def tasks_of(self, query: NameQuery) -> Iterator[TaskAddresses]:
-        """Yield a job's tasks with a network that run here, and those elsewhere if its owner has some here."""
+        """Yield a job's networked tasks on this node, and those on other nodes if its owner has tasks here."""
         yield from (each for each in self._local_tasks() if each.job == query.job)
         named = self._tasks_by_job.get(query.job, {})
         for index in sorted(named)[:ANSWERS_MAX] if query.index is None else (query.index,):
@@ -181,7 +186,10 @@ class PeerNetworks:
             self._dirty_nodes.append(node)
 
     def on_containers_changed(self) -> None:
-        """Tell the other nodes soon that a container came or went, if they can reach containers here."""
+        """Schedule a gossip update after a container was attached or detached.
+
+        The version changes only in routed mode.
+        """
         self._version += self._routed
         self._wake.set()
 
@@ -223,10 +231,10 @@ class PeerNetworks:
         elif node.queried is not None or self._common(self._owners(), status):
             self._wake.set()
 
-    # --- the work
+    # --- main loop
 
     async def run(self) -> None:
-        """Publish this node's card and follow the others', until cancelled."""
+        """Publish this node's network status and apply the statuses of other nodes. Runs until cancelled."""
         while True:
             self._wake = trio.Event()
             self._publish_status()
@@ -285,7 +293,7 @@ class PeerNetworks:
         self._unrouted_pools = unrouted
 
     async def _query_all(self) -> bool:
-        """Ask all nodes that have news of this node's owners; return whether all of them answered."""
+        """Query all nodes with changes for this node's owners. Return whether all of them responded."""
         owners = self._owners()
         if owners != self._queried_owners:
             self._queried_owners, self._to_query = owners, dict.fromkeys(self._nodes)
@@ -311,7 +319,10 @@ class PeerNetworks:
         return not unanswered
 
     def _common(self, owners: frozenset[str], status: NetworkStatus) -> frozenset[str]:
-        """Return the owners with containers on both nodes; none if neither node can reach the other's containers."""
+        """Return the owners that may have containers on both nodes.
+
+        The result is empty unless both nodes are routed.
+        """
         if not (self._routed and status.routed):
             return frozenset()
         return frozenset(each for each in owners if status.many or _digest(each) in status.digests)
@@ -324,7 +335,7 @@ class PeerNetworks:
         except (PeerError, Busy, msgspec.MsgspecError) as error:
             log.debug("cannot fetch a node's tasks", node=name, why=str(error))
             return False
-        if self._nodes.get(name) is node:  # it was not forgotten meanwhile
+        if self._nodes.get(name) is node:  # the node was not removed in the meantime
             self._set_tasks(node, tasks)
             node.queried = (version, owners)
         return True
@@ -337,12 +348,12 @@ class PeerNetworks:
             for node in self._nodes.values():
                 if not on_containers_changed.isdisjoint(node.owners):
                     self._mark_dirty(node)
-        # In parts, so that the agent's other tasks get their turn.
+        # Work in batches so that the agent's other tasks can run.
         while self._dirty_nodes:
             self._recompute_admitted(self._dirty_nodes.pop())
             if len(self._dirty_nodes) % BATCH_SIZE == 0:
                 await trio.lowlevel.checkpoint()
-        # Old ones are removed first: a new one may have an address of theirs.
+        # Remove old containers first, because a new one may reuse an address.
         pending = sorted(self._pending_rules, key=self._admitted.__contains__)
         try:
             for first in range(0, len(pending), BATCH_SIZE):
@@ -375,7 +386,7 @@ class PeerNetworks:
 
 
 def _remote_tasks(node: _PeerNode) -> Iterator[_RemoteTask]:
-    """Accept only addresses in the pools of a node's own card: no node speaks for another's containers."""
+    """Yield only addresses in the node's own pools, so that a node cannot claim another node's containers."""
     pools = [ip_network(pool) for pool in node.status.pools] if node.tasks else []
     for task in node.tasks:
         in_pools = [each for each in task.addresses if _within(each, pools)]
@@ -398,7 +409,7 @@ def _within(address: str, pools: Iterable[IPv4Network | IPv6Network]) -> bool:
 
 
 def _routing_fields(status: NetworkStatus) -> tuple[object, ...]:
-    """What routes and rules are made of."""
+    """Return the fields of a status that affect routes and rules."""
     return status.address, status.pools, status.routed
 
 

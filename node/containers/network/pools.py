@@ -1,8 +1,8 @@
-"""Allocates the containers' addresses and the host's ports. Pure: no files, no clock; records.py saves the result.
+"""Allocate container addresses and host ports. This module performs no I/O, and `records.py` persists the result.
 
-A freed address is not given away again at once: neighbours may still remember the hardware address of its former
-holder, and clients may still have connections to it. A container's IPv6 address has the same place in its pool as its
-IPv4 address, so one record is enough for both.
+A released address is quarantined before it is reused, because neighbours may still cache its previous MAC address and
+clients may still have connections to it. A container's IPv6 address has the same offset in its pool as its IPv4
+address, so one record covers both.
 """
 
 from __future__ import annotations
@@ -15,19 +15,21 @@ from node.containers.network.bridges import NetworkError, PoolExhausted
 
 QUARANTINE_S = 10.0
 QUARANTINE_MIN_S = 3.0
-"""How long an address rests even if no other is free. By then other nodes know that its holder is gone
-(node/containers/network/known_cluster.py)."""
+"""The minimum quarantine, which applies even if no other address is free.
+
+By then other nodes have learned that the previous holder is gone (node/containers/network/known_cluster.py).
+"""
 
 
 class AddressRange(NamedTuple):
-    """A pool of IPv4 addresses and, maybe, one of IPv6; the first address of each is the bridge's own."""
+    """An IPv4 network and an optional IPv6 network. The first address of each belongs to the bridge."""
 
     network: IPv4Network
     network6: IPv6Network | None = None
 
     @classmethod
     def parse(cls, network: str, network6: str = "") -> AddressRange:
-        """Read "10.77.1.0/24" and "fd77:0:0:1::/64"; raises NetworkError, naming what is wrong."""
+        """Parse networks such as "10.77.1.0/24" and "fd77:0:0:1::/64". Raises NetworkError if either is invalid."""
         try:
             four, six = ip_network(network), ip_network(network6) if network6 else None
         except ValueError as error:
@@ -46,25 +48,27 @@ class AddressRange(NamedTuple):
 
     @property
     def gateway6(self) -> str:
-        """The bridge's IPv6 address, "" without one."""
+        """The bridge's IPv6 address, or "" without IPv6."""
         return str(self.network6[1]) if self.network6 else ""
 
     @property
     def gateways(self) -> tuple[str, ...]:
-        """The bridge's addresses, each with the length of its prefix."""
+        """The bridge's addresses in CIDR notation."""
         four = f"{self.gateway}/{self.network.prefixlen}"
         return (four, f"{self.gateway6}/{self.network6.prefixlen}") if self.network6 else (four,)
 
     def address6(self, address: str) -> str:
-        """Return the IPv6 address that goes with an IPv4 address, "" without IPv6."""
+        """Return the IPv6 address that corresponds to an IPv4 address, or "" without IPv6."""
         return str(self.network6[int(IPv4Address(address)) - int(self.network[0])]) if self.network6 else ""
 
 
 class AddressPool:
-    """The addresses of one network, given out in a circle, so that a freed one rests as long as possible."""
+    """Allocates a network's addresses in round-robin order, so that a released address is reused as late as
+    possible.
+    """
 
     def __init__(self, range_: AddressRange, held: Mapping[str, str], quarantined: Mapping[str, float]) -> None:
-        """held: holder to address; resting: address to the time from which it may be given away again."""
+        """`held` maps holders to addresses. `quarantined` maps addresses to the time at which they may be reused."""
         self.range = range_
         self._held = {name: int(IPv4Address(address)) for name, address in held.items()}
         self._quarantined = {int(IPv4Address(address)): until_s for address, until_s in quarantined.items()}
@@ -72,7 +76,7 @@ class AddressPool:
         self._next = max((*self._held.values(), *self._quarantined), default=int(range_.network[1])) + 1
 
     def allocate(self, name: str, now_s: float) -> str:
-        """Return the name's address, the same again for one that has it; raises NetworkError when none is free."""
+        """Allocate an address for `name`, or return its existing one. Raises PoolExhausted if none is free."""
         if name not in self._held:
             address = self._find_free(now_s)
             self._held[name] = address
@@ -82,7 +86,7 @@ class AddressPool:
         return str(IPv4Address(self._held[name]))
 
     def release(self, name: str, now_s: float) -> str | None:
-        """Free an address, which then rests; return it. Idempotent."""
+        """Release and quarantine the address of `name`, and return it. Idempotent."""
         address = self._held.pop(name, None)
         if address is None:
             return None
@@ -107,12 +111,15 @@ class AddressPool:
 
 
 PortKey = tuple[str, int]
-"""Protocol and port of the host."""
+"""A protocol and a host port."""
 
 
 class PortPool:
     def __init__(self, allowed: range, dynamic: range, held: Iterable[PortKey]) -> None:
-        """allowed: what users may choose from; picked: what the node picks from."""
+        """`allowed` holds the ports that users may request.
+
+        `dynamic` holds the ports that the node assigns automatically.
+        """
         self._allowed = allowed
         self._dynamic = dynamic
         self._held = set(held)
@@ -121,9 +128,10 @@ class PortPool:
     def allocate(
         self, protocol: str, wanted: int, in_use: Iterable[PortKey] = (), services: Collection[PortKey] = ()
     ) -> int:
-        """Return the wanted port, or for 0 one of the range. Raises NetworkError.
+        """Allocate the port `wanted`, or a dynamic port if `wanted` is 0. Raises NetworkError if that is impossible.
 
-        `in_use`: ports that the host listens on; `services`: ports of services, which are taken on every node.
+        `in_use` lists the ports on which the host listens. `services` lists the ports of services, which are reserved
+        on every node.
         """
         busy = self._held | set(in_use) | set(services)
         if wanted:
@@ -134,7 +142,7 @@ class PortPool:
                 raise PoolExhausted(f"Port {wanted}/{protocol} is in use by another task on this node.")
             if (protocol, wanted) in services:
                 raise PoolExhausted(f"Port {wanted}/{protocol} is reserved for a service on all nodes.")
-            if (protocol, wanted) in busy:  # it may never end
+            if (protocol, wanted) in busy:  # a host program may never release it
                 raise NetworkError(f"Port {wanted}/{protocol} is in use by a program on this node's host.")
             port = wanted
         else:
@@ -146,7 +154,9 @@ class PortPool:
         self._held.difference_update(keys)
 
     def _pick(self, protocol: str, busy: set[PortKey]) -> int:
-        """Choose ports in a circle, too: a client of the former holder should reach nothing, and no other container."""
+        """Pick ports in round-robin order, so that clients of a port's previous holder do not reach another
+        container.
+        """
         for step in range(len(self._dynamic)):
             port = self._dynamic[(self._next + step) % len(self._dynamic)]
             if (protocol, port) not in busy:

@@ -1,8 +1,8 @@
-"""Limits how much a container may receive per second, by a script that LXC runs when the container's interface is made.
+"""Limit a container's incoming bandwidth with a script that LXC runs when it creates the interface.
 
-So the limit holds before the container's command runs, even if the agent dies. It is a token bucket (tc-tbf) on the
-host's end of the interface and disappears with it. A rule (rules.py) limits what a container *sends*, because the
-container controls its own end.
+The limit is therefore in place before the container's command starts, even if the agent crashes. It is a token bucket
+(tc-tbf) on the host end of the interface and is removed with the interface. Outgoing traffic is limited by a rule in
+`rules.py` instead, because the container controls its own end.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ LATENCY_MS = 100
 
 
 def script(tc: str, host_end: str, rate_in: int) -> str:
-    """Return a shell script; `tc` is the absolute path of the tool, the rate is in bytes per second."""
+    """Return the shell script. `tc` is the tool's absolute path, and `rate_in` is in bytes per second."""
     burst = max(BURST_MIN_BYTES, rate_in // 50)
     bucket = f"rate {rate_in * 8}bit burst {burst} latency {LATENCY_MS}ms"
     return f"#!/bin/sh\nexec {tc} qdisc replace dev {host_end} root tbf {bucket}\n"

@@ -1,8 +1,8 @@
-"""Records each container's addresses and ports, one file each, which survive the agent's death at any moment.
+"""Crash-safe records of each container's addresses and ports, in one file per container.
 
-A record is written before the container is made and removed after it is gone. So no address or port is given away
-twice, and the rules can be made anew from the records. Empty files beside them are named after addresses that may not
-be used again yet; their time stamps say since when.
+A record is written before its container is created and removed after the container is gone. No address or port is
+therefore allocated twice, and the rules can be rebuilt from the records. Empty marker files name the quarantined
+addresses. Their modification time is the start of the quarantine.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ log = logs.get("network")
 
 
 class Interface(msgspec.Struct, frozen=True):
-    """One interface of a container; `network` is "" for the node's own one."""
+    """One interface of a container. `network` is "" for the node's default network."""
 
     network: str
     host_end: str
@@ -38,7 +38,7 @@ class Interface(msgspec.Struct, frozen=True):
 
 
 class PublishedPort(msgspec.Struct, frozen=True):
-    """A port of the host that leads to a port of the container."""
+    """A host port that is forwarded to a container port."""
 
     protocol: str
     host_port: int
@@ -50,7 +50,10 @@ class PublishedPort(msgspec.Struct, frozen=True):
 
 
 class Attachment(msgspec.Struct, frozen=True):
-    """One container's part of the node's network. `owner_mark` stands for its owner in rules; unique on the node."""
+    """The network resources of one container.
+
+    `owner_mark` identifies its owner in the rules and is unique on the node.
+    """
 
     name: str
     owner: str
@@ -60,15 +63,15 @@ class Attachment(msgspec.Struct, frozen=True):
     open: bool = False
     rate_out: int = 0
     traffic_class: str = ""
-    """The class (MAJOR:MINOR) of what it sends beyond its bridge."""
+    """The traffic class (MAJOR:MINOR) of packets that leave the bridge."""
     gang_size: int = 0
-    """How many tasks its gang has; 0: it is in none."""
+    """The number of tasks in the container's gang, or 0 if it is not in a gang."""
     members: tuple[str, ...] = ()
-    """Containers that share it, first the one called `name`; empty: it belongs to a single container."""
+    """The containers that share this attachment, starting with `name`. Empty if it is not shared."""
     left: tuple[str, ...] = ()
     """Former members."""
     gang_nodes: tuple[str, ...] = ()
-    """The nodes of its gang, in the order of its ranks."""
+    """The gang's nodes in rank order."""
 
     @property
     def containers(self) -> tuple[str, ...]:
@@ -76,17 +79,20 @@ class Attachment(msgspec.Struct, frozen=True):
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """All addresses, those of the first interface first."""
+        """All addresses, in interface order."""
         return tuple(each for one in self.interfaces for each in (one.address, one.address6) if each)
 
     def can_join(self, id_: AllocationId) -> bool:
-        """Whether a container may share it: only one of the same start of the same gang, not a later attempt."""
+        """Return whether a container may join this attachment.
+
+        It must belong to the same gang and not be a later attempt.
+        """
         known = [AllocationId.parse(each) for each in (*self.members, *self.left)]
         return bool(self.members) and known[0].job == id_.job and id_.index not in [each.index for each in known]
 
 
 class AttachmentRecords:
-    """The files. Names of containers are the agent's own, `JOB.INDEX.ATTEMPT`."""
+    """The attachment records on disk. Containers are named `JOB.INDEX.ATTEMPT`."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -98,7 +104,7 @@ class AttachmentRecords:
         }
 
     def put(self, attachment: Attachment) -> None:
-        """Write a record, then use it."""
+        """Write a record to disk, and then add it to the in-memory index."""
         path = self._directory / f"{attachment.name}.json"
         scratch = path.with_suffix(".tmp")
         scratch.write_bytes(msgspec.json.encode(attachment))
@@ -110,25 +116,28 @@ class AttachmentRecords:
         return self.attachments.get(self._names_by_address.get(address, ""))
 
     def shrink(self, attachment: Attachment) -> None:
-        """Remove members that are gone. If that can't be written, the next agent notices by itself."""
+        """Store a record from which members or ports were removed.
+
+        Write errors are ignored, since recovery repairs the record.
+        """
         with suppress(OSError):
             self.put(attachment)
         self.attachments[attachment.name] = attachment
 
     def drop(self, name: str) -> None:
-        """Forget a container; its addresses rest from now on. Idempotent."""
+        """Remove a container's record and quarantine its addresses. Idempotent."""
         attachment = self.attachments.pop(name, None)
         if attachment is None:
             return
         for address in attachment.addresses:
             self._names_by_address.pop(address, None)
-        with suppress(OSError):  # a full disk: the address rests only while this agent lives
+        with suppress(OSError):  # if the disk is full, the quarantine is only in memory
             for interface in attachment.interfaces:
                 (self._directory / f"{QUARANTINE_PREFIX}{interface.address}").touch()
-        # Forgotten at once, removed in a moment: where a file system tells its disk of every freed block, that takes
-        # milliseconds.
+        # Rename now and unlink in the background. Unlinking takes milliseconds on file systems that discard freed
+        # blocks.
         deleted_path = self._directory / f"{DELETED_PREFIX}{name}"
-        with suppress(OSError):  # the next agent removes it, because its container is gone
+        with suppress(OSError):  # otherwise the next agent removes it
             (self._directory / f"{name}.json").rename(deleted_path)
             self._cleaner.submit(deleted_path.unlink, missing_ok=True)
 
@@ -147,7 +156,7 @@ class AttachmentRecords:
 
     def _read(self) -> Iterator[tuple[str, Attachment]]:
         for path in (*self._directory.glob("*.tmp"), *self._directory.glob(f"{DELETED_PREFIX}*")):
-            path.unlink()  # the agent died while it wrote or removed this file
+            path.unlink()  # left over from a crash
         for path, until_s in self._markers():
             if until_s <= time.time():
                 path.unlink(missing_ok=True)
@@ -155,7 +164,7 @@ class AttachmentRecords:
             try:
                 attachment = msgspec.json.decode(path.read_bytes(), type=Attachment)
             except msgspec.MsgspecError as error:
-                # Files are not synced, so a power loss leaves new ones empty. It leaves no container either.
+                # Files are not synced, so a power loss can leave new ones empty. Their containers are gone too.
                 log.warning("cannot read a container's network record", path=str(path), why=str(error))
                 set_aside_if_damaged(path, error)
             else:

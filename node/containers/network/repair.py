@@ -1,8 +1,8 @@
-"""Repairs a node's network when other programs damage it: reloading the host's firewall removes the agent's rules, and
-a service manager that sets up links again removes addresses and routes that it does not know.
+"""Repair a node's network after other programs have modified it.
 
-It checks every other second, which is cheap. If anything is missing, all of it is made anew, also for running
-containers.
+Reloading the host's firewall removes the agent's rules, and a service manager that reconfigures links removes addresses
+and routes that it does not manage. A cheap check runs every two seconds. If anything is missing, the whole network is
+rebuilt, including that of running containers.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ from node.containers.network.peer_networks import PeerNetworks
 
 CHECK_INTERVAL_S = 2.0
 RETRY_S = 10.0
-"""The pause after a failed repair."""
+"""The delay after a failed repair."""
 DOCKER_CHECK_INTERVAL_S = 5.0
-"""How often Docker's rules are looked at, which takes some milliseconds."""
+"""The interval between checks of Docker's rules, which take a few milliseconds."""
 ROUTE_RETRY_S = 60.0
-"""The pause between tries to set routes that the kernel refuses."""
+"""The interval between attempts to install routes that the kernel rejected."""
 KERNEL_PROTOCOL = 2
-"""The protocol number of routes to neighbours."""
+"""The protocol number of routes to directly connected networks."""
 _INET, _BRIDGE = 1, 7
-"""Families of tables, as linux/netfilter.h has them."""
+"""Table families from linux/netfilter.h."""
 
 log = logs.get("network")
 
 
 def _missing(network: ContainerNetwork) -> str:
-    """Return what is missing beside rules, "" if nothing is. Raises OSError."""
+    """Describe a missing bridge, address or forwarding setting, or return "". Raises OSError on failure."""
     for bridge, addresses in network.links.items():
         if not is_up(bridge):
             return f"bridge {bridge}"
@@ -50,7 +50,10 @@ def _missing(network: ContainerNetwork) -> str:
 
 
 def check(network: ContainerNetwork, since_s: float) -> None:
-    """Raise NetworkGone if something is missing now, or was since a time on the monotonic clock. Raises OSError."""
+    """Raise NetworkMissing if part of the network is missing now or has been since the monotonic time `since_s`.
+
+    Raises OSError if the check fails.
+    """
     if missing := "its firewall rules" if 0 in _tables(network) else _missing(network):
         raise NetworkMissing(f"This host's network is missing {missing}. The agent is restoring it.")
     if network.last_missing_s >= since_s:
@@ -82,14 +85,19 @@ class NetworkRepairer:
                 await trio.sleep(RETRY_S)
 
     def _find_missing(self) -> str:
-        """Return what is missing, "" if nothing is. Old rules that somebody saved and restored count as missing."""
+        """Describe the missing part of the network, or return "". Old rules restored by another program count as
+        missing.
+        """
         previous, self._loaded = self._loaded, (self._network.load_count, _tables(self._network))
         if 0 in self._loaded[1] or (previous[0] == self._loaded[0] and previous != self._loaded):
             return "its firewall rules"
         return _missing(self._network)
 
     async def _restore(self, missing: str) -> None:
-        """Restore the rules first: they keep owners apart. Not in a thread, because containers come and go here."""
+        """Restore the rules first, because they isolate owners.
+
+        The rules are loaded on the event loop, where containers are attached and detached, and not in a thread.
+        """
         log.warning("part of the container network is missing, restoring it", lacks=missing)
         self._network.last_missing_s = time.monotonic()
         self._network.load_rules()
@@ -103,7 +111,7 @@ class NetworkRepairer:
                 log.info("allowed container traffic in Docker's firewall", chain=docker.CHAIN)
 
     def _check_routes(self) -> None:
-        """Set routes again: a link that comes back may make some possible that were not before."""
+        """Retry missing routes. A link that comes back up may make previously rejected routes possible."""
         wanted = self._peer_networks.routes
         installed = count_routes(AGENTS_PROTOCOL) if wanted else 0
         previous, self._routes = self._routes, (installed, count_routes(KERNEL_PROTOCOL) if installed < wanted else 0)

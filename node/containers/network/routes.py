@@ -1,7 +1,7 @@
-"""Sets routes from this node to the containers of other nodes, if the network between the nodes has none.
+"""Install routes from this node to other nodes' containers, where the underlying network provides none.
 
-The agent's routes have a protocol number of their own, so that it finds them again after it was killed. Other routes
-are left alone.
+The agent's routes have their own protocol number, so the agent can identify them after a crash. Other routes are never
+modified.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ Routes = Mapping[str, str]
 
 
 def changes(current: Routes, wanted: Routes) -> list[str]:
-    """Return what `ip -batch` is to do, a line each."""
+    """Return the `ip -batch` commands that turn `current` into `wanted`."""
     lines = [f"route del {pool} via {node} proto {PROTOCOL}" for pool, node in current.items() if pool not in wanted]
     lines += [
         f"route replace {pool} via {node} proto {PROTOCOL}"
@@ -30,7 +30,7 @@ def changes(current: Routes, wanted: Routes) -> list[str]:
 
 
 def usable(routes: Routes) -> dict[str, str]:
-    """Leave out routes that can't be made: pool and node have different IP versions, or the node is on loopback."""
+    """Drop impossible routes, where the pool and the node have different IP versions or the node is on loopback."""
     result = {}
     for pool, node in routes.items():
         network, address = ipaddress.ip_network(pool), ipaddress.ip_address(node)
@@ -40,9 +40,9 @@ def usable(routes: Routes) -> dict[str, str]:
 
 
 def without_conflicts(routes: Routes, existing: Iterable[HostRoute]) -> dict[str, str]:
-    """Leave out pools where the host has neighbours, and those that it has a route to already.
+    """Drop pools that lie in a network connected to the host, or to which the host already has a route.
 
-    The kernel would replace that route by the agent's, and a node with a wrong pool would cut off others.
+    The agent's route would replace the host's, so a node with a misconfigured pool could cut off other hosts.
     """
     others = [each for each in existing if each.protocol != str(PROTOCOL)]
     taken = {str(each.network) for each in others}
@@ -57,7 +57,7 @@ def without_conflicts(routes: Routes, existing: Iterable[HostRoute]) -> dict[str
 
 
 def sync_routes(wanted: Routes) -> dict[str, str]:
-    """Set the host's routes to these, as far as possible, and return those that could be set. Raises NetworkError."""
+    """Install as many of the `wanted` routes as possible, and return them. Raises NetworkError on failure."""
     existing = host_routes()
     possible = without_conflicts(usable(wanted), existing)
     apply(changes({str(each.network): each.via for each in existing if each.protocol == str(PROTOCOL)}, possible))
@@ -65,7 +65,7 @@ def sync_routes(wanted: Routes) -> dict[str, str]:
 
 
 def has_route_to(pool: str) -> bool:
-    """Whether the host has a route into the pool, or to an address, an agent's or another. Sends nothing."""
+    """Return whether the host has any route to a pool or an address. No packet is sent."""
     network = ipaddress.ip_network(pool)
     family = socket.AF_INET if network.version == 4 else socket.AF_INET6
     try:
@@ -77,7 +77,7 @@ def has_route_to(pool: str) -> bool:
 
 
 def apply(lines: list[str]) -> None:
-    """Apply all changes that are possible. Raises NetworkError, which names the others."""
+    """Apply every change that is possible. Raises NetworkError for the changes that failed."""
     for version, mark in (("-4", "."), ("-6", ":")):
         batch = [line for line in lines if mark in line.split()[2]]
         if batch:

@@ -1,16 +1,18 @@
-"""Writes the nftables rules of one node's containers as text. Pure; nftables.py loads it.
+"""Generate the nftables rules for a node's containers as text. `nftables.py` loads them.
 
-There are two tables of the same name, because the kernel wants one for each kind of hook. Nothing else of the host's is
-touched, and both are removed with the node's network. When containers come and go only the elements of sets change,
-never the rules. So neither a packet nor a start costs more when there are more containers.
+There are two tables with the same name, because bridged and routed traffic use different hook families. No other rules
+on the host are modified, and both tables are removed with the node's network.
 
-    bridge NAME   what passes between two containers of one bridge: a container speaks with its own addresses alone,
-                  keeps to its rate, and reaches those of its owner, or who is open to all
-    inet NAME     what is routed: the same between bridges and nodes, published ports, what may reach the host, and
-                  the classes of what leaves it
+- The `bridge` table filters traffic between containers on one bridge. A container may use only its own addresses, must
+  stay within its rate limit, and can reach only its owner's containers and open containers.
+- The `inet` table applies the same isolation between bridges and nodes. It also handles published ports, access to the
+  host, and the traffic classes of outgoing packets.
 
-Containers of one owner share a mark. The kernel looks up the mark of a packet's source, then whether the pair (mark,
-destination) is known. The mark is cleared before the packet goes on.
+Starting or stopping a container changes only set elements, never rules. The cost of a packet or a container start is
+therefore independent of the number of containers.
+
+Containers with the same owner share a mark. The kernel looks up the mark of a packet's source and then checks whether
+the pair (mark, destination) is allowed. The mark is cleared before the packet continues.
 """
 
 from __future__ import annotations
@@ -29,37 +31,33 @@ from node.containers.network.services.service_addresses import POOL, AddressRout
 from node.containers.network.services.service_ports import SYN_TIMEOUTS, Routes, chains_changed, routes_changed
 
 RATE_BURST_MIN_BYTES = 128 << 10
-"""Must exceed the largest packet that a bridge may carry in one piece (64 KiB), or nothing would pass."""
+"""Must exceed the largest unsegmented packet on a bridge (64 KiB), or no traffic would pass."""
 
 
 DNS_PORT = 53
 PUBLISHED = "0xf0f0ca00"
-"""The mark of packets from a container to a published port of another one on the same bridge. With br_netfilter these
-are bridged, and the bridge's table can't check their connection. No owner has this mark, because user ids end below
-it."""
+"""The mark of packets from a container to a published port of another container on the same bridge.
+
+With br_netfilter these packets are bridged, and the bridge table cannot check their connection state. The mark cannot
+collide with an owner's mark, because all user IDs are smaller.
+"""
 DNS_RATE_LIMIT = "limit rate over 1000/second burst 1000 packets"
-"""Limits the DNS questions of one owner's containers: more would fill the queue that all owners share."""
+"""Limits each owner's DNS queries, so that one owner cannot fill the shared queue."""
 REFUSE = "iifname @bridges SERVICE_IP daddr SERVICE_POOL jump refuse"
-"""Answers who asks a service without instances. Best before packets are routed: this host may have no route."""
+"""Rejects connections to a service without instances.
+
+This should happen before routing, since the host may have no route.
+"""
 EARLY_REFUSAL = "chain refuse { type filter hook prerouting priority 0; reject; }"
-"""What kernels have to take for that."""
+"""A probe for whether the kernel can reject packets before routing."""
 ROUTED = """ip daddr @hosts4 accept
     ip6 daddr @hosts6 accept"""
-"""Rules for when other nodes see containers' own addresses, and can tell them from the hosts."""
+"""Rules for routed mode, in which other nodes see containers' own addresses and can distinguish them from hosts."""
 
 
 @dataclass(frozen=True, slots=True)
 class RuleContext:
-    """What the rules need to know beside the containers. `hosts`: addresses of the cluster's nodes themselves.
-
-    `closed`: ports of the nodes that no container may ever reach; `inside`: a port at the gateways that all may reach.
-
-    `names_port`: where names are answered at the gateways, if the host's programs have port 53 for themselves.
-
-    `hurries`: whether the kernel can forget early where an unanswered connection leads; `refuses`: whether it can
-    refuse packets before they are routed. `services`: the network of
-    services' own addresses.
-    """
+    """The inputs to the rules other than the containers."""
 
     table: str
     bridges: tuple[str, ...]
@@ -67,19 +65,26 @@ class RuleContext:
     published: range
     routed: bool = False
     blocked_ports: tuple[int, ...] = ()
+    """Node ports that no container may reach."""
     internal_port: int = 0
+    """A port on the gateway addresses that all containers may reach."""
     dns_port: int = DNS_PORT
+    """The resolver's port on the gateway addresses. It differs from 53 if a host program uses that port."""
     has_syn_timeout: bool = False
+    """Whether the kernel can expire unanswered connections early."""
     has_early_reject: bool = False
+    """Whether the kernel can reject packets before routing."""
     services: str = POOL
+    """The subnet of the services' virtual addresses."""
     pools4: tuple[str, ...] = ()
     pools6: tuple[str, ...] = ()
     hosts4: tuple[str, ...] = ()
+    """The IPv4 addresses of the cluster's nodes."""
     hosts6: tuple[str, ...] = ()
 
 
 class RemoteContainer(msgspec.Struct, frozen=True):
-    """A container of another node whose owner also has some here; `mark` is that owner's on this node."""
+    """A container on another node whose owner also has containers here. `mark` is that owner's mark on this node."""
 
     mark: int
     address: str
@@ -103,12 +108,12 @@ def all_rules(
 
 
 def probe(table: str, part: str) -> str:
-    """Return a text that changes nothing, and that kernels refuse which can't have this part of a table."""
+    """Return a script with no effect that fails if the kernel does not support `part` in a table."""
     return f"table inet {table}_probe {{{part}\n}}\ndelete table inet {table}_probe"
 
 
 def remove_all(table: str) -> str:
-    """Return a text that removes everything, whether or not it is there."""
+    """Return a script that removes both tables, whether or not they exist."""
     return "\n".join(f"table {family} {table} {{}}\ndelete table {family} {table}" for family in FAMILIES)
 
 
@@ -122,7 +127,7 @@ def remove_attachment(table: str, attachment: Attachment) -> str:
 
 
 def unpublish_ports(table: str, attachment: Attachment) -> str:
-    """Return a text that removes only a container's published ports."""
+    """Return a script that removes only a container's published ports."""
     return "\n".join(line.replace("add", "delete", 1) for line in _published(table, attachment))
 
 
@@ -133,7 +138,7 @@ def remotes_changed(table: str, departed: Iterable[RemoteContainer], arrived: It
 def services_changed(
     context: RuleContext, before: tuple[Routes, AddressRoutes], after: tuple[Routes, AddressRoutes]
 ) -> str:
-    """Return a text that updates where published ports and services' addresses lead."""
+    """Return a script that updates the backends of published ports and service addresses."""
     rules = partial(address_rules, has_syn_timeout=context.has_syn_timeout)
     addresses = chains_changed(context.table, "addresses", before[1], after[1], rules)
     return "\n".join(
@@ -368,7 +373,7 @@ def _inet(context: RuleContext) -> str:
 
 
 def _dns_redirect_rules(context: RuleContext) -> Iterator[str]:
-    """Lead questions for names to the port where they are answered."""
+    """Yield rules that redirect DNS queries to the resolver's fallback port."""
     gateways = (each for range_ in context.ranges for each in (range_.gateway, range_.gateway6) if each)
     for each in gateways if context.dns_port != DNS_PORT else ():
         family, at = ("ip6", f"[{each}]") if ":" in each else ("ip", each)
@@ -377,7 +382,7 @@ def _dns_redirect_rules(context: RuleContext) -> Iterator[str]:
 
 
 def _dns_exemption_rules() -> Iterator[str]:
-    """Keep questions for names from a service that publishes their port."""
+    """Yield rules that keep DNS queries from being redirected to a service that publishes the DNS port."""
     for family, gateways in (("ip", "gateways4"), ("ip6", "gateways6")):
         yield f"{family} daddr @{gateways} meta l4proto {{ tcp, udp }} th dport {DNS_PORT} accept"
 
@@ -387,7 +392,7 @@ def _members(values: list[str]) -> str:
 
 
 def _elements(table: str, attachment: Attachment) -> Iterator[str]:
-    """Write one command a line, so that single lines can be reversed."""
+    """Yield the commands that add an attachment, one per line so that each can be inverted."""
     mark = attachment.owner_mark
     for interface in attachment.interfaces:
         yield from _on_bridge(table, interface)
@@ -435,7 +440,7 @@ def _remote(action: str, table: str, remotes: Iterable[RemoteContainer]) -> Iter
 
 
 def link_local(mac: str) -> str:
-    """Return the link-local address that a kernel makes of a hardware address (RFC 4291, appendix A)."""
+    """Return the link-local address that the kernel derives from a MAC address (RFC 4291, appendix A)."""
     value = [int(byte, 16) for byte in mac.split(":")]
     identifier = bytes([value[0] ^ 0x02, *value[1:3], 0xFF, 0xFE, *value[3:]])
     return str(IPv6Address(b"\xfe\x80" + bytes(6) + identifier))

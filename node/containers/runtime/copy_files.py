@@ -1,12 +1,17 @@
-"""Copies files into and out of a container as a tar stream, from inside the container's own mount namespace.
+"""Copy files into and out of a container as a tar stream, from inside the container's mount namespace.
 
-Run as `python -I -S copy_files.py PID GROUP UID:GID[:GROUP...] get|put PATH`: PID is the container's first process and
-GROUP a part of its control group's path, checked once its namespaces are held; the ids are those of who copies, inside.
-Or as `copy_files.py 0 get|put PATH`, for this very host. What
-the container makes of its links and mounts can lead to nothing but its own files, for there is nothing else to see.
+    python -I -S copy_files.py PID GROUP UID:GID[:GROUP...] get|put PATH
+    python -I -S copy_files.py 0 get|put PATH
 
-The standard library alone, all of it loaded before the namespaces change: afterwards nothing may be imported, nor may
-the C library load its name service modules, for they would be the container's. Hence users and groups by number only.
+PID is the container's init process. GROUP is a part of its cgroup path, which is verified after the namespaces have
+been opened. The ids are those of the copying user inside the container. With PID 0, the script works on the host
+itself.
+
+Inside the namespace only the container's files are visible, so its symlinks and mounts cannot lead anywhere else.
+
+The script uses only the standard library and loads all of it before it changes namespaces. Afterwards nothing may be
+imported, and the C library must not load name service modules, because they would come from the container. Users and
+groups are therefore handled only by number.
 """
 
 import ctypes
@@ -21,7 +26,7 @@ BLOCK_BYTES = 64 * 1024
 
 
 def enter(pid: int, group: str, ids: str) -> None:
-    """Join the user and mount namespaces of a container, and become one of its users."""
+    """Join a container's user and mount namespaces, and switch to one of its users."""
     libc = ctypes.CDLL(None, use_errno=True)
     libc.prctl(PR_SET_PDEATHSIG, SIGKILL, 0, 0, 0)
     namespaces = [(os.open(f"/proc/{pid}/ns/{name}", os.O_RDONLY), kind) for name, kind in KINDS]
@@ -44,7 +49,7 @@ KINDS = (("user", CLONE_NEWUSER), ("mnt", CLONE_NEWNS))
 
 
 def get(path: str) -> None:
-    """Write what is at the path, a folder with all below it, as a tar whose entries begin with the path's last part."""
+    """Write the file or directory tree at `path` to stdout as a tar whose entries start with the path's base name."""
     source = path.rstrip("/") or "/"
     kind = stat.S_IFMT(os.lstat(source).st_mode)
     if kind not in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK):
@@ -54,12 +59,12 @@ def get(path: str) -> None:
 
 
 def _filter_entry(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
-    """Copy files, folders and links. Sockets, pipes and devices have no content to copy."""
+    """Keep files, directories and links. Sockets, pipes and devices have no content to copy."""
     return entry if entry.isreg() or entry.isdir() or entry.issym() or entry.islnk() else None
 
 
 def put(path: str) -> None:
-    """Take a tar with one entry at its top: into the folder at the path, or else in the path's place."""
+    """Extract a tar with one top-level entry from stdin: into `path` if it is a directory, and otherwise as `path`."""
     directory, name = (path, "") if _is_directory(path) or path.endswith("/") else os.path.split(path)
     with tarfile.open(fileobj=sys.stdin.buffer, mode="r|", bufsize=BLOCK_BYTES) as tar:
         for entry in tar:
@@ -71,7 +76,10 @@ def put(path: str) -> None:
 
 
 def _extract(tar: tarfile.TarFile, entry: tarfile.TarInfo, directory: str) -> None:
-    """Without set-id bits, and nothing beside the folder; Python has a filter for that from 3.11.4 on."""
+    """Extract an entry without setuid or setgid bits, and never outside `directory`.
+
+    Python 3.11.4 and later have a tar filter that does this.
+    """
     if hasattr(tarfile, "tar_filter"):
         tar.extract(entry, directory, filter="tar")
         return
@@ -84,7 +92,7 @@ def _extract(tar: tarfile.TarFile, entry: tarfile.TarInfo, directory: str) -> No
 
 
 def _remove_symlink(path: str, entry: tarfile.TarInfo) -> None:
-    """Remove a link at the target: what is copied replaces it, and does not go where it leads."""
+    """Remove a symlink at the target, so that the entry replaces the link instead of following it."""
     if os.path.islink(path) and not entry.isdir():
         os.unlink(path)
 

@@ -1,24 +1,29 @@
-"""A container's directory on disk: the files that the agent and the container's supervisor share.
+"""A container's directory, which holds the files that the agent and the container's supervisor share.
 
-Owns: names, formats and atomicity of those files. May not know: processes, LXC, trio.
+This module defines the names, formats and atomicity of these files:
 
-    spec        the ContainerSpec (JSON), by the agent; flocked by the supervisor from before its first instruction
-                until its end
-    changed     the spec with limits changed while it ran, if they were; the only one of a task that left a range
-    orders      what the supervisor must know, "key value" lines, written by the agent before the start: when to end it,
-                and what control groups to make
-    command     what it runs, where that is in another's container (lxc/warm_containers.py)
-    supervisor  its pid, and the boot that pid belongs to
-    running     written when the command is being executed
-    stop, lease orders to a running supervisor, SIGHUP has it look: a grace in ms; a deadline in ms of CLOCK_BOOTTIME
-                a supervisor that gets SIGTERM ends its container in order, as lost: the host is being shut down
-    signal, time_limit      more such orders, which it removes as it carries them out; the limit in ms from the start
-    exit        how it ended; once there, never changed. Not synced: a power loss takes the container along, and its
-                home starts a new attempt
-    stdout, stdout.OFFSET, reader.stdout, stderr, ...      see logs.py
+    spec        The ContainerSpec as JSON, written by the agent. The supervisor holds a
+                flock on it from before its first instruction until it exits.
+    changed     The spec after a change of limits, if any. For a task that has left a
+                range, this is the only spec.
+    orders      The supervisor's directives as "key value" lines, written before the start:
+                when to stop the container and which cgroups to create.
+    command     The command to run, if the task uses a warm container (lxc/warm_containers.py).
+    supervisor  The supervisor's pid, and the boot that the pid belongs to.
+    running     Written when the command is executed.
+    stop        A request to stop, with the grace period in ms.
+    lease       The lease deadline in ms of CLOCK_BOOTTIME.
+    signal      A request to send a signal. The supervisor removes it when done.
+    time_limit  A new time limit in ms from the start. The supervisor removes it when done.
+    exit        How the container exited. It never changes once written.
+    stdout, stdout.OFFSET, reader.stdout, stderr, ...   See logs.py.
 
-What the supervisor says by a file's presence (supervisor, running, exit) it writes under that name with a dot, perhaps
-over what lies there, and renames.
+SIGHUP makes the supervisor read `stop`, `lease`, `signal` and `time_limit`. SIGTERM means that the host is shutting
+down: the supervisor stops the container gracefully and records it as lost.
+
+The existence of `supervisor`, `running` and `exit` is itself a signal. The supervisor therefore writes each under its
+name with a leading dot, possibly overwriting an old file, and then renames it. `exit` is not synced, because a power
+loss also kills the container, and its home node then starts a new attempt.
 """
 
 from __future__ import annotations
@@ -53,7 +58,10 @@ class ContainerDirectory:
         return os.path.isdir(self.path)
 
     def create(self, spec: ContainerSpec, spare: Path | None = None) -> None:
-        """Make the directory. `spare`: an old one to use again (directory_pool.py). Raises FileExistsError, OSError."""
+        """Create the directory, or reuse the `spare` directory (see directory_pool.py).
+
+        Raises FileExistsError if the directory exists, and OSError on other failures.
+        """
         if spare is None:
             self.path.mkdir()
             self._write_initial_files(spec)
@@ -62,17 +70,18 @@ class ContainerDirectory:
         else:
             ContainerDirectory(spare)._write_initial_files(spec)
             os.rename(spare, self.path)
-        # A container's root may only pass through: whatever the agent's umask is, and whoever made the spare.
+        # Allow a container's root user only to traverse it, regardless of the agent's umask and the spare's mode.
         self.path.chmod(0o711)
 
     def _write_initial_files(self, spec: ContainerSpec) -> None:
-        self.write_in_place(".exit", b" " * EXIT_BYTES_MAX)  # reserves space now, in case the disk is full then
+        self.write_in_place(".exit", b" " * EXIT_BYTES_MAX)  # reserve space in case the disk fills up
         self.write_in_place("spec", msgspec.json.encode(spec, enc_hook=str))
 
     def write_in_place(self, name: str, content: bytes) -> None:
-        """Write a file that is not read before the agent's next step.
+        """Write a file non-atomically. Use this only for files that are not read before the agent's next step.
 
-        It overwrites what an earlier container left: a truncated file would be written to the disk when it is closed.
+        An earlier container's file is overwritten in place, because a file that is truncated to zero is flushed to disk
+        when it is closed.
         """
         descriptor = os.open(f"{self.path}/{name}", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
@@ -82,7 +91,7 @@ class ContainerDirectory:
             os.close(descriptor)
 
     def write(self, name: str, content: bytes) -> None:
-        """Write a file as a whole or not at all."""
+        """Write a file atomically."""
         temporary = self.path / f".{name}.new"
         descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         try:
@@ -95,7 +104,7 @@ class ContainerDirectory:
         self.write_in_place(name, "".join(f"{key} {value}\n" for key, value in directives).encode())
 
     def write_updated_spec(self, spec: ContainerSpec) -> None:
-        """Write the changed spec to a file of its own, because the first one is locked."""
+        """Write an updated spec to a separate file, because the original file holds the lock."""
         self.write("changed", msgspec.json.encode(spec, enc_hook=str))
 
     def spec(self) -> ContainerSpec | None:
@@ -109,7 +118,7 @@ class ContainerDirectory:
         return parse_exit(fields) if fields.get("ended_unix_ms") else None
 
     def write_exit(self, exit_: Exit) -> None:
-        """Record an exit that the supervisor could not record. An existing one stays."""
+        """Record an exit that the supervisor could not record. An existing exit is not replaced."""
         if self.exit() is not None:
             return
         fields = {
@@ -125,11 +134,11 @@ class ContainerDirectory:
         return int(text) / 1000 if text else None
 
     def previous_cpu_ns(self) -> int:
-        """CPU time of the tasks that ran in its container before."""
+        """Return the CPU time used by earlier tasks in the same container."""
         return int(self._fields("running").get("former_cpu_ns", 0))
 
     def write_lease(self, deadline_ms: int) -> None:
-        """Write the lease. On a full disk the old one is overwritten in place: both have the same length."""
+        """Write the lease deadline. If the disk is full, overwrite the old one in place, which has the same length."""
         text = b"%020d" % deadline_ms
         try:
             self.write("lease", text)
@@ -148,9 +157,9 @@ class ContainerDirectory:
         return None
 
     def supervisor_pid(self) -> int | None:
-        """The supervisor's pid; None if it is not known, not known yet, or of an earlier boot.
+        """Return the supervisor's pid, or None if it has not been written or belongs to an earlier boot.
 
-        It belongs to a living process only while `is_locked`.
+        The pid refers to a live supervisor only while `is_locked` is true.
         """
         fields = self._fields("supervisor")
         return int(fields["pid"]) if fields.get("boot") == boot_id() and "pid" in fields else None
@@ -162,7 +171,10 @@ class ContainerDirectory:
         return self._fields("supervisor").get("boot") in (None, boot_id())
 
     def lock(self) -> int:
-        """Return a locked descriptor for the supervisor. Raises BlockingIOError if there is a supervisor already."""
+        """Return a locked descriptor to pass to the supervisor.
+
+        Raises BlockingIOError if a supervisor already exists.
+        """
         descriptor = os.open(f"{self.path}/spec", os.O_RDONLY | os.O_CLOEXEC)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -172,7 +184,10 @@ class ContainerDirectory:
         return descriptor
 
     def is_locked(self) -> bool:
-        """Whether a supervisor lives or is about to. The check takes a shared lock, so that checks can coincide."""
+        """Return whether a supervisor is running or starting.
+
+        The check uses a shared lock, so checks can be concurrent.
+        """
         try:
             descriptor = os.open(f"{self.path}/spec", os.O_RDONLY | os.O_CLOEXEC)
         except FileNotFoundError:
@@ -186,7 +201,7 @@ class ContainerDirectory:
         return False
 
     def discard(self) -> None:
-        """Remove the directory. It is renamed first, so that an interrupted removal can be recognised."""
+        """Remove the directory. It is renamed first, so that an interrupted removal can be recognized."""
         trash = self.path.with_name(f".{self.name}{REMOVED_SUFFIX}")
         with suppress(FileNotFoundError):
             try:
@@ -211,7 +226,10 @@ class ContainerDirectory:
 
 
 def _remove(path: Path) -> None:
-    """Files that a container may have written are removed by shutil, which is careful and slow."""
+    """Remove a container's directory.
+
+    Subdirectories may hold untrusted files, so they go through the safe but slow `shutil.rmtree`.
+    """
     with os.scandir(path) as entries:
         for entry in entries:
             if entry.is_dir(follow_symlinks=False):
@@ -222,7 +240,7 @@ def _remove(path: Path) -> None:
 
 
 def strip_removal_marker(name: str) -> str:
-    """Return whose directory this was, if it is being removed, or is."""
+    """Return a container's name without the prefix and suffix that mark its directory for deletion."""
     return name.removeprefix(".").removesuffix(REMOVED_SUFFIX)
 
 

@@ -1,11 +1,12 @@
-"""Reuses the directories of ended containers for new ones.
+"""Reuse the directories of exited containers for new containers.
 
-A file system remembers for minutes which inodes were freed. ext4 checks each of them when a file is made, so that none
-is used again too soon. With hundreds of short containers a second, making and removing half a dozen small files for
-each took more CPU time than everything else together. So the files that every container has are kept and overwritten.
+ext4 remembers freed inodes for minutes, and checks each of them when it creates a file so that none is reused too soon.
+At hundreds of short containers per second, creating and removing half a dozen small files for each costs more CPU than
+everything else together. The files that every container has are therefore kept and overwritten.
 
-A spare is hidden from the moment its container is gone until the next one's spec is in it. What a supervisor says by
-the presence of a file lies in a spare under that file's name with a dot, where the next one looks (`supervise.c`).
+A spare directory has a hidden name from the removal of its container until it holds the next container's spec. Files
+whose existence is a signal get a leading dot in a spare, which is where the next supervisor writes them (see
+`supervise.c`).
 """
 
 from __future__ import annotations
@@ -20,33 +21,33 @@ SPARES_MAX = 64
 PREFIX = ".spare."
 REWRITTEN = frozenset({"spec", "orders", "command", "config", "ready"})
 LXC_LOG = "lxc.log"
-"""Kept while it is empty; it has content only after errors."""
+"""LXC's log is kept only if it is empty. It has content only after errors."""
 LAYER = "fs"
 ETC_FILES = frozenset({"hostname", "hosts", "mtab", "resolv.conf"})
-"""Files in the container's /etc."""
+"""The files that the agent writes to the container's /etc."""
 SECOND_NS = 1_000_000_000
 _numbers = count()
-"""Shared by all pools of this process: when one runtime replaces another, both use the same directory."""
+"""Numbers the spares of all pools in this process, because a runtime that replaces another uses the same directory."""
 MARKER_FILES = frozenset({"supervisor", "running", "exit"})
 REUSED_FILES = REWRITTEN | {f".{name}" for name in MARKER_FILES}
 
 
 class DirectoryPool:
-    """The spare directories below one runtime's directory; thread-safe."""
+    """A thread-safe pool of spare directories below one runtime's directory."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
         self._free: list[Path] = []
 
     def take(self) -> Path | None:
-        """Return a spare directory, which the caller renames; None if there is none."""
+        """Return a spare directory for the caller to rename, or None if the pool is empty."""
         try:
             return self._free.pop()
         except IndexError:
             return None
 
     def recycle(self, path: Path) -> bool:
-        """Turn an ended container's directory into a spare one, if it exists; False if there are enough already."""
+        """Turn an exited container's directory into a spare, if it exists. Return False if the pool is full."""
         if len(self._free) >= SPARES_MAX:
             return False
         spare = self._root / f"{PREFIX}{next(_numbers)}"
@@ -66,13 +67,16 @@ class DirectoryPool:
 
 
 def prevent_layer_reuse(directory: Path) -> None:
-    """Don't reuse a running container's layer: it seems to have been changed since the set-up."""
-    with suppress(FileNotFoundError):  # it has just ended, so no process can enter it any more
+    """Prevent the reuse of a running container's layer, by making it appear modified since the setup."""
+    with suppress(FileNotFoundError):  # it has just exited and cannot be entered
         os.utime(directory / "config", ns=(0, 0))
 
 
 def _clear(spare: Path) -> None:
-    """Empty a directory. Files that a container may have written are removed by shutil, which is careful and slow."""
+    """Clear a directory for reuse.
+
+    Subdirectories may hold untrusted files, so they go through the safe but slow `shutil.rmtree`.
+    """
     with os.scandir(spare) as entries:
         contents = {entry.name: entry.is_dir(follow_symlinks=False) for entry in entries}
     for name, is_directory in contents.items():
@@ -86,12 +90,13 @@ def _clear(spare: Path) -> None:
 
 
 def is_untouched(spare: Path) -> bool:
-    """Whether nothing in a container's layer has changed since its set-up: no content, name or attribute.
+    """Return whether no content, name or attribute in a container's layer has changed since its setup.
 
-    It is told by the kernel's own times, which processes inside can't set. If nothing changed, the next container's
-    files are written over these (lxc/network.py). A start takes longer than a tick of these times, unless the file
-    system has only whole seconds. A time long before the end of the set-up means a change after the host's clock was
-    set back.
+    An unchanged layer is reused, and the next container's files overwrite these (see lxc/network.py).
+
+    The check uses ctimes, which processes in the container cannot set. A start takes longer than one tick of that
+    clock, unless the file system stores only whole seconds. A ctime long before the end of the setup indicates a change
+    after the host's clock was set back.
     """
     delta = f"{spare}/{LAYER}/delta"
     try:

@@ -10,11 +10,11 @@ class ContainerError(Exception):
 
 
 class SpecError(ContainerError, ValueError):
-    """The caller's spec is wrong: names the field, the value and what would be right. Nothing was changed."""
+    """A container spec is invalid. The message names the field, its value and the valid values. Nothing was changed."""
 
 
 class UnsupportedError(ContainerError):
-    """The spec asks for something this runtime cannot do. Nothing was changed."""
+    """A spec requires features that this runtime does not have. Nothing was changed."""
 
     def __init__(self, runtime: str, features: Sequence[str]) -> None:
         super().__init__(f"the {runtime} runtime does not support: {', '.join(features)}")
@@ -23,11 +23,11 @@ class UnsupportedError(ContainerError):
 
 
 class UnknownContainerError(ContainerError):
-    """No container of that name in the runtime's directory."""
+    """The runtime's directory has no container with this name."""
 
 
 class _ContainerOperationError(ContainerError):
-    """`reason` is in the words of an operator."""
+    """An operation on one container failed. `reason` is a phrase that can be shown to an operator."""
 
     text = "container {}: {}"
 
@@ -38,32 +38,32 @@ class _ContainerOperationError(ContainerError):
 
 
 class StartError(_ContainerOperationError):
-    """The container's command never ran; `remove` is still due."""
+    """The container's command never ran. The caller must still call `remove`."""
 
     text = "container {} did not start: {}"
 
 
 class UpdateError(_ContainerOperationError):
-    """A running container's limits could not be changed; the former ones are in force."""
+    """A running container's limits could not be changed. The previous limits remain in effect."""
 
     text = "Cannot change the limits of container {}: {}."
 
 
 class FreezeError(_ContainerOperationError):
-    """The container is neither frozen nor thawed as was asked."""
+    """A container could not be frozen or thawed."""
 
 
 class SignalError(_ContainerOperationError):
-    """A signal was not sent."""
+    """A signal could not be sent to a container."""
 
     text = "Cannot send a signal to container {}: {}."
 
 
 class EnterError(_ContainerOperationError):
-    """Nothing can be run inside, mostly because it does not run (any more)."""
+    """A command cannot be run inside a container, usually because the container is not running."""
 
     text = "Cannot enter container {}: {}."
 
 
 class UnavailableError(ContainerError):
-    """The wanted runtime can't work on this host; the text says what is missing."""
+    """The requested runtime cannot work on this host. The message states what is missing."""

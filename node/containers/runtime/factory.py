@@ -1,7 +1,4 @@
-"""Chooses the container runtime that works on this host, and opens it.
-
-Says in an operator's words why a runtime can't be used. May not know what will run in it.
-"""
+"""Choose a container runtime that works on this host and open it, or explain to the operator why it cannot be used."""
 
 from __future__ import annotations
 
@@ -27,7 +24,7 @@ RuntimeKind = Literal["auto", "lxc", "process"]
 
 
 def lxc_problems() -> list[str]:
-    """Return what keeps LXC from running here, each with its remedy; empty if nothing does."""
+    """Return the problems that prevent LXC from running on this host, each with its fix."""
     problems, layout = [], detect()
     if os.geteuid() != 0:
         problems.append("the agent is not running as root (start it as root)")
@@ -46,10 +43,13 @@ def lxc_problems() -> list[str]:
 async def open_runtime(
     kind: RuntimeKind, root: Path, cgroup_root: str = "fofoca", devices: Sequence[str] = ()
 ) -> Runtime:
-    """Open a runtime with its files below `root`, which no other agent may use. Call `recover` next.
+    """Open a runtime whose files are below `root`, which no other agent may use. Call `recover` next.
 
-    "auto": LXC if nothing prevents it, else plain processes; but where containers ran before, tasks never run without
-    one because something is amiss. `devices`: rules that single containers may be granted. Raises UnavailableError.
+    "auto" selects LXC if possible, and otherwise plain processes. However, a node that has run containers before never
+    falls back to plain processes automatically. `devices` lists the device rules that individual containers may be
+    granted.
+
+    Raises UnavailableError if the runtime cannot be used.
     """
     problems = lxc_problems() if kind != "process" else []
     if kind == "lxc" and problems:

@@ -1,7 +1,4 @@
-"""Builds launch.c, the program that starts a command as a user of this host, and writes its input file.
-
-Owns the form of the file that it reads. May not know: LXC, jobs.
-"""
+"""Build launch.c, the program that starts a command as a host user, and encode its input."""
 
 from __future__ import annotations
 
@@ -14,29 +11,35 @@ from node.containers.runtime.spec import ContainerSpec, Session
 
 SOURCE = Path(__file__).with_name("launch.c")
 JOB_DIRECTORY = "/run/job"
-"""The folder inside a container with this program, its input and the job's script."""
+"""The directory in a container that holds the launcher, its input file and the job's script."""
 AGENT_DIRECTORY = "/run/fofoca"
-"""The folder inside a container with the node's socket for users, as on the host."""
+"""The directory in a container that holds the node's socket for users. The path is the same as on the host."""
 PROGRAM, SESSION_FILE, SCRIPT = f"{JOB_DIRECTORY}/launch", f"{JOB_DIRECTORY}/session", f"{JOB_DIRECTORY}/slurm_script"
 SCRIPT_ALIAS = "script"
-"""Another name of it, in the same folder; scripts look for the first one in `$0`, to see whether they are a job's."""
+"""A second name for the script, in the same directory.
+
+The first name is needed because scripts check `$0` for it to detect that they run as a job.
+"""
 
 
 def build(cache: Path) -> Path | None:
-    """Return the program; None if no compiler works. Blocks for about a second the first time."""
+    """Return the launcher's path, or None if no compiler works. The first call blocks for about a second."""
     program = supervisor.ensure_compiled(SOURCE, cache)
     if program is not None:
-        program.chmod(0o755)  # independent of the agent's umask: the container's root executes it
+        program.chmod(0o755)  # override the umask: containers' root users execute it
     return program
 
 
 def encode_session(spec: ContainerSpec, session: Session) -> bytes:
-    """Return the program's input: user, folder, files, environment and command."""
+    """Encode the launcher's input file: user, working directory, standard streams, environment and command."""
     return b"".join(f"{text}\0".encode("utf-8", "surrogateescape") for text in _session_fields(spec, session))
 
 
 def encode_command(argv: Sequence[str], env: Mapping[str, str]) -> bytes:
-    """Return a command for `keep`, as the number of its words and the words. No other user of the host may see it."""
+    """Encode a command for the launcher's `keep` mode, as the counts followed by the arguments and the environment.
+
+    The result must not be visible to other users of the host.
+    """
     texts = (*argv, *(f"{name}={value}" for name, value in env.items()))
     content = b"".join(f"{text}\0".encode("utf-8", "surrogateescape") for text in texts)
     return struct.pack("3i", len(argv), len(env), len(content)) + content
@@ -58,7 +61,10 @@ def _session_fields(spec: ContainerSpec, session: Session) -> Iterator[str]:
 
 
 def writer_prefix(program: Path, session: Session, join: str) -> Sequence[str]:
-    """Return the words before a command whose output goes to the user's files, too; `join`: a control group's list."""
+    """Return the command prefix that also writes a command's output to the user's files.
+
+    `join` is the process list of a cgroup for the writer to join.
+    """
     return [str(program), "write", str(session.uid), str(session.gid), _join_ids(session.groups), join]
 
 

@@ -1,7 +1,4 @@
-"""A container's limits beyond memory, CPU and process count: devices, rlimits and others.
-
-Owns the values, and sets and checks rlimits of running processes. May not know who asked, nor LXC.
-"""
+"""A container's additional limits, such as devices and rlimits, and helpers to apply them to running processes."""
 
 from __future__ import annotations
 
@@ -19,7 +16,7 @@ from scheduler.model.spec.limits import UNLIMITED, Rlimit
 
 @dataclass(frozen=True, slots=True)
 class AdditionalLimits:
-    """Limits set by control groups, by the device filter, and for each process."""
+    """The limits other than memory, CPU and process count: cgroup limits, device access and per-process rlimits."""
 
     groups: ExtraLimits = field(default_factory=ExtraLimits)
     devices: tuple[Device, ...] = ()
@@ -27,7 +24,7 @@ class AdditionalLimits:
 
 
 def find_rlimit_mismatch(rlimits: Iterable[Rlimit], pid: int) -> str | None:
-    """Return what is wrong with a process's rlimits, if anything; a process that is gone has nothing wrong."""
+    """Describe the first rlimit of a process that differs from `rlimits`. Return None if all match or it has exited."""
     with suppress(ProcessLookupError):
         for each in rlimits:
             actual = resource.prlimit(pid, _number(each.name))
@@ -37,9 +34,9 @@ def find_rlimit_mismatch(rlimits: Iterable[Rlimit], pid: int) -> str | None:
 
 
 def set_rlimits(rlimits: Iterable[Rlimit], pids: Iterable[int]) -> None:
-    """Set rlimits on each process, except those that have just ended.
+    """Set rlimits on each process, skipping processes that have exited.
 
-    Raises PermissionError with the limit that could not be set, ValueError.
+    Raises PermissionError, which names the limit that could not be set, or ValueError.
     """
     for pid in pids:
         with suppress(ProcessLookupError):
@@ -58,9 +55,9 @@ def _set(pid: int, rlimit: Rlimit) -> None:
 
 
 def update_oom_scores(pids: Iterable[int], old: int, new: int) -> bool:
-    """Change the oom_score_adj of processes from `old` to `new`; return whether any was changed.
+    """Change the oom_score_adj of processes from `old` to `new`, and return whether any process was changed.
 
-    A process with another value has set it itself, and keeps it.
+    A process with a different value has set it itself, and is left unchanged.
     """
     changed = False
     for pid in pids:
@@ -76,7 +73,7 @@ def update_oom_scores(pids: Iterable[int], old: int, new: int) -> bool:
 
 
 def hard_maximum(name: str) -> int:
-    """The agent's own hard limit, which no container can pass; UNLIMITED where there is none."""
+    """Return the agent's own hard limit, which no container can exceed, or UNLIMITED."""
     return resource.getrlimit(_number(name))[1]
 
 
@@ -91,7 +88,7 @@ _NUMBERS = {"locks": 10, "rttime": 15} | {
         *("sigpending", "stack"),
     )
 }
-"""The kernel's numbers; Python has no names for the first two."""
+"""The kernel's rlimit numbers. Python has no constants for `locks` and `rttime`."""
 
 
 def _pair(rlimit: Rlimit) -> tuple[int, int]:

@@ -1,11 +1,10 @@
-"""The times at which a container wrote its output: for lines with time stamps, and to find the last hour or the last
-lines.
+"""Look up when a container wrote its output, to add timestamps to lines and to find recent output.
 
-    times.stdout, times.stdout.OFFSET    beside each segment of a stream (logs.py): pairs of an offset and the time when
-                                         it was reached, in ms since 1970, 8 bytes each
+Each segment of a stream (see logs.py) has an index file, such as `times.stdout` or `times.stdout.OFFSET`. It holds
+pairs of 8-byte integers: a stream offset, and the Unix time in ms at which the offset was reached.
 
-The supervisor notes one a second, or for every 128 bytes; none where all was written in the first second. What has no
-notes counts as written when its file was changed last.
+The supervisor writes one time mark per second, or one per 128 bytes. It writes none if all output appears within the
+first second. Output without marks gets the modification time of its file.
 """
 
 from __future__ import annotations
@@ -35,21 +34,21 @@ _offset, _unix_ms = attrgetter("offset"), attrgetter("unix_ms")
 
 
 class TimeMark(NamedTuple):
-    """The output from this offset on was written at this time, or up to a second later."""
+    """Records that the output from `offset` on was written at `unix_ms`, or up to a second later."""
 
     offset: int
     unix_ms: int
 
 
 class TimeMarks(Protocol):
-    """The notes of one segment, in order."""
+    """The time marks of one segment, in order."""
 
     def __len__(self) -> int: ...
     def __getitem__(self, position: int, /) -> TimeMark: ...
 
 
 class _TimeMarkFile:
-    """Reads notes one by one, because there may be a quarter of a million."""
+    """Reads time marks on demand, because a file can hold a quarter of a million of them."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -74,7 +73,7 @@ def _open_marks(segment: Path, first: int) -> Iterator[TimeMarks]:
 
 
 def time_marks_between(directory: Path, stream: Stream, start: int, end: int) -> list[TimeMark]:
-    """Return the notes on these bytes of a stream, with the last one before."""
+    """Return the time marks for a byte range of a stream, including the last mark before the range."""
     between: list[TimeMark] = []
     for first, length, path in list_segments(directory, stream):
         if first < end and start < first + length:
@@ -85,7 +84,7 @@ def time_marks_between(directory: Path, stream: Stream, start: int, end: int) ->
 
 
 def offset_since(directory: Path, stream: Stream, unix_ms: int) -> int:
-    """Return the offset of the first line written at or after a time; the end of the stream if there is none."""
+    """Return the offset of the first line written at or after `unix_ms`, or the end of the stream if there is none."""
     end = 0
     for first, length, path in list_segments(directory, stream):
         end = first + length
@@ -97,7 +96,7 @@ def offset_since(directory: Path, stream: Stream, unix_ms: int) -> int:
 
 
 def _line_at(directory: Path, stream: Stream, offset: int) -> int:
-    """Return the offset of the next line: notes are about pieces, which may begin inside a line."""
+    """Return the offset of the first line that starts at or after `offset`. A time mark can fall inside a line."""
     before = read_log(directory, stream, max(0, offset - 1), LINE_BYTES_MAX)
     if offset == 0 or before.offset != offset - 1 or b"\n" not in before.data:
         return offset
@@ -105,7 +104,7 @@ def _line_at(directory: Path, stream: Stream, offset: int) -> int:
 
 
 def offset_of_last(directory: Path, stream: Stream, lines: int) -> int:
-    """Return the offset of the last `lines` lines, or of as many as are kept."""
+    """Return the offset of the last `lines` lines, or of as many of them as are still stored."""
     segments = list_segments(directory, stream)
     end = segments[-1][0] + segments[-1][1] if segments else 0
     if not lines:
@@ -113,7 +112,7 @@ def offset_of_last(directory: Path, stream: Stream, lines: int) -> int:
     remaining, at = lines, end
     for first, length, _ in reversed(segments):
         if first + length < at:
-            return at  # what lies between is not kept
+            return at  # the output in the gap was dropped
         while at > first:
             begin = max(first, at - READ_BYTES)
             data = read_log(directory, stream, begin, at - begin).data
@@ -129,9 +128,10 @@ def offset_of_last(directory: Path, stream: Stream, lines: int) -> int:
 def add_timestamps(
     data: bytes, offset: int, marks: Sequence[TimeMark], bytes_max: int, *, last: bool
 ) -> tuple[bytes, int]:
-    """Return whole lines, each behind its time, and how many bytes of the data they are; one line at least if any.
+    """Prefix each line with its timestamp, and return the result and the number of bytes of `data` consumed.
 
-    An unfinished one waits for its end, unless it is very long, or the `last`.
+    At least one line is returned if there is one, even beyond `bytes_max`. An incomplete line is held back, unless it
+    is very long or `last` is true.
     """
     lines: list[bytes] = []
     used = size = 0

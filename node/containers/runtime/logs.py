@@ -1,15 +1,15 @@
-"""Reads a container's output, which its supervisor keeps as a head and a sliding tail.
+"""Read a container's output, which its supervisor stores as a fixed head and a sliding tail.
 
-    stdout           the head: bytes 0 .. size
-    stdout.OFFSET    segments of the tail, at most two, each beginning at OFFSET of the stream
+    stdout         The head, starting at byte 0.
+    stdout.OFFSET  Up to two tail segments, each starting at OFFSET in the stream.
+    times.STREAM   The write times, one file per segment (see log_times.py).
+    reader.STREAM  The offset that readers have consumed, and a deadline in ms of
+                   CLOCK_BOOTTIME. Until then, the writer blocks instead of dropping
+                   unread output.
 
-    times.STREAM     when it was written, a file for each segment: log_times.py
-
-    reader.STREAM    who reads it and wants it whole: the offset up to which it was read, and until when (ms of
-                     CLOCK_BOOTTIME) the writer waits for the rest to be read, rather than have it dropped
-
-What lay between was dropped (or lost to a full disk). Offsets are the stream's own, so a reader that asks on from
-where it stopped either gets the next byte or learns, from the chunk's offset, how much it missed.
+Output between the head and the tail was dropped, or lost because the disk was full. Offsets refer to the whole stream.
+A reader that continues where it stopped therefore either gets the next byte, or sees from the chunk's offset how much
+it missed.
 """
 
 from __future__ import annotations
@@ -23,11 +23,14 @@ from pathlib import Path
 from node.containers.runtime.protocol import STREAMS, LogChunk, Stream
 
 SCANS_MAX = 100
-"""How often to look again if the tail keeps moving."""
+"""The maximum number of directory scans while the tail keeps rotating."""
 
 
 def read_log(directory: Path, stream: Stream, offset: int, bytes_max: int) -> LogChunk:
-    """The first kept bytes at or after offset, of one segment. Empty data: nothing more so far."""
+    """Return the first stored bytes at or after `offset`, from a single segment.
+
+    Empty data means no more output yet.
+    """
     segments = list_segments(directory, stream)
     size = max((start + length for start, length, _ in segments), default=0)
     for index, (start, length, path) in enumerate(segments):
@@ -40,17 +43,17 @@ def read_log(directory: Path, stream: Stream, offset: int, bytes_max: int) -> Lo
 
 
 def await_reader(directory: Path, stream: Stream, offset: int, wait_s: float) -> None:
-    """Have the writer wait for a while instead of dropping output from this offset on."""
+    """Make the writer block for up to `wait_s` seconds instead of dropping output after `offset`."""
     until_ms = int((time.clock_gettime(time.CLOCK_BOOTTIME) + wait_s) * 1000)
     descriptor = os.open(directory / f"reader.{stream}", os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
-        os.write(descriptor, b"%020d %020d" % (offset, until_ms))  # of constant length: it may be read meanwhile
+        os.write(descriptor, b"%020d %020d" % (offset, until_ms))  # fixed length, because it may be read concurrently
     finally:
         os.close(descriptor)
 
 
 def link_logs(directory: Path, target: Path) -> int:
-    """Link all output into another directory; return its size in bytes."""
+    """Hard-link or copy all output into `target`, and return its size in bytes."""
     size = 0
     for stream in STREAMS:
         for _, length, path in list_segments(directory, stream):
@@ -66,7 +69,7 @@ def _link(path: Path, target: Path) -> None:
         os.link(path, target / path.name)
     except FileNotFoundError:
         raise
-    except OSError:  # another file system, or one without links
+    except OSError:  # another file system, or no hard link support
         shutil.copy2(path, target / path.name)
 
 
@@ -75,7 +78,7 @@ def times_path(segment: Path) -> Path:
 
 
 def list_segments(directory: Path, stream: Stream) -> list[tuple[int, int, Path]]:
-    """Return (offset of the first byte, bytes, file) of each segment, in order."""
+    """Return (start offset, length, path) for each segment of a stream, in order."""
     for _ in range(SCANS_MAX):
         segments, complete = _scan_segments(directory, stream)
         if complete:
@@ -84,7 +87,7 @@ def list_segments(directory: Path, stream: Stream) -> list[tuple[int, int, Path]
 
 
 def _scan_segments(directory: Path, stream: Stream) -> tuple[list[tuple[int, int, Path]], bool]:
-    """Return the segments, and whether they are complete: the tail may have moved on to a new file meanwhile."""
+    """Return the segments and whether the list is complete. It is not if the tail rotated during the scan."""
     segments, complete = [], True
     for entry in os.scandir(directory):
         name, _, start = entry.name.partition(".")
@@ -97,7 +100,10 @@ def _scan_segments(directory: Path, stream: Stream) -> tuple[list[tuple[int, int
 
 
 def _has_rotated(segments: list[tuple[int, int, Path]]) -> bool:
-    """Whether the tail has moved on from the head: then the head is full, twice as long as what moves."""
+    """Return whether the tail has rotated away from the head.
+
+    In that case the head is full, at twice a segment's size.
+    """
     return len(segments) == 3 and segments[0][1] >= 2 * segments[1][1]
 
 

@@ -1,8 +1,10 @@
-"""The runtime without containers: plain processes on the host, for hosts without LXC and agents without root.
+"""A runtime that runs plain processes, for hosts without LXC and for agents that are not root.
 
-There is no isolation at all: a command may do whatever the agent may. Time limits, bounded logs, exit codes, leases and
-survival of the agent are the same as with LXC, because the supervisor is the same. A spec that asks for more is refused
-by name (UnsupportedError). Callers that want to run it all the same use `protocol.reduced`, and say so.
+It provides no isolation: a command can do anything that the agent can. It uses the same supervisor as LXC, so time
+limits, log limits, exit codes, leases and survival of agent restarts work the same way.
+
+A spec that needs other features is rejected with UnsupportedError. A caller that wants to run it anyway can remove
+those features with `without_unsupported`.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec, Feature
 from node.containers.runtime.workers import Directives, Workers
 
 TREE_MAX = 10_000
-"""Processes counted for one container; a fork bomb must not stop the agent."""
+"""The maximum number of processes counted per container, so that a fork bomb cannot stall the agent."""
 
 
 class ProcessRuntime(Runtime):
@@ -49,7 +51,7 @@ class ProcessRuntime(Runtime):
         return list(spec.argv), _environment(spec)
 
     def _clean(self, name: str) -> None:
-        """The kernel kills the command of a dead supervisor; other processes that it had started can't be found."""
+        """Do nothing. The kernel kills a dead supervisor's command, and the command's descendants cannot be found."""
 
     def _sample(self, name: str) -> Usage:
         supervisor_pid = self._directory(name).supervisor_pid()
@@ -79,7 +81,7 @@ def _environment(spec: ContainerSpec) -> dict[str, str]:
 
 
 def _home() -> str:
-    """The home directory of the agent's user, who is also the user of its tasks."""
+    """Return the home directory of the agent's user, who also runs the tasks."""
     try:
         return pwd.getpwuid(os.geteuid()).pw_dir
     except KeyError:
@@ -98,7 +100,7 @@ def _descendants(pid: int) -> list[int]:
 
 
 def _stat(pid: int) -> tuple[int, int]:
-    """Return (resident bytes, CPU nanoseconds including waited-for children) of a process; zeros if it is gone."""
+    """Return a process's resident bytes and CPU nanoseconds, including reaped children, or zeros if it has exited."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
     except OSError:

@@ -1,6 +1,6 @@
-"""What a runtime says of its containers: how one ended, what it uses, what it wrote, and how to get inside.
+"""The types that a runtime returns: exits, usage, log chunks, and the commands to enter a container.
 
-A container's name is given by the caller and is all that a runtime knows of whom it serves.
+A runtime identifies a container only by the name that the caller gave it.
 """
 
 from __future__ import annotations
@@ -15,44 +15,51 @@ Stream = Literal["stdout", "stderr"]
 STREAMS: tuple[Stream, ...] = ("stdout", "stderr")
 SignalTarget = Literal["all", "command", "steps"]
 SIGNAL_TARGETS: tuple[SignalTarget, ...] = ("all", "command", "steps")
-"""Whom a signal is for: everything inside, the container's command alone, or what that started; where it started
-some of it by `srun`, only that. By their place: the supervisor's own words."""
+"""The possible targets of a signal: all processes in the container, only its command, or the command's descendants.
+
+If some descendants were started by `srun`, "steps" selects only those. The supervisor identifies a target by its index
+in this tuple.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class AttachCommand:
-    """How to run something inside a container that runs: as a child of the agent, on the agent's host."""
+    """The command prefixes that run a program in a running container, as a child process of the agent."""
 
     command: tuple[str, ...]
-    """The words to put before the command that is to run inside."""
+    """The prefix for a command to run in the container."""
     files: tuple[str, ...]
-    """The words to put before `get PATH` or `put PATH`, which write a tar of files to stdout or read one from stdin
-    (node/containers/runtime/copy_files.py)."""
+    """The prefix for `get PATH` or `put PATH`, which write a tar to stdout or read one from stdin (see
+    node/containers/runtime/copy_files.py).
+    """
     env: tuple[tuple[str, str], ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Exit:
-    """How a container ended."""
+    """The outcome of a container."""
 
     exit_code: int | None = None
-    """As a shell returns it: 128 + n after signal n. None: the command never ran, or its end was not recorded."""
+    """The exit code as a shell reports it, which is 128 + n after signal n.
+
+    It is None if the command never ran or its exit was not recorded.
+    """
     signal: int | None = None
     oom_killed: bool = False
-    """A process was killed because the container reached its own memory limit."""
+    """Whether a process was killed because the container reached its memory limit."""
     killed_for_others: bool = False
-    """A process was killed because the node had no memory left, not because of the container's own limit."""
+    """Whether a process was killed because the node ran out of memory, and not because of the container's limit."""
     timed_out: bool = False
-    """The supervisor stopped it at the end of its time limit."""
+    """Whether the supervisor stopped the container at its time limit."""
     lease_expired: bool = False
     memory_peak_bytes: int = 0
     cpu_ns: int = 0
     started_unix_s: float | None = None
     ended_unix_s: float = 0.0
     error: str | None = None
-    """Why it never started, or why its exit is not known, for operators."""
+    """The reason why the container never started or its exit code is unknown, worded for operators."""
     written: tuple[int, int] | None = None
-    """Bytes of stdout and stderr, including dropped ones; None: not counted."""
+    """The bytes written to stdout and stderr, including dropped bytes, or None if they were not counted."""
 
     @property
     def ran_s(self) -> float:
@@ -68,27 +75,30 @@ class Usage:
 
 @dataclass(frozen=True, slots=True)
 class RecoveredContainer:
-    """What `recover` found under a name. Exactly one of running and exit holds."""
+    """A container that `recover` found. Either `running` is true or `exit` is set."""
 
     name: str
     running: bool
     exit: Exit | None = None
     spec: ContainerSpec | None = None
-    """None if the agent died before it was written."""
+    """The container's spec, or None if the agent died before writing it."""
     started_unix_s: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class LogChunk:
-    """Bytes of a stream. Offsets count from the stream's first byte, whether or not it is still kept."""
+    """A part of an output stream. Offsets count from the stream's first byte, even if that byte is no longer stored."""
 
     offset: int
-    """The offset of the first byte of data. It is higher than the one asked for if output in between was dropped."""
+    """The offset of the first byte of `data`.
+
+    It is higher than the requested offset if output was dropped in between.
+    """
     data: bytes
     size: int
-    """The total bytes of the stream so far. offset + len(data) == size means that the reader has caught up."""
+    """The stream's total size so far. The reader has caught up if `offset + len(data) == size`."""
     refused: bool = field(default=False, compare=False)
-    """Whether the output missing before `offset` was lost to a full disk; else it was dropped for newer output."""
+    """Whether the output missing before `offset` was lost to a full disk, as opposed to dropped for newer output."""
 
 
 COPY_HELPER = Path(__file__).with_name("copy_files.py")

@@ -1,15 +1,18 @@
-"""A range's directory on disk: the files that the agent and the range's workers share (supervise_range.c).
+"""A range's directory, which holds the files that the agent and the range's workers share (see supervise_range.c).
 
-    spec        the ContainerSpec that its tasks have in common; flocked by the agent, and by workers while in the range
-    command     what they run, and
-    session     as which user of the host, if any; both as launcher.py writes them
-    tasks       what each has of its own, in records of one length: texts ended by NUL, NULs, and a dot. A text's first
-                letter tells what it is: p its place here, n its name, l its label; the others are as in `session`
-    orders.N    for the workers from number N on, as a supervisor's
-    journal     a line for each step: `STEP WORKER PLACE MORE .`. One that a full disk cut short lacks the dot
-    NAME/       the output of a task that wrote any, until the agent takes it
+    spec      The ContainerSpec that all tasks share. The agent holds a flock on it, and so
+              does each worker while it is in the range.
+    command   The tasks' command, as encoded by launcher.py.
+    session   The host user to run as, if any, as encoded by launcher.py.
+    tasks     One fixed-length record per task: NUL-terminated fields, NUL padding, and a
+              dot. A field's first letter gives its type: p for position, n for name,
+              l for label, and otherwise as in `session`.
+    orders.N  The supervisor directives for the workers from number N on.
+    journal   One line per event: `STEP WORKER POSITION DETAILS .`. A line that was cut
+              short by a full disk lacks the dot.
+    NAME/     The output of a task that wrote any, until the agent collects it.
 
-Nothing is synced: after a power loss only the tasks whose ends are in the journal are known to have run.
+Nothing is synced. After a power loss, only the tasks whose exit is in the journal are known to have run.
 """
 
 from __future__ import annotations
@@ -29,19 +32,21 @@ from node.containers.runtime.spec import ContainerSpec
 
 TASK_BYTES_MAX = 1 << 14
 JOURNAL_BYTES_MAX = 4 << 20
-"""Read at once; a thousand tasks write 2 MiB at most."""
+"""The maximum size of one journal read. A thousand tasks write at most 2 MiB."""
 
 
 class JournalStep(enum.StrEnum):
-    BEGAN = "began"  # before its command is started
-    ENDED = "ended"  # MORE: as in a container's `exit`, with tabs for line ends
-    WROTE = "wrote"  # the same, and it has a directory
-    LASTS = "lasts"  # it has a container's directory, and its worker is its supervisor; MORE: the kept container
-    LEFT = "left"  # the worker takes no more, and has left nothing behind
+    """The kind of a journal entry."""
+
+    BEGAN = "began"  # the command is about to start
+    ENDED = "ended"  # DETAILS: a container's `exit` file, with tabs for newlines
+    WROTE = "wrote"  # like ENDED, and the task has an output directory
+    LASTS = "lasts"  # long-running, now supervised by its worker; DETAILS: the warm container
+    LEFT = "left"  # the worker has cleaned up and takes no more tasks
 
 
 _LINE = re.compile(rf"^({'|'.join(JournalStep)}) (\d+) (\d+) ([^\0\n]*) \.$", re.MULTILINE)
-"""A power loss leaves NULs where the disk had not got to."""
+"""Matches a complete journal line. After a power loss, the parts that were not written contain NULs."""
 
 
 class JournalEntry(NamedTuple):
@@ -62,7 +67,10 @@ class RangeDirectory(ContainerDirectory):
         self._task_bytes = self._read_bytes = 0
 
     def fill(self, spec: ContainerSpec, files: Mapping[str, bytes], tasks: Sequence[Iterable[str]]) -> None:
-        """Make the directory, with the texts of each task; `close` has to follow. Raises SpecError, OSError."""
+        """Create the directory with the fields of each task. The caller must call `close` later.
+
+        Raises SpecError or OSError.
+        """
         joined = ("\0".join((f"p{position}", *texts)) for position, texts in enumerate(tasks))
         records = [text.encode("utf-8", "surrogateescape") for text in joined]
         self._task_bytes = max(map(len, records)) + 3
@@ -78,22 +86,28 @@ class RangeDirectory(ContainerDirectory):
     def start(
         self, program: Sequence[str], workers: range, directives: Iterable[tuple[str, object]]
     ) -> supervisor.SpawnedSupervisor:
-        """Start workers; `started` returns when none of them is in the range any more. Raises OSError."""
+        """Start workers. The result's `started` returns when all of them have left the range.
+
+        Raises OSError on failure.
+        """
         name = f"orders.{workers.start}"
         self.write_directives((*directives, ("task_bytes", self._task_bytes)), name)
         command = [*program, "--range", str(self.path), name, str(workers.start), str(len(workers))]
         return supervisor.spawn_with(command, {}, self._lock, self._tasks)
 
     def shorten(self, keep: int) -> int:
-        """Let workers take only the first tasks; return how many they may have got, perhaps more. OSError."""
+        """Limit the workers to the first `keep` tasks. Raises OSError on failure.
+
+        Returns the number of tasks that the workers may have taken, which can be more than `keep`.
+        """
         os.truncate(f"{self.path}/tasks", keep * self._task_bytes)
         if self._tasks < 0:
             return keep
-        # The kernel answers once a worker that reads just now has its task.
+        # `lseek` waits until any concurrent read by a worker has finished.
         return max(keep, -(-os.lseek(self._tasks, 0, os.SEEK_CUR) // self._task_bytes))
 
     def read_journal(self) -> list[JournalEntry]:
-        """Return what was written since the last call. Raises OSError."""
+        """Return the journal entries written since the last call. Raises OSError on failure."""
         with open(f"{self.path}/journal", "rb", buffering=0) as journal:
             new = os.pread(journal.fileno(), JOURNAL_BYTES_MAX, self._read_bytes)
         complete = new[: new.rfind(b"\n") + 1]
@@ -105,7 +119,7 @@ class RangeDirectory(ContainerDirectory):
         ]
 
     def close(self) -> None:
-        """No more workers are started."""
+        """Release the agent's descriptors. No more workers can be started afterwards."""
         for descriptor in (self._lock, self._tasks):
             if descriptor >= 0:
                 os.close(descriptor)

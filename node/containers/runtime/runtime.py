@@ -1,13 +1,12 @@
-"""Runs containers: one directory and one supervisor for each, whatever they are made of.
+"""The base class of container runtimes. Each container has one directory and one supervisor process.
 
-Owns: the order of steps and the definite state of every name after any death. May not know: LXC, control groups, jobs.
-A backend says how to set up (`_set_up`), what to execute (`_command`), and how to clear what a dead supervisor left
-(`_clean`).
+`Runtime` implements the container lifecycle. A backend defines how to set up a container (`_set_up`), what to execute
+(`_command`), and how to clean up after a supervisor (`_clean`).
 
-Whatever kills the agent, at whatever moment, `recover` brings each name to a definite state (running, or ended with an
-exit), and `remove` leaves nothing of it behind. The lock decides who lives: a supervisor holds it from before its first
-instruction to its end, so an agent that was killed between any two steps leaves either a held lock (it runs) or a free
-one (it ended, or never began).
+The agent can be killed at any point. Afterwards, `recover` brings every container to a definite state, either running
+or exited, and `remove` leaves no trace of it. This relies on the directory's lock, which a supervisor holds from before
+its first instruction until it exits. A held lock means that the container is running. A free lock means that it has
+exited or never started.
 """
 
 from __future__ import annotations
@@ -70,7 +69,7 @@ POLL_INTERVAL_S = 0.002
 
 
 def supervisor_options(spec: ContainerSpec) -> list[tuple[str, object]]:
-    """What a supervisor must know to end a container without us."""
+    """Return the directives that let a supervisor manage and stop a container without the agent."""
     return [
         ("grace_ms", int(spec.stop_grace_s * 1000)),
         ("time_limit_ms", _time_limit_ms(spec)),
@@ -89,7 +88,7 @@ def _time_limit_ms(spec: ContainerSpec) -> int:
 
 
 async def run_inline(work: Callable[..., None], *arguments: object) -> None:
-    """Where it is a handful of small files: that is less work than the way to a thread and back."""
+    """Run `work` on the event loop. For a few small files, this is cheaper than a round trip to a thread."""
     await trio.lowlevel.checkpoint()
     work(*arguments)
 
@@ -99,8 +98,12 @@ def _signal_number(name: str) -> int:
 
 
 class Runtime(ABC):
-    """Runs containers. Its methods take names of any age; those of one name are not called concurrently, except `wait`,
-    `usage` and the logs. `root` holds one directory per container and what the backend shares among them."""
+    """Runs containers.
+
+    Methods also accept the names of containers that an earlier agent started. Calls for the same container must not be
+    concurrent, except for `wait`, `usage` and the log methods. `root` holds one directory per container and the files
+    that the backend shares among them.
+    """
 
     workers: Workers
 
@@ -116,7 +119,7 @@ class Runtime(ABC):
     @property
     @abstractmethod
     def name(self) -> str:
-        """Of the runtime: "lxc" or "process"."""
+        """The runtime's name: "lxc" or "process"."""
 
     @property
     @abstractmethod
@@ -124,53 +127,67 @@ class Runtime(ABC):
 
     @property
     def abilities(self) -> frozenset[str]:
-        """Which limits it can hold on this host, by the names of scheduler/placement/requirements.py."""
+        """The limits that this runtime can enforce on this host, named as in scheduler/placement/requirements.py."""
         return frozenset()
 
     @property
     def throttler(self) -> Throttler | None:
-        """None: its containers can't be held below their limits."""
+        """The throttler for this runtime's containers, or None if they cannot be throttled."""
         return None
 
     @abstractmethod
     def _set_up(self, spec: ContainerSpec, directory: ContainerDirectory) -> None:
-        """Everything but the process, in a thread. The directory exists. Raises ContainerError, OSError."""
+        """Prepare everything except the process, in the existing `directory`. This method may run in a thread.
+
+        Raises ContainerError or OSError.
+        """
 
     @abstractmethod
     def _command(self, spec: ContainerSpec, directory: ContainerDirectory) -> tuple[list[str], dict[str, str]]:
-        """What the supervisor executes, and with which environment."""
+        """Return the command and environment that the supervisor executes."""
 
     @abstractmethod
     def _clean(self, name: str) -> None:
-        """Kills and removes what lives outside the container's directory, in a thread. Idempotent."""
+        """Kill and remove everything outside the container's directory.
+
+        This method is idempotent and may run in a thread.
+        """
 
     @abstractmethod
     def _sample(self, name: str) -> Usage:
-        """Raises OSError for a container that is ending."""
+        """Return a container's current usage. Raises OSError if the container is exiting."""
 
     def _verify(self, spec: ContainerSpec) -> str | None:
-        """After the start: what is wrong with it, if anything."""
+        """Check a container after its start. Return a description of the problem, or None."""
         return None
 
     async def _run_blocking(self, name: str, work: Callable[..., None], *arguments: object) -> None:
-        """Does what sets up a container or clears it away: in a thread, for it may take long."""
+        """Run a container's setup or cleanup. By default it runs in a thread, because it can be slow."""
         await trio.to_thread.run_sync(work, *arguments)
 
     def _change(self, old: ContainerSpec, new: ContainerSpec) -> None:
-        """Brings what runs from one's limits to the other's, in a thread. Raises ContainerError or OSError, having put
-        back the former ones; called with a difference only."""
+        """Change a running container's limits from `old` to `new`. This runs in a thread, and only if the limits
+        differ.
+
+        On failure, it restores the old limits and raises ContainerError or OSError.
+        """
         raise UnsupportedError(self.name, ("limits",))
 
     def _explain(self, directory: ContainerDirectory, exit_: Exit) -> Exit:
         return exit_
 
     async def reserve(self, spec: ContainerSpec) -> None:
-        """Begins what `prepare` would, without what needs the spec's network; it may be left out. Raises as `prepare`.
-        What has been reserved is taken back by `remove`."""
+        """Optionally start the part of `prepare` that does not need the spec's network.
+
+        Raises the same errors as `prepare`. `remove` releases the reservation.
+        """
         await trio.lowlevel.checkpoint()
 
     async def prepare(self, spec: ContainerSpec) -> None:
-        """Makes everything but the processes. Raises UnsupportedError, StartError; SpecError for a name in use."""
+        """Create everything that a container needs except its processes.
+
+        Raises UnsupportedError or StartError, or SpecError if the name is in use.
+        """
         missing = missing_features(spec, self.features)
         if missing:
             raise UnsupportedError(self.name, missing)
@@ -193,7 +210,10 @@ class Runtime(ABC):
             raise StartError(spec.name, str(error)) from error
 
     async def start(self, spec: ContainerSpec) -> int:
-        """Runs a prepared container; returns its supervisor's pid when its command is being executed. StartError."""
+        """Start a prepared container, and return its supervisor's pid once the command is executing.
+
+        Raises StartError on failure.
+        """
         directory = self._existing_directory(spec.name)
         try:
             spawned = self._supervise(spec, directory)
@@ -212,7 +232,7 @@ class Runtime(ABC):
         return supervisor.spawn([*self._program, str(directory.path), *command], directory, env)
 
     def adopt(self, name: str) -> RecoveredContainer:
-        """Take over a task that has left its range: its worker has given it a directory, and supervises it."""
+        """Track a long-running task that has left its range. Its worker has created its directory and supervises it."""
         self._running.add(name)
         directory = self._directory(name)
         return RecoveredContainer(name, running=True, spec=directory.spec(), started_unix_s=directory.started_unix_s())
@@ -221,7 +241,7 @@ class Runtime(ABC):
         problem = self._verify(spec)
         if problem is None:
             return
-        with trio.move_on_after(SUPERVISOR_EXIT_TIMEOUT_S):  # perhaps it has just ended and is being cleared away
+        with trio.move_on_after(SUPERVISOR_EXIT_TIMEOUT_S):  # it may have just exited
             await supervisor.wait_gone(directory)
             return
         await self.kill(spec.name)
@@ -229,10 +249,10 @@ class Runtime(ABC):
         raise StartError(spec.name, problem)
 
     async def update(self, spec: ContainerSpec) -> None:
-        """Changes a running container's limits to those of this spec, and reads them back; its time limit and its
-        labels, too. Nothing else changes.
+        """Apply and verify the limits, time limit and labels of `spec` on a running container. Nothing else changes.
 
-        Raises ContainerError, with the former limits in force again; UnsupportedError as `prepare`.
+        On failure, the previous limits are restored and ContainerError is raised. Raises UnsupportedError like
+        `prepare`.
         """
         missing = missing_features(spec, self.features)
         if missing:
@@ -250,7 +270,7 @@ class Runtime(ABC):
             raise UpdateError(spec.name, reason)
 
     async def _set_time_limit(self, directory: ContainerDirectory, spec: ContainerSpec) -> str:
-        """Return why its supervisor keeps the former one, if it does."""
+        """Send a new time limit to the supervisor. Return the reason if it was not accepted, and otherwise ""."""
         try:
             accepted = await self._send_directive(directory, "time_limit", str(_time_limit_ms(spec)))
         except OSError as error:
@@ -263,7 +283,10 @@ class Runtime(ABC):
         )
 
     def _update(self, directory: ContainerDirectory, old: ContainerSpec, new: ContainerSpec) -> None:
-        """The intent is written first: whoever takes over after a death in between changes from there."""
+        """Record the new spec and then apply it.
+
+        If the agent dies in between, the next agent continues from that spec.
+        """
         try:
             directory.write_updated_spec(new)
             if with_limits(old, new) != old:
@@ -274,18 +297,23 @@ class Runtime(ABC):
             raise (error if isinstance(error, ContainerError) else UpdateError(old.name, str(error))) from error
 
     async def stop(self, name: str, grace_s: float) -> None:
-        """The stop signal to all its processes, after the grace SIGKILL. Returns at once; `wait` tells the end.
-        Frozen containers are thawed first. Nothing happens to one that has ended."""
+        """Send the stop signal to all of a container's processes, followed by SIGKILL after `grace_s` seconds.
+
+        This method returns immediately, so use `wait` for the exit. A frozen container is thawed first. Stopping an
+        exited container has no effect.
+        """
         directory = self._existing_directory(name)
         try:
             directory.write("stop", str(max(0, int(grace_s * 1000))).encode())
             await self._notify(directory)
-        except OSError:  # a full disk: by signal, which knows the spec's grace and none
+        except OSError:  # disk full: a signal can select only the spec's grace period or none
             supervisor.send_signal(directory, signal.SIGINT if grace_s > 0 else signal.SIGQUIT)
 
     async def signal(self, name: str, signal_name: str, target: SignalTarget) -> None:
-        """Sends a signal, by its name without SIG; a frozen container gets it when it goes on. Raises
-        UnknownContainerError, SignalError."""
+        """Send a signal, named without the SIG prefix. A frozen container receives it when it is thawed.
+
+        Raises UnknownContainerError or SignalError.
+        """
         directory = self._existing_directory(name)
         if not directory.is_locked() or directory.exit() is not None:
             raise SignalError(name, "it is not running")
@@ -299,7 +327,10 @@ class Runtime(ABC):
             )
 
     async def _send_directive(self, directory: ContainerDirectory, name: str, text: str) -> bool:
-        """Return whether the supervisor took an order, which it shows by removing the file. Else it is taken back."""
+        """Send a directive to the supervisor, and return whether it was accepted.
+
+        The supervisor accepts a directive by removing its file. Otherwise the directive is withdrawn.
+        """
         path, accepted = directory.path / name, True
         directory.write(name, text.encode())
         try:
@@ -314,47 +345,55 @@ class Runtime(ABC):
         return accepted
 
     async def freeze(self, name: str) -> None:
-        """Stops all its processes where they are, memory kept; returns when they stand. Its time limit and its lease
-        count on: their end thaws it first, as `stop` does. Raises UnknownContainerError, UnsupportedError, FreezeError.
+        """Suspend all of a container's processes, keeping their memory, and return when they are frozen.
+
+        The time limit and the lease continue to run. When either expires, the container is thawed and stopped. Raises
+        UnknownContainerError, UnsupportedError or FreezeError.
         """
         raise UnsupportedError(self.name, ("freeze",))
 
     async def thaw(self, name: str) -> None:
-        """Lets them go on. Nothing happens to one that is not frozen. Raises as `freeze`."""
+        """Resume a frozen container. This has no effect if it is not frozen. Raises the same errors as `freeze`."""
         raise UnsupportedError(self.name, ("freeze",))
 
     def is_frozen(self, name: str) -> bool:
-        """Asks the kernel, so another program or an earlier agent may have frozen it. False for unknown names."""
+        """Return whether the kernel reports a container as frozen, regardless of who froze it.
+
+        False for unknown names.
+        """
         return False
 
     def attach_command(self, name: str, *, tty: bool = False) -> AttachCommand:
-        """The same namespaces, control groups, seccomp filter and capabilities as the container's own processes have.
-        Raises UnknownContainerError, UnsupportedError, EnterError."""
+        """Return the commands that run a program with a container's namespaces, cgroups, seccomp filter and
+        capabilities.
+
+        Raises UnknownContainerError, UnsupportedError or EnterError.
+        """
         raise UnsupportedError(self.name, ("enter",))
 
     async def kill(self, name: str) -> None:
-        """As `stop` without a grace."""
+        """Stop a container without a grace period."""
         await self.stop(name, 0)
 
     async def set_lease(self, name: str, lease_s: float) -> None:
-        """From now on the supervisor stops the container unless this is called again within lease_s seconds,
-        whatever happens to the agent. Time while the host sleeps counts."""
+        """Make the supervisor stop the container unless this method is called again within `lease_s` seconds.
+
+        The lease is enforced even if the agent dies. Time during which the host is suspended counts.
+        """
         directory = self._existing_directory(name)
         deadline_ms = int((time.clock_gettime(time.CLOCK_BOOTTIME) + lease_s) * 1000)
         previous_ms = directory.lease_deadline_ms()
         directory.write_lease(deadline_ms)
-        if (
-            previous_ms is None or deadline_ms < previous_ms
-        ):  # a supervisor looks again by itself when a lease has passed
+        if previous_ms is None or deadline_ms < previous_ms:  # a supervisor rereads an expired lease by itself
             await self._notify(directory)
 
     async def _notify(self, directory: ContainerDirectory) -> None:
-        """Has the supervisor read its orders. One that has not begun to listen reads them when it does."""
+        """Make the supervisor read its directives. If it is still starting, wait until it can be signalled."""
         while not supervisor.send_signal(directory, signal.SIGHUP) and directory.is_locked():  # noqa: ASYNC110
             await trio.sleep(POLL_INTERVAL_S)
 
     async def wait(self, name: str) -> Exit:
-        """Returns the exit as soon as it is known, at once for an ended container. May be called concurrently."""
+        """Wait for a container to exit and return its outcome. Concurrent calls are allowed."""
         directory = self._existing_directory(name)
         if not self._is_reaped(name):
             await self._children[name].wait_exited()
@@ -370,7 +409,10 @@ class Runtime(ABC):
         return self._explain(directory, exit_)
 
     def _record_lost(self, directory: ContainerDirectory) -> Exit:
-        """Settles a container that has neither supervisor nor exit. In a thread."""
+        """Clean up a container that has neither a supervisor nor an exit file, and record its exit.
+
+        Runs in a thread.
+        """
         if not directory.is_from_this_boot():
             error = "the host was restarted while it was running"
         elif directory.had_supervisor():
@@ -388,13 +430,19 @@ class Runtime(ABC):
         self._is_reaped(name)
 
     def _is_reaped(self, name: str) -> bool:
-        """Whether nothing is left of the supervisor, as far as it was this process that started it."""
+        """Reap the container's supervisor if it is an exited child of this process.
+
+        Return whether no such child remains.
+        """
         if name in self._children and self._children[name].try_reap():
             del self._children[name]
         return name not in self._children
 
     async def recover(self) -> list[RecoveredContainer]:
-        """Everything in the runtime's directory, after an agent's restart: call it once, before anything else."""
+        """Return all containers in the runtime's directory.
+
+        Call this once after the agent starts, before any other method.
+        """
         return await trio.to_thread.run_sync(self._recover)
 
     def _recover(self) -> list[RecoveredContainer]:
@@ -405,7 +453,7 @@ class Runtime(ABC):
         return containers
 
     def _recover_one(self, directory: ContainerDirectory) -> RecoveredContainer:
-        """An exit that is written is the end, even while its supervisor takes a moment to go."""
+        """Determine a container's state. An exit file is final, even if the supervisor has not quite exited."""
         spec = directory.spec()
         if directory.exit() is None and directory.is_locked():
             return RecoveredContainer(
@@ -416,7 +464,7 @@ class Runtime(ABC):
         return RecoveredContainer(directory.name, running=False, exit=exit_, spec=spec)
 
     async def remove(self, name: str) -> None:
-        """Kills what runs and removes every trace. Idempotent; an unknown name is no error."""
+        """Kill a container and remove all its traces. This call is idempotent and ignores unknown names."""
         directory = self._directory(name)
         if directory.is_locked():
             await self._kill_and_wait(directory)
@@ -433,7 +481,7 @@ class Runtime(ABC):
             directory.discard()
 
     async def _kill_and_wait(self, directory: ContainerDirectory) -> None:
-        """By its supervisor; without it, should it not obey."""
+        """Kill a container through its supervisor. If that takes too long, kill the supervisor."""
         with trio.move_on_after(KILL_TIMEOUT_S):
             await self.kill(directory.name)
             if directory.name in self._children:
@@ -450,7 +498,7 @@ class Runtime(ABC):
         )
 
     def usage(self) -> Mapping[str, Usage]:
-        """Of all running containers, by name, now."""
+        """Return the current usage of all running containers, by name."""
         samples = {}
         for name in self._running:
             with suppress(OSError, ValueError):
@@ -458,10 +506,13 @@ class Runtime(ABC):
         return samples
 
     async def disk_usage(self, *, files: bool = False) -> Mapping[str, int]:
-        """What each container has on this host's disk, by name, those that are being removed too: bytes, or files.
-        Takes as long as it takes to look at all these files. Raises OSError."""
+        """Return each container's disk usage by name, in bytes or as a number of files.
+
+        Containers that are being removed are included. This call scans all their files and can be slow. Raises OSError
+        on failure.
+        """
         unit = "--inodes" if files else "--block-size=1"
-        # A program of its own: folders in folders made to trip whoever walks through them can't harm the agent.
+        # Use a separate process, so that maliciously deep directory trees cannot harm the agent.
         command = ["du", "--one-file-system", "--max-depth=1", unit, str(self._root)]
         result = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
         rows = (line.split("\t") for line in result.stdout.decode(errors="replace").splitlines())
@@ -469,68 +520,75 @@ class Runtime(ABC):
         return {strip_removal_marker(name): amount for name, amount in amounts.items()}
 
     def demand(self) -> Mapping[str, Demand]:
-        """The same, with what they have to wait for; for now and then, as it costs several times as much."""
+        """Return the demand of all running containers.
+
+        This costs several times as much as `usage`, so call it rarely.
+        """
         return {name: demand for name in self._running if (demand := self.demand_of(name)) is not None}
 
     def demand_of(self, name: str) -> Demand | None:
-        """Of one; None for one that does not run."""
+        """Return one container's demand, or None if it is not running."""
         with suppress(OSError, ValueError):
             return self._demand(name)
         return None
 
     def pressure(self) -> Pressure | None:
-        """How much any of its containers waits for; None where the kernel does not say."""
+        """Return the resource pressure of all containers together, or None if the kernel does not report it."""
         return None
 
     def _demand(self, name: str) -> Demand:
-        """Where a backend knows no better: what is used."""
+        """Return a container's demand. The default implementation returns its usage."""
         usage = self._sample(name)
         return Demand(usage.cpu_ns, 0, usage.memory_bytes)
 
     def log_path(self, name: str, stream: Stream) -> Path:
-        """The file that holds the stream's head; not there before its first byte."""
+        """Return the file that holds a stream's head. It does not exist until the first byte is written."""
         return self._root / name / stream
 
     def read_log(self, name: str, stream: Stream, offset: int, bytes_max: int) -> LogChunk:
-        """Raises UnknownContainerError."""
+        """Return a chunk of a container's output. Raises UnknownContainerError if the container does not exist."""
         return logs.read_log(self._existing_directory(name).path, stream, offset, bytes_max)
 
     def await_reader(self, name: str, stream: Stream, offset: int, wait_s: float) -> None:
-        """Tells that a reader has read the stream up to this offset.
+        """Record that a reader has consumed a stream up to `offset`.
 
-        For a while nothing after it is dropped, and the command waits if there is no room for more. Raises
-        UnknownContainerError, OSError.
+        For `wait_s` seconds, later output is not dropped, and the command blocks if the log is full. Raises
+        UnknownContainerError or OSError.
         """
         logs.await_reader(self._existing_directory(name).path, stream, offset, wait_s)
 
     def link_logs(self, name: str, directory: Path) -> int:
-        """Has what a container wrote in another directory, too, as logs.py reads it; returns how many bytes that are.
-        Raises UnknownContainerError, OSError."""
+        """Link a container's output into `directory`, in the format of logs.py, and return its size in bytes.
+
+        Raises UnknownContainerError or OSError.
+        """
         return logs.link_logs(self._existing_directory(name).path, directory)
 
     def first_process(self, name: str) -> int | None:
-        """The number on the host of a container's process 1; None where it runs no more, or has none of its own."""
+        """Return the host pid of a container's PID 1, or None if it is not running or has no pid namespace."""
         return None
 
     def command_processes(self, name: str) -> set[int]:
-        """Processes that are there only once its command is executed, and until it ends. A start is told earlier, and
-        an end later: on a busy host by seconds."""
+        """Return the pids of processes that exist only while the container's command is running.
+
+        This is more precise than the start and exit notifications, which can be seconds early or late on a busy host.
+        """
         directory = self._existing_directory(name)
         pid = directory.supervisor_pid() if directory.exit() is None and directory.is_locked() else None
         return set() if pid is None else {pid}
 
     def steps_path(self, name: str) -> Path | None:
-        """The list of what `srun` started in a container (steps.py); None where it started nothing."""
+        """Return the file that lists a container's `srun` steps (see steps.py), or None if it has no steps."""
         return None
 
     def allow_devices(self, rules: Sequence[str]) -> None:  # noqa: B027 (plain processes see all devices)
         """Add device rules, such as "c 10:229 rw", that containers may be granted. Raises HostError."""
 
-    def forget_rootfs(self, rootfs: Path) -> None:  # noqa: B027 (a runtime may have nothing to forget)
-        """Nothing is kept of an image."""
+    def forget_rootfs(self, rootfs: Path) -> None:  # noqa: B027 (overriding it is optional)
+        """Release everything that the runtime has cached for an image."""
 
     async def purge(self) -> None:
-        """Removes all containers and what the runtime shares among them (mounts, the cgroup root)."""
+        """Remove all containers and the resources that they share, such as mounts and the cgroup root."""
         async with trio.open_nursery() as nursery:
             for directory in all_directories(self._root):
                 nursery.start_soon(self.remove, directory.name)

@@ -1,20 +1,21 @@
-"""Holds a command that runs inside a container: its pipes or its terminal, and what nobody has read yet.
+"""Hold an exec session: a command in a container, its pipes or terminal, and its unread output.
 
-A process of its own, so that steps of jobs and people's shells outlive the agent that began them. A script, with the
-standard library alone:
+The holder is a separate process, so that job steps and interactive shells outlive the agent that started them. It is a
+script that uses only the standard library:
 
-    session_holder.py FOLDER TOKEN ABOUT ROWS COLUMNS UMASK COMMAND...      0 rows: no terminal
+    session_holder.py DIRECTORY TOKEN METADATA ROWS COLUMNS UMASK COMMAND...
 
-It returns once the socket TOKEN in that folder takes questions, one a connection, and lives on behind it until it is
-told to end. Once the command has ended, it also goes with its socket, and LEFT_S after the last question.
+0 rows means no terminal. The script returns once the socket TOKEN in DIRECTORY accepts requests, one per connection. It
+continues in the background until it receives END. After the command has exited, it also exits if its socket is removed,
+or LINGER_S after the last request.
 
-Pieces are numbered by offset, so a piece that is sent again counts once, and an output offset that somebody asks for
-says that all before has arrived. A full buffer stops the command until its reader has caught up.
+Data is addressed by offset, so a retransmitted chunk is applied only once. A read request acknowledges all output
+before its offset. When a buffer is full, the command blocks until the reader catches up.
 """
 
 from __future__ import annotations
 
-import _signal as signal  # type: ignore[import-not-found]  # the modules around these two take longer than all else here
+import _signal as signal  # type: ignore[import-not-found]  # `signal` and `socket` are slow to import
 import fcntl
 import os
 import select
@@ -25,20 +26,20 @@ import time
 from _socket import AF_UNIX, SOCK_STREAM, socket
 
 REQUEST = struct.Struct("<cQQdI")
-"""The kind of question, two numbers, how long to wait, and the length of the text that follows."""
+"""The request header: the kind of request, two numbers, the time to wait, and the length of the data that follows."""
 RESPONSE = struct.Struct("<qII")
-"""A number, and the lengths of the two texts that follow."""
+"""The response header: a number, and the lengths of the two byte strings that follow."""
 WRITE, READ, CONTROL, METADATA, END = b"w", b"r", b"c", b"a", b"e"
 RUNNING = -1
 BUFFER_BYTES = PIPE_BYTES = 1 << 20
 DRAIN_S = 0.5
 LINGER_S, POLL_INTERVAL_S = 3600.0, 1.0
 SOCKET_PATH = "/proc/self/fd/{}/{}"
-"""A path by the folder's descriptor, because a socket's path may have only 107 letters."""
+"""A socket path that goes through the directory's descriptor, because socket paths are limited to 107 bytes."""
 
 
 class Suppressed:
-    """contextlib.suppress, which is as long in coming as the two above."""
+    """A replacement for `contextlib.suppress`, which is slow to import."""
 
     def __init__(self, *errors: type[BaseException]) -> None:
         self._errors = errors
@@ -63,13 +64,13 @@ class Buffer:
             self.offset += count
 
     def fill(self) -> bool:
-        """Read on; whether there was anything."""
+        """Read from the source, and return whether there was data or end of file."""
         assert self.source is not None
         try:
             chunk = os.read(self.source, BUFFER_BYTES - len(self.data))
         except BlockingIOError:
             return False
-        except OSError:  # a terminal that no process has open any more
+        except OSError:  # no process has the terminal open
             chunk = b""
         self.data += chunk
         if not chunk:
@@ -78,7 +79,7 @@ class Buffer:
 
 
 class Holder:
-    """The command, its streams, and the questions that wait."""
+    """The event loop that runs the command, buffers its streams and serves pending requests."""
 
     def __init__(self, listener: socket, metadata: bytes, argv: list[str], size: tuple[int, int]) -> None:
         self.listener, self.about = listener, metadata
@@ -102,7 +103,7 @@ class Holder:
             for buffer in self.buffers:
                 if buffer.source is not None and len(buffer.data) < BUFFER_BYTES:
                     ready.register(buffer.source, select.POLLIN)
-            if self.writing and self.input is not None:  # the first one is not written yet
+            if self.writing and self.input is not None:  # input is pending
                 ready.register(self.input, select.POLLOUT)
             descriptors = {descriptor for descriptor, _ in ready.poll(self._poll_timeout_s() * 1000)}
             if self.sigchld_fd in descriptors:
@@ -128,7 +129,7 @@ class Holder:
     def _reap_command(self) -> None:
         os.read(self.sigchld_fd, 512)
         ended, status = os.waitpid(self.pid, os.WNOHANG)
-        if not ended:  # it was stopped, or goes on
+        if not ended:  # it was only stopped or continued
             return
         code = os.waitstatus_to_exitcode(status)
         self.code = code if code >= 0 else 128 - code
@@ -141,21 +142,24 @@ class Holder:
         return any(len(buffer.data) >= BUFFER_BYTES for buffer in self.buffers)
 
     def _drain(self) -> None:
-        """What the command started may hold its pipes for ever: after its end a quiet moment is the end of them."""
+        """Close the streams after the command has exited and they have been quiet for DRAIN_S.
+
+        The command's descendants could otherwise hold the pipes open forever.
+        """
         quiet = time.monotonic() - self.quiet_since_s >= DRAIN_S
         if self.code != RUNNING and quiet and not self._is_full():
             for buffer in self.buffers:
                 buffer.source = None
 
     def _write(self) -> None:
-        """Write what was sent, in order, as far as the command takes it."""
+        """Write the pending input in order, as far as the command accepts it."""
         while self.writing:
             client, data, last = self.writing[0]
             try:
                 count = os.write(self.input, data) if self.input is not None and data else len(data)
             except BlockingIOError:
                 return
-            except OSError:  # it reads no more: what comes is dropped, as a shell's pipe would break
+            except OSError:  # stdin is closed, so discard further input
                 self.input, count = None, len(data)
             self.input_offset += count
             if count < len(data):
@@ -218,7 +222,7 @@ class Holder:
             self._signal(getattr(signal, f"SIG{name}"))
 
     def _signal(self, number: int) -> None:
-        """To the command itself: the child of what entered the container, or the process where nothing had to."""
+        """Signal the command: the child of the attach helper, or the started process itself if it has no child."""
         if self.code != RUNNING:
             return
         try:
@@ -251,14 +255,14 @@ def _receive_exactly(client: socket, length: int) -> bytes:
 
 
 def _respond(client: socket, number: int, first: bytes = b"", second: bytes = b"") -> None:
-    """Send an answer. A client that has gone asks again."""
+    """Send a response and close the connection. Errors are ignored, because a disconnected client retries."""
     with Suppressed(OSError):
         client.sendall(RESPONSE.pack(number, len(first), len(second)) + first + second)
     client.close()
 
 
 def _open_sigchld_pipe() -> int:
-    """A pipe that has something to read once a child's state has changed."""
+    """Return a pipe that becomes readable when a child process changes state."""
     read_fd, wake = os.pipe()
     os.set_blocking(wake, False)
     signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
@@ -271,7 +275,7 @@ def resize(terminal: int, rows: int, columns: int) -> None:
 
 
 def _start(argv: list[str], size: tuple[int, int]) -> tuple[int, int, list[int]]:
-    """Start the command; its pid, where its input goes, and where its output comes from."""
+    """Start the command, and return its pid, its input descriptor and its output descriptors."""
     parent_fds: tuple[int, ...]
     if size[0]:
         ours, theirs = os.openpty()
@@ -289,7 +293,7 @@ def _start(argv: list[str], size: tuple[int, int]) -> tuple[int, int, list[int]]
             for number, end in enumerate(child_fds):
                 os.dup2(end, number)
             for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
-                signal.signal(number, signal.SIG_DFL)  # a shell's `&` has the agent ignore some, Control-C among them
+                signal.signal(number, signal.SIG_DFL)  # an agent started with `&` ignores some, such as SIGINT
             os.execvpe(argv[0], argv, {})  # noqa: S606
         finally:
             os._exit(127)
@@ -297,9 +301,9 @@ def _start(argv: list[str], size: tuple[int, int]) -> tuple[int, int, list[int]]
         os.close(end)
     for each in {*parent_fds}:
         os.set_blocking(each, False)
-        if not size[0]:  # a piece is what a pipe holds, and each costs a round trip; the kernel may refuse
+        if not size[0]:  # larger pipes save round trips; the kernel may refuse
             with Suppressed(OSError):
-                fcntl.fcntl(each, 1031, PIPE_BYTES)  # F_SETPIPE_SZ, which has a name from Python 3.10 on
+                fcntl.fcntl(each, 1031, PIPE_BYTES)  # F_SETPIPE_SZ, which is named only since Python 3.10
     return pid, parent_fds[0], list(parent_fds[1:])
 
 

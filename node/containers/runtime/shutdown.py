@@ -1,7 +1,8 @@
-"""Ends all containers of an agent before their host is shut down, each with its own grace, and each counts as lost.
+"""Stop all containers of an agent before the host shuts down.
 
-Without this the containers would be killed with the host, with no time to save their work. May not know the agent,
-which has been stopped by then, nor what becomes of the tasks, which is up to their homes.
+Each container gets its own grace period and is recorded as lost. Otherwise it would be killed with the host, with no
+time to save its work. The agent has already stopped at this point, and the tasks' home nodes decide what happens to
+them.
 """
 
 from __future__ import annotations
@@ -27,13 +28,13 @@ async def stop_all(containers: Iterable[ContainerDirectory]) -> None:
 
 
 async def _stop(container: ContainerDirectory) -> None:
-    """End one container. A supervisor that has its lock but not yet its pid needs a moment before it listens."""
+    """Stop one container. A supervisor that holds its lock but has not written its pid cannot be signalled yet."""
     while not supervisor.send_signal(container, signal.SIGTERM) and container.is_locked():  # noqa: ASYNC110
         await trio.sleep(supervisor.POLL_INTERVAL_S)
     await supervisor.wait_gone(container)
 
 
 def invisible_containers(containers: Iterable[ContainerDirectory]) -> list[str]:
-    """Return the names of those whose supervisor can't be reached from this process namespace."""
+    """Return the names of the containers whose supervisor is not visible in this pid namespace."""
     supervisors = ((each, each.supervisor_pid()) for each in containers)
     return [each.name for each, pid in supervisors if pid and not supervisor.holds_lock(each, pid) and each.is_locked()]

@@ -1,7 +1,7 @@
-"""Tries whether containers run on this host, by starting one as an agent would.
+"""Test whether containers work on this host, by starting one as an agent would.
 
-Only that shows what a host forbids that is itself a container. The trial has files and control groups of its own,
-which it removes, so an agent may run beside it. It has no network.
+Only a real start reveals the restrictions of a host that is itself a container. The test uses its own files and cgroups
+and removes them afterwards, so it can run next to an agent. The container has no network.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ NESTING_HINT = "if this host is itself a container, enable nesting for it, or us
 
 
 def try_container(host: HostView) -> Finding:
-    """Start a container and remove it again; takes a second, and some more where programs have to be compiled."""
+    """Start and remove a test container. This takes a second, or longer if programs must be compiled."""
     try:
         reason = _run_in_temporary_directory(host)
     except (ContainerError, CgroupError, HostError, OSError) as error:
@@ -60,7 +60,10 @@ def _run_in_temporary_directory(host: HostView) -> str:
 
 
 async def _run(directory: Path, user_base: int) -> str:
-    """Return what went wrong. The image is empty: a container that gets as far as missing its command has it all."""
+    """Run the test container, and return the error or "".
+
+    The image is empty, so a "command not found" exit proves that the whole setup worked.
+    """
     runtime = await open_runtime("lxc", directory, f"fofoca-trial-{os.getpid()}")
     spec = ContainerSpec(
         name="trial", argv=("/nothing",), rootfs=directory / "image", user_base=user_base,

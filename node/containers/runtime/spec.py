@@ -1,7 +1,6 @@
-"""The specification of a container: all that a runtime has to know to run it.
+"""The specification of a container, which holds everything that a runtime needs to run it.
 
-Owns only the values, which a node resolved from what a job asks and its operator allows. May not know who asked, nor
-how a runtime carries them out.
+A node resolves these values from the job's request and the operator's configuration.
 """
 
 from __future__ import annotations
@@ -31,7 +30,10 @@ DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 @dataclass(frozen=True, slots=True)
 class VolumeMount:
-    """A folder below a root, or, if the root has a folder for each owner, below the owner's."""
+    """A directory to mount from a volume root.
+
+    If the root is per-owner, the path is relative to the owner's directory.
+    """
 
     root: VolumeRoot
     owner: str
@@ -39,25 +41,25 @@ class VolumeMount:
     target: str
     writable: bool
     is_file: bool = False
-    """The last word of `folder` names a file."""
+    """Whether the last component of `folder` names a file."""
 
 
 @dataclass(frozen=True, slots=True)
 class FileMounts:
-    """The files of a container beside its root file system. Targets may lie in own volumes and in memory."""
+    """A container's mounts in addition to its root file system. Targets can be inside user volumes and tmpfs mounts."""
 
     volumes: tuple[VolumeMount, ...] = ()
     tmpfs: tuple[Tmpfs, ...] = ()
     scratch: Scratch | None = None
     secrets: Path | None = None
-    """A directory of files in memory, made by the caller; shown read-only at /run/secrets."""
+    """An in-memory directory that the caller created. It is mounted read-only at /run/secrets."""
     read_only_root: bool = False
     root_bytes: int = 0
-    """The most that it may write over its image; 0: limited only by the host's disk."""
+    """The limit on data written on top of the image. 0 means that only the host's disk limits it."""
     shm_bytes: int = 0
-    """Size of /dev/shm, charged to the container; 0: half of its memory."""
+    """The size of /dev/shm, which is charged to the container. 0 means half of its memory."""
     configs: tuple[HostFile, ...] = ()
-    """Single files, all in one directory that is made by the caller; shown read-only, each at its target."""
+    """Files in one directory that the caller created. Each is mounted read-only at its target."""
 
     @property
     def volume_directories(self) -> list[VolumeMount]:
@@ -70,11 +72,11 @@ class FileMounts:
 
 @dataclass(frozen=True, slots=True)
 class Privileges:
-    """The most that its processes may do."""
+    """The maximum privileges of a container's processes."""
 
     capabilities: tuple[str, ...] = CAPABILITIES
     seccomp: Path | None = None
-    """A profile in LXC's format; None: the runtime's own."""
+    """A seccomp filter in LXC's format, or None for the runtime's default."""
     masked_paths: tuple[str, ...] = ()
     """Additional paths below /proc and /sys to mask."""
     selinux_context: str | None = None
@@ -82,19 +84,22 @@ class Privileges:
 
 @dataclass(frozen=True, slots=True)
 class HostFolders:
-    """The host's own folders that a container sees, with the ids that they have inside."""
+    """The host directories that are mounted in a container."""
 
     system: bool = False
-    """Whether the whole host is visible, read-only, in place of an image."""
+    """Whether the host's whole file system is mounted read-only instead of an image."""
     writable: tuple[str, ...] = ()
-    """Folders where the user may write, as on the host."""
+    """The directories that the user can write to, as on the host."""
     agent: str = ""
-    """The folder with the agent's socket for users of the host; "": none."""
+    """The directory with the agent's socket for host users, or "" if there is none."""
 
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """A command that runs as a user of the host: his ids inside are his ids outside. Paths are as it sees them."""
+    """The identity and standard streams of a command that runs as a host user.
+
+    The user has the same ids inside and outside the container. Paths are container paths.
+    """
 
     uid: int
     gid: int
@@ -102,12 +107,12 @@ class Session:
     umask: int = 0o022
     stdin: str = ""
     stdout: str = ""
-    """A file of the user's that gets a copy of the output; "": none."""
+    """A user file that receives a copy of the output, or "" for none."""
     stderr: str = ""
-    """A file that gets a copy of stderr; if it is "" or the same as `stdout`, that one gets both streams."""
+    """A file that receives a copy of stderr. If it is "" or equal to `stdout`, that file receives both streams."""
     append: bool = False
     label: str = ""
-    """The job's name in the last line of its output when it is stopped, such as `JOB 1001 ON n1`; "": no such line."""
+    """The job's label for the final output line when it is stopped, such as `JOB 1001 ON n1`. "" omits the line."""
 
     @property
     def has_separate_stderr(self) -> bool:
@@ -118,15 +123,15 @@ NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9.-]{0,62}")
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
 SYSTEMD_HALT = "RTMIN+3"
-"""The signal by which systemd stops its units and ends; at TERM it executes itself anew."""
+"""The signal that makes systemd stop its units and exit. SIGTERM would make it re-execute itself."""
 DEFAULT_UMASK = 0o022
-"""The umask of commands in containers, whatever the agent's own is."""
+"""The umask of commands in containers, regardless of the agent's umask."""
 USER_RANGE = 65536
-"""Width of a container's user namespace: host ids user_base .. user_base + 65535."""
+"""The number of ids in a container's user namespace, which maps to host ids from `user_base` on."""
 ARGV_BYTES_MAX = 120_000
-"""argv and env together; the kernel allows one string 128 KiB, and the supervisor adds a little of its own."""
+"""The limit on argv and env together. The kernel allows 128 KiB per string, and the supervisor adds a little."""
 STACK_MAX = 8
-"""Images in one root file system; the mount's options must fit a page."""
+"""The maximum number of images in one root file system. The mount options must fit in a page."""
 LOG_BYTES_MIN = 16 * 1024
 Feature = Literal[
     "rootfs", "user_base", "user", "groups", "hostname", "memory", "cpu", "pids", "tmpfs", "network",
@@ -134,97 +139,106 @@ Feature = Literal[
     "selinux", "limits", "devices", "rlimits", "freeze", "enter", "session", "host_folders", "script",
     "reuse", "sysctls", "systemd",
 ]  # fmt: skip
-"""What a runtime may or may not be able to do; `unmet` lists what a spec asks beyond a runtime's features."""
+"""An optional capability of a runtime. `missing_features` lists those that a spec needs and a runtime lacks."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ContainerSpec:
-    """One container, fully specific: a runtime decides nothing. Zero or None means "not limited" where noted."""
+    """The fully resolved description of one container. It leaves no decisions to the runtime."""
 
     name: str
-    """Unique on the node, never reused: [a-z0-9.-], at most 63 characters, for example "12001.3.1"."""
+    """A name that is unique on the node and never reused, such as "12001.3.1". It has at most 63 characters from
+    [a-z0-9.-].
+    """
     argv: tuple[str, ...]
     env: tuple[tuple[str, str], ...] = ()
     rootfs: Path | None = None
-    """Directory of the shared read-only image; None: the host's file system."""
+    """The directory of the shared read-only image, or None for the host's file system."""
     bases: tuple[Path, ...] = ()
     """Images below `rootfs`, topmost first."""
     hostname: str | None = None
     hosts: tuple[tuple[str, str], ...] = ()
-    """Further names for /etc/hosts, with their addresses; "": the gateway's."""
+    """Additional (name, address) entries for /etc/hosts. An empty address means the network's default gateway."""
     user_base: int = 0
-    """First host id of the user namespace's 65536-wide range; 0: no user namespace."""
+    """The first of the 65536 host ids of the user namespace. 0 means no user namespace."""
     memory_bytes: int = 0
-    """Hard limit, swap included; 0: none."""
+    """The hard memory limit, including swap. 0 means unlimited."""
     cpu_milli: int = 0
-    """The request, as a weight against neighbours; 0: the kernel's default weight."""
+    """The CPU request, which sets the weight relative to other containers. 0 means the kernel's default weight."""
     cpu_limit_milli: int | None = None
-    """Ceiling, as a quota over 100 ms periods."""
+    """The CPU cap, enforced as a quota over 100 ms periods."""
     pids_max: int = 0
-    """Processes and threads; 0: not limited."""
+    """The maximum number of processes and threads. 0 means unlimited."""
     oom_score: int = 300
-    """oom_score_adj of its processes, 0 to 1000: how soon the kernel ends them when memory runs out."""
+    """The oom_score_adj of the processes, from 0 to 1000. The kernel kills higher scores first when memory runs out."""
     time_limit_s: float | None = None
     stop_grace_s: float = 10.0
-    """The time between the stop signal and SIGKILL when the time limit or the lease ends it."""
+    """The time between the stop signal and SIGKILL when the time limit or the lease expires."""
     stop_signal: str = "TERM"
-    """The signal's name without SIG."""
+    """The signal's name without the SIG prefix."""
     warn_signal: str = ""
-    """The signal sent `warn_s` before its time limit; "": none. A frozen container gets it when it goes on."""
+    """The signal to send `warn_s` seconds before the time limit, or "". A frozen container receives it when it is
+    thawed.
+    """
     warn_s: float = 0.0
     warn_alone: bool = False
-    """The signal goes only to the command, not to processes that it started."""
+    """Whether the warning signal goes only to the command, and not to its descendants."""
     warn_steps: bool = False
-    """The signal goes only to processes that the command started: a shell that runs a script would die of it."""
+    """Whether the warning signal goes only to the command's descendants, because it would kill a script's shell."""
     log_bytes_max: int = 16 * 1024 * 1024
-    """Per stream on disk; of a longer stream its head and its tail are kept."""
+    """The disk limit per stream. Of a longer stream, the head and the tail are kept."""
     tmpfs_bytes: int = 0
     """The size of a tmpfs at /tmp, charged to the container. With 0, /tmp is part of the root file system, unless the
     container needs a tmpfs there (see lxc/mounts.py)."""
     network: NetworkSpec | None = None
-    """None: only loopback (runtimes with the feature "network")."""
+    """The container's network. None means only loopback, in runtimes that have the "network" feature."""
     workdir: str = "/"
     user: tuple[int, int] = (0, 0)
-    """User and group of the command, inside the container."""
+    """The command's uid and gid inside the container."""
     groups: tuple[int, ...] = ()
     """Supplementary groups of that user."""
     added_groups: tuple[int, ...] = ()
-    """Those that the job asked for besides: it does not start without them."""
+    """Additional groups that the job requested. The container does not start without them."""
     sysctls: tuple[str, ...] = ()
-    """NAME=VALUE of its own network."""
+    """NAME=VALUE settings for the container's network namespace."""
     terminal: bool = False
-    """Its command's input and both outputs are a terminal."""
+    """Whether the command's stdin, stdout and stderr are a terminal."""
     stdin_open: bool = False
-    """Its command's input never ends."""
+    """Whether the command's stdin stays open and never reaches end of file."""
     files: FileMounts = field(default_factory=FileMounts)
     privileges: Privileges = field(default_factory=Privileges)
     limits: AdditionalLimits = field(default_factory=AdditionalLimits)
     host_folders: HostFolders | None = None
     host_files: tuple[HostFile, ...] = ()
     session: Session | None = None
-    """None: `user` of the container's own range."""
+    """The host user to run as. If it is None, the command runs as `user` in the container's id range."""
     host_network: bool = False
-    """It uses the host's network; `network` is None then."""
+    """Whether the container uses the host's network. `network` is None in that case."""
     script: str = ""
-    """The text of a script that the command finds at launcher.SCRIPT."""
+    """The text of a script, which is written to `launcher.SCRIPT`."""
     reuse: str = ""
-    """Containers with the same text here may run one after the other in the same set-up; "": this one does not
-    share."""
+    """The reuse key. Tasks with the same key can run one after another in a warm container. "" disables reuse."""
     first: bool = False
-    """Its command is process 1 inside, as images expect, if the runtime can do that; else it runs below an init."""
+    """Whether the command runs as PID 1, as images expect, if the runtime supports it.
+
+    Otherwise it runs below an init.
+    """
     systemd: bool = False
-    """That process 1 is systemd, or becomes it: it may divide its control group."""
+    """Whether PID 1 is or becomes systemd, which gets a delegated cgroup."""
     within: str = ""
-    """The kept container that it runs in, chosen by the runtime; "": its own."""
+    """The warm container that the runtime chose for this task, or "" if the task has its own container."""
     labels: tuple[tuple[str, str], ...] = ()
-    """Kept with the container and given back by `recover`; the runtime does not read them."""
+    """Opaque values that are stored with the container and returned by `recover`."""
 
     def __post_init__(self) -> None:
         check(self)
 
     @property
     def ids(self) -> IdMapping:
-        """Its ids on the host. A host's user keeps the same ids, and so owns the files that the job writes."""
+        """The container's id mapping.
+
+        A host user's ids map to themselves, so that the user owns the files that the job writes.
+        """
         session = self.session
         users, groups = ((session.uid,), (session.gid, *session.groups)) if session is not None else ((), ())
         return range_mapping(self.user_base, USER_RANGE, users, groups)
@@ -244,7 +258,7 @@ def name_taken_error(name: str) -> SpecError:
 
 
 def missing_features(spec: ContainerSpec, features: frozenset[Feature]) -> tuple[Feature, ...]:
-    """Return the features that the spec needs and the runtime lacks, in the order of Feature."""
+    """Return the features that the spec needs and the runtime lacks."""
     needed: dict[Feature, bool] = {
         "rootfs": spec.rootfs is not None,
         "user_base": spec.user_base != 0,
@@ -280,9 +294,9 @@ def missing_features(spec: ContainerSpec, features: frozenset[Feature]) -> tuple
 
 
 def without_unsupported(spec: ContainerSpec, features: frozenset[Feature]) -> ContainerSpec:
-    """Return the spec without what `unmet` lists, for callers that choose to run it all the same, and say so.
+    """Return the spec without the features that the runtime lacks, for callers that choose to run it anyway.
 
-    Files and privileges are never left out: `prepare` refuses them by name.
+    Mounts and privileges are never removed, so `prepare` still rejects them.
     """
     changes: dict[str, Any] = {}
     for feature in missing_features(spec, features):
@@ -305,7 +319,7 @@ _FALLBACK_VALUES: Mapping[Feature, Mapping[str, Any]] = {
 
 
 def with_limits(spec: ContainerSpec, other: ContainerSpec) -> ContainerSpec:
-    """Return the spec with the limits of another. Devices stay, because they are set up at the start."""
+    """Return the spec with the limits of `other`. Devices are unchanged, because they are set up only at the start."""
     return replace(
         spec,
         memory_bytes=other.memory_bytes,
@@ -318,8 +332,10 @@ def with_limits(spec: ContainerSpec, other: ContainerSpec) -> ContainerSpec:
 
 
 def check(spec: ContainerSpec) -> None:
-    """Raises SpecError at the first field that no runtime could take. Amounts are jobs' and settings', which were
-    checked when they were taken."""
+    """Raise SpecError for the first field that no runtime could accept.
+
+    Amounts are not checked here. They come from jobs and settings, which have already been validated.
+    """
     _require(
         NAME_PATTERN.fullmatch(spec.name),
         "name",
@@ -367,7 +383,10 @@ def check(spec: ContainerSpec) -> None:
 
 @lru_cache(maxsize=16)
 def _check_argv_and_env(argv: tuple[str, ...], env: tuple[tuple[str, str], ...]) -> None:
-    """A container's spec is made in several steps, and these stay as they are."""
+    """Validate the command and environment.
+
+    The result is cached, because a spec is rebuilt several times with the same values.
+    """
     joined = "".join((*argv, *map("".join, env)))
     if not (_is_text(joined) and all(_is_variable(name) for name, _ in env)):
         _raise_for_invalid_string(argv, env)
@@ -382,7 +401,7 @@ def _check_argv_and_env(argv: tuple[str, ...], env: tuple[tuple[str, str], ...])
 
 @lru_cache(maxsize=1024)
 def _is_variable(name: str) -> bool:
-    """Most tasks have the same variables, with other values."""
+    """Return whether a variable name is valid. The result is cached, because most tasks use the same names."""
     return VARIABLE.fullmatch(name) is not None
 
 
@@ -394,7 +413,7 @@ def _raise_for_invalid_string(argv: tuple[str, ...], env: tuple[tuple[str, str],
 
 
 def _is_text(text: str) -> bool:
-    """Whether it has no NUL, which ends strings for the kernel, and no half of a surrogate pair."""
+    """Return whether a string has no NUL, which terminates strings in the kernel, and no surrogate."""
     return "\0" not in text and (text.isascii() or not _SURROGATE.search(text))
 
 

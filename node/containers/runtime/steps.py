@@ -1,7 +1,7 @@
-"""Builds srun.c, which starts a job's steps on its nodes, and reads its list of steps.
+"""Build srun.c, which starts a job's steps on its nodes, and read the list of steps that it writes.
 
-The job's own user may write to that list. So its content is not trusted beyond that user's job, and is read within
-bounds.
+The job's user can write to that list. Its content is therefore trusted only for that user's job, and reads are limited
+in size.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from node.containers.runtime import supervisor
 SOURCE = Path(__file__).with_name("srun.c")
 PROGRAM, FALLBACK_PROGRAM = "srun", "fofoca-slurm"
 STEPS = "steps"
-"""The name of the list, which lies beside a job's script."""
+"""The file name of the list of steps, which is next to the job's script."""
 _HEAD = struct.Struct("<IIII")
 _STEP = struct.Struct("<IIIIiiqqqq64s128s")
 STEPS_MAX = 1024
@@ -27,7 +27,7 @@ BYTES_MAX = _HEAD.size + STEPS_MAX * _STEP.size
 
 
 class Step(msgspec.Struct, frozen=True, array_like=True):
-    """One of a job's steps; `nodes` by their places among the job's. `ended_unix_s` 0: it runs."""
+    """One step of a job. `nodes` holds indexes into the job's node list. `ended_unix_s` is 0 while the step runs."""
 
     id: int
     name: str
@@ -41,7 +41,7 @@ class Step(msgspec.Struct, frozen=True, array_like=True):
 
 
 class TaskSteps(msgspec.Struct, frozen=True, array_like=True):
-    """The steps of a container; while it runs, what all of it uses."""
+    """The steps of a container, and the container's total usage while it is running."""
 
     steps: tuple[Step, ...] = ()
     cpu_s: float = 0.0
@@ -49,7 +49,7 @@ class TaskSteps(msgspec.Struct, frozen=True, array_like=True):
 
 
 def build(cache: Path) -> Path | None:
-    """Return the program; None if no compiler works. Blocks for about a second the first time."""
+    """Return the program's path, or None if no compiler works. The first call blocks for about a second."""
     return supervisor.ensure_compiled(SOURCE, cache)
 
 

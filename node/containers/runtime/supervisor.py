@@ -1,10 +1,7 @@
-"""Builds the supervisor, starts one for a container, and watches it.
+"""Build the supervisor (supervise.c), start one for a container, and wait for it to exit.
 
-Owns: the compiled supervise.c, the spawn, and waiting for a supervisor's end.
-May not know: what the supervised command is. A supervisor is no child to rely on: after a restart of the agent it is
-a stranger known by its lock, so everything here works with both.
-
-A supervisor costs some 100 KiB and a millisecond.
+A supervisor is not always a child of this process. After an agent restart, it can be identified only by its lock, so
+the functions here handle both cases. A supervisor uses about 100 KiB of memory and takes about a millisecond to start.
 """
 
 from __future__ import annotations
@@ -42,8 +39,10 @@ POLL_INTERVAL_S = 0.002
 
 
 def build(cache: Path, compilers: Sequence[str] = COMPILERS) -> tuple[str, ...]:
-    """The command that runs a supervisor, compiled once for each version of the source. Blocks for about a second the
-    first time. Raises UnavailableError."""
+    """Return the command that runs a supervisor, compiling it once for each version of the source.
+
+    The first call blocks for about a second. Raises UnavailableError if it cannot be built.
+    """
     binary = ensure_compiled(SOURCE, cache, compilers)
     if binary is None:
         raise UnavailableError(
@@ -54,7 +53,7 @@ def build(cache: Path, compilers: Sequence[str] = COMPILERS) -> tuple[str, ...]:
 
 
 def denied_calls(program: Sequence[str]) -> frozenset[str]:
-    """The system calls that a supervisor closes for all that is native in its container."""
+    """Return the system calls that the supervisor itself blocks for native code in its container."""
     result = subprocess.run([*program, "--closed"], capture_output=True, text=True, timeout=10, check=False)
     return frozenset(result.stdout.split()) if result.returncode == 0 else frozenset()
 
@@ -66,9 +65,9 @@ def ensure_compiled(
     flag_sets: Sequence[Sequence[str]] = FLAGS,
     works: Callable[[Path], bool] | None = None,
 ) -> Path | None:
-    """One of our programs, compiled once for each version of its source; None where no compiler works.
+    """Return the path of a helper program, compiled once per version of its source, or None if no compiler works.
 
-    A package brings it beside its source. `works`: where it is tried otherwise than by executing it.
+    A prebuilt program next to the source is preferred. `works` tests the result. By default the program is executed.
     """
     works = works or _works
     key = hashlib.sha256(_source_with_includes(source) + platform.machine().encode()).hexdigest()[:16]
@@ -81,7 +80,10 @@ def ensure_compiled(
 
 
 def _copy_to_cache(packaged: Path, binary: Path) -> Path:
-    """The users of containers execute it too, and can't pass a folder such as /root."""
+    """Copy a prebuilt program to the cache.
+
+    Container users execute it, and cannot traverse directories such as /root.
+    """
     if not binary.exists():
         binary.parent.mkdir(parents=True, exist_ok=True)
         temporary = binary.with_name(f".{binary.name}.{os.getpid()}")
@@ -91,7 +93,7 @@ def _copy_to_cache(packaged: Path, binary: Path) -> Path:
 
 
 def _source_with_includes(source: Path) -> bytes:
-    """With the parts that it includes."""
+    """Return a source file's content together with the local files that it includes."""
     text = source.read_bytes()
     return text + b"".join(source.with_name(name.decode()).read_bytes() for name in INCLUDED.findall(text))
 
@@ -115,7 +117,7 @@ def _compile(source: Path, compiler: str, flags: Sequence[str], binary: Path, wo
 
 
 def _works(binary: Path) -> bool:
-    """It runs here and complains about missing arguments."""
+    """Return whether a program runs on this host, which it shows by exiting with a usage error."""
     try:
         return subprocess.run([str(binary)], capture_output=True, timeout=10, check=False).returncode == USAGE_ERROR
     except (OSError, subprocess.TimeoutExpired):
@@ -130,7 +132,7 @@ class SpawnedSupervisor:
         self._status = status
 
     async def started(self) -> bool:
-        """True once its command is being executed; False if it ended before, or before that was told."""
+        """Return True once the command is executing, or False if the supervisor exited without reporting that."""
         try:
             await trio.lowlevel.wait_readable(self._status)
             return os.read(self._status, 16) != b""
@@ -150,14 +152,17 @@ class SpawnedSupervisor:
 
 
 def spawn(command: Sequence[str], directory: ContainerDirectory, env: Mapping[str, str]) -> SpawnedSupervisor:
-    """Starts a container's supervisor. Raises BlockingIOError if it has one, OSError if none can be started."""
+    """Start a container's supervisor. Raises BlockingIOError if it already has one, and OSError on other failures."""
     with closing_fd(directory.lock()) as lock:
         return spawn_with(command, env, lock)
 
 
 def spawn_with(command: Sequence[str], env: Mapping[str, str], lock: int, stdin: int = -1) -> SpawnedSupervisor:
-    """Starts a supervisor, which begins a session of its own, with all signals blocked until it listens, and with
-    no descriptor of ours but its lock, its status and what it `reads`. Raises OSError."""
+    """Start a supervisor that holds `lock`. Raises OSError on failure.
+
+    The supervisor starts its own session, and all signals are blocked until it is ready for them. It inherits only the
+    lock, the status pipe and `stdin`.
+    """
     status, status_end = os.pipe2(os.O_CLOEXEC)
     opened = [status_end]
     try:
@@ -185,42 +190,44 @@ def spawn_with(command: Sequence[str], env: Mapping[str, str], lock: int, stdin:
 
 
 def _dup_high(opened: list[int], descriptor: int) -> int:
-    """A copy beyond the numbers that the spawn assigns, so that no assignment overwrites a source."""
+    """Duplicate a descriptor above the numbers that the spawn assigns, so that no assignment overwrites a source."""
     copy = fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, HIGH_FD)
     opened.append(copy)
     return copy
 
 
 def prewarm_cgroup_move(program: Sequence[str], group: Path) -> int:
-    """Has the kernel begin now what whoever changes its control group first after a pause has to wait for: a grace
-    period of RCU, 5 to 15 ms, and none for those who follow within some 30 ms (cgroup_threadgroup_rwsem in the
-    kernel's kernel/cgroup/cgroup.c, kernel/rcu/sync.c; measured on Linux 6.18). Meanwhile no group can be made.
-    The mount option `favordynmods` does the same for the whole host, at a cost for every fork.
+    """Start a process that joins `group` and exits, to speed up the next cgroup move. Return its pid for reaping.
 
-    Returns the process to reap, which joins `group` and ends."""
+    The first process that changes its cgroup after a pause waits for an RCU grace period of 5 to 15 ms. Moves within
+    the next 30 ms or so do not wait. No group can be created during the wait. See cgroup_threadgroup_rwsem in the
+    kernel's kernel/cgroup/cgroup.c and kernel/rcu/sync.c. The times were measured on Linux 6.18.
+
+    The mount option `favordynmods` has the same effect for the whole host, but slows down every fork.
+    """
     null = [(os.POSIX_SPAWN_OPEN, number, "/dev/null", os.O_RDWR, 0) for number in (0, 1, 2)]
     return os.posix_spawn(program[0], [*program, "--join", str(group)], {}, file_actions=null)
 
 
 async def wait_gone(directory: ContainerDirectory) -> None:
-    """Returns when the container has no supervisor (any more). Any number may wait, each with its own pidfd."""
+    """Wait until a container has no supervisor. Any number of tasks can wait, each with its own pidfd."""
     while directory.is_locked():
         pidfd = _open_pidfd(directory)
         if pidfd is None:
-            await trio.sleep(POLL_INTERVAL_S)  # it has its lock and will write its pid in a moment
+            await trio.sleep(POLL_INTERVAL_S)  # it holds the lock but has not written its pid yet
             continue
         with closing_fd(pidfd):
             await trio.lowlevel.wait_readable(pidfd)
 
 
 async def wait_child(pid: int) -> None:
-    """Returns when a supervisor that this process started, and has not reaped, has ended: its pid is still its own."""
+    """Wait for a child supervisor to exit. It must not have been reaped, so that its pid is still valid."""
     with closing_fd(pidfds.open_pidfd(pid)) as pidfd:
         await trio.lowlevel.wait_readable(pidfd)
 
 
 def send_signal(directory: ContainerDirectory, number: signal.Signals) -> bool:
-    """False if there is no supervisor to send it to."""
+    """Send a signal to a container's supervisor. Return False if there is no supervisor."""
     pidfd = _open_pidfd(directory)
     if pidfd is None:
         return False
@@ -234,7 +241,10 @@ def send_signal(directory: ContainerDirectory, number: signal.Signals) -> bool:
 
 
 def _open_pidfd(directory: ContainerDirectory) -> int | None:
-    """The lock is asked after the pidfd is open: while it is held its holder lives, and so the pid is still his."""
+    """Return a pidfd for a container's supervisor, or None.
+
+    The lock is checked after the pidfd is opened. If it is still held, its holder is alive, so the pid was not reused.
+    """
     pid = directory.supervisor_pid()
     if pid is None:
         return None
@@ -249,8 +259,10 @@ def _open_pidfd(directory: ContainerDirectory) -> int | None:
 
 
 def holds_lock(directory: ContainerDirectory, pid: int) -> bool:
-    """Whether this process is the container's supervisor. Its number is another process's where somebody looks from
-    another process namespace, and that one must get no signal."""
+    """Return whether `pid` is the container's supervisor.
+
+    In another pid namespace, the same number can belong to an unrelated process, which must not be signalled.
+    """
     try:
         actual, expected = os.stat(f"/proc/{pid}/fd/{LOCK_FD}"), os.stat(f"{directory.path}/spec")
     except OSError:

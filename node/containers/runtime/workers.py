@@ -1,4 +1,4 @@
-"""What the workers of ranges need of a runtime: a place to run tasks in, and what to run there."""
+"""The interface through which a runtime provides an execution environment to the workers of ranges."""
 
 from __future__ import annotations
 
@@ -15,11 +15,14 @@ Directives = list[tuple[str, object]]
 
 
 class Workers(ABC):
-    """Of one runtime; a worker is known by the name of the spec that it `enter`s with. `containers`: where tasks that
-    last get their directories. `program`: the supervisor."""
+    """A runtime's support for range workers. A worker is identified by the name of the spec that it passes to `enter`.
+
+    `containers` is the directory in which long-running tasks get their container directories. `program` is the
+    supervisor command.
+    """
 
     need_containers = False
-    """Whether each worker needs a place of its own; else one spec enters for all of a range."""
+    """Whether each worker needs its own container. Otherwise `enter` is called once for all workers of a range."""
 
     def __init__(self, containers: Path, program: Sequence[str]) -> None:
         self.containers, self.program = containers, program
@@ -40,20 +43,23 @@ class Workers(ABC):
 
     @abstractmethod
     def files(self, spec: ContainerSpec) -> Mapping[str, bytes]:
-        """Return what its workers run, by the names that range_directory.py gives."""
+        """Return the files that describe the workers' command, named as in range_directory.py."""
 
     @abstractmethod
     async def enter(self, spec: ContainerSpec) -> Directives:
-        """Wait for a place; return the worker's orders. `leave` or `hand_over` follows. ContainerError, OSError."""
+        """Wait for an execution environment, and return the worker's directives.
+
+        The caller must later call `leave` or `hand_over`. Raises ContainerError or OSError.
+        """
 
     def record_run(self, name: str, ran_s: float, next_poll_s: float) -> None:  # noqa: B027
-        """A worker has ended tasks that took so long; more of it is told after `next_look_s`."""
+        """Record that a worker finished tasks that ran for `ran_s` seconds. The next report is due in `next_poll_s`."""
 
     def leave(self, name: str, *, clean: bool) -> None:  # noqa: B027
-        """A worker has ended; one that was killed has not left its place tidy."""
+        """Release an exited worker's environment. `clean` is false if the worker was killed and did not clean up."""
 
     def hand_over(self, name: str, container: str) -> None:  # noqa: B027
-        """A worker's place is that of a container from now on."""
+        """Transfer a worker's environment to its long-running task `container`."""
 
     def explain(self, spec: ContainerSpec, exit_: Exit) -> Exit:
         return exit_

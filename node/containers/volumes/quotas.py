@@ -1,8 +1,8 @@
-"""How much disk operators allow to users' own volumes, by the nodes' labels and by account: `volumes/NAME` of the
-cluster's settings.
+"""Disk quotas for user volumes, by node label and account. Operators set them as `volumes/NAME` in the cluster
+settings.
 
-They are kept beside the scheduler's settings and not among them: nodes of earlier releases drop a whole message of
-settings that has a kind which they don't know.
+They are replicated separately from the scheduler's settings, because nodes on earlier releases drop a whole settings
+message that contains an unknown kind.
 """
 
 from __future__ import annotations
@@ -23,12 +23,14 @@ from scheduler.placement.fit import first_unmet
 KIND = "volumes"
 QUOTAS_MAX = 1_000
 PER_OWNER_DIVISOR = 2
-"""One user's volumes take half of a room at most."""
+"""One user's volumes may take at most half of a quota."""
 
 
 class VolumeQuota(Setting, frozen=True, tag=KIND):
-    """How much the own volumes of these users and accounts (none: of everybody) may take together, on each node that
-    meets the constraints."""
+    """The total size allowed for user volumes on each node that meets the constraints.
+
+    It applies to the listed users and accounts, or to all users if none is listed.
+    """
 
     size_bytes_max: int
     constraints: tuple[Constraint, ...] = ()
@@ -36,7 +38,10 @@ class VolumeQuota(Setting, frozen=True, tag=KIND):
     accounts: tuple[str, ...] = ()
 
     def applies_to(self, owner: str, settings: Mapping[str, AnySetting]) -> bool:
-        """Whether a user is named, or is one of an account that is; `settings`: the scheduler's."""
+        """Return whether the quota applies to a user, directly or through an account.
+
+        `settings` are the scheduler's settings.
+        """
         if owner in self.users or not (self.users or self.accounts):
             return True
         user, accounts = settings.get(f"user/{owner}"), (settings.get(f"account/{name}") for name in self.accounts)
@@ -45,7 +50,7 @@ class VolumeQuota(Setting, frozen=True, tag=KIND):
 
 
 class QuotaEntry(msgspec.Struct, frozen=True, array_like=True):
-    """Without a room it was removed. Of two, the greater version counts."""
+    """A named quota, or a tombstone if `quota` is None. The entry with the higher version wins."""
 
     name: str
     quota: VolumeQuota | None
@@ -53,22 +58,22 @@ class QuotaEntry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class VolumeQuotas(SharedMap[QuotaEntry]):
-    """All that this node has heard of."""
+    """This node's replica of all volume quotas."""
 
     def __init__(self, path: Path) -> None:
         decode = msgspec.msgpack.Decoder(list[QuotaEntry]).decode
         super().__init__(path, decode, lambda each: each.name, lambda each: (each.version, repr(each.quota)))
 
     def settings(self) -> dict[str, VolumeQuota]:
-        """Return those that are set, by KIND/NAME."""
+        """Return the quotas that are set, by KIND/NAME."""
         return {f"{KIND}/{name}": each.quota for name, each in sorted(self._entries.items()) if each.quota is not None}
 
     def for_node(self, labels: Mapping[str, str]) -> list[VolumeQuota]:
-        """Return those of a node with these labels."""
+        """Return the quotas that apply to a node with these labels."""
         return [each for each in self.settings().values() if first_unmet(each.constraints, labels) is None]
 
     def check(self, name: str, quota: VolumeQuota) -> None:
-        """Raise InvalidSpec for what makes no sense, Busy for one too many."""
+        """Validate a quota. Raises InvalidSpec if it is invalid, and Busy if there are too many."""
         require(
             1 << 20 <= quota.size_bytes_max <= BYTES_MAX,
             "size_bytes_max",
@@ -85,8 +90,10 @@ class VolumeQuotas(SharedMap[QuotaEntry]):
 def quota_refusal(
     quotas: Iterable[VolumeQuota], owner: str, usage: Mapping[str, int], settings: Mapping[str, AnySetting]
 ) -> str:
-    """Say why a user gets no further volume on a node with these rooms; "" if one of them has space. `taken`: by each
-    user's volumes there."""
+    """Return the reason why a user cannot create another volume on a node with these quotas, or "" if one has space.
+
+    `usage` is the size of each user's volumes on that node.
+    """
     reason = f"user {owner} has no volume quota there (an operator can run `fofoca settings set {KIND}/NAME`)"
     for quota in (each for each in quotas if each.applies_to(owner, settings)):
         owner_bytes, limit = usage.get(owner, 0), quota.size_bytes_max

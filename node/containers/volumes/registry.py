@@ -1,7 +1,7 @@
-"""Remembers on which node each user's own volume lies, the same on every node, also while that node is away.
+"""The registry of user volumes, which records the node that stores each one.
 
-All nodes have the same (node/peers/shared_map.py): a job must never begin with an empty volume elsewhere because nobody
-could say where its data is.
+It is replicated to all nodes (see node/peers/shared_map.py) and is available while that node is unreachable. A job must
+never start with an empty volume elsewhere because the location of its data was unknown.
 """
 
 from __future__ import annotations
@@ -32,8 +32,10 @@ class UserVolume(msgspec.Struct, frozen=True, array_like=True):
     owner: str
     name: str
     node: str
+    """The node that stores the volume, or "" if it was removed."""
     version: int
     former_name: str = ""
+    """The previous name of a volume that was renamed because that name was reassigned or deleted."""
     created: bool = False
 
     @property
@@ -45,7 +47,7 @@ decode = msgspec.msgpack.Decoder(list[UserVolume]).decode
 
 
 class VolumeRegistry(SharedMap[UserVolume]):
-    """All own volumes that this node has heard of."""
+    """This node's replica of the registry of user volumes."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path, decode, lambda each: each.key, lambda each: (each.version, (each.node, each.created)))
@@ -65,17 +67,17 @@ class VolumeRegistry(SharedMap[UserVolume]):
         return entry if entry is not None and entry.node else None
 
     def of(self, owner: str) -> list[UserVolume]:
-        """Return a user's volumes, by name; "": everybody's."""
+        """Return `owner`'s volumes, or all volumes if `owner` is empty, sorted by owner and name."""
         existing = (each for each in self._entries.values() if each.node and owner in ("", each.owner))
         return sorted(existing, key=lambda each: (each.owner, each.name))
 
     def node_of(self, owner: str, name: str) -> str:
-        """Return where a volume lies; "" for one that is not there."""
+        """Return the node that stores a volume, or "" if the volume does not exist."""
         entry = self._entries.get(f"{owner}/{name}")
         return entry.node if entry is not None else ""
 
     def next_entry(self, owner: str, name: str, node: str, unix_s: float) -> UserVolume:
-        """Return the entry that takes the present one's place; Busy where there are too many."""
+        """Return an entry that supersedes the current one. Raises Busy if there are too many volumes."""
         if node and not self.node_of(owner, name):
             self.check_limits(owner, 1)
         return self._new_version(owner, name, node, unix_s)
@@ -90,14 +92,15 @@ class VolumeRegistry(SharedMap[UserVolume]):
             raise Busy(f"the cluster has {len(owners):,} volumes, and the limit is {VOLUMES_MAX:,}; {advice}")
 
     def is_superseded(self, owner: str, name: str, node: str) -> bool:
-        """Whether files of this name on a node are not the volume: that lies elsewhere, or was deleted."""
+        """Return whether a node's directory of this name is stale, because the volume is elsewhere or was deleted."""
         entry = self._entries.get(f"{owner}/{name}")
         return entry is not None and entry.node != node
 
     def renamed_entry(self, owner: str, name: str, node: str, directories: Container[str], unix_s: float) -> UserVolume:
-        """Return the entry by which superseded files become a volume of their own. `folders`: the owner's on that node.
+        """Return an entry that turns a superseded directory into a separate volume.
 
-        No bound keeps it back, for the files are there. One that a crash left without its folder is taken again.
+        `directories` are the owner's directories on that node. No limit applies, because the files already exist. An
+        entry that a crash left without its directory is reused.
         """
         for number in count(1):
             new = f"{name}-on-{node}{f'-{number}' if number > 1 else ''}"

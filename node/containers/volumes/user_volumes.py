@@ -59,8 +59,11 @@ log = logs.get("volumes")
 
 
 class UserVolumes:
-    """The own volumes of a cluster's users, as one node knows them. `folder`: where those lie that are here;
-    `bytes_max`: how much room this node's own configuration gives them; `notify` records events."""
+    """Manages user volumes on one node.
+
+    `directory` holds the volumes that are stored here. `bytes_max` is the quota from this node's configuration.
+    `notify` records events.
+    """
 
     def __init__(
         self, registry: VolumeRegistry, quotas: VolumeQuotas, directory: Path, bytes_max: int, peers: Peers,
@@ -72,11 +75,11 @@ class UserVolumes:
         self._sleep_scope = trio.CancelScope()
         self._moved: Callable[[VolumesMoved], None] = lambda event: None
         self.sizes: Mapping[str, int] = {}
-        """How large each volume here was when it was last looked at, by OWNER/NAME."""
+        """The last measured size of each local volume, by OWNER/NAME."""
         self._directory = directory
         self._configured = [VolumeQuota(size_bytes_max=bytes_max)] if bytes_max else []
         self._applied_limits: dict[str, int] = {}
-        """To how much the file system has been asked to bound each user's volumes here."""
+        """The file system quota that was last requested for each user."""
         self._missing: set[UserVolume] = set()
         """The missing volumes of this node for which an event was recorded."""
         self._is_refreshed = False
@@ -87,11 +90,11 @@ class UserVolumes:
         peers.register(CLAIM_METHOD, self._on_claim)
         peers.register(CHECK_QUOTA_METHOD, self._on_check_quota)
 
-    # --- jobs that name one
+    # --- Jobs that use volumes
 
     @staticmethod
     def resolve_names(machine: Scheduler, spec: JobSpec) -> JobSpec:
-        """Return a spec whose own volumes are named as such: those that no operator made. InvalidValue."""
+        """Return `spec` with the volumes that no operator defined rewritten as user volumes. May raise InvalidValue."""
         offered = set(chain.from_iterable(_offers(machine).values()))
         if PERSONAL_VOLUMES_ROOT not in offered or all(each.name in offered for each in spec.files.volumes):
             return spec
@@ -103,7 +106,7 @@ class UserVolumes:
         """Choose a node for each new volume of a spec that `named` returned. Nothing is created.
 
         `planned` holds the choices for earlier jobs of the same request. The result is empty while no node could run
-        the job. Raises InvalidValue, InvalidSpec, NotNow or Busy if the volumes cannot be created.
+        the job. Raises InvalidValue, InvalidSpec, Conflict or Busy if the volumes cannot be created.
         """
         names = spec.files.personal_volumes
         if not names or not _providers(machine):
@@ -136,7 +139,7 @@ class UserVolumes:
         """Prepare a task's volumes on this node, and register those that are new.
 
         The task never gets an empty directory in place of existing data. Raises VolumeUnavailable if a volume is
-        missing or cannot be created here, and NotNow if it is on another node.
+        missing or cannot be created here, and Conflict if it is on another node.
         """
         me, names = self._peers.name, spec.files.personal_volumes
         if not all(self.registry.get(owner, name) and self.has_directory(owner, name) for name in names):
@@ -179,7 +182,7 @@ class UserVolumes:
     async def _refresh(self) -> None:
         """Merge the other nodes' books, because a reinstalled host starts with an empty one.
 
-        Raises NotNow if the book is empty and other nodes are alive, but none responds.
+        Raises Conflict if the book is empty and other nodes are alive, but none responds.
         """
         unreachable: list[str] = []
 
@@ -200,9 +203,9 @@ class UserVolumes:
             raise Conflict(f"cannot check whether the volume exists: {unreachable[0]} does not respond; try again")
 
     async def _choose(self, machine: Scheduler, owner: str, spec: JobSpec) -> str:
-        """Return a node with room for a new volume that could run the job, best one that could do so now.
+        """Return a node that has quota for a new volume and could run the job, preferably at once.
 
-        "" while no node could: the volume begins where the job does one day.
+        Return "" if no node could run the job. The volume is then created wherever the job eventually starts.
         """
         reason = ""
         immediate = machine.forecast(owner, spec, trio.current_time()).places
@@ -218,7 +221,7 @@ class UserVolumes:
         return ""
 
     async def _claim(self, owner: str, name: str, node: str) -> str:
-        """Have a new volume lie on a node, unless it lies on another one by now; return which it is."""
+        """Assign a new volume to `node` unless it has been assigned meanwhile, and return its node."""
         proposed = self.registry.next_entry(owner, name, node, time.time())
         providers = _providers(self._machine) if self._machine is not None else []
         for arbiter in (rendezvous_choice(proposed.key, providers or [self._peers.name]), self._peers.name):
@@ -230,16 +233,16 @@ class UserVolumes:
                 log.info("assigning a volume without its arbiter node", keeper=arbiter, why=str(error))
         return self.registry.node_of(owner, name) or node
 
-    # --- what nodes tell each other
+    # --- Synchronization between nodes
 
     async def sync_with(self, node: str) -> None:
-        """Exchange all with a node that appeared."""
+        """Exchange the volume registry and the quotas with a node that has come up."""
         await self._registry_exchange.sync_with(node)
         if self.quotas.entries():
             await self._quota_exchange.sync_with(node)
 
     async def set_quota(self, name: str, quota: VolumeQuota | None) -> None:
-        """Take an operator's word, and tell all; InvalidSpec, Busy, OSError."""
+        """Set or remove a quota and broadcast the change. May raise InvalidSpec, Busy or OSError."""
         if quota is not None:
             self.quotas.check(name, quota)
         await self._quota_exchange.broadcast(await self.quotas.put(QuotaEntry(name, quota)))
@@ -251,12 +254,12 @@ class UserVolumes:
         return encode(each for each in self.registry.entries() if each.key == proposed.key)
 
     async def change(self, entry: UserVolume) -> None:
-        """Take an entry, and tell all."""
+        """Apply a registry entry and broadcast it."""
         await self._registry_exchange.apply((entry,))
         await self._registry_exchange.broadcast(entry)
 
     def follow(self, machine: Scheduler, moved: Callable[[VolumesMoved], None]) -> None:
-        """Tell the machine where all volumes lie, from now on."""
+        """Report the locations of all volumes to the scheduler, now and on every change."""
         self._machine, self._moved = machine, moved
         moved(VolumesMoved({each.key: each.node for each in self.registry.entries()}))
 
@@ -266,10 +269,10 @@ class UserVolumes:
             self._sleep_scope.cancel()
         self._report_if_missing(entry)
 
-    # --- those that lie here
+    # --- Local volumes
 
     def are_offered(self) -> bool:
-        """Whether this node has room for some users' volumes, or still has volumes."""
+        """Return whether this node has a quota for user volumes or still stores some."""
         return bool(self.sizes or self._missing or self._local_quotas())
 
     def is_missing(self, entry: UserVolume) -> bool:
@@ -302,7 +305,7 @@ class UserVolumes:
         return dict(self._machine.settings()) if self._machine is not None else {}
 
     async def remove(self, owner: str, name: str) -> None:
-        """Delete a volume that lies here and that nothing uses, with all that is in it; OSError."""
+        """Delete an unused local volume and its contents. May raise OSError."""
         path, trash = self._directory / owner / name, self._directory / owner / f".removed-{time.monotonic_ns()}"
         if path.exists():
             rename_in_place(path, trash.name)
@@ -311,7 +314,7 @@ class UserVolumes:
             await trio.to_thread.run_sync(shutil.rmtree, trash)
 
     async def forget(self, owner: str, name: str) -> None:
-        """Have nobody look for a volume any more."""
+        """Remove a volume from the registry on all nodes."""
         await self.change(self.registry.next_entry(owner, name, "", time.time()))
 
     async def _on_check_quota(self, sender: str, payload: bytes) -> bytes:
@@ -319,7 +322,7 @@ class UserVolumes:
         return b""
 
     def _check_quota(self, owner: str) -> None:
-        """Raise NotNow where a user, or all together, have as much here as they may."""
+        """Raise Conflict if a user, or all users together, have reached their quota on this node."""
         usage: Counter[str] = Counter()
         for key, size in self.sizes.items():
             usage[key.partition("/")[0]] += size
@@ -327,7 +330,7 @@ class UserVolumes:
             raise Conflict(reason)
 
     async def run(self) -> None:
-        """Set aside what is superseded and measure the rest, now and then and when one is taken from this node."""
+        """Rename superseded volumes and measure the others, periodically and whenever a volume leaves this node."""
         while True:
             self._sleep_scope = trio.CancelScope()
             places = await trio.to_thread.run_sync(_volume_paths, self._directory, abandon_on_cancel=True)
@@ -349,12 +352,12 @@ class UserVolumes:
         await self._mark_created(here)
 
     async def _rename_if_superseded(self, path: Path) -> None:
-        """Give files another name that are not the volume of theirs. Tasks that have them mounted keep them."""
+        """Rename a directory that is no longer the volume of its name. Tasks that have it mounted are not affected."""
         owner, name, me = path.parent.name, path.name, self._peers.name
         if not self.registry.is_superseded(owner, name, me) or name not in (directories := os.listdir(path.parent)):
             return
         entry = self.registry.renamed_entry(owner, name, me, directories, time.time())
-        await self._registry_exchange.apply((entry,))  # first: a folder without an entry would be seen by nobody
+        await self._registry_exchange.apply((entry,))  # first, or the directory could be left without an entry
         await trio.to_thread.run_sync(rename_in_place, path, entry.name)
         current_node = self.registry.node_of(owner, name)
         reason = (
@@ -410,7 +413,10 @@ def _flush_existing(root: Path, entries: Iterable[UserVolume]) -> list[UserVolum
 
 
 def _as_user_volume(volume: Volume, project: str) -> Volume:
-    """Return `data` as a folder of OWN, which Compose's projects have each for themselves; InvalidValue."""
+    """Return a volume as a subdirectory of the user's volumes, prefixed with its Compose project.
+
+    May raise InvalidValue.
+    """
     if NAME.fullmatch(volume.name) is None:
         expected = "Use 1 to 32 lowercase letters, digits, underscores or hyphens, such as data."
         raise InvalidValue("files.volumes.name", volume.name, expected)
@@ -423,7 +429,7 @@ def _volume_paths(directory: Path) -> list[Path]:
 
 
 def _sizes(directory: Path) -> dict[str, int]:
-    """Return what each volume takes on the disk. Files may go meanwhile."""
+    """Return the disk usage of each volume in bytes. Files may disappear during the scan."""
     return {f"{each.parent.name}/{each.name}": _size(each) for each in _volume_paths(directory)}
 
 

@@ -1,10 +1,10 @@
-"""Lets a container say, without a token, that its site is busy although it gets no requests.
+"""An endpoint at which a container reports that its site is busy although it receives no requests.
 
     POST http://GATEWAY:8651/v1/sites/KEY/busy      {"for_s": 600}
 
-Listens only on the gateways of this node's bridges. The source address identifies the container: the rules of its
-bridge keep it from using another's. Its allocation must be the site's own, so a container can only speak for its own
-site. Small bounds on everything, since any container may connect.
+The endpoint listens only on the addresses of this node's bridges, and needs no token. The source address identifies the
+container, because the bridge's firewall rules prevent spoofing. A container can report only for the site that it
+belongs to. All limits are small, because any container can connect.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _decode = msgspec.json.Decoder(Busy).decode
 
 
 class BusyEndpoint:
-    """Answers this node's containers. `owner_of` tells the allocation that has an address, None if there is none."""
+    """Serves busy reports from this node's containers. `owner_of` maps an address to its allocation, or to None."""
 
     def __init__(self, sites: SiteDirectory, owner_of: Callable[[str], AllocationId | None]) -> None:
         self._sites = sites
@@ -50,7 +50,7 @@ class BusyEndpoint:
         nursery.start_soon(trio.serve_listeners, self._serve, listeners)
 
     async def _serve(self, stream: trio.SocketStream) -> None:
-        """Answer one request; a connection beyond the bound ends without an answer."""
+        """Serve one request. A connection over the limit is closed without a response."""
         try:
             self._slots.acquire_nowait()
         except trio.WouldBlock:
@@ -120,7 +120,7 @@ def _encode_refusal(refusal: Refused) -> bytes:
 
 
 async def open_busy_endpoint(endpoint: BusyEndpoint, hosts: Iterable[str], port: int, nursery: trio.Nursery) -> None:
-    """Listen if the port is free. Otherwise the node goes on without this endpoint, as nothing else depends on it."""
+    """Start listening if the port is available. Otherwise log an error, since nothing else depends on the endpoint."""
     try:
         await endpoint.listen(hosts, port, nursery)
     except OSError as error:

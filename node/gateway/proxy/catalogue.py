@@ -1,9 +1,9 @@
-"""The applications a platform offers: a TOML file maps `tomcat8;jdk=8` to images, a command, a port and defaults.
+"""The application catalogue: a TOML file that maps `tomcat8;jdk=8` to images, a command, a port and defaults.
 
     [app.tomcat8]
     about = "Apache Tomcat 8.5"
-    options = { jdk = ["8", "11"] }             # what may be said after `;`; the first value is the default
-    image = "tomcat8;jdk-{jdk};debian"          # a stack: application on runtime on base
+    options = { jdk = ["8", "11"] }             # options allowed after `;`; the first value is the default
+    image = "tomcat8;jdk-{jdk};debian"          # an image stack: application, runtime, base
     command = ["/opt/tomcat/bin/catalina.sh", "run"]
     port = 8080
     env = { JAVA_HOME = "/opt/jdk-{jdk}" }
@@ -12,8 +12,8 @@
     idle = "5m"
     ready_timeout = "30s"
 
-`{option}` stands for an option's value in image, command, env, port, cron and cron_every; an option that may be any
-number says so with `["8080", "*"]`. Owns the file's form and the little language; nothing here knows requests.
+`{option}` is replaced by the option's value in `image`, `command`, `env`, `port`, `cron` and `cron_every`. The value
+`"*"`, as in `["8080", "*"]`, allows any whole number. This module only parses and validates the file.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ log = logs.get("door")
 
 
 class App(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One application as the file has it."""
+    """One application as it is written in the catalogue file."""
 
     image: str
     port: int | str
@@ -83,7 +83,7 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ChosenApp(NamedTuple):
-    """An application with its options filled in."""
+    """An application together with the values chosen for its options."""
 
     name: str
     app: App
@@ -98,7 +98,7 @@ class ChosenApp(NamedTuple):
 
     @property
     def cron_s(self) -> float:
-        """How often `cron` is run; 0: never."""
+        """The interval between runs of `cron` in seconds, or 0 if it never runs."""
         seconds = parse_duration(self.fill(self.app.cron_every), "cron_every") if self.app.cron else 0.0
         return max(seconds, CRON_S_MIN) if seconds else 0.0
 
@@ -115,14 +115,15 @@ DEMO = App(
     options={"port": ["8080", ANY_NUMBER]},
     memory="16M",
     cpu="50m",
-    pids=16,  # a site whose definition changes is replaced: nodes of two releases must agree on this one
+    # Do not change this value. A site is replaced when its definition changes, so all releases must agree on it.
+    pids=16,
 )  # fmt: skip
 
 
 class Catalogue:
-    """All applications by name. The built-in `demo` is there unless the file has one of that name.
+    """All applications by name, including the built-in `demo` unless the file overrides it.
 
-    `revision` counts the files that were read.
+    `revision` increases each time the applications are replaced.
     """
 
     def __init__(self, apps: Mapping[str, App] | None = None) -> None:
@@ -130,12 +131,12 @@ class Catalogue:
         self.replace_apps(apps or {})
 
     def replace_apps(self, apps: Mapping[str, App]) -> None:
-        """Have these applications from now on."""
+        """Replace the catalogue's applications."""
         self._apps = {"demo": DEMO, **apps}
         self.revision += 1
 
     def response_timeout_s(self, application: str, default_s: float) -> float:
-        """Return how long an application, with its options, may take for an answer."""
+        """Return the response timeout in seconds for an application name, which may include options."""
         app = self._apps.get(application.partition(";")[0])
         return parse_duration(app.answer_timeout) if app is not None and app.answer_timeout else default_s
 
@@ -143,7 +144,7 @@ class Catalogue:
         return sorted(self._apps)
 
     def get(self, name: str) -> App:
-        """Return an application as its file has it; NotFound."""
+        """Return an application's definition. Raises NotFound if the catalogue has no such application."""
         app = self._apps.get(name)
         if app is None:
             raise NotFound(
@@ -154,7 +155,10 @@ class Catalogue:
         return app
 
     def choose(self, text: str, field: str = "application") -> ChosenApp:
-        """Read `NAME;OPTION=VALUE;...`; NotFound, InvalidValue."""
+        """Parse `NAME;OPTION=VALUE;...`.
+
+        Raises NotFound for an unknown application and InvalidValue for a bad option.
+        """
         if len(text) > APPLICATION_LENGTH_MAX:
             raise InvalidValue(field, text, f"Use at most {APPLICATION_LENGTH_MAX} characters.")
         name, *pairs = (part.strip() for part in text.split(";"))
@@ -187,12 +191,12 @@ def _is_allowed(value: str, values: list[str]) -> bool:
 
 
 def read_catalogue(path: str | Path | None) -> Catalogue:
-    """Read and check a catalogue (None: only the built-in applications); InvalidConfig names what is wrong."""
+    """Read and validate a catalogue. With None, return only the built-in applications. Raises InvalidConfig."""
     return Catalogue(None if path is None else read_apps(path))
 
 
 def read_apps(path: str | Path) -> dict[str, App]:
-    """Read and check a catalogue's file; InvalidConfig names what is wrong."""
+    """Read and validate the applications of a catalogue file. Raises InvalidConfig for the first error."""
     try:
         tables = msgspec.convert(read_toml(path, BYTES_MAX), _File).app
     except OSError as error:
@@ -215,7 +219,7 @@ def read_apps(path: str | Path) -> dict[str, App]:
 
 
 def _app(name: str, table: Mapping[str, Any]) -> App:
-    """Return an application of the file; InvalidConfig names the field whose kind is wrong."""
+    """Convert one table of the file to an `App`. Raises InvalidConfig, naming the field that has the wrong type."""
     try:
         return msgspec.convert(table, App)
     except msgspec.ValidationError as error:
@@ -225,7 +229,7 @@ def _app(name: str, table: Mapping[str, Any]) -> App:
 
 
 def problems(name: str, app: App) -> list[tuple[str, Any, str]]:
-    """Return what is wrong with an application: (field, value, what would be right)."""
+    """Return the errors in an application's definition, as (field, value, advice) tuples."""
     errors: list[tuple[str, Any, str]] = []
     if _NAME.fullmatch(name) is None:
         errors.append(("name", name, "Use lowercase letters, digits, '.', '_' and '-'."))
@@ -268,7 +272,7 @@ def problems(name: str, app: App) -> list[tuple[str, Any, str]]:
 
 
 def _fill_defaults(app: App, text: str) -> str:
-    """Fill in the first values of options."""
+    """Replace each option placeholder in `text` with the option's default value."""
     return _FIELD.sub(lambda match: app.options.get(match[1], ["?"])[0], text)
 
 
@@ -283,7 +287,10 @@ def _check_cron_interval(every: str) -> list[tuple[str, Any, str]]:
 
 
 async def reload_on_change(catalogue: Catalogue, path: str | None) -> None:
-    """Read the file again whenever it changes, until cancelled. While it can't be read, the node keeps what it has."""
+    """Reload the catalogue whenever its file changes, until cancelled.
+
+    An invalid file leaves the catalogue unchanged.
+    """
     if path is None:
         return
     before = _file_signature(path)
@@ -302,7 +309,7 @@ async def reload_on_change(catalogue: Catalogue, path: str | None) -> None:
 
 
 def _file_signature(path: str) -> tuple[int, int, int] | None:
-    """What changes with the file, whether it is written anew or replaced."""
+    """Return the file's inode, modification time and size, which change when it is rewritten or replaced."""
     try:
         stat = Path(path).stat()
     except OSError:

@@ -1,7 +1,7 @@
-"""Serves one client's connection: requests one after the other, each answered in its turn.
+"""Serve the requests of one client connection in order.
 
-Owns when a connection lasts. After anything that could leave client and door of different minds about where the next
-request begins, it ends.
+This module decides whether a connection is kept alive. It is closed after any event that could make the client and the
+gateway disagree about where the next request starts.
 """
 
 from __future__ import annotations
@@ -38,7 +38,11 @@ RELAYED = ("x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "forwarde
 
 
 class Connection:
-    """A client's connection. `idle` is held while nothing is asked; `stopping` tells whether the door ends."""
+    """One client connection.
+
+    `idle` returns a context that is held while no request is in progress. `stopping` returns whether the gateway is
+    shutting down.
+    """
 
     def __init__(
         self,
@@ -64,7 +68,7 @@ class Connection:
             return
 
     async def _serve_next(self) -> bool:
-        """Serve one request; False if the connection ends after it."""
+        """Serve one request, and return whether the connection stays open."""
         begun = False
         with self._idle():
             begun = await self._stream.wait_for_head()
@@ -129,7 +133,10 @@ class Connection:
         return await forwarding.run(awake)
 
     def _wants_address(self, request: Request, sender: Sender) -> bool:
-        """Whether the sender wants the site's address. The public never gets it, as it could not reach it."""
+        """Return whether the sender gets the site's address instead of a proxied response.
+
+        Only trusted reverse proxies can get the address. Other clients could not reach it.
+        """
         if not sender.trusted_proxy:
             return False
         mode = request.fields.get(MODE, self._state.config.mode).lower()
@@ -138,7 +145,7 @@ class Connection:
         return mode == "answer"
 
     async def _first_chunks(self, request: Request, body: Body) -> bytes:
-        """Return the first content of a chunked body: nobody behind hears of one that begins with nonsense."""
+        """Read the first data of a chunked body, so that a malformed body is rejected before it reaches a backend."""
         if request.length != CHUNKED or request.expects_continue:
             return b""
         try:
@@ -152,7 +159,7 @@ class Connection:
         return first
 
     async def _while_connected(self, work: Callable[[], Awaitable[SiteView]]) -> SiteView:
-        """Await something for the client, as long as it is there; Gone."""
+        """Await `work` while the client stays connected. Raises ClientGone if it disconnects."""
         views: list[SiteView] = []
         failed: list[Exception] = []
         async with trio.open_nursery() as nursery:
@@ -177,7 +184,7 @@ class Connection:
         return views[0]
 
     async def _send_address(self, request: Request, body: Body, awake: AwakeSite, entry: AccessLogEntry) -> bool:
-        """Tell a front end where the site is; that counts as a use of it."""
+        """Send the site's address to a reverse proxy. This counts as activity of the site."""
         view = awake.view
         self._state.sites.uses.address_given(view)
         self._state.metrics.answered += 1
@@ -189,7 +196,10 @@ class Connection:
         return await self._send_response(response, request, reusable, entry)
 
     def _is_operator(self, request: Request | None) -> bool:
-        """Whether a front end asks for itself, and not for a visitor. A token that is no good is told just that."""
+        """Return whether a trusted reverse proxy sent the request itself, as opposed to relaying a visitor's request.
+
+        A request with an invalid token also counts, so that its sender gets the full error message.
+        """
         if request is None or any(request.fields.get(name) for name in RELAYED):
             return False
         try:

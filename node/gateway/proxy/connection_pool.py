@@ -1,7 +1,7 @@
-"""Connections to containers, kept for a moment after use.
+"""A pool of idle keep-alive connections to containers.
 
-A kept connection belongs to one run of one site: an address that another container got meanwhile is never reached over
-it.
+A pooled connection is keyed by one run of one site. If another container later gets the same address, the connection is
+never used for it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ SWEEP_S = 5.0
 
 
 class BackendAddress(NamedTuple):
-    """Where one run of a site's container listens."""
+    """The address at which one run of a site's container listens."""
 
     key: str
     job: int
@@ -46,7 +46,7 @@ def address_of(view: SiteView) -> BackendAddress:
 
 
 async def connect(address: BackendAddress, timeout_s: float) -> GatewayStream:
-    """Make a connection; OSError tells why there is none."""
+    """Open a connection to a backend. Raises OSError on failure or timeout."""
     try:
         with trio.fail_after(timeout_s):
             return GatewayStream(await connect_to_ip(address.host, address.port))

@@ -1,7 +1,7 @@
-"""Forwards one request to one backend and streams its answer back, both ways at once, without buffering bodies.
+"""Forward one request to one backend and stream the response back, in both directions at once.
 
-Owns the course of an exchange and what can go wrong in it. A piece is read only after the one before was taken, so that
-the slower side sets the pace. Knows neither sites nor waiting.
+Bodies are not buffered. Each piece is read only after the previous one was sent, so the slower side applies
+backpressure. This module handles the failures of a single exchange, and is independent of sites and waking.
 """
 
 from __future__ import annotations
@@ -22,23 +22,16 @@ from node.gateway.proxy.stream import GatewayStream
 RESPONSE_HEAD_BYTES_MAX = 64 * 1024
 INTERIM_RESPONSES_MAX = 16
 REPLACEMENT_CHECK_S = 1.0
-"""The interval at which the door checks whether a container that does not answer still runs."""
+"""The interval between checks that an unresponsive container is still the site's current one."""
 REPLACED_GRACE_S = 10.0
-"""How long a container may run on after it was replaced. Requests that can't be repeated wait for its answer until
-then.
-"""
+"""How long a replaced container may keep running. A request that cannot be retried waits this long for its response."""
 
 IDEMPOTENT_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE"})
-"""Methods that may be repeated (RFC 9110 9.2.2)."""
+"""The idempotent methods, which are safe to retry (RFC 9110, section 9.2.2)."""
 
 
 class Exchange(msgspec.Struct):
-    """One request and its response on their way, with both connections, and afterwards the outcome.
-
-    `moved` tells whether the site has another container by now. `status`: of the answer whose head has gone to the
-    client, 0 if none has. `nothing_came`: the backend closed without a word, which connections do that idled.
-    `client_lasts`, `backend_lasts`: another exchange may follow there.
-    """
+    """One request and its response in transit, together with both connections and the outcome."""
 
     config: GatewaySection
     response_timeout_s: float
@@ -51,12 +44,17 @@ class Exchange(msgspec.Struct):
     marks: list[str]
     may_keep_alive: Callable[[], bool]
     moved: Callable[[], Awaitable[bool]]
+    """Returns whether the site's container has been replaced."""
     status: int = 0
+    """The status code that was sent to the client, or 0 if no response head was sent."""
     closed_without_response: bool = False
+    """Whether the backend closed the connection without sending anything, as idle connections do."""
     uploaded: bool = False
     tunnel: bool = False
     client_reusable: bool = False
+    """Whether the client connection can be used for another exchange."""
     backend_reusable: bool = False
+    """Whether the backend connection can be used for another exchange."""
     body_bytes: int = 0
     failure: Exception | None = None
     _scope: trio.CancelScope = msgspec.field(default_factory=trio.CancelScope)
@@ -64,7 +62,10 @@ class Exchange(msgspec.Struct):
     _due_s: float = math.inf
 
     async def run(self) -> None:
-        """Carry both ways until the answer is whole, or a tunnel begins; Gone, BackendFailed, Refused."""
+        """Stream both directions until the response is complete or the connection becomes a tunnel.
+
+        Raises ClientGone, BackendFailed or Refused.
+        """
         async with trio.open_nursery() as nursery:
             self._scope = nursery.cancel_scope
             nursery.start_soon(self._guarded, self._upload)
@@ -74,14 +75,17 @@ class Exchange(msgspec.Struct):
             raise self.failure
 
     async def _guarded(self, part: Callable[[], Awaitable[None]]) -> None:
-        """Let what one direction meets end both; the first is what counts."""
+        """Run one direction of the exchange, and cancel both directions if it fails.
+
+        Only the first error is recorded.
+        """
         try:
             await part()
         except (ClientGone, BackendFailed, Refused) as error:
             self.failure = self.failure or error
             self._scope.cancel()
 
-    # --- to the backend
+    # --- Request to the backend
 
     async def _upload(self) -> None:
         chunked = self.request.length == CHUNKED
@@ -109,7 +113,7 @@ class Exchange(msgspec.Struct):
             raise Refused(408, "slow", "The request body stalled for too long (door.stall_timeout_s).") from None
 
     async def _to_backend(self, data: bytes) -> bool:
-        """Send; False where the backend takes no more, which it may do after it answered."""
+        """Send data to the backend. Returns False if it stopped reading, which it may do after responding early."""
         try:
             await self.backend.send(data, self.config.stall_timeout_s)
         except trio.BrokenResourceError:
@@ -120,7 +124,7 @@ class Exchange(msgspec.Struct):
     def _encoded(piece: bytes, chunked: bool) -> bytes:
         return chunk(piece) if chunked and piece else piece
 
-    # --- to the client
+    # --- Response to the client
 
     async def _download(self) -> None:
         for _ in range(INTERIM_RESPONSES_MAX):
@@ -139,7 +143,7 @@ class Exchange(msgspec.Struct):
         return read_response(await self._wait_for_response_head(), self.request.method)
 
     async def _wait_for_response_head(self) -> bytes:
-        """Return the next head of the backend. Its time runs from when it has the whole request."""
+        """Return the backend's next response head. The timeout starts once the whole request has been sent."""
         moved_s = math.inf
         while True:
             with trio.CancelScope(
@@ -160,7 +164,7 @@ class Exchange(msgspec.Struct):
 
     @property
     def repeatable(self) -> bool:
-        """Whether the request does no harm if it is sent twice, and can be."""
+        """Whether the request is idempotent and has no body, so that it can be sent again."""
         return self.request.length == 0 and self.request.method in IDEMPOTENT_METHODS
 
     async def _head(self) -> bytes:
@@ -196,7 +200,7 @@ class Exchange(msgspec.Struct):
         self.backend_reusable = response.keeps_alive and self.uploaded and not self.backend.buffer
 
     def _all_read(self) -> bool:
-        """Whether no byte of the request's body is still to come from the client."""
+        """Return whether the whole request body has been read from the client."""
         return self.body.done
 
     async def _backend_piece(self, body: Body) -> bytes:

@@ -1,7 +1,8 @@
-"""The headers `X-Forwarded-*` and `Forwarded` (RFC 7239), which tell containers where a request came from.
+"""Build the `X-Forwarded-*` and `Forwarded` (RFC 7239) headers, which identify the original client.
 
-Some applications believe the one and some the other, and of `Forwarded` some the first protocol and some the last. So
-both are written from what a front end says in either, and `Forwarded` names protocol and host once, with the visitor.
+Some applications read one kind and some the other. In `Forwarded`, some use the first protocol and some the last. Both
+kinds are therefore generated from whichever the reverse proxy sent, and `Forwarded` names the protocol and host only
+once, in the client's element.
 """
 
 from __future__ import annotations
@@ -15,9 +16,10 @@ _PAIR = re.compile(rf'({_TOKEN.pattern})=(?:"((?:[^"\\]|\\.)*)"|([^\s;,"]+))', r
 
 
 def origin_lines(trusted: Fields, address: str, host: str) -> list[str]:
-    """Return the fields that tell a container of the visitor.
+    """Return the header lines that describe the original client to a container.
 
-    `said`: the fields of a front end, none of anybody else; `address`, `host`: where this request came from, and to.
+    `trusted` holds the headers of a trusted reverse proxy, and is empty for other senders. `address` is the source of
+    this connection, and `host` is the requested host.
     """
     pairs = _pairs(trusted.get("forwarded"))
     visitors = _words(trusted.get("x-forwarded-for")) or [_address(node) for node in pairs.get("for", ())]
@@ -34,7 +36,7 @@ def origin_lines(trusted: Fields, address: str, host: str) -> list[str]:
 
 
 def _pairs(forwarded: str) -> dict[str, list[str]]:
-    """Return what the elements of a field Forwarded say, by the names of its pairs."""
+    """Parse a `Forwarded` header into the values of each parameter."""
     pairs: dict[str, list[str]] = {}
     for name, quoted, plain in _PAIR.findall(forwarded):
         pairs.setdefault(name.lower(), []).append(re.sub(r"\\(.)", r"\1", quoted) or plain)
@@ -46,17 +48,17 @@ def _words(text: str) -> list[str]:
 
 
 def _first(text: str) -> str:
-    """Return what the front end nearest to the visitor said, where several said something."""
+    """Return the first element of a comma-separated header, which comes from the proxy nearest to the client."""
     return text.partition(",")[0].strip()
 
 
 def _address(node: str) -> str:
-    """Return a node of `Forwarded` as `X-Forwarded-For` has it: without port and brackets."""
+    """Convert a `Forwarded` node to the `X-Forwarded-For` form, without port and brackets."""
     return node[1:].partition("]")[0] if node.startswith("[") else node.partition(":")[0]
 
 
 def _node(address: str) -> str:
-    """Return an address as `Forwarded` has it; it may come with its port."""
+    """Convert an address, which may include a port, to the `Forwarded` form."""
     return f"[{address}]" if address.count(":") > 1 and not address.startswith("[") else address
 
 

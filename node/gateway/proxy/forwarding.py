@@ -1,8 +1,12 @@
-"""Forwards a request to its awake site, over a kept or a new connection, and retries where that is safe.
+"""Forward a request to an awake site over a pooled or new connection, and retry when that is safe.
 
-Nothing is ever sent twice that could act twice: a request is repeated once, if its method may be repeated, it has no
-body, no byte of an answer came, and either a kept connection swallowed it or its container was replaced meanwhile. So
-one that ends an application, or one of its workers, does not end them one after the other.
+A request that could take effect twice is never sent twice. A request is retried once, and only if all of these hold:
+
+- Its method is idempotent and it has no body.
+- No byte of a response arrived.
+- Either a pooled connection was closed, or the container was replaced.
+
+A request that crashes an application therefore cannot crash its workers one after another.
 """
 
 from __future__ import annotations
@@ -29,11 +33,11 @@ from scheduler.model.site import SitePhase, SiteView
 
 CONNECT_PAUSE_S = 0.05
 CONNECT_TRY_S = 1.0
-"""How often to check whether the site has moved while its host does not answer."""
+"""The interval between checks for a relocated site while its host does not respond."""
 
 
 class ForwardRequest(msgspec.Struct, frozen=True):
-    """A request with the part of its body read so far, and its sender."""
+    """A request, its sender, and the part of its body that has been read so far."""
 
     request: Request
     sender: Sender
@@ -42,7 +46,7 @@ class ForwardRequest(msgspec.Struct, frozen=True):
 
 
 class Forwarding:
-    """One request on its way. `may_keep`: whether the client's connection may last."""
+    """The forwarding of one request. `may_keep_alive` returns whether the client connection may stay open."""
 
     def __init__(
         self,
@@ -61,7 +65,7 @@ class Forwarding:
         self._counted: SiteView | None = None
 
     async def run(self, awake: AwakeSite) -> bool:
-        """Carry it, and return whether the client's connection lasts; Refused, Gone."""
+        """Forward the request, and return whether the client connection stays open. Raises Refused or ClientGone."""
         with self._state.request_limits.slot(awake.view.key):
             try:
                 self._count_for(awake.view)
@@ -70,7 +74,9 @@ class Forwarding:
                 self._count_for(None)
 
     def _count_for(self, view: SiteView | None) -> None:
-        """Count the request for the container that it goes to, which is not ended meanwhile."""
+        """Count the request as open on the container of `view`, so that the container is not stopped while serving
+        it.
+        """
         before, self._counted = self._counted, view
         if view is not None and view is not before:
             self._state.sites.uses.request_started(view)
@@ -129,8 +135,11 @@ class Forwarding:
         )
 
     async def _is_safe_to_retry(self, view: SiteView, *, was_pooled: bool) -> bool:
-        """Whether a request that got no answer is not what ended the application: that one takes connections still, and
-        closed one that idled; or its container was replaced, and not just started again."""
+        """Return whether an unanswered request can be ruled out as the cause of an application crash.
+
+        That is the case if the application still accepts connections and only closed an idle one. It is also the case
+        if its container was replaced, as opposed to restarted.
+        """
         if self._replacement is not None:
             return True
         await trio.sleep(CONNECT_PAUSE_S)
@@ -142,7 +151,7 @@ class Forwarding:
         return was_pooled
 
     def _abort_response(self) -> bool:
-        """End a client's answer that can't be whole any more, so that it is seen not to be."""
+        """Abort the client connection, so that the client can detect that the response is incomplete."""
         self._state.metrics.cut_short += 1
         self._client.abort()
         return False
@@ -157,7 +166,10 @@ class Forwarding:
             backend.close()
 
     async def _was_replaced(self, view: SiteView) -> bool:
-        """Whether the site has another container meanwhile. Thaws one that was frozen just when this request came."""
+        """Return whether the site's container was replaced.
+
+        This also thaws a container that froze as the request arrived.
+        """
         now = await self._find_replacement(view)
         self._replacement = now or self._replacement
         return now is not None
@@ -166,13 +178,16 @@ class Forwarding:
         try:
             now = await self._state.sites.wake(view.key, 0.0)
         except (NodeError, SchedulerError):
-            return None  # the exchange goes on all the same, and tells if it fails
+            return None  # The exchange continues, and reports its own failure.
         return now if now.phase is SitePhase.AWAKE and address_of(now) != address_of(view) else None
 
     async def _connect(
         self, view: SiteView, request_site: RequestSite, *, fresh: bool
     ) -> tuple[GatewayStream, SiteView]:
-        """Return a connection to the site, and the site as it is by then, waiting as for one that starts; Refused."""
+        """Connect to the site, and return the connection with the site's current state.
+
+        If the site restarts or moves, wait as for a starting site. Raises Refused on timeout.
+        """
         config = self._state.config
         started_s = trio.current_time()
         until_s, held_until_s = started_s + config.connect_timeout_s, started_s + config.hold_s

@@ -1,7 +1,7 @@
-"""Finds the end of HTTP bodies: a declared length, chunks, or all until the connection closes. No I/O.
+"""HTTP body framing: by Content-Length, by chunks, or until the connection closes. This module performs no I/O.
 
-A body takes its bytes out of a connection's buffer. Chunks are decoded here and encoded anew when they are sent on;
-extensions and trailers are dropped, which RFC 9112 allows and which leaves nothing for the next reader to misread.
+A body object consumes its bytes from a connection's buffer. Chunks are decoded here and encoded again when they are
+forwarded. Extensions and trailers are dropped, which RFC 9112 allows, so the next parser cannot misread them.
 """
 
 from __future__ import annotations
@@ -21,15 +21,18 @@ _TRAILER = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,256}:[\t\x20-\x7e\x80-\xff
 
 
 class Body(Protocol):
-    """A body that is being read."""
+    """An HTTP body that is being read."""
 
     done: bool
 
     def take(self, buffer: bytearray) -> bytes | None:
-        """Take the next content out of the buffer, maybe nothing at its end; None: more must come first. Refused."""
+        """Remove and return the next content from `buffer`, or return None if more input is needed.
+
+        The result may be empty at the end of the body. Raises Refused if the framing is invalid.
+        """
 
     def end(self) -> bool:
-        """Say that the connection ended; whether the body was whole by that."""
+        """Handle the end of the connection, and return whether the body is complete."""
 
 
 def body_of(length: Length) -> Body:
@@ -39,7 +42,7 @@ def body_of(length: Length) -> Body:
 
 
 class Sized:
-    """So many bytes."""
+    """A body with a fixed length."""
 
     def __init__(self, length: int) -> None:
         self._left = length
@@ -59,7 +62,7 @@ class Sized:
 
 
 class UntilClose:
-    """Everything until the connection ends."""
+    """A body that ends when the connection closes."""
 
     done = False
 
@@ -76,13 +79,13 @@ class UntilClose:
 
 
 class Chunked:
-    """Chunks, each after a line with its size; the last is empty, trailers may follow."""
+    """A body in chunked transfer encoding."""
 
     def __init__(self) -> None:
-        self._left = 0  # of the present chunk
+        self._left = 0  # Bytes left in the current chunk.
         self._in_data = False
         self._in_trailers = False
-        self._discarded_bytes = 0  # bytes of extensions and trailers, which cost and carry nothing
+        self._discarded_bytes = 0  # Bytes of extensions and trailers, which are read but discarded.
         self.done = False
 
     def take(self, buffer: bytearray) -> bytes | None:
@@ -95,7 +98,7 @@ class Chunked:
         return self.done
 
     def _step(self, buffer: bytearray, content: bytearray) -> bool:
-        """Read one line, or some of a chunk; False if more must come first."""
+        """Read one line or a part of a chunk. Returns False if more input is needed."""
         if self._in_data:
             return self._data(buffer, content)
         line = _line(buffer, TRAILER_BYTES_MAX if self._in_trailers else CHUNK_LINE_BYTES_MAX)
@@ -147,7 +150,7 @@ def _line(buffer: bytearray, length_max: int) -> bytes | None:
     if end < 0:
         if len(buffer) > length_max + 1:
             raise malformed(f"a line between chunks exceeds {length_max} bytes")
-        # A CR that no LF follows ends nothing, and would be waited for in vain.
+        # Reject a bare CR now. It does not end the line, so the reader would wait forever.
         if b"\r" in buffer[:-1]:
             raise malformed("a line between chunks contains a bare CR")
         return None

@@ -1,8 +1,7 @@
-"""Checks the heads of requests and responses strictly: what two parsers could understand differently is refused.
+"""Validate request and response heads strictly, rejecting anything that two parsers could interpret differently.
 
-Owns what must hold between the parts of a head whose lines node/base/http/heads.py has read: one length that nothing
-contradicts, one host. Knows no connection. Requests that get past this are written anew by `headers.py`, so that nobody
-behind reads anything but our own spelling.
+node/base/http/heads.py parses the lines. This module checks the rules between them: one unambiguous body length, and
+one host. `headers.py` then serializes accepted requests again, so backends only ever parse the gateway's own output.
 """
 
 from __future__ import annotations
@@ -26,11 +25,11 @@ _ABSOLUTE = re.compile(r"(?i:https?)://([^/?#]*)(/?.*)", re.ASCII)
 CHUNKED = -1
 UNTIL_CLOSE = -2
 Length = int
-"""The length of a body: bytes, or CHUNKED, or (only for responses) UNTIL_CLOSE."""
+"""A body's length in bytes, or CHUNKED, or UNTIL_CLOSE (responses only)."""
 
 
 class Field(NamedTuple):
-    """One line of a head; `key` is its name in small letters."""
+    """One header field. `key` is its name in lowercase."""
 
     key: str
     name: str
@@ -38,7 +37,7 @@ class Field(NamedTuple):
 
 
 class Fields:
-    """The fields of a head, in their order."""
+    """The header fields of a message, in their original order."""
 
     __slots__ = ("_all",)
 
@@ -55,17 +54,17 @@ class Fields:
         return [field.value for field in self._all if field.key == key]
 
     def get(self, key: str, default: str = "") -> str:
-        """Return all values of a field as one, with commas between."""
+        """Return all values of a header, joined with commas."""
         values = self.values(key)
         return ", ".join(values) if values else default
 
     def words(self, key: str) -> list[str]:
-        """Return the parts of a field that is a list, in small letters."""
+        """Return the lowercase elements of a comma-separated header."""
         return [word for part in self.get(key).lower().split(",") if (word := part.strip())]
 
 
 class Request(NamedTuple):
-    """The head of a request, checked. `target` is in origin form (`/path?query`) or `*`; `host` as it was sent."""
+    """A validated request head. `target` is in origin form (`/path?query`) or `*`, and `host` is unmodified."""
 
     method: str
     target: str
@@ -81,7 +80,7 @@ class Request(NamedTuple):
 
     @property
     def websocket(self) -> bool:
-        """Whether it asks to change to the WebSocket protocol: the one change that is let through."""
+        """Whether the request is a WebSocket upgrade, which is the only upgrade that the gateway forwards."""
         upgrade = "upgrade" in self.fields.words("connection") and self.fields.words("upgrade") == ["websocket"]
         return upgrade and self.minor == 1 and self.method == "GET" and self.length == 0
 
@@ -91,7 +90,7 @@ class Request(NamedTuple):
 
 
 class Response(NamedTuple):
-    """The head of a backend's answer, checked."""
+    """A validated response head from a backend."""
 
     status: int
     reason: str
@@ -129,7 +128,7 @@ def read_request(head: bytes, fields_max: int, *, needs_host: bool = True) -> Re
 
 
 def read_response(head: bytes, method: str) -> Response:
-    """Read the head of the answer to a request with this method; BackendFailed."""
+    """Parse the head of the response to a request with `method`. Raises BackendFailed if it is invalid."""
     try:
         line, fields = _read(head, RESPONSE_FIELDS_MAX)
         match = _STATUS_LINE.fullmatch(line)
@@ -158,7 +157,7 @@ def _read(head: bytes, fields_max: int) -> tuple[str, Fields]:
 
 
 def _target_and_host(method: str, target: str, fields: Fields, *, needs_host: bool) -> tuple[str, str]:
-    """Return target and host of a request, which must agree where both name a host."""
+    """Return the request's target and host. An absolute target must match the Host header."""
     hosts = fields.values("host")
     if (hosts or needs_host) and (len(hosts) != 1 or _HOST.fullmatch(hosts[0]) is None):
         raise malformed("the request needs exactly one valid Host header")

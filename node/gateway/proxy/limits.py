@@ -1,4 +1,4 @@
-"""Limits how many requests may wait or be served at once: in all, for each site and for each client."""
+"""Limit the number of concurrent requests in total, per site and per user."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ FULL_RETRY_S = 2.0
 
 
 class ConcurrencyLimits:
-    """A number of places for all, and for each key."""
+    """A concurrency limit with a total maximum and a maximum per key."""
 
     def __init__(self, subject: str, setting: str, total_max: int, each_setting: str, each_max: int) -> None:
         self._subject = subject
@@ -28,7 +28,10 @@ class ConcurrencyLimits:
 
     @contextmanager
     def slot(self, key: str, owner: str | None = None) -> Iterator[None]:
-        """Take a place while the context lasts; Refused if all are taken, or the owner has its share already."""
+        """Hold a slot for the duration of the context.
+
+        Raises Refused if no slot is free, or if `owner` already has its fair share.
+        """
         if self.count >= self._total_max:
             raise _full(f"{self._subject}: {self.count} in total", self._setting)
         if self._taken[key] >= self._each_max:

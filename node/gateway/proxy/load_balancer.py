@@ -1,7 +1,8 @@
-"""Balances requests over instances by smooth weighted round robin, as nginx has done since 2012.
+"""Balance requests over instances with nginx's smooth weighted round-robin algorithm.
 
-Every turn each instance gains its weight, the richest is chosen and pays what all gained: weights 5, 1, 1 give
-a a b a c a a, not five in a row. Pure.
+In each turn, every instance gains credit equal to its weight. The instance with the most credit is chosen, and loses
+the sum of all weights. Weights 5, 1, 1 give the order a a b a c a a instead of five a's in a row. This module performs
+no I/O.
 """
 
 from __future__ import annotations
@@ -17,15 +18,13 @@ _SOONEST = (SitePhase.THAWING, SitePhase.FROZEN, SitePhase.FREEZING, SitePhase.S
 
 
 class WeightedRoundRobin:
-    """Remembers which instance is next, for the most recently used hosts."""
+    """The round-robin state of the most recently used host names."""
 
     def __init__(self) -> None:
         self._credit: OrderedDict[str, dict[str, int]] = OrderedDict()
 
     def choose(self, host: str, views: Sequence[SiteView]) -> SiteView:
-        """Return an awake instance. If there is none, return the sleeping one that can answer soonest and was used
-        least.
-        """
+        """Return an awake instance. If none is awake, return the one that can respond soonest and was used least."""
         awake = [view for view in views if view.phase is SitePhase.AWAKE]
         if not awake:
             return min(views, key=_wake_cost)

@@ -1,4 +1,4 @@
-"""Metrics of a door since its start, and its access log."""
+"""The gateway's metrics and access log."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from node.base import logs
 
 TEXT_LENGTH_MAX = 200
 GONE_STATUS = 499
-"""Written for requests whose client went away before an answer began, as nginx does."""
+"""The status that is logged when the client disconnects before a response starts, as in nginx."""
 
 log = logs.get("door")
 
 
 class AccessLogEntry(msgspec.Struct):
-    """What is known of one request, filled in as it goes."""
+    """The access log record of one request, which is filled in while the request is served."""
 
     client: str
     method: str = ""
@@ -35,7 +35,7 @@ class AccessLogEntry(msgspec.Struct):
 
 @dataclass(slots=True)
 class GatewayMetrics:
-    """Counters that only grow, and gauges of what is open now. `refused` has few keys: the kinds of problems."""
+    """The gateway's counters and gauges since it started. `refused` is keyed by problem kind, so it stays small."""
 
     connections: int = 0
     open_connections: int = 0

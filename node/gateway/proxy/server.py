@@ -1,6 +1,7 @@
-"""Listens for clients. At its end it takes no new ones, lets open requests finish for a while, then cuts the rest.
+"""The gateway's listening sockets and connection limits.
 
-Owns the sockets and how many connections there are. A broken one never ends another.
+On shutdown, the gateway stops accepting connections, gives open requests a grace period, and then aborts them. An error
+on one connection never affects another.
 """
 
 from __future__ import annotations
@@ -42,9 +43,9 @@ async def serve(
     *,
     task_status: trio.TaskStatus[int] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Serve a door until cancelled; tells the bound port. `verify` returns the user of a token (BadToken).
+    """Run the gateway until cancelled, and report the bound port through `task_status`.
 
-    OSError if the address can't be bound.
+    `verify` returns a token's user or raises BadToken. Raises OSError if the address cannot be bound.
     """
     host, port = listen
     try:
@@ -90,7 +91,10 @@ def _build_state(
 
 
 def slots_for(connections_max: int) -> int:
-    """Return how many connections this process has descriptors for, two each; the soft limit is raised if it may be."""
+    """Return how many connections the file descriptor limit allows, at two descriptors each.
+
+    Raises the soft limit first, as far as the hard limit permits.
+    """
     wanted = 2 * connections_max + RESERVED_DESCRIPTORS
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < wanted:
@@ -146,7 +150,7 @@ class _Server:
         await Connection(self.state, stream, address, connections.while_idle, lambda: connections.shutting_down).run()
 
     async def _reject(self, stream: GatewayStream, refusal: Refused) -> None:
-        """Answer without reading: this client has more than its part already."""
+        """Send an error without reading the request, because the client is over its connection limit."""
         self.state.metrics.refused["connections"] += 1
         try:
             await stream.send(refusal_response(refusal, None, explained=False).encode(None, keep=False), REFUSAL_S)

@@ -1,4 +1,4 @@
-"""Translates a wish for a site, by the catalogue, into the container that would answer. Pure."""
+"""Build a site's container specification from a site request and the catalogue. This module performs no I/O."""
 
 from __future__ import annotations
 
@@ -26,15 +26,16 @@ from scheduler.model.spec.placement import Placement
 from scheduler.model.validate import validate
 
 MIB = 1 << 20
-TMP = "/tmp"  # noqa: S108 (in the container)
+TMP = "/tmp"  # noqa: S108 (a path inside the container)
 ATTEMPTS_MAX = 1000
 
 
 def build_site(request: SiteRequest, catalogue: Catalogue, *, host: str = "", field: str = "application") -> Site:
-    """Return the site for a wish; NotFound and InvalidValue for an application the catalogue does not have.
+    """Return the site that a request describes.
 
-    `host` is the name that a request asked for, "" for none; `field` what the application is called where the wish came
-    from.
+    `host` is the requested host name, or empty. `field` is the name of the application field in error messages.
+
+    Raises NotFound or InvalidValue if the catalogue does not have the application or its options.
     """
     chosen = catalogue.choose(request.application, field)
     app = chosen.app
@@ -62,12 +63,15 @@ def build_site(request: SiteRequest, catalogue: Catalogue, *, host: str = "", fi
 
 
 def find_faults(catalogue: Catalogue) -> list[InvalidConfig]:
-    """Return why containers of its applications could not start for any user."""
+    """Return the errors that would prevent the catalogue's applications from starting for any user."""
     return [fault for name in catalogue.names() for fault in _faults(name, catalogue.get(name))]
 
 
 def _faults(name: str, app: App) -> Iterator[InvalidConfig]:
-    """Yield all faults, one after another: a wrong field is replaced by its default to find the next one."""
+    """Yield all errors of an application.
+
+    Each invalid field is reset to its default in order to find the next error.
+    """
     defaults = {each.name: each.default for each in msgspec.structs.fields(App) if isinstance(each.default, str)}
     others = [f"{name};{option}={value}" for option, values in app.options.items() for value in values[1:]]
     for application in (name, *(each for each in others if not each.endswith(ANY_NUMBER))):
@@ -80,7 +84,7 @@ def _faults(name: str, app: App) -> Iterator[InvalidConfig]:
 
 
 def _fault(name: str, application: str, app: App) -> InvalidConfig | None:
-    """Return why the container of a user with a home could not start."""
+    """Return the first error that would prevent the application from starting for a user with a home directory."""
     request = SiteRequest(backend="b:u:check:1", user="check", application=application, home="check/home")
     try:
         spec = build_site(request, Catalogue({name: app})).spec
@@ -131,8 +135,10 @@ def _min_instances(request: SiteRequest, chosen: ChosenApp) -> int:
 
 
 def _placement(request: SiteRequest, chosen: ChosenApp) -> Placement:
-    """Spread several instances over different nodes where possible. Only keepers of earlier releases go by it; a
-    site whose spec differed from theirs would be replaced."""
+    """Return a placement that spreads a site's instances over different nodes where possible.
+
+    Only controllers of earlier releases use it. It must stay, because a site is replaced when its spec changes.
+    """
     if max(request.number, _min_instances(request, chosen)) < 2:
         return Placement()
     label = f"site={request.user}"
@@ -140,12 +146,15 @@ def _placement(request: SiteRequest, chosen: ChosenApp) -> Placement:
 
 
 def host_name(key: str) -> str:
-    """Return the host name of a site's container: its key as one label, `b-u-shimoo-1`."""
+    """Return the host name of a site's container, which is its key as one DNS label, such as `b-u-shimoo-1`."""
     return re.sub(r"[^a-z0-9]", "-", key)
 
 
 def _life(chosen: ChosenApp) -> Life:
-    """Return the health check of the site's container, which is restarted when it is unhealthy, as any task."""
+    """Return the health check of the site's container.
+
+    Like any task, the container is restarted when it is unhealthy.
+    """
     app = chosen.app
     if not app.health_path:
         return Life()

@@ -1,24 +1,22 @@
-"""Parses what a front end asks for, from a request's headers or the JSON of POST /v1/sites.
+"""Parse and validate a site request, from HTTP headers or from the JSON body of POST /v1/sites.
 
-Headers, as the hosting platform's front ends send them; each is said once, and means nothing unless its sender is one
-of the door's front ends:
+Each header may occur once. The headers are ignored unless the sender is a trusted reverse proxy.
 
-    X-Backend         b:u:USER:INSTANCE      the site's key; names its container
-    X-User            shimoo                 who owns it
-    X-User-Domains    a.br,b.br              hosts that lead to it; that of the request counts too
-    X-Homedir         POOL/SHELF/USER/home   a folder below the volume `homes`, the container's /home/USER
-    X-Application     tomcat8;jdk=8          what runs, from the catalogue, with options
-    X-Instance        1                      which of several containers of one application, as X-Backend says it
-    X-Memory-Limit    256                    MiB
-    X-CPU-Limit       25                     per cent of one core
-    X-Idle-Timeout    5                      minutes without a request until it is frozen (X-Idle-Timout is taken too)
-    X-Realhost        shimoo.com.br          the host name that the application is told
-    X-Weight          1                      its share among instances with the same hosts
-    X-Min-Instances   0                      so many of the instances, from the first, are always on
+    X-Backend         b:u:USER:INSTANCE      the site's key, which identifies its container
+    X-User            shimoo                 the owner
+    X-User-Domains    a.br,b.br              host names of the site, in addition to the request's host
+    X-Homedir         POOL/SHELF/USER/home   a directory in the volume `homes`, mounted at /home/USER
+    X-Application     tomcat8;jdk=8          an application from the catalogue, with options
+    X-Instance        1                      the instance number, which must match X-Backend
+    X-Memory-Limit    256                    the memory limit in MiB
+    X-CPU-Limit       25                     the CPU limit in percent of one core
+    X-Idle-Timeout    5                      idle minutes before the site is frozen (or X-Idle-Timout)
+    X-Realhost        shimoo.com.br          the host name that is passed to the application
+    X-Weight          1                      the load-balancing weight among instances with the same hosts
+    X-Min-Instances   0                      the number of instances, from the first, that never sleep
 
-JSON has more: `frozen_minutes` (from freezing to stopping), `always_on` (this instance, whatever its number).
-
-Owns names, units and bounds. Knows neither applications nor nodes.
+The JSON form has two more fields. `frozen_minutes` is the time from freezing to stopping. `always_on` keeps this
+instance awake regardless of its number.
 """
 
 from __future__ import annotations
@@ -49,7 +47,7 @@ HEADERS = {
     "x-weight": "weight",
     "x-min-instances": "min_instances",
 }
-"""Header (in small letters) to field of the wish; the slide's spelling of the time-out counts too."""
+"""Maps lowercase header names to `SiteRequest` fields. The misspelling `x-idle-timout` is accepted on purpose."""
 
 DOMAINS_MAX = 100
 INSTANCE_MAX = 9999
@@ -70,19 +68,19 @@ EXPECTED = {
     "home": "a relative path in the volume `homes`, such as pool/shimoo/home, with at most 16 components of letters, "
     "digits, '.', '_', '+' or '-', and no '.' or '..' component",
 }
-"""What would be right, after `expected`."""
+"""A description of the valid values of each field, for error messages."""
 
 BUSY_S_MAX = 7 * 86_400.0
 
 _BACKEND = re.compile(r"b:u:([a-z0-9_][a-z0-9._-]{0,31}):([1-9][0-9]{0,3})", re.ASCII)
 _LABEL = r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?"
 _HOST = re.compile(rf"(?=.{{1,253}}$){_LABEL}(\.{_LABEL})*", re.ASCII)
-"""As browsers ask for them, which take `_` as well."""
+"""Host names as browsers send them, which may include `_`."""
 _DIRECTORY = re.compile(r"(?!\.{1,2}(/|$))[A-Za-z0-9_.+-]+(/(?!\.{1,2}(/|$))[A-Za-z0-9_.+-]+){0,15}", re.ASCII)
 
 
 class SiteRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One site as it is asked for; the body of POST /v1/sites. What is left out is the catalogue's to say."""
+    """A request for one site, and the body of POST /v1/sites. Omitted fields get their defaults from the catalogue."""
 
     backend: str
     user: str
@@ -109,25 +107,25 @@ class SiteRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
 
 class Busy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """How long a site counts as used even without requests; the body of POST /v1/sites/KEY/busy."""
+    """The body of POST /v1/sites/KEY/busy: how long the site counts as active without receiving requests."""
 
     for_s: float
 
 
 def busy_s(busy: Busy) -> float:
-    """Return for how long, in seconds; InvalidValue."""
+    """Return the validated busy duration in seconds. Raises InvalidValue if it is out of range."""
     if not 0 < busy.for_s <= BUSY_S_MAX:
         raise InvalidValue("for_s", busy.for_s, f"Use a number of seconds above 0 and at most {BUSY_S_MAX:.0f}.")
     return busy.for_s
 
 
 def names_site(headers: Mapping[str, str]) -> bool:
-    """Whether a request asks for a site by headers, and not only by its host."""
+    """Return whether the headers identify a site, as opposed to leaving that to the host name."""
     return "x-backend" in headers or "x-application" in headers
 
 
 def from_headers(headers: Mapping[str, str]) -> SiteRequest:
-    """Read and check a request's headers (names in small letters); InvalidValue names the header that is wrong."""
+    """Parse and validate a site request from headers with lowercase names. Raises InvalidValue, naming the header."""
     fields: dict[str, object] = {}
     for header, field in HEADERS.items():
         if header not in headers:
@@ -147,7 +145,10 @@ def from_headers(headers: Mapping[str, str]) -> SiteRequest:
 
 
 def check(request: SiteRequest, *, by_header: bool = False) -> None:
-    """Raise InvalidValue unless every value is within its bounds; fields are called by their header if they came so."""
+    """Raise InvalidValue if a field is out of range.
+
+    With `by_header`, the error names the header instead of the field.
+    """
     names = {field: _title(header) for header, field in reversed(HEADERS.items())} if by_header else {}
 
     def require(valid: object, field: str, value: object, expected: str) -> None:
@@ -183,7 +184,7 @@ def check(request: SiteRequest, *, by_header: bool = False) -> None:
 
 
 def _bounded(request: SiteRequest) -> Iterator[tuple[str, bool]]:
-    """Yield the numbers of a wish that may be said by header too, and whether each is within its bounds."""
+    """Yield each numeric field that also has a header, and whether its value is in range."""
     memory, cpu, idle, minimum = request.memory_mib, request.cpu_percent, request.idle_minutes, request.min_instances
     yield "memory_mib", memory is None or MEMORY_MIB_MIN <= memory <= MEMORY_MIB_MAX
     yield "cpu_percent", cpu is None or 1 <= cpu <= CPU_PERCENT_MAX
@@ -193,23 +194,23 @@ def _bounded(request: SiteRequest) -> Iterator[tuple[str, bool]]:
 
 
 def is_host(text: str) -> bool:
-    """Whether a text is the name of a host, in small letters."""
+    """Return whether `text` is a lowercase host name."""
     return _HOST.fullmatch(text) is not None
 
 
 def _normalize_host(name: str) -> str:
-    """Return a host's name as browsers write it: `Cafe.com.br` in small letters, others with xn--."""
+    """Normalize a host name as browsers do: lowercase, and in Punycode (xn--) if it is not ASCII."""
     name = name.strip()
     if not name.isascii():
         with suppress(UnicodeError):
-            name = name.encode("latin-1").decode()  # the bytes of a header
+            name = name.encode("latin-1").decode()  # Header bytes were decoded as Latin-1.
         with suppress(UnicodeError):
             name = name.encode("idna").decode()
     return name.lower()
 
 
 def host_of(header: str) -> str:
-    """Return the name in a Host header, in small letters and without its port."""
+    """Return the name in a Host header, in lowercase and without the port."""
     name, colon, port = header.strip().lower().rpartition(":")
     return (name if colon and port.isdigit() else header.strip().lower()).removesuffix(".")
 

@@ -1,6 +1,7 @@
-"""Finds a request's site by headers or host name, and wakes it. The request waits while the container starts.
+"""Find the site of a request by its headers or host name, and wake the site.
 
-Decides how long a request waits, and what is answered if it waits in vain. Uses the sites only through their interface.
+The request waits while the container starts. This module decides how long it may wait, and which error it gets if the
+site does not come up in time. Sites are accessed only through `SiteDirectory`.
 """
 
 from __future__ import annotations
@@ -36,22 +37,24 @@ POLL_INTERVAL_S = 0.25
 
 
 RequestSite = Callable[[float], Awaitable[SiteView]]
-"""Asks for a site, and waits a limited time for it to be awake."""
+"""A function that requests a site and waits up to the given number of seconds for it to be awake."""
 
 Hold = Callable[[Callable[[], Awaitable[SiteView]]], Awaitable[SiteView]]
-"""Awaits something that may take long, as long as the client is there."""
+"""A function that awaits a slow operation, and abandons it if the client disconnects."""
 
 
 class AwakeSite(NamedTuple):
-    """A site that is awake; `cold_ms` is what the request waited for that, None where it did not. `ask` asks anew."""
+    """A site that is ready to serve a request."""
 
     view: SiteView
     cold_ms: float | None
+    """How long the request waited for the site to wake, or None if it was already awake."""
     request_site: RequestSite
+    """Requests the site again."""
 
 
 class SiteWaker:
-    """Finds and wakes sites for requests. `waiting_limits` bounds how many are held."""
+    """Finds and wakes the sites of requests. `waiting_limits` limits the number of waiting requests."""
 
     def __init__(self, config: GatewaySection, sites: SiteDirectory, catalogue: Catalogue) -> None:
         self._hold_s, self._browser_hold_s = config.hold_s, min(config.hold_s, config.browser_hold_s)
@@ -64,18 +67,24 @@ class SiteWaker:
         )
 
     async def wake_site(self, request: Request, sender: Sender, hold: Hold) -> AwakeSite:
-        """Return the awake site a request is for; Refused where there is none, or not in time."""
+        """Return the request's site once it is awake.
+
+        Raises Refused if there is no such site or it does not wake in time.
+        """
         try:
             return await self._wake_site(request, sender, hold)
         except (NodeError, SchedulerError) as error:
             raise from_error(error) from None
 
     async def refresh(self, view: SiteView, request_site: RequestSite, wait_s: float) -> SiteView:
-        """Ask the keeper anew about a site nobody answers for; Refused."""
+        """Query the controller again about a site that is not responding. Raises Refused on failure."""
         return await self._with_failover(self._sites.wake(view.key, wait_s), view, request_site, wait_s)
 
     async def report_unready(self, view: SiteView, request_site: RequestSite, reason: str) -> SiteView:
-        """Tell the keeper that nobody answers at an awake site's address; return what it is now. Refused."""
+        """Report to the controller that an awake site accepts no connections, and return the site's new state.
+
+        Raises Refused on failure.
+        """
         return await self._with_failover(
             self._sites.report_unready(view.key, view.keeper, reason), view, request_site, 0.0
         )
@@ -83,8 +92,11 @@ class SiteWaker:
     async def _with_failover(
         self, response: Awaitable[SiteView], view: SiteView, request_site: RequestSite, wait_s: float
     ) -> SiteView:
-        """A site that was there a moment ago, and that nobody knows now, went with its keeper: ask as the request did.
-        Where that names only a host, visitors are to come again: it is not gone for good."""
+        """Await `response`, and repeat the original site request if the site's controller has failed.
+
+        A site that existed a moment ago and is now unknown was lost with its controller. If the request names only a
+        host, the site cannot be recreated from it. The client then gets a 503, because the site can come back.
+        """
         try:
             try:
                 return await response
@@ -104,7 +116,8 @@ class SiteWaker:
         until_s = started_s + (self._browser_hold_s if from_browser(request) else self._hold_s)
         key, request_site = await self._resolve(request, sender)
         phase = self._sites.cached_phase(key)
-        if phase is SitePhase.AWAKE or key in self.waiting_limits:  # else it sleeps, or is new: one question will do
+        # Otherwise the site is asleep or new, and a single waiting request is enough.
+        if phase is SitePhase.AWAKE or key in self.waiting_limits:
             view = await _request_with_retry(request_site, 0.0, until_s)
             if view.phase is SitePhase.AWAKE:
                 slept = phase not in (None, SitePhase.AWAKE)
@@ -127,7 +140,7 @@ class SiteWaker:
                     await trio.sleep(min(POLL_INTERVAL_S, until_s - now_s))
 
     async def _resolve(self, request: Request, sender: Sender) -> tuple[str, RequestSite]:
-        """Return the key of a request's site, and how to ask for it: the question takes how long to wait."""
+        """Return the key of the request's site, and a function that requests the site with a given timeout."""
         host = host_of(request.host)
         if sender.trusted_proxy:
             fields = _site_fields(request)
@@ -138,7 +151,10 @@ class SiteWaker:
         return await self._by_host(host, "")
 
     async def sites_for_host(self, host: str) -> tuple[SiteView, ...]:
-        """Return the sites that answer for a host name; PeerUnreachable where a node is away that may keep one."""
+        """Return the sites that serve a host name.
+
+        Raises PeerUnreachable if none was found and an unreachable node might control one.
+        """
         views: tuple[SiteView, ...] = ()
         missing: PeerUnreachable | None = None
         for name, plain in ((host, host), (WILDCARD + host.partition(".")[2], host.partition(".")[2])):
@@ -167,7 +183,10 @@ class SiteWaker:
         return chosen.key, request_site
 
     def _site_from_headers(self, fields: dict[str, str], host: str) -> Site:
-        """Return the site that fields ask for; front ends send the same ones over and over."""
+        """Return the site that the headers describe.
+
+        Results are cached, because reverse proxies repeat the same headers.
+        """
         cache_key = (str(self.catalogue.revision), host, *(part for pair in sorted(fields.items()) for part in pair))
         wake_site = self._site_cache.get(cache_key)
         if wake_site is None:
@@ -179,7 +198,10 @@ class SiteWaker:
 
 
 async def _request_with_retry(request_site: RequestSite, wait_s: float, until_s: float) -> SiteView:
-    """Ask, and ask again while the keeper can't be reached: when it is known to be gone, another one takes over."""
+    """Request the site, and retry until `until_s` while its controller is unreachable.
+
+    Another node takes over once the controller is declared failed.
+    """
     while True:
         try:
             return await request_site(wait_s)
@@ -190,7 +212,7 @@ async def _request_with_retry(request_site: RequestSite, wait_s: float, until_s:
 
 
 def _site_fields(request: Request) -> dict[str, str]:
-    """Return the fields that name a site; one that is there twice could mean either."""
+    """Return the headers that identify a site. Raises Refused for a repeated header, which would be ambiguous."""
     fields: dict[str, str] = {}
     for key, name, value in request.fields:
         if key in HEADERS:

@@ -1,4 +1,4 @@
-"""The state that all connections of a door share."""
+"""The state that all connections of a gateway share."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from node.gateway.sites.directory import SiteDirectory
 
 
 class GatewayState(msgspec.Struct, frozen=True):
-    """The parts of a door. `request_limits` bounds the requests of a site that are carried at once."""
+    """The components of a gateway. `request_limits` limits the number of concurrent requests per site."""
 
     config: GatewaySection
     sites: SiteDirectory

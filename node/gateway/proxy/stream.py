@@ -1,7 +1,4 @@
-"""A TCP connection to a client or a backend, and how heads and bodies of HTTP are taken out of it.
-
-Knows only where heads and bodies end.
-"""
+"""A buffered TCP connection to a client or a backend, with methods that read HTTP heads and bodies."""
 
 from __future__ import annotations
 
@@ -23,9 +20,9 @@ _LAX_END = re.compile(rb"\r?\n\r?\n")
 
 class GatewayStream(BufferedStream):
     async def wait_for_head(self) -> bool:
-        """Wait for the next head to begin; False at the end.
+        """Wait for the first byte of the next head. Returns False if the connection closes first.
 
-        One empty line before it is passed over: some clients send it after the body before (RFC 9112 2.2).
+        One empty line before the head is skipped, because some clients send it after a body (RFC 9112, section 2.2).
         """
         passed = False
         while True:
@@ -38,16 +35,20 @@ class GatewayStream(BufferedStream):
                 return bool(self.buffer)
 
     async def head(self, bytes_max: int) -> bytes | None:
-        """Take the next head, without its final empty line; None where the connection ends before it. Refused."""
+        """Read the next head, without its final empty line.
+
+        Returns None if the connection closes first. Raises Refused if the head is malformed or too large.
+        """
         try:
             return await next_head(self.buffer, self.receive_more, bytes_max)
         except Malformed as error:
             raise refused_head(error) from None
 
     async def lax_head(self, bytes_max: int) -> bytes | None:
-        """The same of an application, whose lines may end in a lone LF, as those of old CGI programs do (RFC 9112 2.2).
+        """Read a backend's response head, allowing bare LF line endings as old CGI programs send them (RFC 9112,
+        section 2.2).
 
-        What it says is written anew, so nobody in front could read it differently.
+        This is safe because the head is serialized again before it is forwarded.
         """
         while (end := _LAX_END.search(self.buffer)) is None:
             if len(self.buffer) > bytes_max:
@@ -59,7 +60,10 @@ class GatewayStream(BufferedStream):
         return head.replace(b"\r\n", b"\n").replace(b"\n", b"\r\n")
 
     async def piece(self, body: Body, stall_s: float) -> bytes:
-        """Return the next content of a body, nothing when it is done; Refused, BackendFailed, trio.TooSlowError."""
+        """Return the next piece of a body, or empty bytes at its end.
+
+        Raises Refused for invalid framing, BackendFailed for a truncated body, and trio.TooSlowError after `stall_s`.
+        """
         while not body.done:
             if (content := body.take(self.buffer)) is not None:
                 return content
@@ -70,21 +74,24 @@ class GatewayStream(BufferedStream):
         return b""
 
     async def end_sending(self) -> None:
-        """Tell the other side that nothing more comes; it may still send."""
+        """Shut down the sending side. The peer can still send."""
         try:
             await self.transport.send_eof()
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             return
 
     async def linger(self) -> None:
-        """Close so that the last answer arrives even where the other side still sends: a reset would destroy it."""
+        """Close gracefully by discarding further input for a while.
+
+        A reset could destroy the last response in transit.
+        """
         await self.end_sending()
         with trio.move_on_after(LINGER_S):
             while await self.receive_more():
                 self.buffer.clear()
 
     def abort(self) -> None:
-        """Close so that the other side sees that something is missing: by a reset."""
+        """Close the connection with a reset, so that the peer can detect that the response is incomplete."""
         with contextlib.suppress(OSError):
             self.transport.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self.close()

@@ -1,4 +1,7 @@
-"""Recognises front ends, by their network or by a token of role door. All other clients are the public."""
+"""Identify trusted reverse proxies by their network or by a token with the role `door`.
+
+All other clients are untrusted.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +14,13 @@ from node.gateway.proxy.head import Fields
 from node.gateway.proxy.headers import TOKEN, Sender
 
 Verify = Callable[[str], Principal]
-"""Returns the user of a token; BadToken."""
+"""A function that returns a token's user, or raises BadToken."""
 
 _ROLES = (Role.DOOR, Role.ADMIN)
 
 
 class TrustedProxies:
-    """Knows the front ends. `verify` is None on nodes without a cluster's key, where no token is any good."""
+    """Identifies trusted reverse proxies. `verify` is None on a node without a cluster key, which accepts no tokens."""
 
     def __init__(self, networks: Iterable[str], verify: Verify | None) -> None:
         self._networks = [ipaddress.ip_network(text) for text in networks]
@@ -30,8 +33,9 @@ class TrustedProxies:
         return any(parsed in network for network in self._networks)
 
     def sender(self, address: str, listed: bool, fields: Fields) -> Sender:
-        """Return the sender of a request, from its fields and whether its address is a front end's; BadToken,
-        NotPermitted.
+        """Return the sender of a request. `listed` is whether its address is in a trusted network.
+
+        Raises BadToken or NotPermitted if the request has an unacceptable X-Fofoca-Token header.
         """
         token = fields.get(TOKEN)
         if token:
@@ -47,7 +51,10 @@ class TrustedProxies:
         return Sender(address, listed or by_authorization, by_authorization)
 
     def _authorized(self, values: list[str]) -> bool:
-        """Whether Authorization is a front end's. Anything else in it is for the application, good or not."""
+        """Return whether the Authorization header holds a reverse proxy's token.
+
+        Any other value, valid or not, is meant for the application.
+        """
         if self._verify is None or len(values) != 1:
             return False
         scheme, _, token = values[0].partition(" ")
@@ -60,14 +67,14 @@ class TrustedProxies:
 
 
 def plain_address(address: str) -> str:
-    """Return an address as people write it: no zone, and IPv4 as such even on a socket for both."""
+    """Return an address without its zone, and convert an IPv4-mapped address to IPv4."""
     parsed = ipaddress.ip_address(address.partition("%")[0])
     mapped = parsed.ipv4_mapped if isinstance(parsed, ipaddress.IPv6Address) else None
     return str(mapped or parsed)
 
 
 def client_of(address: str) -> str:
-    """Return what counts as one client: an IPv4 address, or the network of 64 bits that an IPv6 user has."""
+    """Return the key by which a client is rate-limited: its IPv4 address, or its IPv6 /64 network."""
     if ":" not in address:
         return address
     return str(ipaddress.ip_network((address, 64), strict=False))

@@ -1,7 +1,8 @@
-"""Caches the cluster's sites on this node, so that most requests at the door need no other node.
+"""This node's cache of the cluster's sites, which lets the gateway serve most requests without calling another node.
 
-A site's keeper sends every change; entries also expire, in case a message was lost. For a host name the cache has the
-sites that answer for it, and all keepers are asked again when that expires. May not know which nodes ask each other.
+A site's controller pushes every change. Entries also expire, in case an update was lost. For each host name the cache
+stores the sites that serve it, and all controllers are queried again when that entry expires. The cache itself makes no
+calls.
 """
 
 from __future__ import annotations
@@ -16,15 +17,15 @@ from node.base.keyed_locks import KeyedLocks
 from scheduler.model.site import Site, SitePhase, SiteView
 
 SITE_TTL_S = 60.0
-"""Shorter than the time for which keepers remember a door (local_sites.DOOR_LIFE_S)."""
+"""This must be shorter than the time for which controllers send updates to a gateway (`GATEWAY_SUBSCRIPTION_S`)."""
 HOST_TTL_S, NEGATIVE_TTL_S, PARTIAL_TTL_S = 30.0, 2.0, 0.5
 VIEWS_MAX, HOSTS_MAX = 50_000, 50_000
 REQUESTS_MAX = 8
-"""How many requests are remembered for a site. Front ends send the same ones, except for the host name."""
+"""The number of requests cached per site. Reverse proxies repeat the same request, apart from the host name."""
 
 
 class _CachedSite(msgspec.Struct):
-    """A site as its keeper sent it, when that expires, and the requests for it that changed nothing."""
+    """A site's last known state, its expiry time, and the requests that are known not to change it."""
 
     view: SiteView
     until_s: float
@@ -37,19 +38,19 @@ class _CachedHost(msgspec.Struct):
 
 
 def host_lock(host: str) -> str:
-    """Return the name of the lock to hold while keepers are asked about a host name."""
+    """Return the name of the lock that is held while controllers are queried about a host name."""
     return f"host {host}"
 
 
 class SiteCache:
-    """`keepers`: the nodes that may keep sites just now."""
+    """The site cache. `controllers` returns the nodes that can currently control sites."""
 
     def __init__(self, controllers: Callable[[], list[str]]) -> None:
         self._controllers = controllers
         self._sites: OrderedDict[str, _CachedSite] = OrderedDict()
         self._hosts: OrderedDict[str, _CachedHost] = OrderedDict()
 
-    # --- sites
+    # --- Sites
 
     def cached_phase(self, key: str) -> SitePhase | None:
         cached = self._sites.get(key)
@@ -60,7 +61,7 @@ class SiteCache:
         return cached.view if cached is not None and cached.view.phase is SitePhase.AWAKE else None
 
     def as_requested(self, site: Site) -> SiteView | None:
-        """Return a site if it is awake and already is as a request wants it."""
+        """Return the cached site if it is awake and already matches the request, otherwise None."""
         cached = self._fresh(site.key)
         awake = cached is not None and cached.view.phase is SitePhase.AWAKE and site in cached.requests
         return cached.view if cached is not None and awake else None
@@ -70,13 +71,16 @@ class SiteCache:
         return cached.view.keeper if cached is not None and cached.view.keeper in self._controllers() else None
 
     def store(self, view: SiteView, site: Site | None = None) -> SiteView:
-        """Store a site, and return the newest state known: an answer may be older than the keeper's last message."""
+        """Store a site's state, and return the newest known state.
+
+        A response can be older than the last pushed update.
+        """
         cached, requests = self._sites.get(view.key), (site,) if site is not None else ()
         if cached is not None:
             if cached.view.keeper == view.keeper and cached.view.revision > view.revision and self._fresh(view.key):
                 requests = requests if view.fingerprint == cached.view.fingerprint else ()
                 view = cached.view
-            if view.fingerprint == cached.view.fingerprint:  # else a request has changed it
+            if view.fingerprint == cached.view.fingerprint:  # Otherwise a request has changed the site.
                 requests = (*(each for each in cached.requests if each not in requests), *requests)[-REQUESTS_MAX:]
             self._remove_from_hosts(cached.view)
         self._sites[view.key] = _CachedSite(view, trio.current_time() + SITE_TTL_S, requests)
@@ -89,7 +93,7 @@ class SiteCache:
         return view
 
     def forget(self, key: str, controller: str | None = None) -> None:
-        """Forget a site; if a keeper is given, only if it is that one's."""
+        """Remove a site from the cache. If `controller` is given, remove it only if that node controls it."""
         cached = self._sites.get(key)
         if cached is not None and controller in (None, cached.view.keeper):
             del self._sites[key]
@@ -100,7 +104,10 @@ class SiteCache:
             self.forget(key)
 
     def forget_controller(self, node: str) -> None:
-        """Forget a lost keeper's sites, except awake ones, which still answer. Host names are asked about again."""
+        """Remove an unreachable controller's sites, and expire all host name entries.
+
+        Awake sites are kept, because their containers still serve requests.
+        """
         for key, cached in list(self._sites.items()):
             if cached.view.keeper == node and cached.view.phase is not SitePhase.AWAKE:
                 self.forget(key)
@@ -111,17 +118,17 @@ class SiteCache:
         cached = self._sites.get(key)
         return cached if cached is not None and cached.until_s > trio.current_time() else None
 
-    # --- host names
+    # --- Host names
 
     def sites_of(self, host: str) -> tuple[SiteView, ...] | None:
-        """Return the sites that answer for a host name, None if the keepers have to be asked."""
+        """Return the sites that serve a host name, or None if the controllers must be queried."""
         entry = self._hosts.get(host)
         if entry is None or entry.until_s <= trio.current_time():
             return None
         return tuple(cached.view for key in sorted(entry.keys) if (cached := self._sites.get(key)) is not None)
 
     def store_host(self, host: str, views: list[SiteView], *, complete: bool) -> tuple[SiteView, ...]:
-        """Remember and return what keepers answered about a host name; `complete`: all of them did."""
+        """Cache and return the sites that serve a host name. `complete` is whether all controllers responded."""
         for view in views:
             self.store(view)
         views = views + self._orphans(host)
@@ -133,12 +140,14 @@ class SiteCache:
         return self.sites_of(host) or ()
 
     def is_awaited(self, view: SiteView, locks: KeyedLocks) -> bool:
-        """Whether this door is asking for an unknown site, or will answer for it from the cache."""
+        """Return whether an uncached site matters here, because a lookup of it is in progress or its host name is
+        cached.
+        """
         hosts = any(host in self._hosts or host_lock(host) in locks for host in view.hosts)
         return hosts or view.key in locks
 
     def _orphans(self, host: str) -> list[SiteView]:
-        """Return the awake sites of a host name whose keeper is away: their containers run on and still answer."""
+        """Return a host name's awake sites whose controller is unreachable. Their containers still serve requests."""
         entry, controllers = self._hosts.get(host), set(self._controllers())
         views = [self._sites[key].view for key in entry.keys if key in self._sites] if entry is not None else []
         return [view for view in views if view.keeper not in controllers and view.phase is SitePhase.AWAKE]

@@ -1,7 +1,7 @@
-"""Answers other nodes' calls about the sites that this node keeps.
+"""Handle other nodes' calls about the sites that this node controls.
 
-Doors ask for sites, and other keepers compare theirs. Finds out whether another node already keeps a new site, and
-which sites both keep when a node appears. Every call may come twice.
+Gateways request sites. Controllers check whether another node already controls a new site, and resolve duplicates when
+a node appears. Every handler must be idempotent, because a call can be delivered twice.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ log = logs.get("sites")
 
 
 class SiteCallHandlers:
-    """The handlers of one node. `complete` adds what the machine needs to a spec (image, secrets)."""
+    """The site RPC handlers of one node. `complete` resolves the image and secrets of a spec for the scheduler."""
 
     def __init__(
         self,
@@ -86,7 +86,7 @@ class SiteCallHandlers:
             calls.FREEZE: self._on_freeze,
         }
 
-    # --- what doors ask
+    # --- Calls from gateways
 
     async def _on_want(self, gateway: str, payload: bytes) -> bytes:
         request = calls.read_wanted(payload)
@@ -101,7 +101,10 @@ class SiteCallHandlers:
         return encode(response)
 
     async def _ensure(self, site: Site, *, wake: bool) -> str:
-        """Keep a site from now on; or return the node that keeps it already."""
+        """Take control of a site, and return an empty string.
+
+        If another node already controls it, return that node's name.
+        """
         while site.key in self._taking:
             await self._taking[site.key].wait()
         if self._scheduler.controls_site(site.key):
@@ -122,8 +125,11 @@ class SiteCallHandlers:
             taken.set()
 
     async def _resolve(self, site: Site) -> EnsureSite:
-        """Resolve the image when a container is to be started, and not for each request to one that is there. A site
-        whose next image is nowhere yet stays what it was."""
+        """Return the event that creates or updates the site, with its image resolved.
+
+        The image is resolved only when a container must start, not on every request. If a new image is not available
+        anywhere, the site keeps its previous definition.
+        """
         known = self._scheduler.site_spec(site.key) if self._scheduler.controls_site(site.key) else None
         if known is not None:
             spec = msgspec.structs.replace(site.spec, image_digest=known.spec.image_digest)
@@ -137,7 +143,7 @@ class SiteCallHandlers:
             return EnsureSite(site.with_container_of(known), stale_reason=calls.error_response(error).reason)
 
     async def _collect_claims(self, key: str) -> dict[str, SiteClaim]:
-        """Ask all other nodes whether they keep a site that is new here. Nodes that don't answer are ignored."""
+        """Query all other nodes about their claims to a new site. Nodes that do not respond are ignored."""
         claims: dict[str, SiteClaim] = {}
 
         async def query(node: str) -> None:
@@ -155,7 +161,7 @@ class SiteCallHandlers:
     async def _settled_response(self, key: str, gateway: str, wait_s: float) -> SiteResponse:
         try:
             return SiteResponse(await self._local_sites.wait_until_settled(key, gateway, wait_s))
-        except UnknownSite as error:  # it was removed meanwhile
+        except UnknownSite as error:  # The site was removed during the wait.
             return calls.error_response(error)
 
     async def _on_wake(self, gateway: str, payload: bytes) -> bytes:
@@ -182,7 +188,7 @@ class SiteCallHandlers:
         return encode(await self._settled_response(request.key, gateway, 0.0))
 
     async def _on_restart(self, gateway: str, payload: bytes) -> bytes:
-        """With the image as it is now: its name may stand for another one since the container was started."""
+        """Restart a site with its image resolved again, because the name may now refer to a different image."""
         request = calls.read_named(payload)
         try:
             site = self._scheduler.site_spec(request.key)
@@ -229,7 +235,7 @@ class SiteCallHandlers:
         self._driver.post(SiteUnready(request.key, request.reason))
         return encode(await self._settled_response(request.key, gateway, 0.0))
 
-    # --- what other keepers ask
+    # --- Calls from other controllers
 
     async def _on_move(self, controller: str, payload: bytes) -> bytes:
         site = calls.read_site(payload)
@@ -242,7 +248,7 @@ class SiteCallHandlers:
         return encode(duplicates)
 
     async def compare(self, node: str) -> None:
-        """Compare sites with a node that appeared, so that one of the two gives up those that both keep."""
+        """Compare sites with a node that has appeared, so that only one of the two nodes controls each site."""
         local_sites = self._scheduler.site_claims()
         for start in range(0, len(local_sites), calls.ENTRIES_MAX):
             batch = encode(local_sites[start : start + calls.ENTRIES_MAX])

@@ -1,6 +1,6 @@
-"""The messages between nodes about sites: the bodies of the calls `site.*`, and their errors.
+"""The payloads and errors of the `site.*` calls between nodes.
 
-An error is sent with its kind, so that the caller raises the same one as a local keeper would.
+An error is sent with its kind, so that the caller raises the same exception as a local controller would.
 """
 
 from __future__ import annotations
@@ -32,15 +32,17 @@ MOVE, COMPARE, FREEZE, COPY = "site.move", "site.compare", "site.freeze", "site.
 RESTART = "site.restart"
 
 NO_CAPACITY = b"no room"
-"""The answer to an order to thaw a container that ends instead, so that another one starts where there is room."""
+"""The response to a thaw request when the node lacks capacity. The container is stopped and restarted elsewhere."""
 
 ENTRIES_MAX = 1_000
-"""The most sites in one call."""
+"""The maximum number of sites in one call."""
 
 
 class EnsureRequest(msgspec.Struct, frozen=True, array_like=True):
-    """A request for a site. The answer comes when it is awake or broken, or after a while. `wake`: False only defines
-    it."""
+    """A request to create or update a site, and to wake it unless `wake` is False.
+
+    The response is sent when the site is awake or broken, or after `wait_s`.
+    """
 
     site: Site
     wait_s: float
@@ -48,7 +50,7 @@ class EnsureRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SiteKeyRequest(msgspec.Struct, frozen=True, array_like=True):
-    """A request about a site that exists already."""
+    """A request about an existing site."""
 
     key: str
     wait_s: float = 0.0
@@ -56,8 +58,10 @@ class SiteKeyRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class UseReport(msgspec.Struct, frozen=True, array_like=True):
-    """A site's use at one door: its open connections, the last use, and how long to count it as busy besides.
-    `jobs`, `unseen`: as in SiteUsed; doors of earlier releases don't say."""
+    """A site's activity at one gateway: its open connections, the time since its last use, and a busy period.
+
+    `jobs` and `unseen` have the same meaning as in `SiteUsed`. Gateways of earlier releases omit them.
+    """
 
     key: str
     open: int
@@ -68,21 +72,21 @@ class UseReport(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SiteUpdate(msgspec.Struct, frozen=True, array_like=True):
-    """The new state of a site; no view: its keeper no longer keeps it."""
+    """The new state of a site. `view` is None if the sender no longer controls the site."""
 
     key: str
     view: SiteView | None = None
 
 
 class FreezeRequest(msgspec.Struct, frozen=True, array_like=True):
-    """An order to freeze or thaw a container."""
+    """A request to freeze or thaw a container."""
 
     container: str
     frozen: bool
 
 
 class SiteResponse(msgspec.Struct, frozen=True, array_like=True):
-    """A site, or an error, or the node to ask instead."""
+    """The response to a site call: the site's state, an error, or a redirect to another node."""
 
     view: SiteView | None = None
     refusal: str = ""

@@ -1,7 +1,7 @@
-"""The door's view of all sites in the cluster: from this node's cache if that is fresh enough, else from their keepers.
+"""The gateway's view of all sites in the cluster, from the local cache or else from the sites' controllers.
 
-Owns which node is asked, and how long. A keeper that is gone is not asked: the next request finds or makes its sites
-elsewhere.
+This module decides which node to call, and with which timeout. A failed controller is not called. The next request
+finds or recreates its sites on another node.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ log = logs.get("sites")
 
 
 class SiteDirectory:
-    """All sites of the cluster, as a door and the API see them. All errors are from node.base.errors.
+    """Access to all sites of the cluster, for the gateway and the API. All errors are from node.base.errors.
 
-    `keepers`: the nodes that may keep sites now. `published`: containers' own addresses mean nothing to other nodes, so
-    their ports are published.
+    `controllers` returns the nodes that can currently control sites.
+    `published` means that other nodes reach containers only through published ports.
     """
 
     def __init__(
@@ -54,25 +54,25 @@ class SiteDirectory:
         self.uses = UseReporter(controllers, self._call)
         self._locks = KeyedLocks()
         self._unreachable: set[str] = set()
-        """Nodes that may keep sites, and can't be asked now."""
+        """Nodes that might control sites but are currently unreachable."""
         self._open_calls: dict[str, set[trio.CancelScope]] = defaultdict(set)
         self._waiting: dict[str, trio.CapacityLimiter] = {}
         self._finding = trio.CapacityLimiter(FINDING_MAX)
         peers.register(calls.CHANGED, self._on_changed)
 
-    # --- the interface of the door
+    # --- Methods for the gateway
 
     async def define(self, site: Site) -> SiteView:
-        """Create a site or change it at its keeper, and start nothing."""
+        """Create or update a site at its controller without starting it."""
         site = self._reachable(site)
         await self._require_free(site)
         request = encode(EnsureRequest(site, 0.0, wake=False))
         return await self._until_settled(site.key, trio.current_time(), lambda _: (calls.WANT, request))
 
     async def ensure_awake(self, site: Site, wait_s: float) -> SiteView:
-        """Create a site or change it, and wake it, at its keeper. Idempotent, from any node.
+        """Create or update a site, and wake it. The call is idempotent and works from any node.
 
-        Returns when it is AWAKE (its address takes connections), BROKEN, hopeless or failing, else its state after
+        Returns as soon as the site is awake, broken, unschedulable or failing. Otherwise returns its state after
         `wait_s`.
         """
         site = self._reachable(site)
@@ -97,8 +97,10 @@ class SiteDirectory:
             return await self._until_settled(key, deadline_s, lambda s: (calls.WAKE, encode(SiteKeyRequest(key, s))))
 
     async def find(self, host: str) -> tuple[SiteView, ...]:
-        """Return every site that answers for a host name: those of one owner. PeerUnreachable where none is known and a
-        node is away that may keep one."""
+        """Return the sites that serve a host name. They all belong to one owner.
+
+        Raises PeerUnreachable if none is known and an unreachable node might control one.
+        """
         views = self._cache.sites_of(host)
         if views is None:
             async with self._finding, self._locks.acquire(host_lock(host)):
@@ -113,30 +115,33 @@ class SiteDirectory:
         return self._cache.cached_phase(key)
 
     async def report_unready(self, key: str, controller: str, reason: str) -> SiteView:
-        """Tell the keeper that a site's address does not answer; return the site's present state."""
+        """Report to the controller that a site accepts no connections, and return the site's current state."""
         self._cache.forget(key)
         return self._unwrap(
             await self._request(controller, calls.UNREADY, encode(SiteKeyRequest(key, 0.0, reason)), CALL_TIMEOUT_S)
         )
 
-    # --- for the API
+    # --- Methods for the API
 
     async def list_sites(self, owner: str) -> tuple[list[SiteView], list[str]]:
-        """Return a user's sites ("": everybody's) by key, and the nodes that did not answer."""
+        """Return a user's sites sorted by key, and the nodes that did not respond.
+
+        An empty `owner` selects all users.
+        """
         responses, unresponsive = await self._call_all(calls.LIST, encode(owner))
         views = {view.key: view for response in responses.values() for view in calls.read_views(response)}
         return [views[key] for key in sorted(views)], unresponsive
 
     async def show(self, key: str) -> SiteView:
-        """Return a site's present state from its keeper. Raises UnknownSite."""
+        """Return a site's current state from its controller. Raises UnknownSite."""
         return await self._call_controller(key, calls.SHOW)
 
     async def sleep(self, key: str) -> SiteView:
-        """End a site's container; UnknownSite, NotNow."""
+        """Stop a site's container. Raises UnknownSite or Conflict."""
         return await self._call_controller(key, calls.SLEEP)
 
     async def restart(self, key: str) -> SiteView:
-        """Have another container take the place of a site's; UnknownSite."""
+        """Replace a site's container with a new one. Raises UnknownSite."""
         return await self._call_controller(key, calls.RESTART)
 
     async def drop(self, key: str) -> SiteView:
@@ -146,34 +151,37 @@ class SiteDirectory:
         return view
 
     async def busy(self, key: str, for_s: float) -> SiteView:
-        """Count a site as used for some time. Raises UnknownSite."""
+        """Mark a site as active for `for_s` seconds. Raises UnknownSite."""
         view = await self.show(key)
         await self._call(view.keeper, calls.USED, encode([UseReport(key, 0, 0.0, for_s)]), CALL_TIMEOUT_S)
         return view
 
-    # --- members
+    # --- Membership changes
 
     def on_node_returned(self, node: str) -> None:
         self._unreachable.discard(node)
 
     def on_node_failed(self, node: str) -> None:
-        """Forget the sites on a host that is gone, because their containers are gone, too."""
+        """Handle a failed host. Its containers are gone, so its sites are removed from the cache."""
         self._cache.forget_host(node)
         self.on_node_unreachable(node)
 
     def on_node_unreachable(self, node: str) -> None:
-        """Stop waiting for the answers of a lost agent. Its containers run on, so its awake sites still answer."""
+        """Handle an unreachable agent by cancelling the calls to it.
+
+        Its containers keep running and serving requests.
+        """
         self._unreachable.add(node)
         self._cache.forget_controller(node)
         for scope in self._open_calls.pop(node, ()):
             scope.cancel()
 
-    # --- asking keepers
+    # --- Calls to controllers
 
     async def _until_settled(
         self, key: str, deadline_s: float, request: Callable[[float], tuple[str, bytes]]
     ) -> SiteView:
-        """Ask the keeper, or the node that it names instead, until the site is settled or time is over."""
+        """Call the site's controller, following redirects, until the site has settled or the deadline has passed."""
         target, hops, located = self._cache.controller_of(key), 0, False
         while True:
             wait_s = min(max(0.0, deadline_s - trio.current_time()), POLL_S_MAX)
@@ -205,7 +213,7 @@ class SiteDirectory:
         return controller_of(key, self._controllers()) if method == calls.WANT else await self._locate(key)
 
     async def _call_controller(self, key: str, method: str) -> SiteView:
-        """Call the keeper of a site. If it is not known or no longer keeps the site, all nodes are asked first."""
+        """Call a site's controller. If the cached controller is missing or outdated, locate it first."""
         target, request = self._cache.controller_of(key), encode(SiteKeyRequest(key))
         if target is not None:
             try:
@@ -215,7 +223,10 @@ class SiteDirectory:
         return self._unwrap(await self._request(await self._locate(key), method, request, CALL_TIMEOUT_S))
 
     async def _locate(self, key: str) -> str:
-        """Return the keeper of a site. Raises UnknownSite, or PeerUnreachable if a possible keeper was silent."""
+        """Return the node that controls a site.
+
+        Raises UnknownSite, or PeerUnreachable if a node that might control it did not respond.
+        """
         likely = controller_of(key, self._controllers())
         missing: list[str] = []
         for nodes in ([likely], [node for node in self._controllers() if node != likely]):
@@ -229,7 +240,10 @@ class SiteDirectory:
         raise UnknownSite(f"Site {key} not found.")
 
     async def _require_free(self, site: Site) -> None:
-        """Raise NotNow if another owner's site answers for a name that a user declares, PeerUnreachable if unknown."""
+        """Check that the site's declared host names are free.
+
+        Raises Conflict if another owner's site serves one of them, and PeerUnreachable if that cannot be determined.
+        """
         refusals: list[NodeError] = []
 
         async def check(host: str) -> None:
@@ -270,7 +284,10 @@ class SiteDirectory:
     async def _call_all(
         self, method: str, payload: bytes, nodes: list[str] | None = None
     ) -> tuple[dict[str, bytes], list[str]]:
-        """Ask several keepers (by default all) at once; return the answers by node, and the nodes that gave none."""
+        """Call several controllers concurrently (all by default).
+
+        Returns the responses by node, and the nodes that did not respond.
+        """
         nodes = self._controllers() if nodes is None else nodes
 
         async def call_one(node: str) -> bytes | None:
@@ -287,7 +304,7 @@ class SiteDirectory:
         return calls.read_response(await self._call(controller, method, payload, timeout_s))
 
     async def _call(self, node: str, method: str, payload: bytes, timeout_s: float) -> bytes:
-        """Call a node. Raises PeerUnreachable, also as soon as gossip reports that the node is away."""
+        """Call a node. Raises PeerUnreachable on timeout, or as soon as gossip reports the node as unreachable."""
         scope = trio.CancelScope()
         scopes = self._open_calls[node]
         scopes.add(scope)
@@ -304,10 +321,10 @@ class SiteDirectory:
         return self._cache.store(response.view)
 
     def _slot_at(self, controller: str) -> trio.CapacityLimiter:
-        """Bound the long polls at one keeper, so that other calls to it still get through."""
+        """Return the limiter for long polls to one controller, which leaves capacity for other calls to it."""
         return self._waiting.setdefault(controller, trio.CapacityLimiter(POLLS_PER_CONTROLLER_MAX))
 
-    # --- what keepers send
+    # --- Updates from controllers
 
     async def _on_changed(self, controller: str, payload: bytes) -> bytes:
         for update in calls.read_changes(payload):
@@ -315,7 +332,10 @@ class SiteDirectory:
         return b""
 
     def _apply(self, controller: str, update: SiteUpdate) -> None:
-        """Store a site's new state. If it goes to sleep while it is used here, it is woken again."""
+        """Cache a site's new state.
+
+        A site that freezes while this gateway has open connections to it is woken again.
+        """
         if update.view is None:
             self._cache.forget(update.key, controller)
             return
@@ -333,7 +353,7 @@ class SiteDirectory:
             log.warning("cannot wake a site that froze while in use", site=key, why=str(error))
 
     def _reachable(self, site: Site) -> Site:
-        """Publish the site's port where its own address would mean nothing to other nodes."""
+        """Return the site with its port published, if other nodes cannot reach containers by their own addresses."""
         networking = site.spec.networking
         if not self._published or any(each.port == site.port for each in networking.publish):
             return site

@@ -1,7 +1,8 @@
-"""Copies the images of running sites to a second node, so that the loss of one host does not stop a site for good.
+"""Copy the images of running sites to a second node, so that losing one host does not lose a site permanently.
 
-Images are copied to nodes whose containers need them, so the image of a site may be on a single node. The keeper of an
-awake site has one more node fetch it. Hashing the image chooses that node, so that each image goes to few nodes.
+Normally only nodes that run an image have it, so a site's image may be on a single node. The controller of an awake
+site therefore makes one more node fetch it. Rendezvous hashing on the image chooses that node, so each image goes to
+few nodes.
 """
 
 from __future__ import annotations
@@ -28,9 +29,9 @@ _decode = msgspec.msgpack.Decoder(tuple[str, ...]).decode
 
 
 class ImageCopies:
-    """One node's part: asks other nodes to fetch images, and fetches those that it is asked to, one at a time.
+    """Requests image copies from other nodes, and fetches the copies that they request, one at a time.
 
-    `fetch` gets an image by its digest, if it is not here (ImageError).
+    `fetch` downloads an image by digest unless it is already stored. It raises ImageError on failure.
     """
 
     def __init__(
@@ -49,7 +50,7 @@ class ImageCopies:
         peers.register(calls.COPY, self._on_copy)
 
     def ensure_copy(self, image: str, node: str) -> None:
-        """Have another node fetch the images (a stack of digests) of a site that runs on `node`, in the background."""
+        """Make a node other than `node` fetch a site's image stack. The request is sent in the background."""
         others = [each for each in self._controllers() if each != node]
         if not image or not others:
             return

@@ -1,7 +1,8 @@
-"""Runs the sites that this node keeps: carries out the actions of the scheduler's site machine.
+"""Execute the scheduler's actions for the sites that this node controls.
 
-Adds what the machine can't know: which requests wait for a site, which doors know it and are told of changes, and
-containers on other nodes. Other nodes' calls are answered by node/gateway/sites/call_handlers.py.
+This module does the I/O that the pure state machine cannot. It holds the requests that wait for a site, pushes changes
+to subscribed gateways, and freezes and thaws containers on other nodes. node/gateway/sites/call_handlers.py handles
+incoming calls.
 """
 
 from __future__ import annotations
@@ -23,12 +24,12 @@ from scheduler.model.events import RemoveSite, SiteReady, SiteTaskFrozen, SiteTa
 from scheduler.model.site import SitePhase, SiteView
 
 GATEWAY_SUBSCRIPTION_S = 90.0
-"""How long a door is told of a site's changes after asking for it. The door forgets the site earlier."""
+"""How long a gateway receives updates about a site after requesting it. The gateway's cache entry expires sooner."""
 SITES_PER_GATEWAY_MAX = 20_000
-"""Above this number expired entries are removed."""
+"""A gateway's expired subscriptions are removed once it has more than this many."""
 COMING_UP = (SitePhase.STARTING, SitePhase.THAWING, SitePhase.AWAKE)
 UPDATE_DELAY_S = 0.01
-"""Doors are told this much later that a site is awake, so that waiting requests are served first."""
+"""The delay before gateways are notified that a site is waking, so that waiting requests are served first."""
 CALL_TIMEOUT_S = 5.0
 SEND_TRIES_MAX = 3
 THAW_TRIES_MAX = 40
@@ -38,7 +39,7 @@ log = logs.get("sites")
 
 
 class LocalSites:
-    """The sites that one node keeps. `copy` makes sure that another node has a site's image, too."""
+    """The sites that this node controls. `copy` ensures that a second node has a site's image."""
 
     def __init__(
         self,
@@ -58,10 +59,10 @@ class LocalSites:
         self._subscriptions: dict[str, dict[str, float]] = defaultdict(dict)
         self._unsent: dict[str, set[str]] = {}
 
-    # --- what the machine wants done
+    # --- Actions of the state machine
 
     def perform(self, action: Action) -> bool:
-        """Carry out an action if it is about sites. Slow ones go on in the background."""
+        """Execute an action, and return False if it does not concern sites. Slow actions continue in the background."""
         match action:
             case ProbeSite():
                 self._nursery.start_soon(self._probe, action)
@@ -86,7 +87,7 @@ class LocalSites:
             self._driver.post(SiteReady(action.key, action.id))
 
     async def _freeze(self, action: FreezeSiteTask) -> None:
-        """Freeze a container. Unless its node refuses, it counts as frozen, because thawing it later does no harm."""
+        """Freeze a container. It counts as frozen unless its node refuses, because an unnecessary thaw is harmless."""
         worked, use = True, None
         try:
             response = await self._set_frozen(action.node, str(action.id), frozen=True)
@@ -99,11 +100,11 @@ class LocalSites:
         self._driver.post(SiteTaskFrozen(action.key, action.id.job, worked, use))
 
     async def _thaw(self, action: ThawSiteTask) -> None:
-        """Thaw a container. If its node does not answer, try again some times."""
+        """Thaw a container, with a limited number of retries if its node does not respond."""
         for _ in range(THAW_TRIES_MAX):
             try:
                 if await self._set_frozen(action.node, str(action.id), frozen=False) == calls.NO_CAPACITY:
-                    return  # its home hears of its end
+                    return  # The node stops the container and reports that to its home node.
                 break
             except PeerRefused:
                 break
@@ -128,7 +129,7 @@ class LocalSites:
         else:
             self._driver.post(RemoveSite(action.site.key, moved=True))
 
-    # --- waiting requests, and doors that are told of changes
+    # --- Waiting requests and updates for gateways
 
     def _changed(self, change: SiteChanged) -> None:
         waiters = self._waiters.get(change.key, {})
@@ -140,7 +141,7 @@ class LocalSites:
         responded_to = set() if change.everywhere or view is None or not view.settled else set(waiters.values())
         recipients: list[str] = []
         for gateway in self._scheduler.controller_nodes() if change.everywhere else list(self._subscriptions):
-            if gateway in responded_to:  # its present state
+            if gateway in responded_to:  # The response to its waiting request carries the current state.
                 continue
             subscribed = self._subscriptions[gateway]
             if change.everywhere or subscribed.get(change.key, 0.0) > now:
@@ -165,7 +166,9 @@ class LocalSites:
                 self._nursery.start_soon(self._send, gateway)
 
     async def _send(self, gateway: str) -> None:
-        """One call at a time to each door, each with what is true when it is made: so none overtakes another."""
+        """Send pending updates to a gateway, one call at a time and with the latest state, so that they cannot be
+        reordered.
+        """
         tries = 0
         while keys := sorted(self._unsent[gateway])[: calls.ENTRIES_MAX]:
             self._unsent[gateway].difference_update(keys)
@@ -187,14 +190,14 @@ class LocalSites:
         return self._scheduler.site(key, trio.current_time()) if self._scheduler.controls_site(key) else None
 
     def subscribe(self, gateway: str, keys: Iterable[str]) -> None:
-        """Tell a door about changes of these sites from now on, for a while."""
+        """Subscribe a gateway to changes of these sites for a limited time."""
         now, subscribed = trio.current_time(), self._subscriptions[gateway]
         subscribed.update(dict.fromkeys(keys, now + GATEWAY_SUBSCRIPTION_S))
         if len(subscribed) > SITES_PER_GATEWAY_MAX:
             self._subscriptions[gateway] = {key: until_s for key, until_s in subscribed.items() if until_s > now}
 
     async def wait_until_settled(self, key: str, gateway: str, wait_s: float) -> SiteView:
-        """Return a site once it is awake or can't be, else its state after a while. Raises UnknownSite."""
+        """Return a site's state once it is awake or has failed, or after `wait_s`. Raises UnknownSite."""
         view = self._scheduler.site(key, trio.current_time())
         with trio.move_on_after(wait_s):
             while not view.settled:

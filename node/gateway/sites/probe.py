@@ -1,4 +1,4 @@
-"""Waits until a container answers at its address: tries every few milliseconds at first, then less often."""
+"""Wait until a container accepts connections, polling with exponential backoff from one millisecond."""
 
 from __future__ import annotations
 
@@ -12,16 +12,18 @@ from node.containers.allocations.monitoring.probes import request_status
 
 FIRST_PAUSE_S = 0.001
 PAUSE_GROWTH = 1.15
-"""Keeps the delay below a twentieth of the start's own time, because people wait for it."""
+"""Keeps the added delay below a twentieth of the start-up time, because a visitor is waiting."""
 PAUSE_S_MAX = 0.25
 CONNECT_TIMEOUT_S = 0.25
-"""The kernel repeats a packet sent before the container's link was up only after a second, so a new try is quicker."""
+"""The kernel retransmits a SYN sent before the container's link was up only after a second, so retrying is faster."""
 RESPONSE_TIMEOUT_S = 5.0
 
 
 async def wait_until_ready(address: str, port: int, path: str, ready_s: float) -> str:
-    """Return "" when the port takes connections (and answers a GET of `path`, if given), else why not after
-    `ready_s`."""
+    """Wait until the port accepts connections, and responds to a GET of `path` if one is given.
+
+    Returns an empty string on success, or the reason for the failure after `ready_s`.
+    """
     pause_s, reason = FIRST_PAUSE_S, ""
     with trio.move_on_after(ready_s if ready_s > 0 else math.inf):
         while (reason := await _probe_once(address, port, path)) != "":

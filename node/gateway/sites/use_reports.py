@@ -1,7 +1,7 @@
-"""Reports how much sites are used at this node's door to their keepers, in batches.
+"""Report the site activity at this node's gateway to the sites' controllers, in batches.
 
-Owns the counts of open connections. Changes are sent soon. Open connections are sent again now and then, in case the
-keeper has restarted.
+This module counts open connections. Changes are sent promptly. Counts of open connections are also repeated
+periodically, in case the controller has restarted.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from scheduler.model.config import SITE_USE_REPEAT_S
 from scheduler.model.site import SiteView
 
 GATHER_S = 0.05
-"""Most requests have ended by then, so that one report covers their begin and end."""
+"""Most requests finish within this time, so that one report covers both their start and their end."""
 SEND_INTERVAL_S = 0.5
 CALL_TIMEOUT_S = 5.0
 
@@ -29,7 +29,7 @@ log = logs.get("sites")
 
 
 class _Use(msgspec.Struct):
-    """`open`: connections by the job whose container they lead to."""
+    """The activity of one site. `open` counts connections by the job of the container that serves them."""
 
     open: Counter[int] = msgspec.field(default_factory=Counter)
     unseen: bool = False
@@ -38,7 +38,10 @@ class _Use(msgspec.Struct):
 
 
 class UseReporter:
-    """`call`: a node, a method, its payload and a timeout; NodeError if there is no answer."""
+    """Collects and reports site activity.
+
+    `call` takes a node, a method, a payload and a timeout, and raises NodeError if there is no response.
+    """
 
     def __init__(
         self, controllers: Callable[[], list[str]], call: Callable[[str, str, bytes, float], Awaitable[bytes]]
@@ -50,7 +53,7 @@ class UseReporter:
         self._changed = trio.Event()
 
     async def run(self) -> None:
-        """Tell keepers how their sites are used, until cancelled."""
+        """Send activity reports to the controllers, until cancelled."""
         while True:
             with trio.move_on_after(SITE_USE_REPEAT_S):
                 await self._changed.wait()
@@ -69,7 +72,9 @@ class UseReporter:
             del connections[view.job]
 
     def address_given(self, view: SiteView) -> None:
-        """A front end was told where the site is."""
+        """Record that a reverse proxy was given the site's address, and will use it without passing through the
+        gateway.
+        """
         self._used(view).unseen = True
 
     def is_open(self, key: str, controller: str) -> bool:

@@ -1,4 +1,4 @@
-"""Checks an etcd for what ledgers need of it: what is wrong, what it means, and what to do. Changes nothing."""
+"""Check whether an etcd cluster is suitable for ledgers, and suggest fixes. The checks are read-only."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ COMPACTION = "start every member with --auto-compaction-mode=periodic --auto-com
 
 
 async def check_etcd(etcd: EtcdClient, url: str, prefix: str) -> AsyncIterator[Finding]:
-    """Look at one etcd; a finding for each thing that matters to ledgers. `prefix`: what its user may read."""
+    """Yield a finding for each property of an etcd that matters to ledgers.
+
+    `prefix` is a key prefix that the etcd user may read.
+    """
     key = text(f"{prefix.rstrip('/')}/".encode())
     try:
         status = await etcd.call("/v3/maintenance/status", {})
@@ -80,7 +83,7 @@ async def _alarms(etcd: EtcdClient) -> Finding:
 
 
 async def _history(etcd: EtcdClient, key: str, revision: int, size_bytes: int) -> Finding:
-    """Whether the first revisions are still there, though there were many."""
+    """Check whether etcd compacts its history and has enough space."""
     uncompacted = revision > REVISIONS_MAX and await _has_revision(etcd, key, revision - REVISIONS_MAX)
     state = f"revision {revision}, {size_bytes >> 20} MiB" + (", not compacted recently" if uncompacted else "")
     meaning = "etcd retains every version of every row until it runs out of space and rejects writes"
@@ -98,7 +101,7 @@ async def _has_revision(etcd: EtcdClient, key: str, revision: int) -> bool:
 
 
 async def _round_trip(etcd: EtcdClient, key: str) -> Finding:
-    """The best of a few reads that most members agree on: about what a commit costs without its sync."""
+    """Check the fastest of a few quorum reads, which approximates the cost of a commit without its fsync."""
     best_s = 1e9
     try:
         for _ in range(ROUND_TRIPS):

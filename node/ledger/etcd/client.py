@@ -1,7 +1,7 @@
 """A client for etcd's JSON gateway (3.4.17 and newer), with the operations that the ledger needs.
 
-Owns the connections, which of several members is asked, TLS and the user's session; knows nothing of ledgers. Values
-travel as base64 (etcd.io/docs/v3.4/dev-guide/api_grpc_gateway).
+The client manages connections, failover between members, TLS and the user's session. It has no ledger logic. Keys and
+values are sent as base64 (etcd.io/docs/v3.4/dev-guide/api_grpc_gateway).
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ if TYPE_CHECKING:
 
 REQUEST_TIMEOUT_S = 5.0
 BAD_REQUEST = 3  # gRPC's INVALID_ARGUMENT; all codes: grpc.io/docs/guides/status-codes
-FAILED_PRECONDITION = 9  # FAILED_PRECONDITION: a learner says so since etcd 3.6
+FAILED_PRECONDITION = 9  # FAILED_PRECONDITION, from a learner since etcd 3.6
 UNAVAILABLE = 14
 UNAUTHENTICATED = 16
 AUTH_ERROR_TEXTS = ("auth", "user name is empty")
-"""Texts of etcd's errors about authentication, many of which it answers as bad requests."""
+"""Substrings of etcd's authentication errors, many of which have the code for a bad request."""
 
 TRANSACTION = "/v3/kv/txn"
 AUTH_DISABLED_TEXT = "authentication is not enabled"
 LOGINS_MAX = 3
-"""For one call: each change of a user, whichever, ends all sessions."""
+"""Maximum number of logins per call. A change to any etcd user invalidates all sessions."""
 
 Body = Mapping[str, Any]
 
@@ -40,7 +40,7 @@ _encode = msgspec.json.Encoder().encode
 
 
 class EtcdError(LedgerError):
-    """etcd's answer is an error, or there was none: then the call may or may not have been carried out."""
+    """etcd returned an error or did not respond. Without a response, the call may or may not have executed."""
 
     def __init__(self, text: str, code: int = UNAVAILABLE) -> None:
         super().__init__(text, code)
@@ -52,7 +52,7 @@ class EtcdError(LedgerError):
 
 
 class EtcdAccess(msgspec.Struct, frozen=True, kw_only=True):
-    """Where etcd is, and our credentials. Paths are of PEM files, "" for none."""
+    """The URLs and credentials of an etcd cluster. The paths refer to PEM files and are "" if unused."""
 
     urls: tuple[str, ...]
     ca_file: str = ""
@@ -61,22 +61,25 @@ class EtcdAccess(msgspec.Struct, frozen=True, kw_only=True):
     user: str = ""
     password: str = ""
     cluster: str = ""
-    """Names an etcd that the cluster's hosts run themselves, whichever members it has just now."""
+    """The ID of an etcd that the cluster's own hosts run. It stays the same when the members change."""
 
 
 class EtcdClient:
-    """A client of one etcd cluster: asks the member that answered last, and the others when it does not."""
+    """A client for one etcd cluster. It uses the member that responded last, and fails over to the others."""
 
     def __init__(self, access: EtcdAccess) -> None:
         self._access = access
         self._urls = [url.rstrip("/") for url in access.urls]
         self._token: str | None = None
-        """The token of the user's session; "" if etcd needs none."""
+        """The session token, or "" if etcd requires none."""
 
         self._tls = _tls(access), _tls(access)
         self._connections = EtcdConnectionPool(self._tls[0])
         self._grpc: GrpcConnections | None = None
-        """For transactions, which are many and large. Others' etcd may only be reached by its gateway."""
+        """Used for transactions, which are frequent and large.
+
+        An external etcd may be reachable only through its gateway.
+        """
         if access.cluster:
             from node.ledger.etcd.grpc import GrpcConnections
 
@@ -84,11 +87,11 @@ class EtcdClient:
 
     @property
     def cluster(self) -> str:
-        """The `cluster` of its access."""
+        """The ID of the managed etcd that this client connects to, or ""."""
         return self._access.cluster
 
     def update_access(self, access: EtcdAccess) -> None:
-        """Ask other members from now on, and use what certificates' files hold now. OSError."""
+        """Switch to the members in `access`, and reload the certificate files. Raises OSError if loading fails."""
         self._access = access
         urls = [url.rstrip("/") for url in access.urls]
         self._urls = sorted(urls, key=lambda url: url != self._urls[0])
@@ -96,7 +99,7 @@ class EtcdClient:
             _load_certificates(context, access)
 
     async def call(self, path: str, body: Body) -> dict[str, Any]:
-        """Carry out a call of the gateway; EtcdError when no member did, as far as is known."""
+        """Execute a gateway call. Raises EtcdError if no member is known to have executed it."""
         for _ in range(LOGINS_MAX):
             if self._access.user and self._token is None:
                 await self._log_in()
@@ -109,7 +112,7 @@ class EtcdClient:
         raise last
 
     async def close(self) -> None:
-        """Give the connections back."""
+        """Close the idle connections."""
         self._connections.close()
         if self._grpc is not None:
             self._grpc.close()
@@ -127,7 +130,7 @@ class EtcdClient:
         self._token = str(response.get("token", ""))
 
     async def _call_any_member(self, path: str, body: Body) -> dict[str, Any]:
-        """Ask one member after the other until one is reached. Callers see to it that a call may happen twice."""
+        """Try each member in turn until one is reachable. Callers must ensure that the call is safe to repeat."""
         last = EtcdError("no etcd is configured")
         for _ in range(len(self._urls)):
             try:
@@ -159,7 +162,7 @@ class EtcdClient:
 
 def _error_of(url: str, status: int, document: Any) -> EtcdError:
     body = document if isinstance(document, dict) else {}
-    # A stream's error, such as a keep-alive's, is one level deeper.
+    # The error of a streaming call, such as a keep-alive, is nested one level deeper.
     inner = body["error"] if isinstance(body.get("error"), dict) else body
     text = inner.get("message") or inner.get("error") or f"status {status}"
     code = inner.get("code", inner.get("grpc_code", UNAVAILABLE))
@@ -183,36 +186,36 @@ def _load_certificates(context: ssl.SSLContext, access: EtcdAccess) -> None:
         context.load_cert_chain(access.cert_file, access.key_file or None)
 
 
-# --- parts of requests and answers
+# --- Request and response helpers
 
 
 def text(data: bytes) -> str:
-    """Write bytes as the gateway does."""
+    """Encode bytes as base64 for the gateway."""
     return base64.b64encode(data).decode("ascii")
 
 
 def data(response: Body, name: str) -> bytes:
-    """Read a field of bytes; an empty one is left out of answers."""
+    """Decode a bytes field of a response. The gateway omits empty fields."""
     return base64.b64decode(response.get(name, ""))
 
 
 def put(key: bytes, value: bytes, lease: str = "") -> Body:
-    """Return an operation: set a key, for as long as a lease lasts if one is given."""
+    """Return an operation that sets a key, attached to `lease` if one is given."""
     return {"requestPut": {"key": text(key), "value": text(value), **({"lease": lease} if lease else {})}}
 
 
 def delete(key: bytes, end: bytes = b"") -> Body:
-    """Return an operation: remove a key, or all from it to before `end`."""
+    """Return an operation that deletes a key, or the range from it up to but excluding `end`."""
     return {"requestDeleteRange": {"key": text(key), **({"range_end": text(end)} if end else {})}}
 
 
 def get(key: bytes) -> Body:
-    """Return an operation: read a key."""
+    """Return an operation that reads a key."""
     return {"requestRange": {"key": text(key)}}
 
 
 def is_value(key: bytes, value: bytes | None) -> Body:
-    """Return a condition: the key has this value, or (None) is not there."""
+    """Return the condition that a key has `value`, or does not exist if `value` is None."""
     if value is None:
         return {"key": text(key), "result": "EQUAL", "target": "CREATE", "create_revision": "0"}
     return {"key": text(key), "result": "EQUAL", "target": "VALUE", "value": text(value)}
@@ -221,7 +224,10 @@ def is_value(key: bytes, value: bytes | None) -> Body:
 async def transact(
     etcd: EtcdClient, conditions: Sequence[Body], then: Sequence[Body], otherwise: Sequence[Body] = ()
 ) -> tuple[bool, list[bytes | None]]:
-    """Carry out one transaction; return whether the conditions held, and what its reads found (None: nothing)."""
+    """Execute a transaction.
+
+    Return whether the conditions held, and the value of each read (None for a missing key).
+    """
     response = await etcd.call(
         TRANSACTION, {"compare": list(conditions), "success": list(then), "failure": list(otherwise)}
     )

@@ -1,6 +1,7 @@
-"""Connections to etcd's members over HTTP/1.1, kept open between calls.
+"""Keep-alive HTTP/1.1 connections to etcd members.
 
-By h11 alone: a general client takes three times as long as etcd does for a commit. Does not know what is asked.
+This uses h11 directly, because a general HTTP client takes three times as long as etcd's commit itself. Requests are
+opaque to this module.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ PORTS = {"http": 80, "https": 443}
 
 
 class GrpcError(Exception):
-    """etcd's answer is an error."""
+    """An error response from etcd's gRPC interface."""
 
     def __init__(self, text: str, code: int) -> None:
         super().__init__(text)
@@ -27,7 +28,10 @@ class GrpcError(Exception):
 
 
 async def open_stream(url: str, tls: ssl.SSLContext | None) -> tuple[trio.SocketStream, trio.abc.Stream]:
-    """Connect to a member; return the socket, and what is spoken over. `tls`: None is what the host trusts. OSError."""
+    """Connect to a member, and return the socket and the stream on top of it.
+
+    If `tls` is None, HTTPS uses the host's trust store. Raises OSError if the connection fails.
+    """
     parts = urlsplit(url)
     host = parts.hostname or ""
     socket = await trio.open_tcp_stream(host, parts.port or PORTS[parts.scheme])
@@ -38,14 +42,17 @@ async def open_stream(url: str, tls: ssl.SSLContext | None) -> tuple[trio.Socket
 
 
 class EtcdConnection(BufferedStream):
-    """A connection to one member, for one call at a time."""
+    """A connection to one member that carries one call at a time."""
 
     def __init__(self, socket: trio.SocketStream, stream: trio.abc.Stream) -> None:
         super().__init__(socket, stream)
         self._http = h11.Connection(h11.CLIENT)
 
     async def post(self, target: str, body: bytes, fields: dict[str, str]) -> tuple[int, bytes]:
-        """Send a body; return the answer's status and body. OSError, h11.RemoteProtocolError, trio's of streams."""
+        """Send a body, and return the response's status and body.
+
+        Raises OSError, h11.RemoteProtocolError or one of trio's stream errors on failure.
+        """
         http = self._http
         named = {"host": "etcd", "content-length": str(len(body)), **fields}
         head = http.send(h11.Request(method="POST", target=target, headers=list(named.items())))
@@ -66,7 +73,7 @@ class EtcdConnection(BufferedStream):
                 raise OSError("the connection closed without a response")
 
     def prepare_reuse(self) -> bool:
-        """Make ready for another call; False if the other side has closed it, or will."""
+        """Prepare for another call. Return False if the peer has closed the connection or is about to."""
         if self._http.our_state is not h11.DONE or self._http.their_state is not h11.DONE:
             return False
         self._http.start_next_cycle()
@@ -74,14 +81,14 @@ class EtcdConnection(BufferedStream):
 
 
 class EtcdConnectionPool:
-    """Connections to all members. `tls`: for those whose URL says https; None: what the host trusts."""
+    """A pool of connections to all members. `tls` applies to HTTPS URLs, and None selects the host's trust store."""
 
     def __init__(self, tls: ssl.SSLContext | None) -> None:
         self._tls = tls
         self._idle = StreamPool[str, EtcdConnection]()
 
     async def post(self, url: str, path: str, body: bytes, fields: dict[str, str]) -> tuple[int, bytes]:
-        """Send a body to the member at `url`; return status and answer. OSError, with what went wrong."""
+        """Send a body to the member at `url`, and return the response's status and body. Raises OSError on failure."""
         connection = self._idle.take(url)
         try:
             connection = connection or EtcdConnection(*await open_stream(url, self._tls))
@@ -99,5 +106,5 @@ class EtcdConnectionPool:
         return response
 
     def close(self) -> None:
-        """End all that wait for a call."""
+        """Close the idle connections."""
         self._idle.close()

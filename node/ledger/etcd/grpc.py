@@ -1,7 +1,8 @@
-"""Carries out transactions of etcd's by gRPC: the JSON gateway takes etcd ten times as long for what has many rows.
+"""Execute etcd transactions over gRPC, which etcd handles ten times faster than JSON when they have many rows.
 
-Owns the messages of `etcdserverpb.KV/Txn` (etcd.io/docs/v3.4/dev-guide/api_reference_v3), which callers know as the
-gateway writes them, and the part of HTTP/2 that one call at a time on a connection needs.
+This module converts between the gateway's JSON form, which callers use, and the messages of `etcdserverpb.KV/Txn`
+(etcd.io/docs/v3.4/dev-guide/api_reference_v3). It uses only as much of HTTP/2 as one call at a time per connection
+needs.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ TARGETS = {"CREATE": 1, "VALUE": 3}
 
 
 class GrpcConnection(BufferedStream):
-    """A connection to one member, for one call at a time."""
+    """An HTTP/2 connection to one member that carries one call at a time."""
 
     def __init__(self, socket: trio.SocketStream, stream: trio.abc.Stream) -> None:
         super().__init__(socket, stream)
@@ -44,7 +45,11 @@ class GrpcConnection(BufferedStream):
         self._http.increment_flow_control_window(1 << 30)
 
     async def transact(self, body: Mapping[str, Any]) -> dict[str, Any]:
-        """Carry out a transaction. GrpcError; OSError, ProtocolError of h2, and trio's of streams."""
+        """Execute a transaction.
+
+        Raises GrpcError for an error response, and OSError, h2's ProtocolError or one of trio's stream errors if the
+        connection fails.
+        """
         http = self._http
         stream = http.get_next_available_stream_id()
         http.send_headers(stream, HEAD)
@@ -75,22 +80,25 @@ class GrpcConnection(BufferedStream):
                     return _decode_response(bytes(response[5:]))
 
     def is_reusable(self) -> bool:
-        """By HTTP/2 a good connection may have things to say between calls."""
+        """Return True, because a healthy HTTP/2 connection may receive frames between calls."""
         return True
 
 
 class GrpcConnections:
-    """Connections to all members, kept open between calls."""
+    """A pool of keep-alive gRPC connections to all members."""
 
     def __init__(self, tls: ssl.SSLContext | None) -> None:
-        """`tls`: for members whose URL says https."""
+        """Create the pool. `tls` applies to members with HTTPS URLs."""
         if tls is not None:
             tls.set_alpn_protocols(["h2"])
         self._tls = tls
         self._idle = StreamPool[str, GrpcConnection]()
 
     async def transact(self, url: str, body: Mapping[str, Any]) -> dict[str, Any]:
-        """Carry out a transaction at the member at `url`. GrpcError; OSError, with what went wrong."""
+        """Execute a transaction on the member at `url`.
+
+        Raises GrpcError for an error response, and OSError on failure.
+        """
         connection = self._idle.take(url) or GrpcConnection(*await open_stream(url, self._tls))
         try:
             response = await connection.transact(body)
@@ -103,11 +111,11 @@ class GrpcConnections:
         return response
 
     def close(self) -> None:
-        """End all that wait for a call."""
+        """Close the idle connections."""
         self._idle.close()
 
 
-# --- messages
+# --- Protocol buffer messages
 
 
 def _varint(value: int) -> bytes:
@@ -137,7 +145,9 @@ def _request(body: Mapping[str, Any]) -> bytes:
 
 
 def _condition(body: Mapping[str, Any]) -> bytes:
-    """`EQUAL` and a revision of 0 are what a field that is left out says; but the revision names the target."""
+    """Encode a comparison. `EQUAL` is the default and is omitted, but a revision of 0 is sent because it selects the
+    target.
+    """
     target = _field(2, TARGETS[body["target"]]) + _field(3, _text(body, "key"))
     return target + (_field(7, _text(body, "value")) if body["target"] == "VALUE" else _field(5, 0))
 
@@ -153,7 +163,7 @@ def _operation(body: Mapping[str, Any]) -> bytes:
 
 
 def _read(message: bytes) -> Iterator[tuple[int, int | bytes]]:
-    """Yield the fields of a message."""
+    """Yield the number and value of each field in a message."""
     offset = 0
 
     def varint() -> int:
@@ -184,7 +194,7 @@ def _decode_response(message: bytes) -> dict[str, Any]:
 
 
 def _result(number: int, message: int | bytes) -> dict[str, Any]:
-    """Only what was read is of interest."""
+    """Decode the result of one operation. Only the results of reads are used."""
     if number != RANGE or not isinstance(message, bytes):
         return {}
     rows: Iterable[dict[int, int | bytes]] = (

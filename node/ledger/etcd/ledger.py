@@ -1,15 +1,15 @@
-"""The ledger in etcd: a home's record outlives its machine, and another node can take it up.
+"""A ledger stored in etcd, so that a home node's records survive its host and another node can take them over.
 
-One key per row below a prefix of the home. Every transaction is conditional on the record's holder (lock.py) and
-on its `tail`, a number that it raises by one: so it takes effect once and in order, also when its answer is lost and it
-is sent again, and also when the network delivers an old copy of it late.
+Each row is one key under the home node's prefix. Every transaction is conditional on the lock holder (see `lock.py`)
+and on the `tail`, a sequence number that it increments. A transaction therefore takes effect once and in order, even if
+it is retried after a lost response or the network delivers a delayed copy.
 
-A batch too large for one transaction is first written aside, piece by piece; the transaction that writes the last piece
-also says so in the tail, and with that the batch is durable. Then its rows are written, and the last of these
-transactions removes what was aside. An agent that opens the record first finishes the batch that the tail mentions, and
-removes other pieces. So a batch is never seen half, as with a database's redo log.
+A batch that is too large for one transaction uses a redo log. It is first staged in pieces. The transaction that writes
+the last piece also records the batch in the tail, which makes it durable. The rows are written next, and the last of
+those transactions deletes the staged pieces. An agent that opens the ledger first completes the batch in the tail and
+deletes any other pieces, so a partial batch is never visible.
 
-While etcd is out of reach, commits wait and are tried again, ever more slowly; `away` says why.
+While etcd is unreachable, commits wait and are retried with backoff. `write_error` gives the reason.
 """
 
 from __future__ import annotations
@@ -57,12 +57,12 @@ T = TypeVar("T")
 
 
 def home_prefix(prefix: str, cluster: str, home: str) -> str:
-    """Return what all keys of a home begin with."""
+    """Return the prefix of all keys of a home node."""
     return f"{prefix.rstrip('/')}/{cluster}/homes/{home}/"
 
 
 class EtcdLedger:
-    """A Ledger in etcd; made by `open`. `run` has to run beside it."""
+    """A `Ledger` in etcd. Create it with `open`, and keep `run` running while it is in use."""
 
     def __init__(
         self, etcd: EtcdClient, prefix: str, lock: RecordLock, instance: AgentLockFile, timeout_s: float
@@ -74,13 +74,13 @@ class EtcdLedger:
         self._tail_key = f"{prefix}tail".encode()
         self._tail = Tail()
         self._split_rows: set[tuple[str, str]] | None = None
-        """The rows that are in parts; None until all were read."""
+        """The rows that are split into parts, or None until the ledger has been loaded."""
         self._deadline_s = trio.current_time() + timeout_s
         self._group = GroupCommit(self._write)
         self._open = True
         self._running = trio.CancelScope()
         self.write_error = ""
-        """Why nothing can be written to etcd; "" where it can, as far as was tried."""
+        """The reason why etcd is not accepting writes, or "" if the last attempt succeeded."""
 
     @classmethod
     async def open(
@@ -94,10 +94,11 @@ class EtcdLedger:
         timeout_s: float = ACQUIRE_TIMEOUT_S,
         lease_s: float = LEASE_S,
     ) -> EtcdLedger:
-        """Hold the record below `prefix`; `path` is this agent's lock and memory of it, `node` where it runs.
+        """Lock and open the ledger under `prefix`.
 
-        Raises LedgerLocked while another agent holds it, LedgerError when etcd is not reached; LedgerElsewhere for a
-        stand-in where etcd does not have the home's record.
+        `path` is this agent's local lock file, and `node` is the node that it runs on. Raises LedgerLocked while
+        another agent holds the ledger, and LedgerError if etcd is unreachable. With `failover`, raises LedgerElsewhere
+        if etcd does not have the home node's records.
         """
         instance = AgentLockFile(path)
         lock = RecordLock(etcd, prefix, Holder(token=instance.token, node=node, stand_in=failover), lease_s)
@@ -116,38 +117,38 @@ class EtcdLedger:
 
     @property
     def is_authoritative(self) -> bool:
-        """Whether this is the home's record, and not a copy."""
+        """Whether this ledger is the authoritative record and not a copy."""
         return not self._tail.copy
 
     async def set_authoritative(self, *, authoritative: bool) -> None:
-        """Let this be the home's record from now on, or no longer. No commit may be on its way."""
+        """Mark this ledger as authoritative or as a copy. No commit may be in progress."""
         await self._transact([], 0, copy=not authoritative)
 
     async def clear(self) -> None:
-        """Remove all rows of a copy. No commit may be on its way."""
+        """Delete all rows of a copy. No commit may be in progress."""
         await self._transact([Write(b"rows/", end=b"rows0"), Write(b"parts/", end=b"parts0")], 0)
         self._split_rows = set()
 
     @property
     def held_until_s(self) -> float:
-        """Before then, on this node's clock, nobody else can hold this record."""
+        """The local time until which no other agent can acquire this ledger."""
         return self._lock.until_s
 
     async def load(self) -> Content:
-        """Read everything; see Ledger.load."""
+        """Read all rows. See `Ledger.load`."""
         tables, split_rows = await self._retry(lambda: read_rows(self._etcd, self._prefix))
         if self._split_rows is None:
             self._split_rows = split_rows
         return tables
 
     async def commit(self, changes: Sequence[Change]) -> None:
-        """Make the changes durable; see Ledger.commit."""
+        """Make the changes durable. See `Ledger.commit`."""
         await self._group.commit(changes)
 
     async def run(self) -> None:
-        """Keep the hold on the record until cancelled, or wanted back by the home that this agent stands in for.
+        """Renew the lock until cancelled or, after a failover, until the home node reclaims it.
 
-        LedgerTaken when another agent has it.
+        Raises LedgerTaken if another agent acquires the lock.
         """
         try:
             with self._running:
@@ -157,7 +158,7 @@ class EtcdLedger:
             raise
 
     async def close(self) -> None:
-        """Finish what waits, if etcd is reached soon, and let go of the record."""
+        """Finish the pending commits if etcd responds soon, and release the lock."""
         self._deadline_s = trio.current_time() + CLOSE_GRACE_S
         with trio.CancelScope(shield=True):
             await self._group.close()
@@ -172,10 +173,10 @@ class EtcdLedger:
             await self._etcd.close()
             self._instance.close()
 
-    # --- transactions
+    # --- Transactions
 
     async def _write(self, changes: Sequence[Change]) -> None:
-        """Make a batch durable, all or nothing."""
+        """Make a batch durable atomically."""
         latest = last_changes(changes)
         split_rows = set(self._split_rows or ())
         planned = plan_transactions(latest, split_rows)
@@ -185,13 +186,13 @@ class EtcdLedger:
         self._split_rows = split_rows
 
     async def _stage(self, pieces: Sequence[bytes]) -> None:
-        """Write a batch beside the rows. Once the last piece is there it is durable."""
+        """Stage a batch next to the rows. It is durable once the last piece is written."""
         for number, piece in enumerate(pieces):
             last = number == len(pieces) - 1
             await self._transact([Write(_pending_key(number), piece)], len(pieces) if last else 0)
 
     async def _apply(self, planned: Sequence[Sequence[Write]]) -> None:
-        """Write the rows of a batch; if it was put aside, the last transaction removes it there."""
+        """Write the rows of a batch. If it was staged, the last transaction deletes the staged pieces."""
         for number, writes in enumerate(planned):
             last = number == len(planned) - 1
             staged = self._tail.pending if not last else 0
@@ -199,7 +200,7 @@ class EtcdLedger:
             await self._transact([*writes, *clear], staged)
 
     async def _transact(self, writes: Iterable[Write], pending: int, *, copy: bool | None = None) -> None:
-        """Carry out one transaction, once and in order."""
+        """Execute one transaction exactly once and in order."""
         before = self._tail
         after = Tail(before.sequence + 1, pending, before.copy if copy is None else copy)
         then = [put(self._tail_key, after.encoded()), *(self._operation(write) for write in writes)]
@@ -212,7 +213,7 @@ class EtcdLedger:
             raise LedgerCorrupt(
                 f"The ledger in etcd is inconsistent: its tail is {values[1]!r} instead of {before.encoded()!r}."
             )
-        # Not done, but the tail is where it should be: an earlier copy of the request came through.
+        # If the condition failed but the tail has advanced as expected, an earlier copy of the request succeeded.
         self._tail = after
         self._set_write_error("")
 
@@ -223,7 +224,7 @@ class EtcdLedger:
         return delete(key, self._prefix.encode() + write.end if write.end else b"")
 
     async def _recover(self) -> None:
-        """Finish the batch that an agent before left half written; remove what it left of one that never counted."""
+        """Complete a batch that a previous agent committed, and delete the pieces of one that it did not."""
         self._tail = await self._first_tail()
         if self._tail.pending:
             pieces = [piece for _, piece in await scan(self._etcd, self._prefix, "pending/")][: self._tail.pending]
@@ -237,7 +238,7 @@ class EtcdLedger:
         await self._transact([_PENDING], 0)
 
     async def _first_tail(self) -> Tail:
-        """Return the record's tail; where nothing was ever kept of the home is a copy of nothing."""
+        """Return the ledger's tail. A ledger that does not exist yet is created as an empty copy."""
         first = put(self._tail_key, Tail(copy=True).encoded())
         conditions = [self._lock.condition, is_value(self._tail_key, None)]
         done, values = await transact(self._etcd, conditions, [first], [self._lock.read_operation, get(self._tail_key)])
@@ -248,15 +249,18 @@ class EtcdLedger:
         return read_tail(values[1])
 
     async def _require_record(self) -> None:
-        """LedgerElsewhere unless the home's record is here."""
+        """Raise LedgerElsewhere unless etcd has the home node's authoritative record."""
         _, (stored,) = await transact(self._etcd, [], [get(self._tail_key)])
         if stored is None or read_tail(stored).copy:
             raise LedgerElsewhere("The ledger of this home node is not in etcd.")
 
-    # --- reading, and patience
+    # --- Retries
 
     async def _retry(self, work: Callable[[], Awaitable[T]]) -> T:
-        """Try until etcd answers, with longer and longer pauses; LedgerError once patience has run out."""
+        """Retry `work` with exponential backoff until etcd responds.
+
+        Raises LedgerError on a bad request or at the deadline.
+        """
         backoff_s = BACKOFF_MIN_S
         while True:
             try:
@@ -271,7 +275,10 @@ class EtcdLedger:
                 return result
 
     def _set_write_error(self, reason: str) -> None:
-        """Only a write that succeeded ends it: an etcd without space answers everything else."""
+        """Record and log a change of the write error.
+
+        Only a successful write clears it, because a full etcd still serves all other requests.
+        """
         if reason and not self.write_error:
             log.error("cannot write to etcd; commits are waiting and new work is rejected", why=reason)
         elif self.write_error and not reason:

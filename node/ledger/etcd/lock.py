@@ -1,10 +1,12 @@
-"""The lock on a home's record in etcd: only one agent at a time may write it.
+"""The lock that lets only one agent at a time write a home node's ledger in etcd.
 
-Two keys. `holder` names the agent that took the record last, and stays; every write is conditional on it, so that an
-agent that was replaced can never write again, however late its messages arrive (fencing). `alive` says the same for as
-long as the holder's lease is renewed: only when it is gone may another agent become the holder. A lease that ran out
-while nobody took over is harmless: the holder is still the holder, and lets `alive` be seen again. By a third key,
-`wanted`, a home that is back asks the node that stands in for it to let go.
+The lock uses three keys:
+
+- `holder` names the agent that acquired the ledger last, and never expires. Every write is conditional on it, so a
+  replaced agent can never write again, however late its messages arrive (fencing).
+- `alive` has the same value but is attached to the holder's lease. Another agent may acquire the lock only when this
+  key is gone. A lease that expires without a takeover is harmless, and the holder creates the key again.
+- `wanted` is set by a home node that has returned, to request the lock from its failover node.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from node.ledger.protocol import LedgerError, LedgerLocked, LedgerTaken
 LEASE_S = 20.0
 RENEWALS_PER_LEASE = 4
 SAFE_FRACTION = 0.9
-"""How much of a lease a holder relies on: clocks differ in pace, by far less."""
+"""Fraction of a lease that the holder relies on. Clock rates differ by far less than the remainder."""
 POLL_S = 0.5
 ACQUIRE_TIMEOUT_S = 30.0
 
@@ -34,14 +36,14 @@ log = logs.get("ledger")
 
 
 class Holder(msgspec.Struct, frozen=True, kw_only=True):
-    """An agent that holds a home's record: `token` is drawn anew at each start; `node` is for people."""
+    """An agent that holds a ledger. `token` is random for each start, and `node` is used in messages."""
 
     token: str
     node: str
     stand_in: bool = False
 
     def encoded(self) -> bytes:
-        """Return it as it is stored and compared."""
+        """Return the bytes that are stored and compared in etcd."""
         return msgspec.json.encode(self)
 
 
@@ -49,7 +51,7 @@ _decode = msgspec.json.Decoder(Holder).decode
 
 
 def read_holder(stored: bytes | None) -> Holder | None:
-    """Return a stored holder; None for none."""
+    """Decode a stored holder, or return None if there is none."""
     try:
         return None if stored is None else _decode(stored)
     except msgspec.DecodeError as error:
@@ -60,10 +62,10 @@ def read_holder(stored: bytes | None) -> Holder | None:
 
 
 class AgentLockFile:
-    """This agent on this data directory: one at a time, and the next one knows what the last one called itself."""
+    """A local lock on the data directory. It also records the agent's token for the next agent."""
 
     def __init__(self, path: Path) -> None:
-        """Lock the file; LedgerLocked if another agent has it."""
+        """Lock the file. Raises LedgerLocked if another agent holds it."""
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -74,19 +76,19 @@ class AgentLockFile:
         self.token = secrets.token_hex(16)
 
     def save_token(self) -> None:
-        """Let the next agent on this directory know that it replaces this one."""
+        """Record this agent's token, so that the next agent in this directory can replace it without waiting."""
         os.pwrite(self._fd, f"{self.token}\n".encode(), 0)
         os.fsync(self._fd)
 
     def close(self) -> None:
-        """Let another agent have the directory."""
+        """Release the lock on the directory."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
 
 
 class RecordLock:
-    """The holding of one home's record, made by `take`."""
+    """The lock on one home node's ledger in etcd. Call `acquire` to take it."""
 
     def __init__(self, etcd: EtcdClient, prefix: str, holder: Holder, lease_s: float = LEASE_S) -> None:
         self._etcd = etcd
@@ -98,22 +100,23 @@ class RecordLock:
         self._lease = ""
         self.stored = holder.encoded()
         self.until_s = -inf
-        """Before then, on this node's clock, nobody else can become the holder."""
+        """The local time until which no other agent can become the holder."""
 
     @property
     def condition(self) -> Body:
-        """Holds while nobody took the record from us."""
+        """The transaction condition that this agent is still the holder."""
         return is_value(self._holder_key, self.stored)
 
     @property
     def read_operation(self) -> Body:
-        """Reads the record's holder."""
+        """The operation that reads the current holder."""
         return get(self._holder_key)
 
     async def acquire(self, previous_token: str = "", timeout_s: float = ACQUIRE_TIMEOUT_S) -> None:
-        """Become the holder, at once after an agent of this token (dead for sure), else when nobody is alive.
+        """Become the holder as soon as no other holder is alive.
 
-        LedgerLocked if another agent stays alive for that long; EtcdError.
+        A holder with `previous_token` is known to be dead and is replaced at once. Raises LedgerLocked if another agent
+        stays alive for `timeout_s`, and EtcdError if etcd fails.
         """
         deadline = trio.current_time() + timeout_s
         logged = False
@@ -134,10 +137,11 @@ class RecordLock:
             await trio.sleep(POLL_S)
 
     async def renew_forever(self, set_error: Callable[[str], None], has_error: Callable[[], bool]) -> None:
-        """Renew the lease until cancelled, or the home is back that this agent stands in for; LedgerTaken when another
-        agent is the holder. `note` is told why nothing can be written, and "" when something could.
+        """Renew the lease until cancelled or, after a failover, until the home node requests the lock.
 
-        An etcd without space renews leases, and writes nothing: so while it `is_away` something is written, too.
+        `set_error` is called with the reason why writes fail, or with "" after a success. A full etcd renews leases but
+        rejects writes, so a test write is made as well while `has_error` returns true. Raises LedgerTaken if another
+        agent has become the holder.
         """
         while True:
             await trio.sleep(self._lease_s / RENEWALS_PER_LEASE)
@@ -154,7 +158,7 @@ class RecordLock:
                 set_error("")
 
     async def release(self) -> None:
-        """Say at once that nobody is alive. EtcdError."""
+        """Revoke the lease, so that another agent can take over at once. May raise EtcdError."""
         if self._lease:
             lease, self._lease = self._lease, ""
             await self._etcd.call("/v3/lease/revoke", {"ID": lease})
@@ -172,7 +176,7 @@ class RecordLock:
             [put(self._holder_key, self.stored), put(self._alive_key, self.stored, lease)],
         )
         if not done:
-            # Also when an answer was lost and the request came twice.
+            # The request may have succeeded earlier and been repeated after a lost response.
             done = await self._read_keys() == (self.stored, self.stored)
         if done:
             self._record_renewal(requested_s)
@@ -202,11 +206,11 @@ class RecordLock:
         return renewed
 
     def _record_renewal(self, requested_s: float) -> None:
-        """A lease was granted or renewed after this moment."""
+        """Record that the lease was granted or renewed no earlier than `requested_s`."""
         self.until_s = requested_s + self._lease_s * SAFE_FRACTION
 
     async def _restore_lease(self) -> None:
-        """The lease ran out, etcd being out of reach for long."""
+        """Obtain a new lease after the old one expired while etcd was unreachable."""
         self._lease = ""
         requested_s = trio.current_time()
         await self._grant_lease(self._lease_s)
@@ -214,7 +218,7 @@ class RecordLock:
         self._record_renewal(requested_s)
 
     async def _put_alive(self) -> None:
-        """Write that this agent is alive, for as long as its lease lasts."""
+        """Write the `alive` key under the current lease."""
         alive = put(self._alive_key, self.stored, self._lease)
         done, values = await transact(self._etcd, [self.condition], [alive], [self.read_operation])
         if not done:
@@ -222,7 +226,7 @@ class RecordLock:
 
 
 def taken_error(stored: bytes | None) -> LedgerTaken:
-    """Return the error that names the record's present holder."""
+    """Return an error that names the current holder of the ledger."""
     other = read_holder(stored)
     holder = f"an agent on {other.node}" if other else "nobody"
     return LedgerTaken(f"This agent can no longer write its ledger in etcd, which is now held by {holder}.")

@@ -1,6 +1,6 @@
-"""Reads homes' records in etcd, by whoever holds them or only looks.
+"""Read ledgers from etcd, with or without holding their lock.
 
-What is kept there is described in docs/ledger.md; ledger.py writes it.
+`ledger.py` writes them, and docs/ledger.md describes the key layout.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ _COPY = b" copy"
 
 
 class Tail(msgspec.Struct, frozen=True):
-    """How many transactions there have been, and how many pieces of a batch are aside, to be finished.
+    """A ledger's transaction count, and the number of staged pieces of a batch that must be completed.
 
-    `copy`: the home's record is elsewhere, and this is on its way here, or what is left of it. Agents that know nothing
-    of copies can't read such a tail, and leave it alone.
+    `copy` means that the authoritative record is elsewhere, and these rows are from a migration in either direction.
+    Agents that predate copies cannot parse such a tail and leave the ledger alone.
     """
 
     sequence: int = 0
@@ -34,7 +34,7 @@ class Tail(msgspec.Struct, frozen=True):
 
 
 def read_tail(stored: bytes) -> Tail:
-    """Read a tail; LedgerCorrupt."""
+    """Parse a stored tail. Raises LedgerCorrupt if it is malformed."""
     try:
         sequence, pending = map(int, stored.removesuffix(_COPY).split())
     except ValueError:
@@ -43,16 +43,19 @@ def read_tail(stored: bytes) -> Tail:
 
 
 async def read_record(etcd: EtcdClient, prefix: str) -> Content | None:
-    """Return a home's record as it is now, without taking it; None if it is not there. EtcdError, LedgerCorrupt."""
+    """Return a home node's ledger without locking it, or None if it is not in etcd.
+
+    May raise EtcdError or LedgerCorrupt.
+    """
     _, (stored,) = await transact(etcd, [], [get(f"{prefix}tail".encode())])
     return None if stored is None or read_tail(stored).copy else (await read_rows(etcd, prefix))[0]
 
 
 async def read_rows(etcd: EtcdClient, prefix: str) -> tuple[Content, set[tuple[str, str]]]:
-    """Return all rows below a home's prefix, and which of them are in parts. EtcdError, LedgerCorrupt."""
+    """Return all rows under a prefix, and the set of rows that are split. May raise EtcdError or LedgerCorrupt."""
     tables: dict[str, dict[str, bytes]] = {}
     parts: dict[tuple[str, str], list[bytes]] = {}
-    for name, stored in await scan(etcd, prefix, "parts/", "rows/"):  # "pending/" is between them
+    for name, stored in await scan(etcd, prefix, "parts/", "rows/"):  # "pending/" sorts between them
         if name.startswith(b"parts/"):
             parts.setdefault(read_part_key(name), []).append(stored)
         elif name.startswith(b"rows/"):
@@ -62,8 +65,9 @@ async def read_rows(etcd: EtcdClient, prefix: str) -> tuple[Content, set[tuple[s
 
 
 async def scan(etcd: EtcdClient, home: str, directory: str, last: str = "") -> list[tuple[bytes, bytes]]:
-    """Return all keys below a folder of a home's, or from there to the `last` one, without the home's prefix, as they
-    were at one moment. EtcdError.
+    """Return the keys and values under `directory`, or from it through the directory `last`, at a single revision.
+
+    The prefix `home` is removed from the keys. May raise EtcdError.
     """
     prefix = home.encode()
     key, end = prefix + directory.encode(), prefix + (last or directory)[:-1].encode() + b"0"

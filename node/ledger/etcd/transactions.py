@@ -1,8 +1,10 @@
-"""Splits a batch of changes into transactions that etcd accepts, by their number of operations and bytes. Pure.
+"""Split a batch of changes into transactions within etcd's limits on operations and bytes. This module is pure.
 
-A row is one key. A value too large for one request is kept in parts beside its row, which then says how many there are.
-etcd refuses a transaction that touches a key twice, so only the last change of a row is kept, and old parts are removed
-from the first one on that is not written anew.
+Each row is one key. A value that is too large for one request is stored in separate parts, and its row holds their
+count.
+
+etcd rejects a transaction that touches a key twice. Only the last change of each row is therefore written, and old
+parts are deleted starting at the first one that is not overwritten.
 """
 
 from __future__ import annotations
@@ -14,9 +16,9 @@ import msgspec
 from scheduler.model.actions import Change, Delete, Put
 
 OPERATIONS_MAX = 100
-"""etcd's own bound is 128 by default (--max-txn-ops), the conditions and the tail of the batch included."""
+"""etcd's default limit is 128 (--max-txn-ops), which also has to cover the conditions and the tail."""
 BYTES_MAX = 1 << 20
-"""etcd's own is 1.5 MiB by default (--max-request-bytes)."""
+"""etcd's default limit is 1.5 MiB (--max-request-bytes)."""
 PART_BYTES = 512 << 10
 
 WHOLE, SPLIT = b"\x00", b"\x01"
@@ -25,7 +27,7 @@ _decode = msgspec.msgpack.Decoder(list[tuple[str, str, bytes | None]]).decode
 
 
 class Write(msgspec.Struct, frozen=True):
-    """Set a key; without a value remove it, or all keys to before `end`."""
+    """Sets a key. Without a value, it deletes the key, or the range up to but excluding `end`."""
 
     key: bytes
     value: bytes | None = None
@@ -33,45 +35,48 @@ class Write(msgspec.Struct, frozen=True):
 
     @property
     def size_bytes(self) -> int:
-        """How much of a request it takes, about."""
+        """The approximate size of this write in a request."""
         return len(self.key) + len(self.end) + len(self.value or b"") + 32
 
 
 def last_changes(changes: Iterable[Change]) -> list[Change]:
-    """Return the changes of which no later one has the same row."""
+    """Return only the last change of each row."""
     return list({(change.table, change.key): change for change in changes}.values())
 
 
 def row_key(table: str, key: str) -> bytes:
-    """Return where a row is, below its home's prefix."""
+    """Return a row's key, relative to the home node's prefix."""
     return f"rows/{table}/{key}".encode()
 
 
 def read_row_key(name: bytes) -> tuple[str, str]:
-    """Return table and key of a row."""
+    """Return the table and key that a row's etcd key stands for."""
     _, table, key = name.decode().split("/", 2)
     return table, key
 
 
 def part_key(table: str, key: str, number: int) -> bytes:
-    """Return where a part of a large value is; no row's key has a NUL, so no two rows' parts are mixed up."""
+    """Return the key of one part of a large value.
+
+    Row keys contain no NUL, so parts of different rows cannot collide.
+    """
     return f"parts/{table}/{key}\0{number:06d}".encode()
 
 
 def parts_end(table: str, key: str) -> bytes:
-    """Return the first key after those that a row's parts may have."""
+    """Return the first key after all possible parts of a row."""
     return f"parts/{table}/{key}\1".encode()
 
 
 def read_part_key(name: bytes) -> tuple[str, str]:
-    """Return table and key of the row that a part belongs to."""
+    """Return the table and key of the row that a part belongs to."""
     return read_row_key(name.rpartition(b"\0")[0])
 
 
 def plan_transactions(changes: Sequence[Change], split_rows: set[tuple[str, str]]) -> list[list[Write]]:
-    """Return the writes of these changes, in batches that fit a transaction each, to be made in this order.
+    """Return the writes for `changes` in groups that each fit in a transaction. Execute the groups in order.
 
-    `parted` has the rows that are in parts by now; it is brought up to date.
+    `split_rows` is the set of rows that are stored in parts, and is updated in place.
     """
     batches: list[list[Write]] = [[]]
     size_bytes = 0
@@ -87,7 +92,7 @@ def plan_transactions(changes: Sequence[Change], split_rows: set[tuple[str, str]
 
 
 def _writes(change: Change, split_rows: set[tuple[str, str]]) -> list[list[Write]]:
-    """Return the writes of one change: those of an inner list go together, those of different ones need not."""
+    """Return the writes for one change. The writes in each inner list must be in the same transaction."""
     row = (change.table, change.key)
     name = row_key(*row)
     pieces = _pieces(change.value) if isinstance(change, Put) and len(change.value) > PART_BYTES else []
@@ -107,13 +112,13 @@ def _pieces(value: bytes) -> list[bytes]:
 
 
 def pack(changes: Iterable[Change]) -> list[bytes]:
-    """Return changes as pieces of bytes, each of which fits a transaction."""
+    """Serialize changes into pieces that each fit in a transaction."""
     rows = [(change.table, change.key, change.value if isinstance(change, Put) else None) for change in changes]
     return _pieces(_encode(rows))
 
 
 def unpack(pieces: Iterable[bytes]) -> list[Change]:
-    """Return what was packed; msgspec.DecodeError."""
+    """Deserialize the output of `pack`. Raises msgspec.DecodeError if it is malformed."""
     return [
         Delete(table, key) if value is None else Put(table, key, value)
         for table, key, value in _decode(b"".join(pieces))

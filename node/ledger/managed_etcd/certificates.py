@@ -1,8 +1,8 @@
-"""Makes the certificates by which the cluster's etcd and its clients know each other, out of the cluster's keys.
+"""Derive the TLS certificates for the cluster's etcd and its clients from the cluster keys.
 
-Each key of the cluster yields the secret key of an authority (HKDF), the same on every node, so nothing has to be
-handed over. A node trusts the authorities of all keys that it has, and the first key's signs its own certificate. So a
-rotation of the keys changes these, too, and who has no key of the cluster reaches no etcd.
+Each cluster key yields the private key of a certificate authority through HKDF. Every node derives the same key, so
+nothing has to be distributed. A node trusts the authorities of all its keys, and the primary key's authority signs its
+certificate. Key rotation therefore also rotates the certificates, and etcd is inaccessible without a cluster key.
 """
 
 from __future__ import annotations
@@ -26,14 +26,15 @@ PEM = serialization.Encoding.PEM
 CURVE = ec.SECP256R1()
 ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 FROM, UNTIL = (datetime.datetime(year, 1, 1, tzinfo=datetime.UTC) for year in (2020, 2120))
-"""Hosts' clocks differ; what ends a certificate is the end of its key."""
+"""The validity period is wide because host clocks differ. A certificate is revoked by removing its cluster key."""
 
 
 def write_certificates(directory: Path, keys: Sequence[bytes], address: str) -> bool:
-    """Bring what this node shows and whom it trusts up to date; return whether that was needed. Blocks; OSError.
+    """Update this node's certificate and trusted authorities, and return whether anything changed.
 
-    `keys`: the cluster's, the one that seals first; `address`: where others reach this node. The node's own certificate
-    is kept for as long as its authority is: others may not trust a newer one yet.
+    `keys` are the cluster keys with the primary first, and `address` is where other nodes reach this one. The node's
+    certificate is reused while its authority exists, because other nodes may not trust a newer authority yet. This call
+    blocks and may raise OSError.
     """
     authorities = [_authority(key) for key in keys]
     names = {_name(each) for each in authorities}
@@ -66,7 +67,7 @@ def _authority(key: bytes) -> ec.EllipticCurvePrivateKey:
 def _certificate(
     subject: ec.EllipticCurvePrivateKey, issuer: ec.EllipticCurvePrivateKey, address: str | None
 ) -> x509.Certificate:
-    """Return a node's certificate, or without an address an authority's own."""
+    """Return a node's certificate, or an authority's certificate if `address` is None."""
     builder = (
         x509.CertificateBuilder()
         .subject_name(_name(subject))
@@ -86,6 +87,6 @@ def _certificate(
 
 
 def _name(key: ec.EllipticCurvePrivateKey) -> x509.Name:
-    """Name it after its key: OpenSSL looks for an issuer by name, and takes the first."""
+    """Return a name derived from the key, because OpenSSL looks up an issuer by name and uses the first match."""
     point = key.public_key().public_bytes(serialization.Encoding.X962, serialization.PublicFormat.CompressedPoint)
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"fofoca {hashlib.sha256(point).hexdigest()[:32]}")])

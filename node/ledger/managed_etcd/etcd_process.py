@@ -1,7 +1,7 @@
-"""Runs this host's member of the cluster's etcd: a process that outlives the agent, as containers do.
+"""Run this host's member of the cluster's etcd as a process that outlives the agent, like a container.
 
-Its data, its log and what it was told lie in the data directory. The agent looks after it, and finds it by its command
-line. It has ports of its own, so an etcd that somebody else runs on this host is left alone.
+The member's data, log and membership file are in the data directory. The agent supervises the process and finds it by
+its command line. The member has its own ports, so any other etcd on the host is unaffected.
 """
 
 from __future__ import annotations
@@ -29,24 +29,24 @@ STOP_S = 10.0
 POLL_S = 0.05
 LOG_BYTES_MAX = 4 << 20
 SPACE_BYTES = 8 << 30
-"""The most that etcd is meant for."""
+"""The maximum database size that etcd is designed for."""
 OPTIONS = (
     "--client-cert-auth",
     "--peer-client-cert-auth",
-    # Which addresses a node calls from is nobody's business: its certificate proves that it has the cluster's key.
+    # A node's source address does not matter, because its certificate proves that it has the cluster key.
     "--experimental-peer-skip-client-san-verification",
     # It would refuse a newcomer while a member is lost, which is what newcomers are for; member_planner.py sees to the
     # quorum.
     "--strict-reconfig-check=false",
     "--pre-vote",
-    # Hosts are busy with tasks: a member that is starved for a moment is not gone.
+    # Hosts are busy with tasks, so a member that is briefly starved must not count as failed.
     "--heartbeat-interval=200",
     "--election-timeout=2000",
     "--auto-compaction-mode=periodic",
     "--auto-compaction-retention=10m",
     f"--quota-backend-bytes={SPACE_BYTES}",
     "--logger=zap",
-    "--log-level=error",  # each write by the gateway is a warning
+    "--log-level=error",  # etcd logs a warning for each gateway write
     "--log-outputs=stderr",
 )
 UNKNOWN_ID = "unknown"
@@ -56,21 +56,23 @@ log = logs.get("protection")
 
 
 class EtcdMembership(msgspec.Struct, frozen=True):
-    """What a member is told when it begins: the etcd's id, and all its members' URLs, by host. `version`: of the place
-    that it serves. `id`: as etcd lists it; "" for one that founds it together with all others.
-    """
+    """The parameters that a member is started with."""
 
     etcd: str
+    """The ID of the etcd cluster."""
     version: int
+    """The version of the ledger location that the member serves."""
     members: dict[str, str]
+    """The peer URLs of all members, by host."""
     id: str = ""
+    """The member's ID in etcd, or "" for a founding member."""
 
 
 class EtcdProcess:
-    """The member on this host, if there is one. Its methods block."""
+    """The etcd member on this host, if there is one. All methods block."""
 
     def __init__(self, directory: Path, node: str, address: str, listen: str, port: int) -> None:
-        """`address`: what others reach this host at; `port`: for clients, and the next one for members."""
+        """Set up the member. Other nodes reach this host at `address`. Clients use `port`, and peers use `port + 1`."""
         self._directory = directory
         self._data = directory / "data"
         self._membership_file = directory / "member"
@@ -83,7 +85,7 @@ class EtcdProcess:
 
     @staticmethod
     def program() -> str | None:
-        """Return where etcd is, None where it is not installed."""
+        """Return the path of the etcd executable, or None if it is not installed."""
         path = shutil.which("etcd", path=f"{os.environ.get('PATH', os.defpath)}:/usr/local/bin:/usr/bin")
         return os.path.realpath(path) if path else None
 
@@ -121,7 +123,7 @@ class EtcdProcess:
             self.ensure_running()
 
     def ensure_running(self) -> None:
-        """Start the process if it should run and does not. OSError, NodeError."""
+        """Start the process if this host is a member and it is not running. May raise OSError or NodeError."""
         with self._lock:
             membership = self.membership()
             if membership is not None and not self._pids():
@@ -155,7 +157,7 @@ class EtcdProcess:
                 stderr=output,
                 cwd="/",
                 start_new_session=True,
-                env={"ETCD_UNSUPPORTED_ARCH": "arm64"},  # version 3.4 wants to hear it there
+                env={"ETCD_UNSUPPORTED_ARCH": "arm64"},  # etcd 3.4 requires this on arm64
             )
 
     def remove(self) -> None:
@@ -196,11 +198,11 @@ class EtcdProcess:
     def _pids(self) -> list[int]:
         if self._process is not None and self._process.poll() is None:
             return [self._process.pid]
-        program = self.program()  # an earlier agent may have started it
+        program = self.program()  # a previous agent may have started it
         return [] if program is None else list(find_by_command_prefix([program, self._data_dir_argument]))
 
     def stop(self) -> None:
-        """Stop the process, which leaves all that it has. Blocks."""
+        """Stop the process and leave its data in place."""
         deadline = time.monotonic() + STOP_S
         signal_number = signal.SIGTERM
         while pids := self._pids():

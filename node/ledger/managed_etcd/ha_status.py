@@ -1,6 +1,6 @@
-"""What each node gossips of the protected ledger, and what follows from all nodes' cards together.
+"""Each node's gossiped high availability status, and the cluster-wide status derived from all of them.
 
-Nodes of versions that know no such key pass it on without reading it, and have no card of their own.
+Nodes on older versions forward this gossip key without reading it, and publish no status of their own.
 """
 
 from __future__ import annotations
@@ -18,32 +18,33 @@ from scheduler.model.report import Report
 
 KEY = "protection"
 EXTERNAL_ETCD = "operator's"
-"""The record of a home whose configuration names an etcd."""
+"""The `record` value of a home node whose configuration specifies an external etcd."""
 
 log = logs.get("protection")
 
 
 class HaNodeStatus(msgspec.Struct, frozen=True, array_like=True):
-    """A node's own. `record`: the id of the etcd that its record is in, "" for its file, None while it moves."""
+    """The high availability status that a node publishes about itself."""
 
     place: LedgerLocation = LedgerLocation()
     record: str | None = None
+    """The ID of the etcd that stores the node's ledger, "" for the local file, or None during a migration."""
     member_of: str = ""
-    """The id of the etcd that it is a member of."""
+    """The ID of the etcd that the node is a member of."""
     serves: bool = False
-    """Whether that member is well."""
+    """Whether that member is healthy."""
     port: int = 0
-    """Where its member serves, or would."""
+    """The client port that the node's member uses or would use."""
     rack: str = ""
     ineligible_reason: str = ""
-    """Why it can't be a member."""
+    """The reason why the node cannot be a member."""
 
 
 _decode = msgspec.msgpack.Decoder(HaNodeStatus).decode
 
 
 def decode_status(value: bytes | None) -> HaNodeStatus | None:
-    """Return a node's card; None for one of an older version, or never heard of."""
+    """Decode a node's status. Return None for a node that is unknown or runs an older version."""
     try:
         return None if value is None else _decode(value)
     except msgspec.DecodeError:
@@ -51,14 +52,17 @@ def decode_status(value: bytes | None) -> HaNodeStatus | None:
 
 
 def failover_status(location: LedgerLocation, node: str) -> HaNodeStatus:
-    """Return what a node says of a home that it stands in for."""
+    """Return the status that failover node `node` publishes for a home node that it has taken over."""
     return HaNodeStatus(
         location, record=location.etcd, ineligible_reason=f"is lost, and {node} has taken over its jobs"
     )
 
 
 class MemberStatus(msgspec.Struct, frozen=True):
-    """A host that keeps the records. `well`: they can be read and written there; it may be `away` itself."""
+    """An etcd member's host.
+
+    `well` means that the member can serve reads and writes, and `away` that the host is unreachable.
+    """
 
     node: str
     well: bool
@@ -66,49 +70,50 @@ class MemberStatus(msgspec.Struct, frozen=True):
 
 
 class ProtectionStatus(msgspec.Struct, frozen=True):
-    """How many hosts may be lost without losing a job, as far as this node knows. `unprotected`: homes whose jobs would
-    be lost with their host; `moving`: those whose record is on its way to where it belongs; `own_etcd`: those whose
-    record is in an etcd that their configuration names; `away`: hosts that are lost, or whose agent is off, also where
-    another node carries on their jobs.
-    """
+    """The high availability status of the cluster, as seen from this node."""
 
     protected: bool
     hosts_that_may_be_lost: int
+    """The number of hosts that can fail without losing a job."""
     members: tuple[MemberStatus, ...]
     unprotected: tuple[str, ...]
+    """The home nodes whose jobs would be lost with their host."""
     moving: tuple[str, ...]
+    """The home nodes whose ledger is being migrated."""
     own_etcd: tuple[str, ...]
+    """The home nodes whose ledger is in an external etcd."""
     away: tuple[str, ...]
+    """The hosts that have failed or whose agent is down, even if another node has taken over their jobs."""
 
 
 class HaStatusTable:
-    """All nodes' cards, as this one's gossip has them just now."""
+    """The current high availability status of every node, read from gossip."""
 
     def __init__(self, gossip: GossipService) -> None:
         self._gossip = gossip
 
     def publish(self, node_status: HaNodeStatus) -> None:
-        """Publish this node's."""
+        """Publish this node's status."""
         try:
             self._gossip.set_state(KEY, msgspec.msgpack.encode(node_status))
         except InvalidState as error:
             log.error("cannot publish this node's high availability status", why=str(error))
 
     def of(self, name: str) -> HaNodeStatus | None:
-        """Return a node's card; see read_card."""
+        """Return a node's status. See `decode_status`."""
         return decode_status(self._gossip.state_of(name).get(KEY))
 
     def all(self) -> dict[str, HaNodeStatus | None]:
-        """Return every known node's, that of lost ones included."""
+        """Return the status of every known node, including failed ones."""
         return {member.name: self.of(member.name) for member in self._gossip.members()}
 
     def alive(self) -> set[str]:
-        """Return the nodes whose own agent can be asked, and not one that stands in for it."""
+        """Return the nodes whose own agent is reachable. Failover agents do not count."""
         alive = {member.name for member in self._gossip.members() if member.state in (Status.ALIVE, Status.SUSPECT)}
         return {name for name in alive if (node_status := self.of(name)) is None or node_status.port}
 
     def unreachable(self) -> list[str]:
-        """Return all others."""
+        """Return the known nodes that `alive` does not include."""
         return sorted(self.all().keys() - self.alive())
 
     def address_of(self, name: str) -> str:
@@ -116,7 +121,7 @@ class HaStatusTable:
         return next(member.address[0] for member in self._gossip.members() if member.name == name)
 
     def hosts(self) -> list[CandidateHost]:
-        """Return the hosts that can run a member."""
+        """Return the hosts that can run an etcd member."""
         alive = self.alive()
         return [
             CandidateHost(name, node_status.rack, name in alive, self._is_draining(name))
@@ -131,7 +136,7 @@ class HaStatusTable:
             return False
 
     def status(self, location: LedgerLocation) -> ProtectionStatus:
-        """Return what all cards mean together."""
+        """Return the cluster-wide status."""
         alive, statuses = self.alive(), self.all()
         members = [
             MemberStatus(

@@ -1,8 +1,9 @@
-"""Protects jobs from the loss of their home: the cluster's hosts run an etcd together, which has all homes' records.
+"""High availability: the cluster's hosts run an etcd that stores all ledgers, so jobs survive the loss of their home
+node.
 
-Owns this host's part of it: its member, if it has one, what it tells the others, and the orders to begin and to end.
-Every node follows the newest place that it hears of (ledger_location.py); the one whose member leads etcd cares for
-it (membership_manager.py).
+This module supervises the local etcd member, publishes the node's status, and handles the commands that create, recover
+and dissolve the etcd. Each node adopts the newest gossiped ledger location (see `ledger_location.py`). The node that
+hosts the etcd leader manages the membership (see `membership_manager.py`).
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ CALL_TIMEOUT_S = 20.0
 START_TIMEOUT_S = 60.0
 RECONCILE_INTERVAL_S = 5.0
 IDLE_INTERVAL_S = 30.0
-"""Where there is nothing to look after."""
+"""The reconciliation interval while there is no etcd to manage."""
 SILENT_MAX_S = 60.0
 UNUSED_S = 15.0
 RESTARTS_APART_S = 5.0
@@ -50,7 +51,7 @@ def start_failure(hosts: Sequence[str], error: BaseException) -> str:
 
 
 class HighAvailability:
-    """One node's part. `run` has to run beside the gossip."""
+    """The high availability service of one node. Keep `run` running alongside gossip."""
 
     def __init__(self, local: LocalMember, gossip: GossipService, peers: Peers) -> None:
         self._me = peers.name
@@ -73,7 +74,7 @@ class HighAvailability:
         peers.register(RECOVER_METHOD, self._on_recover)
 
     async def run(self) -> None:
-        """Play this node's part until cancelled."""
+        """Supervise the local member and follow the ledger location until cancelled."""
         self._gossip.subscribe(lambda _: None, self._on_state)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._follow_location)
@@ -95,7 +96,7 @@ class HighAvailability:
             self._status_changed.set()
 
     async def _follow_location(self) -> None:
-        """Take the newest place that anybody tells."""
+        """Adopt the newest ledger location that any node gossips, until cancelled."""
         while True:
             self._status_changed = trio.Event()
             newest = max(
@@ -109,10 +110,10 @@ class HighAvailability:
             await self._status_changed.wait()
 
     def status(self) -> ProtectionStatus:
-        """Return how many hosts may be lost, as far as this node knows."""
+        """Return the cluster's high availability status as seen from this node."""
         return self.statuses.status(self.place.now)
 
-    # --- this host's member
+    # --- The local member
 
     async def _reconcile(self) -> None:
         await trio.to_thread.run_sync(self._local.repair)
@@ -130,7 +131,7 @@ class HighAvailability:
             await self._manage_membership(state)
 
     async def _check_member(self) -> dict[str, Any] | None:
-        """Return what this host's member says of itself; one that says nothing for long is started anew."""
+        """Return the local member's status, or None. A member that stays unresponsive is restarted."""
         await trio.to_thread.run_sync(self._process.ensure_running)
         state = await self._manager.call_member(self._process.client_url, "/v3/maintenance/status", {})
         silent_s = self._unresponsive.update([self._me] if state is None else [])
@@ -148,7 +149,7 @@ class HighAvailability:
             await etcd.close()
 
     def _publish_status(self, membership: EtcdMembership | None, state: dict[str, Any] | None) -> None:
-        """Let all nodes know of this one's part."""
+        """Publish this node's status if it has changed."""
         local, locator = self._local, self.place
         node_status = HaNodeStatus(
             place=locator.now,
@@ -163,8 +164,10 @@ class HighAvailability:
             self.statuses.publish(node_status)
 
     async def rotate_certificates(self) -> None:
-        """After a change of the cluster's keys: members start anew, one after the other, for they read only then whom
-        they trust."""
+        """Update the certificates after a key change.
+
+        Members read their trusted authorities only at startup, so they restart, one after another.
+        """
         if not await trio.to_thread.run_sync(self._local.update_certificates):
             return
         self.place.refresh()
@@ -174,7 +177,9 @@ class HighAvailability:
             await trio.to_thread.run_sync(self._process.restart)
 
     async def _is_obsolete(self, membership: EtcdMembership) -> bool:
-        """Whether this host's member has nothing to do any more: etcd has removed it, or nobody's record is there."""
+        """Return whether the local member is obsolete, because etcd has removed it or no ledger is stored there any
+        more.
+        """
         current = self.place.now
         if current.version <= membership.version:
             return False
@@ -183,7 +188,7 @@ class HighAvailability:
             unused = all(
                 node_status is None or node_status.record not in (None, membership.etcd) for node_status in statuses
             )
-            # Homes that have just moved may still be clearing up.
+            # Nodes that have just migrated may still be deleting their rows.
             return self._unused.update([membership.etcd] if unused else []).get(membership.etcd, 0.0) > UNUSED_S
         if self._me in dict(current.members):
             return False
@@ -194,7 +199,7 @@ class HighAvailability:
             await etcd.close()
         return not any(self._process.peer_url in each["peerURLs"] for each in member_list)
 
-    # --- orders to hosts
+    # --- Commands between hosts
 
     def _peer_url(self, host: str) -> str:
         node_status = self.statuses.of(host)
@@ -208,7 +213,7 @@ class HighAvailability:
         await self._peers.call(host, START_METHOD, msgspec.msgpack.encode(membership), CALL_TIMEOUT_S)
 
     async def _on_start_member(self, sender: str, payload: bytes) -> bytes:
-        """Another node, or this one, has this host become a member."""
+        """Handle a request to start an etcd member on this host."""
         membership = _decode(payload)
         if reason := self._local.ineligible_reason():
             raise Conflict(f"Node {self._me} {reason}.")
@@ -225,30 +230,35 @@ class HighAvailability:
         return b""
 
     def _can_discard(self, membership: EtcdMembership) -> bool:
-        """Whether a member of another etcd can go: its order was given up, or another place has taken its place."""
+        """Return whether a member of another etcd can be removed, because its creation was abandoned or it is
+        superseded.
+        """
         if membership.version > self.place.now.version:
             return time.time() - membership.version > 2 * START_TIMEOUT_S
         return membership.etcd != self.place.now.etcd
 
     async def _on_remove_member(self, sender: str, payload: bytes) -> bytes:
-        """An etcd that was to be founded was not: take back what was begun."""
+        """Remove the local member of an etcd whose creation failed."""
         membership = self._process.membership()
         if membership is not None and membership.etcd == payload.decode() != self.place.now.etcd:
             await trio.to_thread.run_sync(self._process.remove)
         return b""
 
     async def _on_recover(self, sender: str, payload: bytes) -> bytes:
-        """Most members are lost for good: go on with what this host's has."""
+        """Recover etcd from the local member after the quorum is permanently lost."""
         try:
             await self._local.force_new_cluster()
         except (OSError, NodeError) as error:
             raise Conflict(f"Cannot recover etcd on {self._me}: {error}") from None
         return b""
 
-    # --- orders of operators
+    # --- Operator commands
 
     async def protect(self, requested: Sequence[str] = ()) -> None:
-        """Have all homes' records move into an etcd of the hosts, or its members to others. NotNow, InvalidValue."""
+        """Create the etcd and migrate all ledgers to it, or change its members if it exists.
+
+        Raises InvalidValue if `requested` is invalid, and Conflict if the cluster's state does not allow the change.
+        """
         async with self._command_lock:
             self._check_requested(requested)
             current = self.place.now
@@ -258,7 +268,7 @@ class HighAvailability:
                 await self._create_etcd(requested)
 
     async def release(self) -> None:
-        """Have all homes' records move back to their own hosts. NotNow."""
+        """Migrate all ledgers back to their own hosts. Raises Conflict if a host is unreachable."""
         async with self._command_lock:
             if self.place.now.etcd and (unreachable := self.statuses.unreachable()):
                 raise Conflict(
@@ -268,7 +278,10 @@ class HighAvailability:
             await self.place.adopt(self.place.now.successor("", dict(self.place.now.members)))
 
     async def recover(self) -> None:
-        """After the loss of most members for good: go on with the records of the one that knows most. NotNow."""
+        """Recover from a permanent loss of the quorum, using the most up-to-date surviving member.
+
+        May raise Conflict.
+        """
         async with self._command_lock:
             current = self.place.now
             states = {
@@ -301,7 +314,7 @@ class HighAvailability:
                 raise Conflict(f"Node {name} {node_status.ineligible_reason if node_status else OLDER_VERSION}.")
 
     async def _create_etcd(self, requested: Sequence[str]) -> None:
-        """Begin an etcd on several hosts at once, and let the cluster know when it works."""
+        """Start a new etcd on several hosts, and publish its location once it is serving."""
         hosts = [host for host in self.statuses.hosts() if host.alive and not host.leaving]
         founders = choose_members(hosts, requested=requested)
         if len(founders) < MEMBERS:

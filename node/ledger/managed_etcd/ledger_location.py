@@ -1,13 +1,13 @@
-"""Says where this home's record belongs: in its own file, or in the etcd that the cluster's hosts run together.
+"""Track where this node's ledger belongs: in its local file, or in the etcd that the cluster's hosts run.
 
-    place = RecordPlace(folder)                what this node remembers, from before anybody can be asked
-    place.etcd                                 EtcdAccess, or None for the file on this host
-    etcd = await place.elsewhere(etcd)         returns when the record belongs elsewhere than that: then move it
-    place.gateway()                            a client of that etcd, which follows its members as they are replaced
-    place.settle(etcd)                         the whole record is there now, and nowhere else: the others may know
+    locator = ManagedLocator(directory)        # loads the stored location without contacting other nodes
+    locator.etcd                               # an EtcdAccess, or None for the local file
+    etcd = await locator.wait_for_move(etcd)   # returns when the ledger must be migrated
+    locator.client()                           # an etcd client that follows membership changes
+    locator.mark_stored(etcd)                  # the migration is complete and can be published
 
-Two accesses lead to one etcd when their `cluster` is the same. All nodes keep the newest `Place` that any of them has
-made, and write it down before they act on it. Which hosts are members is decided in member_planner.py.
+Two accesses refer to the same etcd if their `cluster` is equal. Every node adopts the newest `LedgerLocation` that any
+node has created, and persists it before acting on it. `member_planner.py` decides which hosts are members.
 """
 
 from __future__ import annotations
@@ -28,30 +28,32 @@ from node.ledger.protocol import LedgerError
 
 POLL_S = 0.3
 AUTHORITIES, NODE_CERTIFICATE = "authorities.pem", "node.pem"
-"""Certificates that this node trusts, and its own with its secret key in one file: so one never comes without the
-other."""
+"""The file with the trusted authorities, and the file with this node's certificate and private key.
+
+The certificate and key share a file, so that they are always replaced together.
+"""
 
 
 class LedgerLocation(msgspec.Struct, frozen=True, order=True, array_like=True):
-    """Where the cluster keeps its homes' records. Of two, nodes keep the greater: the newer one."""
+    """Where the cluster stores its ledgers. Locations are ordered, and the greater one is newer."""
 
     version: int = 0
     etcd: str = ""
-    """The id of an etcd that the cluster's hosts run, "" where each home has its own file."""
+    """The ID of the etcd that the cluster's hosts run, or "" if each node uses its local file."""
     members: tuple[tuple[str, str], ...] = ()
-    """The nodes that are its members, and where each serves clients; without an etcd those of the former one."""
+    """The member nodes and their client URLs. Without an etcd, these are the members of the previous one."""
     asked: tuple[str, ...] = ()
-    """The nodes that an operator wants to be members."""
+    """The nodes that an operator requested as members."""
 
     def successor(
         self, etcd: str = "", members: Mapping[str, str] | None = None, requested: Iterable[str] = ()
     ) -> LedgerLocation:
-        """Return the next place, which takes this one's place everywhere."""
+        """Return a new location that supersedes this one on all nodes."""
         version = max(self.version + 1, int(time.time()))
         return LedgerLocation(version, etcd, tuple(sorted((members or {}).items())), tuple(requested))
 
     def with_single_member(self, member: str) -> LedgerLocation:
-        """Return the next place, where one member is left."""
+        """Return a new location with `member` as the only member."""
         return self.successor(self.etcd, {member: dict(self.members)[member]}, self.asked)
 
 
@@ -59,10 +61,13 @@ _decode = msgspec.json.Decoder(LedgerLocation).decode
 
 
 class ManagedLocator:
-    """One node's knowledge of the place. `folder`: in its data directory; certificates for etcd lie in it, too."""
+    """One node's view of the ledger location. `directory` holds the stored location and the etcd certificates."""
 
     def __init__(self, directory: Path, update_certificates: Callable[[], object] = lambda: None) -> None:
-        """Read what is remembered; LedgerError where that can't be read. `certify` sees to certificates, and blocks."""
+        """Load the stored location. Raises LedgerError if it cannot be read.
+
+        `update_certificates` is a blocking function that writes the certificates.
+        """
         self._directory = directory
         self._update_certificates = update_certificates
         self._path = directory / "place"
@@ -71,7 +76,7 @@ class ManagedLocator:
         self._clients: WeakSet[EtcdClient] = WeakSet()
         self.now = LedgerLocation()
         self.stored_in: str | None = None
-        """The id of the etcd that has the whole record, "" for the file; None while it is not known."""
+        """The ID of the etcd that has the whole ledger, "" for the local file, or None if that is not known."""
         with suppress(FileNotFoundError):
             try:
                 self.now = _decode(self._path.read_bytes())
@@ -82,7 +87,7 @@ class ManagedLocator:
 
     @property
     def etcd(self) -> EtcdAccess | None:
-        """The etcd that this home's record belongs in; None: its own file."""
+        """The etcd where this node's ledger belongs, or None for the local file."""
         return self._access() if self.now.etcd else None
 
     def _access(self, urls: Sequence[str] = ()) -> EtcdAccess:
@@ -91,30 +96,30 @@ class ManagedLocator:
         return EtcdAccess(urls=tuple(urls), ca_file=ca_file, cert_file=cert_file, cluster=self.now.etcd)
 
     async def wait_for_move(self, current: EtcdAccess | None) -> EtcdAccess | None:
-        """Wait until the record belongs elsewhere, and return where."""
+        """Wait until the ledger belongs somewhere other than `current`, and return the new location."""
         while is_same_location(current, self.etcd):
             await self.wait_for_change()
         return self.etcd
 
     async def wait_for_change(self) -> None:
-        """Wait for any change, also of members only, or of where the record is."""
+        """Wait for any change of the location, the members or the migration state."""
         await self._changed.wait()
 
     def client(self) -> EtcdClient:
-        """Return a client of the etcd that the record belongs in, which follows its members. LedgerError."""
+        """Return a client for the current etcd that follows membership changes. May raise LedgerError."""
         client = self.member_client()
         self._clients.add(client)
         return client
 
     def member_client(self, *urls: str) -> EtcdClient:
-        """Return a client of the members at these URLs only. LedgerError."""
+        """Return a client for the members at `urls`, or for the current members by default. May raise LedgerError."""
         try:
             return EtcdClient(self._access(urls))
         except OSError as error:
             raise LedgerError(f"Cannot load the etcd certificates in {self._directory}: {error}") from error
 
     async def wait_until_serving(self, url: str) -> None:
-        """Wait until a member answers what only most members together can."""
+        """Wait until a member can serve a read that requires a quorum."""
         etcd = self.member_client(url)
         try:
             while True:
@@ -126,12 +131,12 @@ class ManagedLocator:
             await etcd.close()
 
     def mark_stored(self, etcd: EtcdAccess | None) -> None:
-        """Note that the whole record is there, so that others may know."""
+        """Record that the whole ledger is stored at `etcd`, so that this can be published."""
         self.stored_in = etcd.cluster if etcd else ""
         self._wake()
 
     async def adopt(self, location: LedgerLocation) -> bool:
-        """Take a newer place, from another node or made here; it is written down first. OSError."""
+        """Persist and adopt a location if it is newer, and return whether it was. May raise OSError."""
         if location <= self.now:
             return False
         async with self._writing:
@@ -151,7 +156,7 @@ class ManagedLocator:
         write_durably(self._path, msgspec.json.encode(location), 0o600)
 
     def refresh(self) -> None:
-        """Have open clients use the present members and certificates."""
+        """Update the open clients with the current members and certificates."""
         for client in self._clients:
             if self.etcd is not None and client.cluster == self.now.etcd:
                 client.update_access(self.etcd)

@@ -1,6 +1,6 @@
-"""This node's own part of the protected ledger, as far as it is there before anybody else can be asked.
+"""The local state of high availability, which is needed before any other node can be contacted.
 
-The record may be in an etcd that this host is a member of, so the member runs before the record is opened.
+The node's ledger may be in an etcd that this host is a member of, so the member starts before the ledger is opened.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ RACK = "rack"
 
 
 class LocalMember:
-    """Where this node's record belongs, its member of etcd, and why it may have none."""
+    """This node's ledger location, its etcd member, and its eligibility as a member."""
 
     def __init__(self, config: AgentConfig, root: Path) -> None:
-        """`root`: the data directory. LedgerError where what it remembers can't be read."""
+        """Load the state from the data directory `root`. Raises LedgerError if it cannot be read."""
         self._config = config
         self._directory = root / DIRECTORY
         self._address = config.node.address or config.gossip.host
@@ -39,8 +39,11 @@ class LocalMember:
         self.has_external_etcd = config.ledger.kind == "etcd"
 
     def update_certificates(self) -> bool:
-        """Have the certificates that the cluster's keys make; return whether they changed. Blocks; OSError."""
-        from node.ledger.managed_etcd.certificates import write_certificates  # heavy, and most nodes need none
+        """Update the certificates from the cluster keys, and return whether they changed.
+
+        Blocks, and may raise OSError.
+        """
+        from node.ledger.managed_etcd.certificates import write_certificates  # slow to import and rarely needed
 
         keys = self._config.cluster_keys()
         return write_certificates(self._directory, keys.keys, self._address) if keys else False
@@ -50,7 +53,10 @@ class LocalMember:
         self.process.repair(self.place.now)
 
     def start(self) -> None:
-        """Have this host's member run, if it has one. Where it can't, others have the records, too. Blocks."""
+        """Start the local etcd member, if there is one. This call blocks.
+
+        A failure is only logged, because the other members also have the data.
+        """
         try:
             self.repair()
             if self.process.membership() is None and not self.place.now.etcd:
@@ -63,7 +69,10 @@ class LocalMember:
             log.warning("cannot run the local etcd member", why=str(error))
 
     async def force_new_cluster(self) -> None:
-        """After the loss of most members for good: go on with what this host's has. OSError, NodeError."""
+        """Continue with only the local member's data after the quorum is permanently lost.
+
+        May raise OSError or NodeError.
+        """
         log.warning("recovering etcd from this host's data alone")
         await trio.to_thread.run_sync(self.repair)
         for start in (self.process.force_new_cluster, self.process.restart):
@@ -71,7 +80,7 @@ class LocalMember:
             await self.place.wait_until_serving(self.process.client_url)
 
     async def recover(self) -> None:
-        """Do that while the agent is stopped. OSError, NodeError."""
+        """Recover etcd from the local member while the agent is stopped. May raise OSError or NodeError."""
         await self.force_new_cluster()
         await self.place.adopt(self.place.now.with_single_member(self._config.node_name))
 
@@ -86,7 +95,7 @@ class LocalMember:
                 path.unlink()
 
     def ineligible_reason(self) -> str:
-        """Return why this host can't be a member, "" if it can."""
+        """Return the reason why this host cannot be an etcd member, or "" if it can."""
         if self._config.key_file is None:
             return "has no cluster key"
         if self.has_external_etcd:

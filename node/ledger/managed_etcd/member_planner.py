@@ -1,9 +1,11 @@
-"""Decides which hosts are members of the cluster's etcd, one step at a time. Pure.
+"""Plan the membership of the cluster's etcd, one step at a time. This module is pure.
 
-Three members, five from ten hosts on, spread over racks. A member stays for as long as its host does; one whose host is
-gone for good, or was silent for long, gives its place to another. A newcomer learns first, without a vote. Then the one
-that it replaces goes: before it has its vote if that one is silent, for then each vote counts, and after it if it is
-well. So no step leaves fewer members to lose than there were, and none is made while etcd could not decide it.
+etcd has three members, or five in clusters of ten or more hosts, spread over racks. A member is replaced only if its
+host is permanently gone or has been unresponsive for a long time.
+
+A replacement first joins as a non-voting learner. An unresponsive old member is removed before the learner is promoted,
+because every vote counts then. A healthy old member is removed afterwards. No step reduces the failure tolerance, and
+no step is taken without a quorum.
 """
 
 from __future__ import annotations
@@ -16,15 +18,15 @@ import msgspec
 
 MEMBERS, MEMBERS_LARGE = 3, 5
 LARGE_CLUSTER_HOSTS, LARGE_CLUSTER_HOSTS_MIN = 10, 7
-"""From the first on there are more members; they stay until there are fewer hosts than the second."""
+"""etcd grows to five members at the first host count, and shrinks back below the second."""
 LOST_S = 10.0
-"""So long what a host and etcd say of a member may differ."""
+"""How long a host and etcd may disagree about a member before it counts as lost."""
 LEARNER_TIMEOUT_S = 120.0
-"""So long a newcomer may be silent before another one is tried."""
+"""How long a learner may be unresponsive before another host is tried."""
 
 
 class CandidateHost(msgspec.Struct, frozen=True):
-    """A host of the cluster that can run a member. `leaving`: it is drained for good."""
+    """A host that can run an etcd member. `leaving` means that it is being drained permanently."""
 
     name: str
     rack: str = ""
@@ -33,32 +35,34 @@ class CandidateHost(msgspec.Struct, frozen=True):
 
 
 class EtcdMember(msgspec.Struct, frozen=True):
-    """A member as etcd lists it. `silent_s`: for how long it has not answered; `learned`: it knows what others do;
-    `lost`: its host is there, and knows nothing of it.
-    """
+    """A member of etcd."""
 
     id: str
     host: str
     is_learner: bool = False
+    """Whether the member is a non-voting learner."""
     caught_up: bool = False
+    """Whether the member has caught up with the leader's log."""
     silent_s: float = 0.0
+    """How long the member has been unresponsive."""
     lost: bool = False
+    """Whether the member's host is alive but has no record of the member."""
 
 
 class Add(msgspec.Struct, frozen=True):
-    """Have a host begin as a member without a vote."""
+    """Add a learner on a host."""
 
     host: str
 
 
 class Promote(msgspec.Struct, frozen=True):
-    """Give a member its vote."""
+    """Promote a learner to a voting member."""
 
     member: EtcdMember
 
 
 class Remove(msgspec.Struct, frozen=True):
-    """Have a member end."""
+    """Remove a member."""
 
     member: EtcdMember
 
@@ -67,21 +71,22 @@ Step: TypeAlias = Add | Promote | Remove
 
 
 def quorum(members: int) -> int:
-    """Return how many members have to agree."""
+    """Return the quorum size for a number of members."""
     return members // 2 + 1
 
 
 def failure_tolerance(members: int, healthy: int) -> int:
-    """Return how many more members may be lost; below 0 nothing can be written."""
+    """Return how many more members can fail. A negative result means that the quorum is lost."""
     return healthy - quorum(members)
 
 
 def choose_members(
     hosts: Iterable[CandidateHost], present: Collection[str] = (), requested: Collection[str] = ()
 ) -> list[str]:
-    """Return which of these hosts should be members; `asked`: an operator named them, which counts most.
+    """Return the hosts that should be members.
 
-    Racks count more than who is a member by now. Hosts without a rack count as one.
+    Hosts that an operator `requested` come first. Spreading over racks comes next, and current membership last. Hosts
+    without a rack count as one rack.
     """
     eligible = sorted(hosts, key=lambda host: host.name)
     threshold = LARGE_CLUSTER_HOSTS_MIN if len(present) > MEMBERS else LARGE_CLUSTER_HOSTS
@@ -102,9 +107,9 @@ def next_step(
     replace_after_s: float,
     requested: Collection[str] = (),
 ) -> Step | None:
-    """Return what to do next, or None where all is as it should be, or has to wait.
+    """Return the next membership change, or None if none is needed or possible now.
 
-    A member that is silent for less than `away_max_s` keeps its place.
+    A member that has been unresponsive for less than `replace_after_s` is not replaced.
     """
     lost = next((member for member in members if member.lost and member.silent_s > LOST_S), None)
     if lost is not None:

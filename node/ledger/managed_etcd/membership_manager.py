@@ -1,8 +1,7 @@
-"""Cares for the cluster's etcd, on the one node whose member leads it: replaces members, and keeps their space free.
+"""Manage the members of the cluster's etcd from the node that hosts the etcd leader.
 
-Which step comes next is decided in member_planner.py. Each is carried out by etcd itself, so a leader that was
-replaced, and
-does not know it, changes nothing.
+The manager replaces failed members and reclaims unused space. `member_planner.py` decides the next step. etcd itself
+performs each step, so a deposed leader cannot change anything.
 """
 
 from __future__ import annotations
@@ -22,36 +21,41 @@ from node.ledger.managed_etcd.ledger_location import ManagedLocator
 from node.ledger.managed_etcd.member_planner import Add, EtcdMember, Promote, Remove, next_step
 
 CAUGHT_UP_FRACTION = 0.9
-"""How much of the leader's log a newcomer must have, as etcd itself wants it."""
+"""Fraction of the leader's log that a learner needs before promotion. etcd uses the same threshold."""
 WASTE_BYTES = 256 << 20
-"""So much unused space in a member's file is given back to the host."""
+"""A member is defragmented once its file has this much unused space."""
 NO_SPACE_ALARM = "NOSPACE"
 
 StartMember: TypeAlias = "Callable[[str, EtcdMembership], Awaitable[None]]"
 MemberList: TypeAlias = "Sequence[Mapping[str, Any]]"
-"""The members, as etcd lists them."""
+"""The member list in etcd's format."""
 MemberStatuses: TypeAlias = "Mapping[str, Mapping[str, Any] | None]"
-"""What each member says of itself, by its id; None from one that does not answer."""
+"""The status of each member by ID, or None for a member that does not respond."""
 
 log = logs.get("protection")
 
 
 class DurationTracker:
-    """For how long each of some things has lasted, in trio's time."""
+    """Tracks how long a condition has held for each key, in trio time."""
 
     def __init__(self) -> None:
         self._since_s: dict[str, float] = {}
 
     def update(self, names: Collection[str]) -> dict[str, float]:
-        """Hear for which it holds now; return since how many seconds, at least a moment."""
+        """Set the keys for which the condition holds now, and return each one's duration in seconds, which is always
+        positive.
+        """
         now_s = trio.current_time()
         self._since_s = {name: self._since_s.get(name, now_s) for name in names}
         return {name: now_s - since_s + 0.001 for name, since_s in self._since_s.items()}
 
 
 class MembershipManager:
-    """`begin` has a host become a member. `url_of`: where members of a host listen to each other. `away_max_s`: so long
-    a host may be away, or drained, before another one takes its place."""
+    """Reconciles the etcd membership with the cluster's hosts.
+
+    `start_member` starts a member on a host. `url_of` returns a host's peer URL. `replace_after_s` is how long a host
+    may be unreachable or draining before its member is replaced.
+    """
 
     def __init__(
         self,
@@ -70,7 +74,10 @@ class MembershipManager:
         self._drained = DurationTracker()
 
     async def reconcile(self, etcd: EtcdClient, leader: Mapping[str, Any]) -> None:
-        """Do what has to be done next, if anything. `leader`: the status of this host's member. EtcdError."""
+        """Perform the next membership or maintenance step, if any.
+
+        `leader` is the status of the local member. May raise EtcdError.
+        """
         member_list = (await etcd.call("/v3/cluster/member/list", {}))["members"]
         states = await self._fetch_states(member_list)
         members = self._members(member_list, states, int(leader["raftIndex"]))
@@ -110,7 +117,7 @@ class MembershipManager:
         return states
 
     async def call_member(self, url: str, path: str, body: Mapping[str, Any]) -> dict[str, Any] | None:
-        """Call one member; None where it does not answer."""
+        """Call a single member, and return None if the call fails."""
         etcd = self._locator.member_client(url)
         try:
             return await etcd.call(path, body)
@@ -120,6 +127,7 @@ class MembershipManager:
             await etcd.close()
 
     def _members(self, member_list: MemberList, states: MemberStatuses, index: int) -> list[EtcdMember]:
+        """Convert etcd's member list into the planner's `EtcdMember` records."""
         silent_s = self._unresponsive.update([id_ for id_, state in states.items() if state is None])
         alive = self._statuses.alive()
         members = []
@@ -142,14 +150,14 @@ class MembershipManager:
         return members
 
     def _host_of(self, member: Mapping[str, Any]) -> str:
-        """Return the host of a member: one that has not begun yet has no name, but a place."""
+        """Return a member's host. A member that has not started has no name yet, and is identified by its peer URL."""
         if member.get("name"):
             return str(member["name"])
         urls = member.get("peerURLs", ())
         return next((name for name in self._statuses.all() if self._url_of(name) in urls), "")
 
     async def _publish_members(self, member_list: MemberList) -> None:
-        """Let all nodes know who the members are."""
+        """Publish the voting members to all nodes if they have changed."""
         location = self._locator.now
         voters = [each for each in member_list if each.get("clientURLs") and not each.get("isLearner")]
         members = {each["name"]: each["clientURLs"][0] for each in voters}
@@ -157,7 +165,7 @@ class MembershipManager:
             await self._locator.adopt(location.successor(location.etcd, members, location.asked))
 
     async def _start_learners(self, member_list: MemberList) -> None:
-        """Tell hosts that are members, and have not begun, to do so. They may be told twice."""
+        """Start the learners that have been added but are not running yet. The request is idempotent."""
         members = {self._host_of(each): each["peerURLs"][0] for each in member_list}
         for each in member_list:
             if each.get("isLearner") and not each.get("name"):
@@ -167,14 +175,16 @@ class MembershipManager:
                 )
 
     async def _reclaim_space(self, etcd: EtcdClient, member_list: MemberList, states: MemberStatuses) -> None:
-        """Give unused space back, of one member at a time: it answers nobody meanwhile. When etcd was full and took no
-        writes, make it forget old versions, give back all space, and let it write again."""
+        """Defragment one member at a time, because a member is unresponsive meanwhile.
+
+        If etcd ran out of space, compact its history, defragment all members and clear the alarm.
+        """
         alarms = (await etcd.call("/v3/maintenance/alarm", {"action": "GET"})).get("alarms", [])
         full = [alarm for alarm in alarms if alarm.get("alarm") == NO_SPACE_ALARM]
         if full:
             log.error("etcd ran out of space; compacting and defragmenting it")
             newest = max(int(state["header"]["revision"]) for state in states.values() if state)
-            with suppress(EtcdError):  # it may have forgotten them already
+            with suppress(EtcdError):  # it may already be compacted
                 await etcd.call("/v3/kv/compaction", {"revision": str(newest), "physical": True})
         wasteful = [each for each in member_list if full or _waste_bytes(states[each["ID"]]) > WASTE_BYTES]
         for each in wasteful if full else wasteful[:1]:

@@ -1,11 +1,11 @@
-"""All blocking work on a ledger's SQLite file: checks before SQLite opens it, its schema and its rows.
+"""Blocking operations on a ledger's SQLite file: checks before opening, the schema and the rows.
 
-SQLite forgives too much: an empty file is a new database to it, and then it removes the log beside it. So the files are
-compared with what is known of them (lock.py) first, and nothing is changed where something is missing.
+SQLite is too forgiving. It treats an empty file as a new database and deletes the log next to it. The files are
+therefore first compared with the watermark (see `lock.py`), and nothing is modified if data is missing.
 
-The lock on the file is exclusive (`locking_mode`), and so SQLite keeps the index of its log in memory. It would be a
-mapped file else, and a full disk ends a process that writes to one where the file system copies on write (btrfs).
-Nobody else can read the file meanwhile; the agent makes copies.
+The file is locked exclusively (`locking_mode`), so that SQLite holds the log's index in memory. The index would
+otherwise be a memory-mapped file, and writing to one crashes the process on a full copy-on-write file system (btrfs).
+No other process can read the file meanwhile, so the agent makes the backups.
 """
 
 from __future__ import annotations
@@ -33,17 +33,19 @@ from scheduler.core.records import HOST_LOCAL_TABLES
 from scheduler.model.actions import Change, Delete, Put
 
 SCHEMA_VERSION = 1
-APPLICATION_ID = 0x464F464C  # "FOFL": tells `file`, and us, that the file is a Fofoca ledger
+APPLICATION_ID = 0x464F464C  # "FOFL": identifies the file as a Fofoca ledger
 WAL_BYTES_MAX = 16 * 2**20
-BUSY_TIMEOUT_S = 5.0  # how long another reader of the file may hold up the start
+BUSY_TIMEOUT_S = 5.0  # how long another reader may delay startup
 PROBE_BYTES = 128 << 10
 MAGIC = b"SQLite format 3\0"
 HEADER_BYTES = 100
 ROWS_NAMED_MAX = 5
 ROWID_STRIDE = 1 << 24
-"""SQLite numbers rows by itself (`rowid`) and keeps no checksums. Here a row's number is a count times this, and the
-row's checksum: nothing else uses the number, and agents that know nothing of checksums read and write the same rows.
-Smaller numbers are SQLite's own, of rows without a checksum. A thousand rows a second can be numbered for 17 years.
+"""The multiplier that embeds a checksum in each `rowid`, because SQLite has no row checksums.
+
+A rowid is a counter times this value, plus the row's checksum. Nothing else uses the rowid, so agents that predate
+checksums can read and write the same rows. Smaller rowids were assigned by SQLite and have no checksum. The counter
+lasts 17 years at a thousand rows per second.
 """
 
 RECOVERY_ADVICE = (
@@ -61,14 +63,14 @@ log = logs.get("ledger")
 
 
 def log_path(path: Path) -> Path:
-    """Return where SQLite keeps the log of this file."""
+    """Return the path of the file's write-ahead log."""
     return path.with_name(path.name + "-wal")
 
 
 def read_change_counter(path: Path, *, durable: bool = False) -> int:
-    """Return the change counter in the file's header, 0 for none; `durable`: once it can't go back.
+    """Return the change counter in the file's header, or 0 if there is none. `durable` syncs the file first.
 
-    Not while this process has the file open: that would end SQLite's locks.
+    Do not call this while this process has the file open, because closing the descriptor would release SQLite's locks.
     """
     try:
         with path.open("rb") as file:
@@ -83,7 +85,7 @@ def read_change_counter(path: Path, *, durable: bool = False) -> int:
 
 
 class FileStatus(Enum):
-    """What the files of a ledger are."""
+    """How a ledger's files compare with the watermark."""
 
     AS_LEFT = "the files that this node last wrote"
     OLDER = "an intact but older copy that was restored by hand"
@@ -91,9 +93,9 @@ class FileStatus(Enum):
 
 
 def check_before_opening(path: Path, watermark: Watermark | None, used: bool) -> FileStatus:
-    """Return what the files are; LedgerCorrupt where SQLite would go on with less than they should hold.
+    """Compare the files with the watermark. Raises LedgerCorrupt if SQLite would silently open them with data missing.
 
-    `used`: something else says that there was a ledger here.
+    `used` means that other evidence shows that a ledger existed here.
     """
     changes = read_change_counter(path)
     if not changes and (watermark is not None or used):
@@ -125,7 +127,7 @@ def check_before_opening(path: Path, watermark: Watermark | None, used: bool) ->
 
 
 def _is_checkpointed(path: Path, watermark: Watermark) -> bool:
-    """Whether a tool has folded the log into the file after the agent was killed, as SQLite's do when they open it."""
+    """Return whether a tool checkpointed the log after the agent was killed, as SQLite's tools do on opening a file."""
     if log_path(path).exists():
         return False
     with closing(connect_to_copy(path)) as connection:
@@ -133,35 +135,39 @@ def _is_checkpointed(path: Path, watermark: Watermark) -> bool:
 
 
 def set_log_aside(path: Path) -> None:
-    """Keep the log of another file from being taken for this one's."""
+    """Rename a write-ahead log that belongs to another file, so that SQLite does not apply it."""
     with suppress(FileNotFoundError):
         log_path(path).rename(path.with_name(path.name + "-wal.outdated"))
 
 
 def connect_to_copy(path: Path) -> sqlite3.Connection:
-    """Open a file that nobody writes, for reading, without creating or changing files beside it."""
+    """Open an unchanging file read-only, without creating or modifying any file next to it."""
     return sqlite3.connect(f"file:{quote(str(path))}?mode=ro&immutable=1", uri=True)
 
 
 def copy(connection: sqlite3.Connection, path: Path) -> None:
-    """Write a whole copy to a new file; `mark` makes it durable."""
+    """Copy the database to a new file. `mark_origin` makes the copy durable."""
     os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600))
     with closing(sqlite3.connect(path, isolation_level=None)) as target:
         target.execute("PRAGMA synchronous = OFF")
         connection.backup(target)
-        target.execute("PRAGMA journal_mode = DELETE")  # it needs no log beside it
+        target.execute("PRAGMA journal_mode = DELETE")  # the copy needs no log
 
 
 def mark_origin(connection: sqlite3.Connection, ledger_origin: LedgerOrigin) -> None:
-    """Have the ledger say what it is, and nothing of containers: which there are by now, these know themselves."""
+    """Record the ledger's origin, and delete its host-local rows.
+
+    The containers themselves show which ones exist now.
+    """
     local = [Delete(row.table, row.key) for row in read_rows(connection) if row.table in HOST_LOCAL_TABLES]
     write_batch(connection, [*local, ledger_origin.row()], next_number(connection), synced=True)
 
 
 def connect(path: Path) -> sqlite3.Connection:
-    """Open or create the file, and see that it is whole. LedgerCorrupt, sqlite3.Error, OSError."""
+    """Open or create the file and verify its integrity. May raise LedgerCorrupt, sqlite3.Error or OSError."""
     os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600))
-    # Autocommit, because the batch says BEGIN and COMMIT itself; one thread at a time, never two at once.
+    # Use autocommit, because `write_batch` issues BEGIN and COMMIT itself. Only one thread uses the connection at a
+    # time.
     connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=BUSY_TIMEOUT_S)
     try:
         _prepare(connection, path)
@@ -173,7 +179,7 @@ def connect(path: Path) -> sqlite3.Connection:
 
 
 def _prepare(connection: sqlite3.Connection, path: Path) -> None:
-    connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # before anything looks at the log
+    connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # before anything opens the log
     fresh = not connection.execute("SELECT count(*) FROM sqlite_schema").fetchone()[0]
     if not fresh:
         check_content(connection, path)
@@ -188,7 +194,7 @@ def _prepare(connection: sqlite3.Connection, path: Path) -> None:
 
 
 def check_content(connection: sqlite3.Connection, path: Path) -> None:
-    """Raise LedgerCorrupt unless this is a ledger of this version, and whole as far as SQLite can tell."""
+    """Raise LedgerCorrupt unless the file is a ledger of this version and passes SQLite's integrity check."""
     if connection.execute("PRAGMA application_id").fetchone()[0] != APPLICATION_ID:
         raise LedgerCorrupt(f"{path} is an SQLite file, but not a Fofoca ledger. Use a different data directory.")
     version = connection.execute("PRAGMA user_version").fetchone()[0]
@@ -203,25 +209,25 @@ def check_content(connection: sqlite3.Connection, path: Path) -> None:
 
 
 def bump_change_counter(connection: sqlite3.Connection) -> None:
-    """Have the file count one change more than any copy made before, once the log is folded into it.
+    """Increment the file's change counter, so that after a checkpoint it exceeds that of every earlier copy.
 
-    SQLite counts from what it last read of the file's first page, so it must forget that.
+    SQLite increments the value in its cached first page, so the cache is dropped first.
     """
     connection.execute("PRAGMA shrink_memory")
     connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
 
 
 def close_cleanly(connection: sqlite3.Connection) -> None:
-    """Fold the log into the file."""
+    """Close the connection, which checkpoints the write-ahead log."""
     try:
         bump_change_counter(connection)
-    except sqlite3.Error as error:  # a full disk, or the one that ended the ledger
+    except sqlite3.Error as error:  # a full disk, or the error that failed the ledger
         log.warning("closing the ledger without a final write", why=str(error))
     connection.close()
 
 
 class Row(NamedTuple):
-    """A row as it is stored; `whole`: its checksum is right, or it has none."""
+    """A stored row. `intact` is true if its checksum matches or it has none."""
 
     table: str
     key: str
@@ -230,7 +236,7 @@ class Row(NamedTuple):
 
 
 def read_rows(connection: sqlite3.Connection) -> Iterator[Row]:
-    """Yield every row."""
+    """Yield every row, ordered by table and key."""
     for number, table, key, value in connection.execute(
         "SELECT rowid, name, key, value FROM record ORDER BY name, key"
     ):
@@ -238,12 +244,12 @@ def read_rows(connection: sqlite3.Connection) -> Iterator[Row]:
 
 
 def verify_row(number: int, table: str, key: str, value: bytes) -> Row:
-    """Return a row as it was read."""
+    """Return a `Row` after verifying the checksum in its rowid `number`."""
     return Row(table, key, value, number < ROWID_STRIDE or number % ROWID_STRIDE == _checksum(table, key, value))
 
 
 def read_all(connection: sqlite3.Connection, path: Path) -> Content:
-    """Return every row: table -> key -> value. LedgerCorrupt."""
+    """Return all rows as table -> key -> value. Raises LedgerCorrupt if a checksum does not match."""
     tables: dict[str, dict[str, bytes]] = {}
     damaged: list[str] = []
     for table, key, value, intact in read_rows(connection):
@@ -259,17 +265,17 @@ def read_all(connection: sqlite3.Connection, path: Path) -> Content:
 
 
 def last_row(connection: sqlite3.Connection) -> int:
-    """Return the number of the newest row, 0 for none."""
+    """Return the highest rowid, or 0 if there are no rows."""
     return int(connection.execute("SELECT coalesce(max(rowid), 0) FROM record").fetchone()[0])
 
 
 def next_number(connection: sqlite3.Connection) -> int:
-    """Return where the numbers of further rows begin."""
+    """Return the counter value for the next row."""
     return last_row(connection) // ROWID_STRIDE + 1
 
 
 def write_batch(connection: sqlite3.Connection, changes: Sequence[Change], first: int, synced: bool) -> None:
-    """Commit the changes, all or none; their numbers begin with `first`."""
+    """Commit the changes atomically, numbering the rows from `first`."""
     connection.execute(f"PRAGMA synchronous = {'FULL' if synced else 'NORMAL'}")
     connection.execute("BEGIN IMMEDIATE")
     try:
@@ -294,14 +300,14 @@ def _checksum(table: str, key: str, value: bytes) -> int:
 
 
 def update_checksums(connection: sqlite3.Connection) -> None:
-    """Give checksums to the rows that an agent wrote which knows none, where it wrote them in the place of others."""
+    """Recompute the checksums of rows that were overwritten by an agent that predates checksums."""
     changed = [Put(row.table, row.key, row.value) for row in read_rows(connection) if not row.whole]
     if changed:
         write_batch(connection, changed, next_number(connection), synced=True)
 
 
 def to_ledger_error(path: Path, error: sqlite3.Error | OSError) -> LedgerError:
-    """Return an error of SQLite's or the system's as one of the ledger's."""
+    """Convert an SQLite or OS error to a ledger error."""
     primary = getattr(error, "sqlite_errorcode", 0) & 0xFF
     if is_full(path, error):
         return LedgerFull(f"No space is left for the ledger {path}. Free some disk space and restart the agent.")
@@ -313,14 +319,14 @@ def to_ledger_error(path: Path, error: sqlite3.Error | OSError) -> LedgerError:
 
 
 def is_full(path: Path, error: sqlite3.Error | OSError) -> bool:
-    """Whether there was no room, on the disk or in a quota.
+    """Return whether an error was caused by a full disk or an exceeded quota.
 
-    It is found before anything is synced, so a commit was taken back whole.
+    Such an error occurs before anything is synced, so the commit was rolled back completely.
     """
     if isinstance(error, OSError):
         return error.errno in (errno.ENOSPC, errno.EDQUOT)
     code = getattr(error, "sqlite_errorcode", 0)
-    # SQLite calls a quota an error of the disk, and does not tell which one it was.
+    # SQLite reports an exceeded quota as a generic I/O error.
     return code & 0xFF == sqlite3.SQLITE_FULL or (code == sqlite3.SQLITE_IOERR_WRITE and not _has_space(path.parent))
 
 

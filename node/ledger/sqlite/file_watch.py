@@ -1,7 +1,7 @@
-"""Checks before each commit that a ledger's files are still those that this agent writes.
+"""Check before each commit that no other program has touched the ledger's files.
 
-Files that are removed, moved or written over while they are open go on taking writes, and nothing of these is there
-after the next start. So no commit is acknowledged any more once another program has touched them. Blocks.
+An open file still accepts writes after it is deleted, moved or overwritten, but those writes are gone at the next
+start. No commit is therefore acknowledged once the files have been touched. All calls block.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class _FileState(NamedTuple):
 
 
 class FileWatch:
-    """Watches files that only this agent may write."""
+    """Detects outside changes to files that only this agent may write."""
 
     def __init__(self, *paths: Path) -> None:
         self._paths = paths
@@ -32,7 +32,7 @@ class FileWatch:
         return tuple(map(_file_state, self._paths))
 
     def check(self) -> None:
-        """Raise LedgerError if a file is not as it was left."""
+        """Raise LedgerError if a file has changed since the last `renew`."""
         for path, before, now in zip(self._paths, self._expected, self._stat_all(), strict=True):
             if now != before:
                 how = "removed" if not now.inode else "replaced" if now.inode != before.inode else "modified"
@@ -42,7 +42,7 @@ class FileWatch:
                 )
 
     def renew(self) -> None:
-        """They were written here."""
+        """Record the current state of the files after this agent has written them."""
         self._expected = self._stat_all()
 
 

@@ -1,8 +1,9 @@
-"""The default ledger: one SQLite file, WAL, synchronous=FULL, one thread at a time writing batches.
+"""The default ledger: one SQLite file in WAL mode with synchronous=FULL, written in batches by one thread at a time.
 
-Owns the order of its commits and what becomes of them on a full disk; database_file.py has the file, lock.py its
-lock and what is known of it. With these settings SQLite syncs the log before a commit returns
-(sqlite.org/pragma.html#pragma_synchronous).
+With these settings SQLite syncs the log before a commit returns (sqlite.org/pragma.html#pragma_synchronous).
+
+This module orders the commits and handles a full disk. `database_file.py` accesses the file, and `lock.py` manages its
+lock and watermark.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ T = TypeVar("T")
 
 
 class SqliteLedger:
-    """A Ledger in one file; made by `open`."""
+    """A `Ledger` in one SQLite file. Create it with `open`."""
 
     def __init__(
         self,
@@ -65,13 +66,16 @@ class SqliteLedger:
         *,
         used: bool = False,
     ) -> SqliteLedger:
-        """Open or create the ledger at `path`, whose folder exists.
+        """Open or create the ledger at `path`, whose directory must exist.
 
-        A commit that only changes `unsynced` tables is written but not synced: it survives kill -9, and after a power
-        loss the ledger is as it was after some earlier commit, at least the last synced one. With `spare`, a full disk
-        makes commits take from there and then wait; without, it is an error. `used`: there was a ledger here for sure,
-        so one must be there. Raises LedgerLocked if another agent has it, LedgerCorrupt if it is damaged, lacks commits
-        or is of a newer version.
+        A commit that changes only `unsynced` tables is written but not synced. It survives kill -9. After a power loss
+        the ledger is at some earlier commit, no older than the last synced one.
+
+        With `reserve`, commits on a full disk use the reserve and then wait. Without it, a full disk is an error.
+        `used` means that a ledger is known to have existed here, so the file must be present.
+
+        Raises LedgerLocked if another agent has the ledger, and LedgerCorrupt if it is damaged, lacks commits or is
+        from a newer version.
         """
         lock = LedgerLock(path)
         try:
@@ -82,20 +86,20 @@ class SqliteLedger:
         return cls(path, connection, lock, unsynced, reserve)
 
     async def load(self) -> Content:
-        """Read everything; see Ledger.load."""
+        """Read all rows. See `Ledger.load`."""
         return await self._run_exclusive(lambda: database_file.read_all(self._open_connection(), self._path))
 
     async def commit(self, changes: Sequence[Change]) -> None:
-        """Make the changes durable; see Ledger.commit."""
+        """Make the changes durable. See `Ledger.commit`."""
         await self._group.commit(changes)
 
     async def copy(self, path: Path, backup_origin: LedgerOrigin) -> None:
-        """Write a whole copy of the ledger as it is now to a new file; commits wait meanwhile. LedgerError."""
+        """Copy the current ledger to a new file. Commits wait meanwhile. May raise LedgerError."""
         await self._run_exclusive(lambda: database_file.copy(self._open_connection(), path))
         await _in_thread(path, _FastLimiter(), lambda: _mark_origin(path, backup_origin))
 
     async def close(self) -> None:
-        """Finish what waits, fold the write-ahead log into the file, release the lock."""
+        """Finish the pending commits, checkpoint the write-ahead log and release the lock."""
         self._closing = True
         with trio.CancelScope(shield=True):
             await self._group.close()
@@ -111,7 +115,9 @@ class SqliteLedger:
             self._lock.close()
 
     def _checkpoint_and_close(self, connection: sqlite3.Connection) -> None:
-        """Before the log is removed, the lock file must stop to mention it. Otherwise a crash here would look like
+        """Checkpoint the log and close the connection.
+
+        The watermark must stop referring to the log before the log is deleted. Otherwise a crash here would look like
         damage.
         """
         self._log.close()
@@ -151,7 +157,7 @@ class SqliteLedger:
             self._lock.save_watermark(Watermark(counted, database_file.last_row(self._open_connection()), log))
 
     async def _wait_for_space(self, reserve: SpaceReserve) -> None:
-        """After a commit that was taken back whole."""
+        """Release reserved space or wait, after a commit was rolled back because the disk is full."""
         if not reserve.release_step():
             if not reserve.waiting:
                 log.error("no space left for the ledger; commits are waiting", path=str(self._path))
@@ -169,26 +175,29 @@ class SqliteLedger:
         return self._connection
 
     async def _run_exclusive(self, work: Callable[[], T]) -> T:
-        """Run blocking work on the connection: one thread at a time."""
+        """Run blocking work on the connection, in one thread at a time."""
         return await _in_thread(self._path, self._limiter, work)
 
 
 class _FastLimiter:
-    """A limiter that allows one thread at a time. Unlike trio's own it does not wait for a turn of the event loop when
-    it is free, which would delay every commit of a single client."""
+    """A capacity limiter for one thread.
+
+    Unlike trio's limiter, it does not yield to the event loop when it is free, which would delay every commit of a
+    single client.
+    """
 
     def __init__(self) -> None:
         self._limiter = trio.CapacityLimiter(1)
 
     async def acquire_on_behalf_of(self, borrower: object) -> None:
-        """Take the turn, now or when it is free."""
+        """Acquire the limiter, waiting only if it is taken."""
         try:
             self._limiter.acquire_on_behalf_of_nowait(borrower)
         except trio.WouldBlock:
             await self._limiter.acquire_on_behalf_of(borrower)
 
     def release_on_behalf_of(self, borrower: object) -> None:
-        """Give it to the next."""
+        """Release the limiter."""
         self._limiter.release_on_behalf_of(borrower)
 
 
@@ -213,7 +222,7 @@ def _open_checked(path: Path, lock: LedgerLock, used: bool, reserve: SpaceReserv
 
 
 def _connect(path: Path, reserve: SpaceReserve | None) -> sqlite3.Connection:
-    """Its log takes some space already."""
+    """Connect to the file, releasing reserved space if the write-ahead log needs it."""
     while True:
         try:
             return database_file.connect(path)
@@ -228,7 +237,7 @@ def _mark_origin(path: Path, backup_origin: LedgerOrigin) -> None:
 
 
 async def _in_thread(path: Path, limiter: _FastLimiter, work: Callable[[], T]) -> T:
-    """Run blocking work to its end, also when the caller is cancelled meanwhile; SQLite's errors become ours."""
+    """Run blocking work to completion even if the caller is cancelled. SQLite and OS errors become ledger errors."""
     try:
         return await trio.to_thread.run_sync(work, limiter=cast(trio.CapacityLimiter, limiter))
     except (sqlite3.Error, OSError) as error:

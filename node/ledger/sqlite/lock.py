@@ -1,9 +1,10 @@
-"""The lock on a ledger's file. The lock file also records how far the ledger was written, and outlives the agent.
+"""The lock on a ledger's file. The lock file also stores a watermark of how far the ledger was written.
 
-One agent at a time has a ledger; the kernel lets go of the lock whatever way that agent dies. In the second line of the
-lock's file stands what the ledger held when the last commit was acknowledged. It is written after the commit and not
-synced: after kill -9 it is exact, after a power loss it may be behind the ledger, but never ahead. Agents of the first
-release only write their process number and remove that line: then nothing is known.
+Only one agent at a time can open a ledger, and the kernel releases the lock however that agent exits.
+
+The second line of the lock file describes the ledger at the last acknowledged commit. It is written after the commit
+and is not synced. It is therefore exact after kill -9, and may be behind the ledger after a power loss, but is never
+ahead. Agents on the first release write only their process ID and remove that line, which leaves no watermark.
 """
 
 from __future__ import annotations
@@ -22,25 +23,24 @@ _WATERMARK_BYTES = 128
 
 
 class Watermark(NamedTuple):
-    """What a ledger's file held at least.
-
-    `changes`: the change counter in its header, which only grows; `last_row`: the number of its newest row; `log`:
-    where its log ended, without frames when the ledger was closed.
-    """
+    """The minimum that a ledger's files must contain."""
 
     changes: int
+    """The change counter in the file's header, which only increases."""
     last_row: int = 0
+    """The highest rowid."""
     log: LogPosition = LogPosition()
+    """The end of the write-ahead log. It has no frames if the ledger was closed cleanly."""
 
 
 class LedgerLock:
-    """The right to open one ledger, until `close`."""
+    """The exclusive right to open one ledger, until `close`."""
 
     def __init__(self, ledger: Path) -> None:
-        """LedgerLocked if another agent has it, LedgerError if there can't be a lock."""
+        """Acquire the lock. Raises LedgerLocked if another agent holds it, and LedgerError if it cannot be opened."""
         path = ledger.with_name(ledger.name + ".lock")
         try:
-            # Python's descriptors are closed on exec, so no container's supervisor inherits the lock.
+            # Python's descriptors are closed on exec, so container supervisors do not inherit the lock.
             self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         except OSError as error:
             raise LedgerError(f"Cannot open the ledger's lock file {path}: {error.strerror}.") from error
@@ -54,18 +54,18 @@ class LedgerLock:
                 "Stop it, or give this agent its own directory."
             ) from error
         self.watermark = _parse_watermark(os.pread(self._fd, _WATERMARK_BYTES, _HOLDER_BYTES))
-        """None: nothing is known."""
-        with suppress(OSError):  # The disk may be full. The lock works all the same, as this text is only for people.
+        """The stored watermark, or None if there is none."""
+        with suppress(OSError):  # The disk may be full. The process ID is only informational.
             os.pwrite(self._fd, f"{os.getpid():<{_HOLDER_BYTES - 1}}\n".encode(), 0)
 
     def save_watermark(self, watermark: Watermark) -> None:
-        """Write down what the ledger holds. On a full disk the former record may stay, which only expects less."""
+        """Write the watermark without syncing. On a full disk the old one may remain, which only weakens the check."""
         with suppress(OSError):
             os.pwrite(self._fd, _format_watermark(watermark), _HOLDER_BYTES)
             self.watermark = watermark
 
     def sync_watermark(self, watermark: Watermark) -> None:
-        """Write down less than before, and sync it; where that can't be, nothing is known any more. OSError."""
+        """Write and sync a lower watermark, or clear the watermark if that fails. May raise OSError."""
         try:
             os.pwrite(self._fd, _format_watermark(watermark), _HOLDER_BYTES)
             os.fsync(self._fd)
@@ -75,7 +75,7 @@ class LedgerLock:
             self.watermark = None
 
     def close(self) -> None:
-        """Let others have the ledger."""
+        """Release the lock."""
         os.close(self._fd)
 
 

@@ -1,7 +1,7 @@
-"""Reads the intact rows of a damaged ledger. Works on a copy, which it changes. Blocks.
+"""Recover the intact rows of a damaged ledger. Pass a copy, because the file is modified. All calls block.
 
-The table and its index are read from both ends, each as far as that goes: a damaged page hides what lies behind it from
-one side only. The index names rows that the table has lost.
+The table and its index are each scanned from both ends until an error occurs, because a damaged page hides the rows
+behind it from one side only. The index identifies rows that the table scan missed.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ _BY_NUMBER = "SELECT rowid, name, key, value FROM record NOT INDEXED WHERE rowid
 
 
 class Salvaged(NamedTuple):
-    """The rows that are as they were written, and the names of others that were there."""
+    """The intact rows, and the names of the rows that existed but are lost."""
 
     rows: Content
     lost: tuple[str, ...]
 
 
 def salvage(path: Path) -> Salvaged:
-    """Read what can be read of the file and its log; nothing is an answer, too."""
+    """Recover as many rows as possible from a file and its write-ahead log. The result may be empty."""
     path.touch(mode=0o600)
     try:
-        if path.stat().st_size:  # of an empty file SQLite would remove the log, which may have all there was
+        if path.stat().st_size:  # SQLite deletes an empty file's log, which may hold all rows
             return _salvage(path)
     except sqlite3.Error:
         pass
@@ -56,7 +56,7 @@ def _salvage(path: Path) -> Salvaged:
         for number in named.keys() - records.keys():
             records |= {row[0]: row for row in _rows_until_error(connection, _BY_NUMBER, number)}
     rows: dict[str, dict[str, bytes]] = {}
-    for number in sorted(records):  # of two rows of a name the newer one counts
+    for number in sorted(records):  # the newer of two rows with the same key wins
         with suppress(UnicodeDecodeError, AttributeError, TypeError):
             _, table, key, value = records[number]
             row = database_file.verify_row(number, table.decode(), key.decode(), value)
@@ -76,7 +76,10 @@ def _text(value: object) -> str:
 
 
 def _replace_first_page(path: Path) -> None:
-    """It has the schema, and where its two trees begin: the same in all ledgers."""
+    """Overwrite the first page with a fresh one.
+
+    It holds the schema and the two root pages, which all ledgers share.
+    """
     fresh = path.with_name("fresh.db")
     database_file.connect(fresh).close()
     page = bytearray(fresh.read_bytes()[:_PAGE_BYTES])

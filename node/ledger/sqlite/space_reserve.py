@@ -1,9 +1,10 @@
-"""Reserves some space for the ledger, so that on a full disk it can still record what frees space again.
+"""Reserve disk space for the ledger, so that it can still record the operations that free space on a full disk.
 
-A commit that finds no space gets some of the reserve, so that jobs can still be cancelled or end, which removes
-containers and their files. The reserve is bounded, so new work is only taken while `is_whole`. When all of it is used,
-commits wait for space (`waiting`), and go on by themselves: an agent that ended would only lose its memory. Does not
-know what is committed, or what fills the disk.
+A commit that finds the disk full gets part of the reserve. Jobs can then still finish or be cancelled, which removes
+their containers and files. The reserve is limited, so new work is accepted only while `is_intact` returns true.
+
+Once the reserve is exhausted, commits wait for space (`waiting`) and resume automatically. Exiting would only lose the
+agent's in-memory state.
 """
 
 from __future__ import annotations
@@ -15,23 +16,23 @@ from pathlib import Path
 
 RESERVE_BYTES = 4 << 20
 STEP_BYTES = 128 << 10
-"""The part of the reserve that is freed at a time. It is used at once, as other programs could take free space."""
+"""The amount released at a time. It is used immediately, because other programs could take the free space."""
 
 
 class SpaceReserve:
-    """A file of zeros. Blocking calls of some microseconds."""
+    """A file of zeros that reserves disk space. Its methods block for a few microseconds."""
 
     def __init__(self, path: Path, size_bytes: int = RESERVE_BYTES) -> None:
         self._path = path
         self._size_bytes = size_bytes
         self.waiting = False
-        """Whether a commit waits for space although the reserve is used up."""
+        """Whether a commit is waiting for space because the reserve is exhausted."""
 
     def is_intact(self) -> bool:
         return self._remaining_bytes() == self._size_bytes
 
     def release_step(self) -> bool:
-        """Free a step of it for the next commit; False: nothing is left. Raises OSError."""
+        """Release one step of the reserve for the next commit. Return False if none is left. May raise OSError."""
         left = self._remaining_bytes()
         if left:
             try:
@@ -39,12 +40,12 @@ class SpaceReserve:
             except OSError as error:
                 if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                     raise
-                # A full file system that copies on write (btrfs) shortens no file, but removes one.
+                # A full copy-on-write file system (btrfs) cannot truncate a file, but can delete it.
                 self._path.unlink()
         return left > 0
 
     def refill(self) -> bool:
-        """Set aside what is missing, all or nothing; False: the disk has no room for it."""
+        """Restore the reserve to its full size, or leave it unchanged and return False if the disk lacks space."""
         left = self._remaining_bytes()
         if left == self._size_bytes:
             return True
@@ -63,7 +64,7 @@ class SpaceReserve:
         return True
 
     def test_write(self) -> None:
-        """Write a zero over a zero, as a test of the disk; raises OSError where it refuses writes."""
+        """Test the disk by overwriting one zero byte. Raises OSError if it rejects the write."""
         if self._remaining_bytes():
             descriptor = os.open(self._path, os.O_WRONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
             try:

@@ -1,9 +1,10 @@
-"""Reads SQLite's write-ahead log, to tell whether commits at its end are damaged or missing. Only reads.
+"""Read SQLite's write-ahead log to detect damaged or missing commits at its end.
 
-When SQLite opens a log, it stops at the first frame whose checksum is wrong and drops every commit behind it without a
-word. That is right for a commit that was being written when the agent died, and wrong for a log that was damaged. To
-tell the two apart, the ledger notes the log's position after each commit, and checks it before SQLite opens the log.
-The format: sqlite.org/fileformat2.html#the_write_ahead_log
+SQLite stops reading a log at the first frame with a bad checksum, and silently drops all later commits. That is correct
+for a commit that was interrupted by a crash, but wrong for a damaged log. To distinguish the two, the ledger records
+the log's position after each commit and verifies it before SQLite opens the log.
+
+This module never writes. The format is described at sqlite.org/fileformat2.html#the_write_ahead_log.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from zlib import crc32
 HEADER_BYTES = 32
 FRAME_HEADER_BYTES = 24
 FRAMES_READ = 4
-"""At once: as many as most commits have."""
+"""Number of frames per read, which is enough for most commits."""
 NO_SALTS = bytes(8)
 _NO_COMMIT = bytes(4)
 _FIRST_PAGE = (1).to_bytes(4)
@@ -25,9 +26,9 @@ _CHANGES = slice(FRAME_HEADER_BYTES + 24, FRAME_HEADER_BYTES + 28)
 
 
 class LogPosition(NamedTuple):
-    """The end of a log's last commit, and a checksum of all before it.
+    """The end of a log's last commit, and a checksum of everything before it.
 
-    `salts` are drawn anew whenever SQLite begins at the top of the file again, the first four bytes by counting on.
+    `salts` changes whenever SQLite restarts the log from the beginning. Its first four bytes are a counter.
     """
 
     salts: bytes = NO_SALTS
@@ -36,25 +37,32 @@ class LogPosition(NamedTuple):
     checksum: int = 0
 
     def may_follow(self, earlier: LogPosition) -> bool:
-        """Whether this is a later log, which SQLite begins when all of the earlier one is in the ledger's file."""
+        """Return whether this is a later log, which SQLite starts only after it has checkpointed all of the earlier
+        one.
+        """
         steps = int.from_bytes(self.salts[:4]) - int.from_bytes(earlier.salts[:4])
         return self.salts != NO_SALTS and 0 < steps % 2**32 < 2**31
 
 
 class LogReader:
-    """The log of one ledger."""
+    """Reads the write-ahead log of one ledger incrementally."""
 
     def __init__(self, path: Path) -> None:
-        """`path`: of the log, which need not be there yet."""
+        """Create a reader for the log at `path`, which need not exist yet."""
         self._path = path
         self._fd = -1
         self._end = LogPosition()
         self._changes = 0
         self.changes_before = 0
-        """The file's change counter at the end of the log before: SQLite began this one when all of that was in it."""
+        """The change counter at the end of the previous log, all of which SQLite had checkpointed before starting this
+        one.
+        """
 
     def position(self, frames_max: int | None = None) -> LogPosition:
-        """Return where the last commit ends, as far as there were `frames_max`; only what is new is read. OSError."""
+        """Return the end of the last commit within the first `frames_max` frames, reading only new data.
+
+        May raise OSError.
+        """
         if self._fd < 0:
             try:
                 self._fd = os.open(self._path, os.O_RDONLY | os.O_NOFOLLOW)
@@ -80,21 +88,21 @@ class LogReader:
                 frames, checksum = frames + 1, crc32(frame, checksum)
                 if frame[:4] == _FIRST_PAGE:
                     self._changes = int.from_bytes(frame[_CHANGES])
-                if frame[4:8] != _NO_COMMIT:  # what follows the last commit was taken back
+                if frame[4:8] != _NO_COMMIT:  # frames after the last commit were rolled back
                     commits += 1
                     self._end = LogPosition(salts, frames, commits, checksum)
             if len(chunk) < FRAMES_READ * frame_bytes:
                 return
 
     def close(self) -> None:
-        """Give the file back."""
+        """Close the file."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
 
 
 def is_intact(path: Path) -> bool:
-    """Whether this is a log up to the end of some commit, as SQLite wrote it: the log of a ledger that was copied."""
+    """Return whether a log is valid and ends with a commit, as the log of a copied ledger does."""
     data = path.read_bytes()
     header, ended = data[:HEADER_BYTES], False
     frame_bytes = FRAME_HEADER_BYTES + int.from_bytes(header[8:12])
@@ -103,7 +111,7 @@ def is_intact(path: Path) -> bool:
     sums = struct.unpack(">2I", header[24:])
     for start in range(HEADER_BYTES, len(data), frame_bytes):
         frame = data[start : start + frame_bytes]
-        if frame[8:16] != header[16:24]:  # of an earlier log, which this one has not reached yet
+        if frame[8:16] != header[16:24]:  # left over from an earlier log
             break
         sums = _wal_checksum(header, frame[:8] + frame[FRAME_HEADER_BYTES:], sums)
         if struct.unpack(">2I", frame[16:24]) != sums:
@@ -113,12 +121,12 @@ def is_intact(path: Path) -> bool:
 
 
 def _is_header(data: bytes) -> bool:
-    """Whether SQLite takes this for the beginning of a log."""
+    """Return whether `data` is a valid log header."""
     return len(data) == HEADER_BYTES and struct.unpack(">2I", data[24:]) == _wal_checksum(data, data[:24], (0, 0))
 
 
 def _wal_checksum(header: bytes, data: bytes, sums: tuple[int, int]) -> tuple[int, int]:
-    """Go on with SQLite's checksum: word by word, crosswise."""
+    """Continue SQLite's checksum `sums` over `data`."""
     byte_order = ">" if header[3:4] == b"\x83" else "<"
     first, second = sums
     for even_word, odd_word in struct.iter_unpack(f"{byte_order}2I", data):

@@ -1,7 +1,7 @@
-"""The events of all nodes as one stream: a page of it, or everything from some point on, as it happens.
+"""Merge the events of all nodes into one stream, which can be paged or followed live.
 
-Every node keeps its own events, and the node that a client asks collects them. An event that several nodes saw (a lost
-node) is listed once. The API checks permissions.
+Each node stores its own events, and the node that serves the client collects them. An event that several nodes
+observed, such as a node failure, appears once. The API checks permissions.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ CALL_TIMEOUT_S = 2.0
 WAIT_S_MAX = 30.0
 CATCH_UP_PAGE = 1_000
 DEDUP_WINDOW = 500
-"""How many of the last events that several nodes see are compared with new ones."""
+"""Number of recent node and token events that are used for deduplication."""
 HEARTBEAT_S = 15.0
 RETRY_S = 1.0
 
@@ -35,7 +35,10 @@ _decode_page = msgspec.msgpack.Decoder(EventPage).decode
 
 
 class _Gathered(msgspec.Struct, frozen=True):
-    """The first (or last) events of all nodes. `until`: up to where there is nothing else; `more`: there is, behind."""
+    """The first or last events of all nodes.
+
+    `until` is the position up to which each node's events are complete. `more` is true if further events follow.
+    """
 
     events: list[Event]
     until: dict[str, int]
@@ -44,7 +47,10 @@ class _Gathered(msgspec.Struct, frozen=True):
 
 
 class ClusterEvents:
-    """As one node sees them. `alive` names the other nodes that can be asked, `members` all that there are."""
+    """The cluster's event stream as served by one node.
+
+    `alive` returns the other reachable nodes, and `members` returns all nodes.
+    """
 
     def __init__(
         self, local: EventLog, peers: Peers, alive: Callable[[], Sequence[str]], members: Callable[[], Iterable[str]]
@@ -55,15 +61,15 @@ class ClusterEvents:
         self._nodes: Callable[[], list[str]] = lambda: [peers.name, *alive()]
         self._feed = EventFeed(self._nodes, self._fetch_page)
         self.run = self._feed.run
-        """Serves followers, until cancelled."""
+        """Serves followers until cancelled."""
         peers.register(METHOD, self._on_call)
 
     async def page(
         self, event_filter: EventFilter, cursor: Cursor, limit: int, *, newest: bool = False
     ) -> tuple[list[Event], list[str]]:
-        """Return the first events after the cursor (`newest`: the last), and the nodes that did not answer.
+        """Return the first events after `cursor`, or the last if `newest` is true, and the nodes that did not respond.
 
-        The cursor goes on behind them.
+        The cursor is advanced past the returned events.
         """
         seen = await self._delivered_keys(cursor) if not newest else set()
         gathered = await self._gather(event_filter, cursor, limit, newest=newest)
@@ -74,7 +80,10 @@ class ClusterEvents:
         return _deduplicate(gathered.events, seen), gathered.missing
 
     async def follow(self, event_filter: EventFilter, cursor: Cursor) -> AsyncGenerator[EventBatch, None]:
-        """Yield everything after the cursor, each event with the cursor behind it; an empty list now and then."""
+        """Yield batches of the events after `cursor`, each paired with the cursor that follows it.
+
+        An empty batch is yielded periodically as a heartbeat.
+        """
         seen, more = await self._delivered_keys(cursor), True
         with self._feed.subscribe() as reader:
             while not self.local.is_finishing:
@@ -83,7 +92,7 @@ class ClusterEvents:
                     more = gathered.more
                     if batch := _with_cursors(_deduplicate(gathered.events, seen), gathered.until, cursor):
                         yield batch
-                    elif self._feed.has_gap(cursor):  # The nodes that have them do not answer.
+                    elif self._feed.has_gap(cursor):  # The nodes that have them are not responding.
                         await trio.sleep(RETRY_S)
                     continue
                 batch = []
@@ -97,7 +106,7 @@ class ClusterEvents:
                     yield batch
 
     def finish(self) -> None:
-        """End what followers wait for: the agent ends."""
+        """Release all followers, because the agent is shutting down."""
         self.local.finish()
         self._feed.finish()
 
@@ -106,7 +115,7 @@ class ClusterEvents:
     ) -> _Gathered:
         nodes = self._nodes()
         for node in {*nodes, *self._members()}:
-            cursor.complete(node, cursor.position(node))  # Also for nodes that are away: they go on from there.
+            cursor.complete(node, cursor.position(node))  # Include unreachable nodes, to resume them later.
 
         responses = await call_all(
             nodes, lambda node: self._fetch_page(node, EventQuery(event_filter, cursor.position(node), limit, newest))
@@ -145,7 +154,9 @@ class ClusterEvents:
             raise PeerRefused(self._peers.name, str(error)) from None
 
     async def _delivered_keys(self, cursor: Cursor) -> set[str]:
-        """Return the keys of what several nodes see and the reader has been told, as far as this node has seen it."""
+        """Return the deduplication keys of the events that the reader has received, as far as this node observed
+        them.
+        """
         query = EventQuery(EventFilter(kinds=("node", "token")), limit=DEDUP_WINDOW, newest=True)
         try:
             known = (await self.local.from_metadata(query)).events
@@ -160,7 +171,7 @@ def _position(event: Event) -> int:
 
 
 def _deduplicate(events: Iterable[Event], seen: set[str]) -> list[Event]:
-    """Leave out events that another node has reported already."""
+    """Drop the events that another node has already reported."""
     unseen = []
     for event in events:
         key = event.notice.key
@@ -172,7 +183,7 @@ def _deduplicate(events: Iterable[Event], seen: set[str]) -> list[Event]:
 
 
 def _with_cursors(events: Iterable[Event], until: dict[str, int], cursor: Cursor) -> EventBatch:
-    """Pair each of all nodes' events, in order, with the cursor behind it; leave the cursor behind all."""
+    """Pair each event with the cursor that follows it, and advance `cursor` past all of them."""
     batch = []
     for event in events:
         for node, end in until.items():

@@ -1,6 +1,6 @@
-"""Condenses events: what happened alike to many tasks of an array becomes one event that names them all.
+"""Merge identical events of many tasks of an array into one event that lists them all.
 
-The order of what happened to any one task stays as it was.
+The order of each task's events is preserved.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ TimedNotice = tuple[float, Notice]
 
 
 def condense(notices: Iterable[TimedNotice]) -> list[TimedNotice]:
-    """Return (when, notice) pairs with those of one job's single tasks joined that say the same."""
+    """Merge the (time, notice) pairs of one job's single tasks that are otherwise identical."""
     condensed: list[TimedNotice] = []
     groups: dict[Notice, int] = {}
     tasks: dict[int, list[tuple[int, int]]] = {}
     states: dict[int, str] = {}
     last: dict[tuple[int, int], int] = {}
-    """Where the last event of a task is, and (index -1) the last one of the whole job."""
+    """The position of each task's last event. Index -1 is the last event about the whole job."""
     newest: dict[int, int] = {}
-    """Where the last of all events of a job is: the one that ended it stays behind that."""
+    """The position of each job's latest event. The event that finishes the job must not precede it."""
     for unix_s, notice in notices:
         if len(notice.tasks) != 1 or notice.tasks[0][0] != notice.tasks[0][1]:
             last[notice.job, -1] = newest[notice.job] = len(condensed)

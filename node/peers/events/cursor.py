@@ -1,9 +1,11 @@
-"""A reader's position in the events of every node, as a short text that any node can go on from.
+"""A reader's position in every node's events, encoded as a short string that any node can resume from.
 
-Each node numbers its own events, by its own clock, and nobody orders them all. So the truth is one position a node.
-Most of them can be told as one: a reader who has all events of a node up to `until`, the last of them at `last`, stands
-just as well at any position between the two. What one common position does not fit is listed beside it, in turns of
-name and distance: `1766500000123456.n3.-2500000`.
+Each node numbers its events by its own clock, and there is no global order. A cursor is therefore one position per
+node.
+
+Most of those can share one number. If a reader has all of a node's events up to `until` and the latest is at `last`,
+any position between the two is equivalent. Nodes that the common position does not fit are appended as pairs of name
+and offset: `1766500000123456.n3.-2500000`.
 """
 
 from __future__ import annotations
@@ -16,7 +18,9 @@ from node.base.errors import InvalidValue
 
 TEXT_LENGTH_MAX = 60_000
 LAG_MAX_US = 30_000_000
-"""Nodes this far behind most others are listed, rather than have the common position wait for them."""
+"""Nodes that lag this far behind the median are listed separately, so that they do not hold back the common
+position.
+"""
 _TEXT = re.compile(r"(\d{1,18})((?:\.[a-z0-9-]{1,63}\.-?\d{1,18})*)", re.ASCII)
 
 
@@ -26,7 +30,7 @@ class _NodePosition(msgspec.Struct):
 
 
 class Cursor:
-    """One reader's position. `base`: the position for all nodes that are not listed."""
+    """One reader's position. `base` applies to all nodes that are not listed."""
 
     def __init__(self, base: int = 0) -> None:
         self._base = base
@@ -34,7 +38,7 @@ class Cursor:
 
     @classmethod
     def parse(cls, text: str) -> Cursor:
-        """Read what `str` wrote; InvalidValue."""
+        """Parse the output of `str(cursor)`. Raises InvalidValue if it is malformed."""
         match = _TEXT.fullmatch(text) if len(text) <= TEXT_LENGTH_MAX else None
         if match is None:
             raise InvalidValue("after", text[:80], "Use a cursor from an earlier response.")
@@ -45,14 +49,14 @@ class Cursor:
         return cursor
 
     def position(self, node: str) -> int:
-        """Return the position up to which he has all events of a node."""
+        """Return the position up to which the reader has all events of a node."""
         return self._nodes[node].until if node in self._nodes else self._base
 
     def mark_read(self, node: str, position: int) -> None:
         self._nodes[node] = _NodePosition(position, position)
 
     def complete(self, node: str, until: int) -> None:
-        """There is nothing more for him up to this position."""
+        """Record that a node has no further events for the reader up to `until`."""
         node_position = self._nodes.setdefault(node, _NodePosition(self._base, self._base))
         node_position.until = max(node_position.until, until)
 

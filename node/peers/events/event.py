@@ -1,4 +1,4 @@
-"""The stored form of an event, and the filter by which users choose events."""
+"""The stored form of an event, and the types for filtering and paging events."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ PAGE_MAX = 10_000
 
 
 class Event(msgspec.Struct, frozen=True, array_like=True):
-    """A notice, when it was told, and by which node.
+    """A notice with its time and the node that emitted it.
 
-    `position`: where it stands among that node's events: the time in microseconds, but always greater than the one
-    before, whatever becomes of the clock.
+    `position` orders the events of that node. It is the time in microseconds, but always increases, even if the clock
+    is set back.
     """
 
     position: int
@@ -25,8 +25,10 @@ class Event(msgspec.Struct, frozen=True, array_like=True):
 
 
 class EventFilter(msgspec.Struct, frozen=True, array_like=True):
-    """Which events a user wants. `kinds`: `task.ended`, or `task` for all of tasks; `service` is one of `owner`'s, if
-    given.
+    """Selects events. Empty fields match everything.
+
+    `kinds` contains full kinds such as `task.ended`, or prefixes such as `task`. If `owner` is set, `service` refers to
+    that user's service.
     """
 
     owner: str = ""
@@ -51,9 +53,9 @@ class EventFilter(msgspec.Struct, frozen=True, array_like=True):
 
 
 class EventQuery(msgspec.Struct, frozen=True, array_like=True):
-    """A page of one node's events after a position: the first `limit`, or with `newest` the last.
+    """A request for the first `limit` of a node's events after a position, or the last if `newest` is true.
 
-    `wait_s`: where there are none, wait so long for the first.
+    If there are none, the node waits up to `wait_s` for the first.
     """
 
     event_filter: EventFilter = EventFilter()
@@ -64,7 +66,7 @@ class EventQuery(msgspec.Struct, frozen=True, array_like=True):
 
 
 class EventPage(msgspec.Struct, frozen=True, array_like=True):
-    """Events in order. There is nothing else that is wanted up to the position `until`."""
+    """Events in order. There are no other matching events up to position `until`."""
 
     events: Sequence[Event]
     until: int

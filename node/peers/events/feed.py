@@ -1,7 +1,7 @@
-"""Live events of all nodes, for everybody who follows the stream at this one.
+"""A live feed of all nodes' events, shared by all clients that follow the stream on this node.
 
-While there are followers, each node has one long poll; events are kept here for a moment, and each follower reads them
-at its own pace. Older ones the follower fetches from the nodes.
+While there are followers, the feed has one long poll open to each node. It buffers recent events, and each follower
+reads them at its own pace. A follower fetches older events from the nodes directly.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from node.peers.events.event import Event, EventPage, EventQuery
 BUFFER_MAX = 20_000
 PAGE = 1_000
 WAIT_S = 5.0
-"""How long a poll waits for events. Shorter waits make shorter cursors."""
+"""The timeout of a long poll. Shorter timeouts produce shorter cursors."""
 LINGER_S = 30.0
-"""How long polls go on without followers, as most of them come back."""
+"""How long polling continues without followers, because most of them reconnect."""
 NODE_SCAN_S = 0.5
 RETRY_S = 1.0
 
@@ -29,14 +29,17 @@ FetchPage = Callable[[str, EventQuery], Awaitable[EventPage | None]]
 
 
 class EventFeed:
-    """`nodes` names those that can be asked, `ask` returns a node's page, or None where it does not answer."""
+    """Polls all nodes for events and buffers them.
+
+    `nodes` returns the reachable nodes. `fetch_page` returns a node's page, or None if the node does not respond.
+    """
 
     def __init__(self, nodes: Callable[[], Sequence[str]], fetch_page: FetchPage) -> None:
         self._nodes = nodes
         self._fetch_page = fetch_page
         self._buffer: deque[Event] = deque()
         self._dropped = 0
-        """How many were kept once and are no more."""
+        """The number of events that have been dropped from the buffer."""
         self._buffered_from: dict[str, int] = {}
         self._until: dict[str, int] = {}
         self._unreachable: set[str] = set()
@@ -86,7 +89,7 @@ class EventFeed:
 
     @contextmanager
     def subscribe(self) -> Iterator[FeedReader]:
-        """Be followed for as long as this lasts."""
+        """Register a follower for the duration of the context, and yield its reader."""
         self._followers += 1
         self._has_followers.set()
         try:
@@ -95,7 +98,7 @@ class EventFeed:
             self._followers -= 1
 
     def has_gap(self, cursor: Cursor) -> bool:
-        """Whether a node that can be asked has older events for a reader than are kept here."""
+        """Return whether a reachable node has events after `cursor` that are older than the buffer."""
         return any(
             begin > cursor.position(node)
             for node, begin in self._buffered_from.items()
@@ -107,7 +110,7 @@ class EventFeed:
         return list(islice(self._buffer, first, None)), self._dropped + len(self._buffer)
 
     def advance(self, cursor: Cursor) -> None:
-        """Advance the cursor over events that its reader did not want, once it has seen all that has come."""
+        """Advance a cursor over filtered events. Call this only when its reader has consumed the whole buffer."""
         for node, until in self._until.items():
             cursor.complete(node, until)
 
@@ -117,18 +120,18 @@ class EventFeed:
         return not scope.cancelled_caught
 
     def finish(self) -> None:
-        """Wake all followers, because the agent ends."""
+        """Wake all followers, because the agent is shutting down."""
         self._updated.set()
 
 
 class FeedReader:
-    """Up to where a follower has taken what came."""
+    """A follower's offset in the feed's buffer."""
 
     def __init__(self, feed: EventFeed, offset: int) -> None:
         self._feed = feed
         self._offset = offset
 
     def take(self) -> list[Event]:
-        """Return what is new, in order of time."""
+        """Return the events that arrived since the last call, in chronological order."""
         events, self._offset = self._feed.since(self._offset)
         return sorted(events, key=lambda event: event.position)

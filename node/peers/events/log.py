@@ -26,15 +26,15 @@ from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 
 GATHER_S = 0.1
 WAITING_MAX = 50_000
-"""The most events that wait to be written. Further ones are dropped."""
+"""Maximum number of events waiting to be written. Further events are dropped."""
 OTHER_EVENTS_SHARE = 5
-"""Events without a job have a bound of their own, this many times smaller, so that those of many jobs don't push them
-out.
+"""Events without a job have a separate limit that is this many times smaller, so that job events cannot displace
+them.
 """
 PRUNE_EVENTS = 1_000
 PRUNE_INTERVAL_S = 600.0
 DAMAGED = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
-"""The last one: its tables are not ours."""
+"""The error codes that indicate a damaged file. The last one means that the schema is different."""
 
 _SCHEMA = """
 PRAGMA locking_mode = EXCLUSIVE;
@@ -47,7 +47,8 @@ CREATE TABLE IF NOT EXISTS event (
 );
 CREATE INDEX IF NOT EXISTS event_job ON event (job);
 """
-# The exclusive lock keeps SQLite from mapping a file, which would end the agent on a full btrfs (node/ledger).
+# The exclusive lock stops SQLite from memory-mapping a file, which would crash the agent on a full btrfs (see
+# node/ledger).
 _INSERT = "INSERT INTO event VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
 _PRUNE = """
 DELETE FROM event WHERE {events} AND position <= (
@@ -64,14 +65,15 @@ EventSink = Callable[[Sequence[Notice]], None]
 
 
 class EventsUnreadable(NodeError):
-    """This node's events are there, and can't be read."""
+    """This node's events exist but cannot be read."""
 
 
 class EventLog:
-    """One node's events. `path` None: in memory. Until `run` writes new events, only earlier ones can be read. That a
-    damaged file began anew is an event itself, of `node`.
+    """The event log of one node. If `path` is None, it is stored in memory.
 
-    `kept_by` keeps the events instead, so that they outlive this node. Then there is nothing to read here.
+    New events become readable only when `run` writes them. Replacing a damaged file emits an event about `node`.
+
+    If `forward_to` is given, it receives the events instead, so that they outlive this node. This log then stays empty.
     """
 
     def __init__(
@@ -98,7 +100,7 @@ class EventLog:
         self._database, damage = _open(path)
         self._last: int = self._database.execute("SELECT coalesce(max(position), 0) FROM event").fetchone()[0]
         self._complete = self._last
-        """All events up to this position are in the file."""
+        """All events up to this position have been written."""
         if damage:
             text = format_notice_text("earlier events were lost", damage)
             self.emit([Notice(NoticeKind.EVENTS_LOST, text, node=node)])
@@ -129,20 +131,20 @@ class EventLog:
             self.close()
 
     def close(self) -> None:
-        """Write what was told, and let go of the file. `run` does so at its end."""
+        """Write the pending events and close the file. `run` calls this when it exits."""
         self._write(self._take_pending())
         self._database.close()
 
     def finish(self) -> None:
-        """Keep nobody waiting any more: the agent ends."""
+        """Release all waiting readers, because the agent is shutting down."""
         self.is_finishing = True
         self._written.set()
 
     async def flush(self) -> int:
-        """Write what was told so far; return how many events it has become."""
+        """Write the pending events, and return their number after condensing."""
         async with self._flushing:
             events = self._take_pending()
-            with trio.CancelScope(shield=True):  # What was taken is nowhere else.
+            with trio.CancelScope(shield=True):  # These events exist nowhere else.
                 await self._in_thread(self._write, events)
             self._writing = False
             if events:
@@ -152,8 +154,10 @@ class EventLog:
         return len(events)
 
     async def from_metadata(self, query: EventQuery) -> EventPage:
-        """Return a page of what is wanted; where there is nothing, once there is something or the time is over. Raises
-        EventsUnreadable."""
+        """Return a page of matching events, waiting up to `query.wait_s` if there are none.
+
+        May raise EventsUnreadable.
+        """
         written = self._written
         page = await self._read(query)
         with trio.move_on_after(query.wait_s):
@@ -165,7 +169,7 @@ class EventLog:
 
     async def _read(self, query: EventQuery) -> EventPage:
         if not self._pending and not self._writing:
-            # What comes from now on stands behind this, whatever becomes of the clock.
+            # Later events get higher positions, even if the clock is set back.
             self._last = self._complete = max(self._last, int(self._clock() * 1e6) - 1)
         until = self._complete
         events = await self._in_thread(self._select, query, until)
@@ -173,7 +177,7 @@ class EventLog:
         return EventPage(events, events[-1].position if is_truncated else until)
 
     def _take_pending(self) -> list[Event]:
-        """Give positions to what was told."""
+        """Condense the pending events, assign their positions and return them."""
         events = []
         for unix_s, notice in condense(self._pending):
             self._last = max(self._last + 1, int(unix_s * 1e6))
@@ -186,7 +190,7 @@ class EventLog:
     async def _in_thread(self, work: Callable[..., T], *arguments: object) -> T:
         return await trio.to_thread.run_sync(work, *arguments, limiter=self._limiter)
 
-    # --- in the thread
+    # --- Run in the worker thread
 
     def _write(self, events: Sequence[Event]) -> None:
         if self._dropped:
@@ -224,14 +228,17 @@ def _row(event: Event) -> tuple[int, float, int, str, str, str, str, bytes]:
 
 
 def _condition(event_filter: EventFilter) -> tuple[str, list[object]]:
-    """Return what `EventFilter.takes` says as SQL; the first two values are the positions between which to look."""
+    """Translate a filter into an SQL condition and its values.
+
+    The caller supplies the first two values, the position range.
+    """
 
     def parts() -> Iterator[tuple[str, tuple[object, ...]]]:
         for name in ("owner", "job", "node", "service"):
             if value := getattr(event_filter, name):
                 yield f"{name} = ?", (value,)
         if event_filter.since_unix_s:
-            # Positions are never behind the clock, and have an index.
+            # A position is never less than its timestamp, and positions are indexed.
             yield "position >= ? AND unix_s >= ?", (int(event_filter.since_unix_s * 1e6), event_filter.since_unix_s)
         if event_filter.kinds:
             each = "kind = ? OR substr(kind, 1, ?) = ?"
@@ -247,8 +254,10 @@ def _condition(event_filter: EventFilter) -> tuple[str, list[object]]:
 
 
 def _open(path: Path | None) -> tuple[sqlite3.Connection, str]:
-    """Return the events, and why they begin anew, if they do: only where the file itself is damaged. One that another
-    program holds, or that can't be opened just now, is there for the next agent."""
+    """Open the database, and return it with a description of the damage if the file was replaced.
+
+    Only a damaged file is replaced. A file that is locked or temporarily inaccessible is left for the next agent.
+    """
     damage = ""
     if path is not None:
         try:

@@ -1,6 +1,6 @@
-"""Makes events of gossip's news about other nodes: gone, lost, back.
+"""Turn gossip's membership changes into events about nodes that go down, fail, leave or return.
 
-Every node sees it and keeps it, so that it is known whichever nodes are left; its key tells that it is the same.
+Every node records these events, so they survive whichever nodes remain. A shared key identifies the duplicates.
 """
 
 from __future__ import annotations
@@ -25,17 +25,20 @@ _REMOVED = (NoticeKind.NODE_LEFT, "removed from the cluster")
 
 
 class MemberEvents:
-    """For one node's gossip. `tell` receives the events."""
+    """Emits events for the membership changes that one node observes. `emit` receives them."""
 
     def __init__(self, emit: Callable[[Sequence[Notice]], None]) -> None:
         self._emit = emit
         self._absent: dict[str, Member] = {}
-        """As each was when it went."""
+        """The absent members, as they were when they became absent."""
         self._unconfirmed: dict[str, Member] = {}
-        """Lost ones under whose names another agent speaks: its first report tells whether it only stands in."""
+        """Failed nodes whose name reappeared at another address.
+
+        Their first report shows whether that is only a failover agent.
+        """
 
     def on_member(self, change: MemberChanged) -> None:
-        """A member changed; one that this agent hears of for the first time is no news, whatever its state."""
+        """Handle a membership change. A member that this agent sees for the first time produces no event."""
         member, former = change.member, self._absent.get(change.member.name)
         if change.new is None:
             self._unconfirmed.pop(member.name, None)
@@ -45,7 +48,7 @@ class MemberEvents:
             if len(self._absent) > ABSENT_MAX:
                 del self._absent[next(iter(self._absent))]
             if change.old is not None and (former is None or former.state is not member.state):
-                was = former.state if former is not None else change.old  # a stand-in that leaves was alive
+                was = former.state if former is not None else change.old  # a departing failover agent was alive
                 removed = (was, member.state) == (Status.FAILED, Status.LEFT)
                 self._emit_event(member, *(_REMOVED if removed else _ABSENCE_EVENTS[member.state]))
         elif member.state is Status.ALIVE and former is not None:
@@ -55,7 +58,7 @@ class MemberEvents:
                 self._mark_back(member)
 
     def on_state(self, change: StateChanged) -> None:
-        """A member told something of itself."""
+        """Use a reappeared member's first report to tell whether it has returned or was taken over."""
         if change.key != REPORT_KEY or change.value is None or change.name not in self._unconfirmed:
             return
         member = self._unconfirmed.pop(change.name)
@@ -77,5 +80,5 @@ class MemberEvents:
 def _failover_node(report: bytes) -> str:
     try:
         return failover_host(decode_gossip(report, Report))
-    except BadMessage:  # the scheduler, which hears it too, complains
+    except BadMessage:  # the scheduler also receives it and logs the error
         return ""

@@ -1,6 +1,6 @@
-"""Configures this host when it makes or joins a cluster: address, configuration file, key and service.
+"""Set up this host to create or join a cluster: its address, configuration file, key and systemd service.
 
-The operator's other settings stay; the former configuration and key are kept beside the new ones.
+The operator's other settings are preserved. The previous configuration and key are saved with the suffix `.former`.
 """
 
 from __future__ import annotations
@@ -21,13 +21,16 @@ from node.peers.joining.invitation import Welcome
 
 CONFIG = Path("/etc/fofoca/agent.toml")
 FIRST_USER_ID = 1_900_000_000
-"""Debian gives local users sub-ids up to 600,100,000, systemd its containers ids up to 1,879,048,191."""
+"""The first container id in a new configuration.
+
+It is above Debian's subordinate ids (up to 600,100,000) and systemd's container ids (up to 1,879,048,191).
+"""
 KEY_NAME = "cluster.key"
 UNITS = ("fofoca.service", "fofoca-containers.service")
 UNIT_DIRECTORY = Path("/etc/systemd/system")
 EXECUTABLE = "/usr/local/bin/fofoca"
 DEFAULT_ROUTE_PROBE = "192.0.2.1"
-"""An address that only the host's default route leads to (RFC 5737)."""
+"""A documentation address (RFC 5737), which only the host's default route matches."""
 HEADER = (
     "# Written by `fofoca cluster`. See config.md in the manual for all settings. "
     "Validate with `fofoca agent --check`.\n"
@@ -35,7 +38,10 @@ HEADER = (
 
 
 def address_towards(host: str) -> str:
-    """Return this host's address on its way to another, without sending anything; InvalidValue."""
+    """Return this host's source address for reaching `host`, without sending a packet.
+
+    Raises InvalidValue if there is no route.
+    """
     try:
         family, kind, _, _, sockaddr = socket.getaddrinfo(host, 7946, type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind) as probe:
@@ -50,7 +56,7 @@ def address_towards(host: str) -> str:
 
 
 def default_address() -> str:
-    """Return this host's address on its default route; InvalidValue."""
+    """Return this host's address on its default route. Raises InvalidValue if there is no default route."""
     try:
         return address_towards(DEFAULT_ROUTE_PROBE)
     except InvalidValue:
@@ -72,7 +78,10 @@ def networks() -> tuple[str, ...]:
 
 
 def existing_config(path: Path) -> AgentConfig:
-    """Return what this host's agent was told so far; InvalidValue if it belongs to a cluster already."""
+    """Return this host's current configuration, or the initial one if there is none.
+
+    Raises InvalidValue if the host already belongs to a cluster.
+    """
     config = agent.load(path) if path.exists() else _initial_config()
     if config.cluster.seeds:
         raise InvalidValue(
@@ -85,13 +94,13 @@ def existing_config(path: Path) -> AgentConfig:
 
 
 def _initial_config() -> AgentConfig:
-    """The defaults, but beside what hosts have of their own: sub-ids of local users."""
+    """Return the default configuration, with container ids above the subordinate ids of local users."""
     config = AgentConfig()
     return replace(config, runtime=replace(config.runtime, first_user_id=FIRST_USER_ID))
 
 
 def write(path: Path, existing: AgentConfig, name: str | None, address: str, welcome: Welcome) -> None:
-    """Write configuration and key. Raises OSError."""
+    """Write the configuration file and the key file. Raises OSError on failure."""
     path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
     key_file = path.parent / KEY_NAME
     config = replace(
@@ -111,18 +120,18 @@ def write(path: Path, existing: AgentConfig, name: str | None, address: str, wel
 
 
 def has_service_manager() -> bool:
-    """Whether systemd runs this host."""
+    """Return whether this host runs systemd."""
     return Path("/run/systemd/system").is_dir()
 
 
 def stop_service() -> None:
-    """Stop the agent that systemd may run already; NodeError."""
+    """Stop the agent's systemd service if it is running. Raises NodeError on failure."""
     if subprocess.run(["systemctl", "is-active", "--quiet", UNITS[0]]).returncode == 0:
         _systemctl("stop", UNITS[0])
 
 
 def start_service() -> None:
-    """Have systemd run the agent, now and after every start of the host; wait until it is ready. NodeError."""
+    """Enable and start the agent's systemd service, and wait until it is ready. Raises NodeError on failure."""
     if subprocess.run(["systemctl", "cat", UNITS[0]], capture_output=True).returncode:
         program = shutil.which("fofoca") or str(Path(sys.executable).with_name("fofoca"))
         for unit in UNITS:

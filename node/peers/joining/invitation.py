@@ -1,8 +1,8 @@
-"""The invitation of a new host: the sealed messages between it and a node before both share the cluster's key.
+"""The encrypted exchange between a joining host and a node, before the host has the cluster's key.
 
-An invitation is a short text that an administrator carries from one to the other. Its first bytes name it. The others
-are a secret that seals the host's question and the answer with the cluster's keys. The secret itself is never sent, so
-an eavesdropper learns nothing.
+An invitation is a short string that an administrator copies from the node to the new host. It consists of an id and a
+secret. The secret encrypts the host's request and the node's response, which contains the cluster's keys. The secret
+itself is never sent, so an eavesdropper cannot read the exchange.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ Text = Annotated[str, msgspec.Meta(max_length=253)]
 
 
 class Newcomer(msgspec.Struct, frozen=True):
-    """The host that asks; `networks` are those it has already, for its containers to keep clear of."""
+    """The request of a joining host. `networks` lists its existing networks, which its container pool must avoid."""
 
     name: Text
     address: Text
@@ -36,7 +36,7 @@ class Newcomer(msgspec.Struct, frozen=True):
 
 
 class Welcome(msgspec.Struct, frozen=True):
-    """What the new host's agent needs to know. `keys` is the text of the cluster's key file."""
+    """The settings that the agent of a joining host needs. `keys` is the content of the cluster's key file."""
 
     cluster: str
     keys: str
@@ -51,19 +51,19 @@ Message = TypeVar("Message", Newcomer, Welcome)
 
 
 class Invitation(msgspec.Struct, frozen=True):
-    """One invitation, as both sides have it."""
+    """The id and secret that a node and a joining host share."""
 
     id: bytes
     secret: bytes
 
     @classmethod
     def new(cls) -> Invitation:
-        """Draw one."""
+        """Return a new random invitation."""
         return cls(secrets.token_bytes(ID_BYTES), secrets.token_bytes(SECRET_BYTES))
 
     @classmethod
     def parse(cls, text: str) -> Invitation:
-        """Read one as somebody typed it; InvalidValue."""
+        """Parse an invitation that a user entered. Raises InvalidValue if it is malformed."""
         try:
             content = base64.b64decode(text.strip(), altchars=b"-_", validate=True)
         except (binascii.Error, ValueError):
@@ -78,13 +78,13 @@ class Invitation(msgspec.Struct, frozen=True):
         return base64.urlsafe_b64encode(self.id + self.secret).decode()
 
     def encrypt(self, message: Newcomer | Welcome) -> bytes:
-        """Return a message as only the other side can read it, after the invitation's id."""
+        """Encrypt a message with the invitation's secret, and prefix it with the invitation's id."""
         nonce = os.urandom(NONCE_BYTES)
         encrypted = AESGCM(self.secret).encrypt(nonce, msgspec.msgpack.encode(message), type(message).__name__.encode())
         return self.id + nonce + encrypted
 
     def decrypt(self, encrypted: bytes, kind: type[Message]) -> Message:
-        """Return the other side's message; InvalidValue where it is not sealed under this invitation."""
+        """Decrypt a message. Raises InvalidValue if it was not encrypted with this invitation."""
         nonce, ciphertext = encrypted[ID_BYTES : ID_BYTES + NONCE_BYTES], encrypted[ID_BYTES + NONCE_BYTES :]
         try:
             return msgspec.msgpack.decode(

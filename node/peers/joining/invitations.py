@@ -1,8 +1,8 @@
-"""Makes invitations for new hosts, counts how often each may still be used, and answers the hosts.
+"""Issue invitations, count their uses, and respond to the join requests of new hosts.
 
-They live in memory, an hour unless said otherwise: after a restart of the agent new ones are made. A host that asks
-again, because the answer was lost on its way, is answered again and counts once. Once it is a member nobody gets the
-keys in its name.
+Invitations are valid for one hour by default. They exist only in memory, so an agent restart invalidates them. If a
+host retries because the response was lost, it gets the same response and counts only once. After the host has become a
+member, retries in its name are rejected, so they cannot be used to obtain the keys.
 """
 
 from __future__ import annotations
@@ -25,15 +25,17 @@ SUPERNET_BITS = 8
 
 
 class ClusterFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """What an invitation's answer is made of. `members`: as `GET /v1/members` has them, this node's first;
-    `alive`: those whose own agent can be asked, so that a new host may take the name of a lost one that another node
-    stands in for.
-    """
+    """The cluster information from which a join response is built."""
 
     name: str
     keys: Callable[[], str]
     members: Callable[[], Sequence[Mapping[str, Any]]]
+    """Returns the members in the format of `GET /v1/members`, with this node first."""
     alive: Callable[[], Collection[str]]
+    """Returns the names of nodes whose own agent is reachable.
+
+    A new host can take the name of a failed node, even if another node has taken over its jobs.
+    """
     pools: Callable[[], Iterable[str]]
     local_pool: str
     routed: bool
@@ -48,7 +50,7 @@ class _Given(msgspec.Struct):
 
 
 class Invitations:
-    """Makes invitations, and answers the hosts that use one."""
+    """Issues invitations and handles the join requests that use them."""
 
     def __init__(self, facts: ClusterFacts, clock: Callable[[], float] = time.time) -> None:
         self._facts = facts
@@ -56,7 +58,7 @@ class Invitations:
         self._issued: dict[bytes, _Given] = {}
 
     def create(self, hosts: int, valid_s: float) -> tuple[Invitation, float]:
-        """Return a new invitation for a number of hosts, and when it expires; Busy."""
+        """Return a new invitation for `hosts` hosts, and its expiry time. Raises Busy if there are too many."""
         self._drop_expired()
         if len(self._issued) >= ACTIVE_MAX:
             raise Busy(
@@ -68,7 +70,11 @@ class Invitations:
         return invitation, until
 
     def handle_join(self, body: bytes) -> bytes:
-        """Answer a host; NotPermitted where its invitation does not hold (any more), InvalidValue."""
+        """Return the encrypted response to a join request.
+
+        Raises NotPermitted if the invitation is unknown, expired or used up, and InvalidValue if the request is
+        invalid.
+        """
         self._drop_expired()
         issued = self._issued.get(body[:ID_BYTES])
         if issued is None:
@@ -113,14 +119,14 @@ class Invitations:
         return Welcome(facts.name, facts.keys(), seeds, port, facts.api_port, pool, facts.routed)
 
     def _free_pool(self, networks: Iterable[str]) -> str:
-        """A pool beside this node's, as large, that no node has and that the host has no way to already."""
+        """Return a pool near this node's and of the same size that overlaps no other pool and none of `networks`."""
         assigned = [each.address_pool for issued in self._issued.values() for each in issued.responses.values()]
         local = self._facts.local_pool
         return free_pool(local, [*self._facts.pools(), local, *assigned, *networks])
 
 
 def free_pool(like: str, taken: Iterable[str]) -> str:
-    """Return a network beside this one, as large, that overlaps with none of those taken; Busy."""
+    """Return a network near `like` and of the same size that overlaps none of `taken`. Raises Busy if none is free."""
     local, others = IPv4Network(like, strict=False), list(_networks(taken))
     supernet = local.supernet(new_prefix=max(local.prefixlen - SUPERNET_BITS, 8))
     for pool in supernet.subnets(new_prefix=local.prefixlen):

@@ -1,1 +1,6 @@
-"""Slurm's commands, one module each, imported when it is called (`fofoca slurm install DIR` makes their links)."""
+"""The Slurm-compatible commands, with one module per command.
+
+`fofoca slurm install DIR` creates a link for each command. Start reading at `program.py`, the entry point, which
+imports only the module of the invoked command. The commands reach the API through `AgentClient`. The translation of
+options and output formats is in `node/slurm`.
+"""

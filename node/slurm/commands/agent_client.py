@@ -1,8 +1,8 @@
-"""Asks this host's agent, as who runs the command: by the socket for local users, where there is one.
+"""A minimal API client that connects to this host's agent through the socket for local users.
 
-One request a connection, and neither an HTTP library nor node/base/http/heads.py: importing them takes longer than the
-answer does, and scripts call these commands in loops. Elsewhere, and where a token is needed, the way is `fofoca`'s
-own.
+Scripts call the Slurm commands in loops, and importing an HTTP library or node/base/http/heads.py takes longer than a
+request. This client therefore uses neither, and sends one request per connection. If there is no local socket or a
+token is needed, it falls back to the client of the `fofoca` command.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import os
 import sys
-from _socket import AF_UNIX, SOCK_STREAM, socket  # what is around it takes longer to import than an answer does
+from _socket import AF_UNIX, SOCK_STREAM, socket  # importing `socket` takes longer than a request
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from time import monotonic, sleep, time
@@ -29,7 +29,7 @@ USERS_SOCKET = "/run/fofoca/api.sock"
 LAB_USERS = "FOFOCA_LAB_USERS"
 TIMEOUT_S = 60.0
 RETRY_FOR_S, PAUSE_S = 9.0, 0.2
-"""As long as Slurm's commands wait for their controller: an agent restarts within a second or two."""
+"""Retry for as long as Slurm's commands wait for their controller. An agent restarts within a second or two."""
 HOME_UNREACHABLE = "urn:fofoca:problem:node-unreachable"
 MISSING = "x-fofoca-missing"
 REPEATABLE = ("GET", "DELETE")
@@ -39,14 +39,14 @@ FINAL = ("succeeded", "failed", "cancelled", "lost")
 
 
 def current_user() -> str:
-    """The account that runs this command."""
+    """Return the name of the user who runs this command."""
     import pwd
 
     return pwd.getpwuid(os.geteuid()).pw_name
 
 
 def unknown_users(names: Iterable[str], jobs: Iterable[Mapping[str, Any]]) -> Iterator[str]:
-    """Yield those of the names that nobody has: no account here, and no owner of a job."""
+    """Yield the names that are neither a local account nor the owner of one of `jobs`."""
     import pwd
 
     owners = {job["owner"] for job in jobs}
@@ -59,11 +59,14 @@ def unknown_users(names: Iterable[str], jobs: Iterable[Mapping[str, Any]]) -> It
 
 
 class ClusterUnreachable(NodeError):
-    """Nobody who could tell answers: what was asked for may be there."""
+    """The agent or the job's home node is unreachable. The requested object may still exist."""
 
 
 def with_retries(send: Callable[[], Result], method: str) -> Result:
-    """Ask again while nobody answers who knows, as long as nothing may be done twice; OutOfReach."""
+    """Call `send`, retrying while the agent or home node is unreachable if the request is safe to repeat.
+
+    Raises ClusterUnreachable when the retries are exhausted.
+    """
     until_s = monotonic() + RETRY_FOR_S
     while True:
         try:
@@ -80,7 +83,7 @@ def with_retries(send: Callable[[], Result], method: str) -> Result:
 
 
 def missing_jobs_warning(homes: str) -> str:
-    """Say that a list may lack jobs of these homes."""
+    """Return the warning that a list may be missing jobs from these home nodes."""
     return f"no response from {homes}: jobs submitted there may be missing"
 
 
@@ -88,10 +91,10 @@ class AgentClient:
     def __init__(self) -> None:
         self._choose_socket()
         self.missing = ""
-        """Nodes that the last answer lacks, or the last list of jobs: it may lack theirs."""
+        """The nodes that did not contribute to the last response or job list."""
 
     def _choose_socket(self) -> None:
-        """An agent's socket comes and goes with it."""
+        """Choose the socket. This is repeated for each request, because the socket exists only while the agent runs."""
         owner, _, lab_socket = os.environ.get(LAB_USERS, "").partition(":")
         in_lab = bool(lab_socket) and owner != str(os.geteuid())
         self._socket = lab_socket.removeprefix("unix://") if in_lab else USERS_SOCKET
@@ -101,9 +104,9 @@ class AgentClient:
         return self.request("GET", target(path, query))
 
     def jobs(self, **query: object) -> list[dict[str, Any]]:
-        """Return jobs with all tasks that `listed` is to have, of which a list of jobs has so many alone.
+        """Return jobs with all their tasks in `listed`, fetching further pages where necessary.
 
-        Slurm's clients take a job that is not listed for one that ended, so the list is whole or an error.
+        Slurm's clients assume that an unlisted job has finished, so this requests either a complete list or an error.
         """
         listed: list[dict[str, Any]] = self.get("/v1/jobs", **{"whole": 1, **query})
         missing = self.missing
@@ -124,19 +127,19 @@ class AgentClient:
         return listed
 
     def add_expected_starts(self, jobs: Iterable[dict[str, Any]]) -> None:
-        """Tell of jobs that wait when they are expected to start, as far as the queue's leader knows."""
+        """Add the queue leader's estimated start times to pending jobs, where available."""
         if not (waiting := {job["id"]: job for job in jobs if job["waits_for"]}):
             return
         try:
             queue = self.get_once("/v1/queue")
-        except (ApiProblem, AgentUnreachable):  # it is a guess, and the jobs themselves are known without it
+        except (ApiProblem, AgentUnreachable):  # the estimates are optional
             return
         for row in queue["jobs"]:
             if row["job"] in waiting and row["start_in_s"] is not None:
                 waiting[row["job"]]["expected_start_unix_s"] = time() + row["start_in_s"]
 
     def _node_sizes(self) -> dict[str, tuple[int, int]]:
-        """Return each node's cores and memory: what those have who have it for themselves."""
+        """Return each node's cores and memory, which is what an exclusive job receives."""
         offered = ((node["name"], node["allocatable"]) for node in self.get("/v1/nodes"))
         return {name: (resources["cpu_milli"] // 1000, resources["memory_bytes"]) for name, resources in offered}
 
@@ -144,14 +147,16 @@ class AgentClient:
         return self.get(f"/v1/jobs/{job}", first=first)
 
     def get_once(self, path: str) -> Any:
-        """Return what is there, as JSON, without patience; ApiProblem, AgentUnreachable."""
+        """Send a GET request without retries and return its JSON. Raises ApiProblem or AgentUnreachable."""
         return json.loads(self._request_once("GET", path, None))
 
     def text(self, path: str) -> str:
         return self._request_bytes("GET", path, None).decode("utf-8", "replace")
 
     def request(self, method: str, target: str, body: Any = None) -> Any:
-        """Return the answer, as JSON; ApiProblem for a refusal, AgentUnreachable for none."""
+        """Send a request and return its JSON. Raises ApiProblem if it is rejected, or AgentUnreachable if there is no
+        response.
+        """
         response = self._request_bytes(method, target, body)
         return json.loads(response) if response else None
 
@@ -189,14 +194,14 @@ class AgentClient:
 
 
 def _by_cli(method: str, target: str, body: Any) -> HttpAnswer:
-    """Ask as `fofoca` does: by its variables, its configuration, or the lab's; tokens and TLS included."""
+    """Send a request as `fofoca` does, using its variables, its configuration or the lab, with tokens and TLS."""
     from node.cli.connect import agents
 
     return agents().request(method, target, body)
 
 
 def target(path: str, query: dict[str, object]) -> str:
-    """Return a path with what of a query is not empty."""
+    """Append the non-empty query parameters to a path."""
     words = [f"{name}={_quoted(str(value))}" for name, value in query.items() if value not in (None, "")]
     return f"{path}?{'&'.join(words)}" if words else path
 
@@ -204,7 +209,7 @@ def target(path: str, query: dict[str, object]) -> str:
 def _quoted(text: str) -> str:
     if text.isascii() and text.translate(_PLAIN).isalnum():
         return text
-    from urllib.parse import quote  # as long in coming as all else here
+    from urllib.parse import quote  # imported lazily: it doubles the startup time
 
     return quote(text, safe=",:")
 

@@ -1,6 +1,7 @@
-"""Jobs that only keep nodes for somebody: `salloc`'s, and those that `srun` makes where there is none.
+"""Placeholder jobs that reserve nodes for `salloc`, and for `srun` outside a job.
 
-What runs in one is `srun --hold`. It ends with its keeper, a session of ours, so that nothing is kept for who is gone.
+Such a job runs `srun --hold`. The client holds an exec session open in it, and the job exits when that session closes.
+Nodes are therefore not reserved for a client that has gone.
 """
 
 from __future__ import annotations
@@ -30,40 +31,40 @@ from node.slurm.submission_messages import SubmissionRejected, expected_start
 
 HOLD = f"#!/bin/sh\nexec {PROGRAM} --hold\n"
 SLEEP_SCRIPT = "#!/bin/sh\nexec sleep infinity\n"
-"""Until its time limit, or until it is cancelled."""
+"""The script that holds the nodes until the job reaches its time limit or is cancelled."""
 PRINT_ENVIRONMENT = r"cat /proc/$$/environ; printf '\0'"
-"""A shell's own variables, as it was given them, and an empty one."""
+"""Prints the shell's initial environment, followed by an empty entry as a terminator."""
 KEEPALIVE_COMMAND = ["/bin/sh", "-c", f"{PRINT_ENVIRONMENT}; exec {PROGRAM} --keep"]
 Output = Iterator[tuple[bytes, bytes, int | None]]
 FAILED = {"srun": "Unable to allocate resources", "salloc": "Job submit/allocate failed"}
 IMMEDIATE_S = 2.0
-"""What `--immediate` without a number leaves for finding nodes, and for starting there."""
+"""The time that `--immediate` without a value allows for scheduling and startup."""
 POLL_S = 0.03
 POLL_S_MAX = 2.0
 REPORT_QUEUED_AFTER_S = 1.0
 END_WAIT_S = 5
 SESSION_IDLE_S = 120
-"""Nodes are given back so long after whoever asked for them is gone without a word."""
+"""The nodes are released this long after the client disappears without closing its session."""
 ABORT_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
-"""As Ctrl-C does, so that no job is left that nobody waits for."""
+"""These signals abort the wait like Ctrl-C, so that no orphaned job is left behind."""
 
 
 class AllocationRequest(NamedTuple):
-    """The nodes that somebody wants."""
+    """A request for nodes."""
 
     program: str
     options: Mapping[str, str]
     submission: Submission
 
     def submit_with(self, send_request: SendRequest, send: Callable[[dict[str, Any]], int]) -> int:
-        """Send the job that they are, with as many nodes as its tasks need. NotTaken, InvalidValue."""
+        """Submit the job with as many nodes as its tasks need. Raises SubmissionRejected or InvalidValue."""
         return on_enough_nodes(send_request, self.options, lambda options: send(job_body(options, self.submission)))
 
 
 def allocation_request(
     program: str, parsed: ParsedOptions, table: OptionTable, name: str, text: str = HOLD
 ) -> AllocationRequest:
-    """Return what is asked for; OptionError."""
+    """Build the request for nodes from the options. Raises OptionError for an unsupported option."""
     for warning in check_support(parsed, table):
         if "verbose" in parsed:
             print(f"{program}: {warning}", file=sys.stderr)
@@ -82,7 +83,7 @@ def allocation_request(
 
 
 def print_expected_start(agents: Agents, nodes: AllocationRequest) -> int:
-    """Say when and where a job would start, as tools read it (`--test-only`)."""
+    """Print when and where the job would start, in Slurm's `--test-only` format."""
     send_request = make_requester(agents)
 
     def print_forecast(body: dict[str, Any]) -> int:
@@ -100,7 +101,7 @@ def make_requester(agents: Agents) -> SendRequest:
 
 
 def immediate_timeout_s(parsed: ParsedOptions) -> float | None:
-    """Return how long to wait for nodes (`--immediate`), None for as long as it takes. OptionError."""
+    """Return how long `--immediate` waits for nodes, or None for no limit. Raises OptionError for an invalid value."""
     if "immediate" not in parsed:
         return None
     text = parsed.get("immediate") or "0"
@@ -110,7 +111,7 @@ def immediate_timeout_s(parsed: ParsedOptions) -> float | None:
 
 
 class NewAllocation:
-    """A job of ours; `end` it on every way out."""
+    """A placeholder job that this process created. Call `release` on every exit path."""
 
     def __init__(
         self,
@@ -121,12 +122,15 @@ class NewAllocation:
         keep_alive: bool = True,
         within_s: float | None = None,
     ) -> None:
-        """Returns once its nodes are there; NotTaken, ClientError, or KeyboardInterrupt with nothing left."""
+        """Submit the job and wait until it runs.
+
+        Raises SubmissionRejected, ClientError or KeyboardInterrupt, and cancels the job in that case.
+        """
         self._agents = agents
         self._session: ExecSession | None = None
         self._releasing = threading.Event()
         self.revoked = threading.Event()
-        """Set when its nodes are gone before they are given back."""
+        """Set if the nodes are lost before they are released."""
         send_request, program = make_requester(agents), nodes.program
         self.job = nodes.submit_with(send_request, lambda body: submit(send_request, body, FAILED[program]))
         before = {number: signal.signal(number, signal.default_int_handler) for number in ABORT_SIGNALS}
@@ -175,7 +179,7 @@ class NewAllocation:
             print(f"{program}: job {self.job} has been allocated resources", file=sys.stderr, flush=True)
 
     def _watch_session(self, output: Output) -> None:
-        """Hear the keeper out, for one whose client asks for nothing is ended."""
+        """Read the session's output until it closes, because the agent stops a session whose client is idle."""
         with suppress(ClientError):
             for _ in output:
                 pass
@@ -183,7 +187,7 @@ class NewAllocation:
             self.revoked.set()
 
     def release(self, code: int) -> None:
-        """Give the nodes back; the job ends with this exit code."""
+        """Release the nodes. The job exits with `code`."""
         self._releasing.set()
         session, pending_input = self._session, [b"%d\n" % code]
         try:
@@ -196,7 +200,7 @@ class NewAllocation:
 
 
 def read_allocation(agents: Agents, job: int, task: int = 0) -> SlurmAllocation:
-    """Return a running job as it sees itself; ClientError, NodeError."""
+    """Read a running job's allocation from its environment. Raises ClientError or NodeError."""
     try:
         session = ExecSession(agents, job, {"argv": ["/bin/sh", "-c", PRINT_ENVIRONMENT], "task": task})
     except ApiProblem as problem:
@@ -208,7 +212,7 @@ def read_allocation(agents: Agents, job: int, task: int = 0) -> SlurmAllocation:
 
 
 def _allocation(job: int, output: Output) -> SlurmAllocation:
-    """Read what TELL tells; more may follow."""
+    """Parse the output of `PRINT_ENVIRONMENT`, without waiting for the session to close."""
     data = b""
     for out, _, _ in output:
         data += out

@@ -1,4 +1,7 @@
-"""srun on the components of a heterogeneous job: `srun A : B`, `srun --het-group=0-1 A`. Each has a step of its own."""
+"""Run srun on the components of a heterogeneous job, as in `srun A : B` or `srun --het-group=0-1 A`.
+
+Each component runs its own step.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,11 @@ GROUP = ("--het-group", "--pack-group")
 
 
 def run_on_components(arguments: Sequence[str], parsed: ParsedOptions) -> int | None:
-    """Return the highest exit code of the steps; None where it is one, on the nodes that our variables name now."""
+    """Run one step per component and return the highest exit code.
+
+    Returns None if there is only one step, which the caller must run. For a single component, the environment is first
+    updated to name its nodes.
+    """
     if VARIABLE not in os.environ or not (":" in parsed.words or "het-group" in parsed):
         return None
     runs = list(_runs(arguments))
@@ -34,7 +41,7 @@ def run_on_components(arguments: Sequence[str], parsed: ParsedOptions) -> int | 
 
 
 def _runs(arguments: Sequence[str]) -> Iterator[tuple[int, list[str]]]:
-    """Yield each component that is to run something, by its place, and what: the first command is the first one's."""
+    """Yield each selected component's index and arguments. By default, the nth command runs on the nth component."""
     groups: list[list[str]] = [[]]
     for word in arguments:
         if word == ":":
@@ -56,7 +63,7 @@ def _without_group(words: Sequence[str]) -> Iterator[str]:
 
 
 def _run_concurrently(commands: Sequence[Sequence[str]], kill_on_failure: bool) -> int:
-    """Run them at once. What a terminal sends reaches them without us; input is the first one's."""
+    """Run the commands concurrently. They receive terminal signals directly, and only the first one reads stdin."""
     running: dict[int, subprocess.Popen[bytes]] = {}
     for command in commands:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL if running else None)

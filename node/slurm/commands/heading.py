@@ -1,4 +1,4 @@
-"""What stands above a table that is long, or printed again and again: when it was made."""
+"""The timestamp that precedes a long or repeated table."""
 
 from __future__ import annotations
 
@@ -8,6 +8,6 @@ from node.slurm.option_parser import ParsedOptions
 
 
 def print_date(parsed: ParsedOptions) -> None:
-    """Print the moment, where squeue and sinfo do."""
+    """Print the current time in the cases where squeue and sinfo do."""
     if "noheader" not in parsed and any(each in parsed for each in ("long", "iterate", "verbose")):
         print(time.strftime("%a %b %d %H:%M:%S %Y"))

@@ -1,7 +1,7 @@
-"""srun --mpi: MPI programs find each other through the launcher that comes with their library.
+"""Implement `srun --mpi` with the launcher that comes with the program's MPI library.
 
-It runs as one task and starts its daemons by `srun` in turn, within that step. Its tasks know their places in Slurm's
-words, too.
+The launcher runs as a single task and starts its daemons through `srun` within the same step. The MPI ranks also
+receive Slurm's task variables.
 """
 
 from __future__ import annotations
@@ -16,23 +16,23 @@ from node.slurm.steps import PROGRAM, StepRequest
 
 OPENMPI = ("mpirun", "--bind-to", "none", "-n")
 HYDRA = ("mpiexec.hydra", "-genvnone", "-n")
-"""What its daemons have from their node is right there; the first node's would be wrong."""
+"""-genvnone makes each daemon use its own node's environment instead of the first node's."""
 LAUNCHERS = {"pmix": OPENMPI, "pmix_v3": OPENMPI, "pmix_v4": OPENMPI, "pmi2": HYDRA, "pmi1": HYDRA}
 LIBRARIES = (
     (re.compile(rb"\0libmpi(_\w+)?\.so\.40\0"), "pmix"),
     (re.compile(rb"\0libmpi(ch)?(cxx|fort)?\.so\.12\0"), "pmi2"),
 )
-"""By the names that a program's library goes by: Open MPI's, and those of MPICH and its relatives."""
+"""Patterns for the library names of Open MPI, and of MPICH and its derivatives."""
 ELF_SCAN_BYTES = 4 << 20
-"""Where an ELF file has the names of its libraries."""
+"""The number of bytes at the start of an ELF file that are searched for library names."""
 LAUNCHER_VARIABLE = "FOFOCA_MPI_LAUNCHER"
-"""Tells node/containers/runtime/srun.c to count no step for the daemons."""
+"""The variable that stops node/containers/runtime/srun.c from counting the daemons as a step."""
 TASK_OPTIONS = ("label", "output", "error", "input", "kill-on-bad-exit", "wait")
-"""Options that are the tasks', and not their launcher's."""
+"""Options that apply to the tasks and not to their launcher."""
 
 
 def launcher(kind: str) -> Sequence[str]:
-    """Return the program that serves a kind of `--mpi`. OptionError."""
+    """Return the launcher command for an `--mpi` type. Raises OptionError for an unknown type."""
     if kind not in LAUNCHERS:
         raise OptionError(
             f"error: Couldn't find the specified plugin name for mpi/{kind}; there are none, pmi2 and pmix"
@@ -41,7 +41,7 @@ def launcher(kind: str) -> Sequence[str]:
 
 
 def detect_mpi(program: str) -> str:
-    """Return what serves a program that has a library of MPI; "" for any other, and where its launcher is not there."""
+    """Detect a program's `--mpi` type from its libraries. Return "" if it has none or its launcher is not installed."""
     path = shutil.which(program)
     if path is None or not os.path.isfile(path):
         return ""
@@ -56,9 +56,9 @@ def detect_mpi(program: str) -> str:
 def wrap_in_launcher(
     kind: str, parsed: ParsedOptions, request: StepRequest, node_indices: Sequence[int], variables: Mapping[str, str]
 ) -> tuple[ParsedOptions, dict[str, str]]:
-    """Return what runs on the first of the step's nodes, and its variables, which show it no other nodes of the job.
+    """Return the launcher's options and variables. It runs on the step's first node and sees only the step's nodes.
 
-    `places`: the step's nodes among the job's; `variables`: the step's.
+    `node_indices` are the step's nodes as indices into the job's nodes, and `variables` are the step's variables.
     """
     nodes = variables["SLURM_STEP_NODELIST"]
     node_variables = {

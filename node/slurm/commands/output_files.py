@@ -1,4 +1,4 @@
-"""Empties the files that a step's tasks write, once: on several nodes each would cut off what the others wrote."""
+"""Truncate a step's output files once, because tasks on several nodes would otherwise truncate each other's output."""
 
 from __future__ import annotations
 
@@ -20,13 +20,16 @@ def truncate_output_files(
     variables: Mapping[str, str],
     directory: str,
 ) -> None:
-    """Have all tasks append; `names`: the step's nodes, `variables`: its job's. NodeError."""
+    """Truncate the step's output files and switch its tasks to append mode.
+
+    `names` are the step's nodes, and `variables` are the job's variables. Raises NodeError if a file cannot be opened.
+    """
     patterns = [parsed.get(name) for name in ("output", "error")]
     patterns = [each for each in patterns if each not in NO_FILES and not each.isdecimal()]
     mode = parsed.get("open-mode") or variables.get("SLURM_OPEN_MODE", "")
     if not patterns or mode.startswith("a"):
         return
-    from scheduler.model.spec.script import expand_file_pattern  # most steps have no files of their own
+    from scheduler.model.spec.script import expand_file_pattern  # imported lazily: rarely needed
 
     job = variables.get("SLURM_JOB_ID", "0")
     values = {

@@ -1,6 +1,6 @@
-"""The one small program behind Slurm's commands: the name it is called by says which.
+"""The entry point of all Slurm commands. The name under which it is invoked selects the command.
 
-Errors are told in the words and with the exit codes that tools know from there.
+Errors use Slurm's wording and exit codes, on which other tools depend.
 """
 
 from __future__ import annotations
@@ -18,26 +18,26 @@ from node.slurm.commands.agent_client import ClusterUnreachable
 from node.slurm.option_parser import HelpRequested, OptionError
 
 VERSION = "slurm 23.11.4"
-"""The version whose options and formats the commands speak; tools read it."""
+"""The Slurm version whose options and formats the commands implement. Other tools parse it."""
 
 BAD_OPTION = 255
 NO_CONTROLLER = "Unable to contact slurm controller (connect failure)"
-"""By these words clients tell an outage from a job that is gone."""
+"""Clients match this text to distinguish an outage from a job that no longer exists."""
 OUTAGE_PREFIXES = {
     "squeue": "slurm_load_jobs error", "scontrol": "slurm_load_jobs error", "sinfo": "slurm_load_partitions",
     "sbatch": "sbatch: error: Batch job submission failed", "srun": "srun: error: Unable to allocate resources",
     "salloc": "salloc: error: Job submit/allocate failed", "sprio": "Couldn't get priority factors from controller",
     "scancel": "scancel: error: Kill job error",
 }  # fmt: skip
-"""What each says before them, as it was heard of Slurm 22.05."""
+"""The prefix that each command prints before `NO_CONTROLLER`, as observed in Slurm 22.05."""
 
 Command = Callable[[Sequence[str]], int]
 
 
 def main() -> NoReturn:
-    """Run the command that this program is called as, or its first argument names, and end.
+    """Run the command selected by the program name or the first argument, and exit.
 
-    At once: taking Python apart costs as much as a command's own work does.
+    The process exits without interpreter shutdown, which would take as long as the command itself.
     """
     name, arguments = os.path.basename(sys.argv[0]), sys.argv[1:]
     if name not in COMMANDS and arguments:
@@ -50,7 +50,7 @@ def main() -> NoReturn:
 
 
 def _restore_locale() -> None:
-    """Python sets LC_CTYPE where no locale is set (PEP 538); jobs are to have the variables of who calls."""
+    """Undo Python's LC_CTYPE coercion (PEP 538), so that jobs inherit the caller's real environment."""
     if os.environ.get("LC_CTYPE") != "C.UTF-8":
         return
     with open("/proc/self/environ", "rb") as file:
@@ -61,7 +61,7 @@ def _restore_locale() -> None:
 
 
 def run(name: str, arguments: Sequence[str]) -> int:
-    """Run one command; return its exit code."""
+    """Run one command and return its exit code."""
     configure_stdout_encoding()
     with EscapedOutput():
         return _run(name, arguments)
@@ -109,7 +109,7 @@ def _run(name: str, arguments: Sequence[str]) -> int:
 
 
 def _report_invalid_value(name: str, error: InvalidValue) -> int:
-    """Tell of a value that means nothing: what is wrong, and of an option to submit with also what is said there."""
+    """Print an invalid value's error and return the exit code. The submission commands add Slurm's own message."""
     message, code = str(error), 1
     if name in ("sbatch", "srun", "salloc"):
         from node.slurm.submission_messages import invalid_option_message
@@ -125,7 +125,7 @@ USAGE_ARGUMENTS = {
     "scancel": "[job_id[_array_id][.step_id]]", "scontrol": "[command]", "sacctmgr": "[command]", "seff": "job_id",
     "sbcast": "source destination", "sreport": "report", "scrontab": "[file]",
 }  # fmt: skip
-"""What stands behind a command's options."""
+"""The positional arguments in each command's usage line."""
 
 
 def _help(name: str, kind: str) -> str:

@@ -1,4 +1,4 @@
-"""sacct: what jobs asked for, what became of them, and what they used, as long as their homes remember them."""
+"""sacct: show the requests, results and usage of jobs, for as long as their home nodes retain them."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ OPTIONS = table_of(
     optional="json yaml",
 )
 NOT_ELIGIBLE = ("JobHeld", "BeginTime", "Dependency")
-"""Why a job is none of those that could start."""
+"""The reasons for which a pending job is not eligible to start."""
 STEP_QUERIES_MAX = 200
-"""For their steps, by one command."""
+"""The maximum number of jobs whose steps one command fetches."""
 _STEP = re.compile(r"(.*?)(?:\.(\w+))?")
 
 
@@ -66,7 +66,7 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def print_fields() -> int:
-    """List what records may show (`--helpformat`)."""
+    """Print the available field names (`--helpformat`)."""
     names = [column.header for column, _ in COLUMNS.values()]
     for start in range(0, len(names), 4):
         print("".join(f"{name:<20}" for name in names[start : start + 4]).rstrip())
@@ -89,7 +89,7 @@ def _select_records(parsed: ParsedOptions) -> Iterable[AccountingRecord]:
     now_s = time.time()
     today = datetime.now().replace(hour=0, minute=0, second=0, microsecond=0).timestamp()
     since_s = _timestamp_option(parsed, "starttime", 0.0 if wanted else now_s if "state" in parsed else today)
-    is_instant = "state" in parsed and "starttime" in parsed  # as there: who was in that state just then
+    is_instant = "state" in parsed and "starttime" in parsed  # as in Slurm: the state at that instant
     until_s = _timestamp_option(parsed, "endtime", since_s if is_instant else now_s + 1)
     if since_s:
         query["active_since"] = int(since_s)
@@ -115,7 +115,11 @@ def _select_records(parsed: ParsedOptions) -> Iterable[AccountingRecord]:
 
 
 def _was_in_state(parsed: ParsedOptions, line: JobRow, since_s: float, until_s: float) -> bool:
-    """Whether it was in one of the states at any time between; OptionError. Who ran then is RUNNING, ended or not."""
+    """Return whether the job was in one of the requested states at any time in the interval.
+
+    A job that ran during the interval matches RUNNING even if it has since finished. Raises OptionError for an unknown
+    state.
+    """
     try:
         states = read_states(parsed.each("state"))
     except ValueError as error:
@@ -137,7 +141,7 @@ def _timestamp_option(parsed: ParsedOptions, option: str, default: float) -> flo
 
 
 def step_fetcher(agent: AgentClient) -> Steps:
-    """Ask for the steps of jobs that have any; of very many the first ones."""
+    """Return a function that fetches a job's steps, for at most `STEP_QUERIES_MAX` jobs."""
     remaining = STEP_QUERIES_MAX
 
     def steps_of(job: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
@@ -162,7 +166,7 @@ def step_fetcher(agent: AgentClient) -> Steps:
 
 
 def _parse_selector(word: str) -> tuple[int, Ranges, str]:
-    """`7`, `7_3`, `7_3.batch`, `7.0`: the job, its elements, the step."""
+    """Parse `7`, `7_3`, `7_3.batch` or `7.0` into the job, its elements and the step."""
     match = _STEP.fullmatch(word)
     job, step = (match[1], match[2] or "") if match else (word, "")
     try:
@@ -182,7 +186,7 @@ def _passes_filters(parsed: ParsedOptions, wanted: Sequence[tuple[int, Ranges, s
 
 
 def _within(range_text: str, count: int) -> bool:
-    """Whether a number is the one that is asked for, or in its range: `4`, `2-8`."""
+    """Return whether `count` matches a number or range such as `4` or `2-8`. An empty filter matches any count."""
     first, _, last = range_text.partition("-")
     if not range_text:
         return True
@@ -197,5 +201,5 @@ def _has_group(groups: Sequence[str], gid: int) -> bool:
 
 def _matches_selector(wanted: tuple[int, Ranges, str], record: AccountingRecord) -> bool:
     job, ranges, step = wanted
-    tried = not ranges or record.line.index is not None  # who asks for an element gets no line of those that wait
+    tried = not ranges or record.line.index is not None  # an element never matches the pending summary row
     return tried and step in ("", record.step) and matches_selector(record.line, job, ranges)

@@ -1,4 +1,4 @@
-"""sacctmgr: accounts and users, as the cluster's settings have them."""
+"""sacctmgr: show and change the accounts and users in the cluster's settings."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ FLAGS = ("withassoc", "withassociations", "withdeleted", "wopinfo", "wolimits", 
 
 
 def main(arguments: Sequence[str]) -> int:
-    """`show` and `list` read; `add`, `modify` and `delete` change accounts and users."""
+    """Run `show` or `list` to read, or `add`, `modify` or `delete` to change accounts and users."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
     if not parsed.words:
         raise OptionError("error: Interactive mode is not supported. Specify a command, such as `show account`.")
@@ -80,7 +80,7 @@ def _show(words: Sequence[str], parsed: ParsedOptions) -> int:
 
 
 def _matches(row: Row, name: str, value: str) -> bool:
-    """Whether a row is one of those that are named; what rows don't have keeps none out."""
+    """Return whether a row matches a filter. A filter on a field that the row lacks always matches."""
     row_value = row.get(name.rstrip("s"), row.get(name))
     return row_value is None or row_value in value.split(",")
 
@@ -146,7 +146,7 @@ def _change(verb: str, words: Sequence[str]) -> int:
 
 
 def _setting(kind: str, field: str, value: str) -> dict[str, Any]:
-    """Return what a field of Slurm's means for an account or a user; -1 takes a limit away."""
+    """Translate a Slurm field to the settings of an account or user. The value -1 removes a limit."""
     count = 0 if value == "-1" else int(value) if value.isdecimal() else None
     match field:
         case "fairshare" | "share" if count:

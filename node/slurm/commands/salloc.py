@@ -1,7 +1,7 @@
-"""salloc: have nodes for as long as a command runs here, or a shell on the first of them.
+"""salloc: reserve nodes while a local command runs, or open a shell on the first node.
 
-The shell is there, as with Slurm's `use_interactive_step`: its programs run on the nodes that were asked for, and
-`mpirun` is where its tasks can reach it.
+The shell runs on the allocated node, as with Slurm's `use_interactive_step`. Its programs therefore run on the
+requested nodes, and tasks can reach `mpirun`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from node.slurm.syntax import parse_signal
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Wait for nodes, run the command with them in its environment, and give them back."""
+    """Wait for the nodes, run the command with the allocation in its environment, and release the nodes."""
     parsed = SALLOC.parse(arguments)
     quiet = "quiet" in parsed
     no_shell = "no-shell" in parsed
@@ -70,7 +70,10 @@ def _slurm_variables(placeholder: NewAllocation) -> dict[str, str]:
 
 
 def _run(parsed: ParsedOptions, placeholder: NewAllocation) -> int:
-    """Ctrl-C is the command's. It is told when its nodes are gone: as `--kill-command` says, or on a terminal."""
+    """Run the local command, which handles Ctrl-C itself.
+
+    If the allocation is revoked, the command receives the `--kill-command` signal, or SIGHUP if stdin is a terminal.
+    """
     kill_signal = parse_signal(parsed.get("kill-command") or "TERM") if "kill-command" in parsed else 0
     kill_signal = kill_signal or (signal.SIGHUP if sys.stdin.isatty() else 0)
     try:

@@ -26,7 +26,7 @@ BAD_OPTION = 255
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Submit, and print the id as tools read it."""
+    """Submit the script and print its job ID in Slurm's format."""
     try:
         given = _components(arguments)
         parsed = given[0]
@@ -60,7 +60,7 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _components(arguments: Sequence[str]) -> list[ParsedOptions]:
-    """The options of each of a job's components, which have a colon between them; the script is the first one's."""
+    """Parse the colon-separated options of each job component. The script is assigned to the first component."""
     components = [SBATCH.parse(arguments)]
     while components[-1].words[:1] == [":"]:
         components.append(SBATCH.parse(components[-1].words[1:]))
@@ -69,7 +69,7 @@ def _components(arguments: Sequence[str]) -> list[ParsedOptions]:
 
 
 def _text(parsed: ParsedOptions) -> str:
-    """The script: a command that is wrapped in one, a file, or standard input."""
+    """Return the script from --wrap, from a file or from standard input."""
     if "wrap" not in parsed:
         return _read(parsed.words[:1])
     if parsed.words:
@@ -78,7 +78,7 @@ def _text(parsed: ParsedOptions) -> str:
 
 
 def _read(words: Sequence[str]) -> str:
-    """Read the script that is named, or standard input."""
+    """Read the named script, or standard input if there is none."""
     try:
         if words and words[0] != "-":
             with open(words[0], "rb") as file:

@@ -1,6 +1,6 @@
-"""sbcast: copy a file to the same place on all nodes of a job, for programs and data that their own disks should have.
+"""sbcast: copy a file to the same path on the local disks of all of a job's nodes.
 
-A step carries it, one task a node, as its standard input.
+The file is sent as the standard input of a step with one task per node.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ cat >"$part" && chmod "$3" "$part" && { [ -z "$4" ] || touch -d "@$4" "$part"; }
 rm -f "$part"
 exit 1
 """
-"""$1: where to; $2: the file's name; $3: its mode; $4: its time, if that is kept; $5: whether one there is replaced."""
+"""Arguments: $1 destination, $2 file name, $3 mode, $4 modification time (if preserved), $5 overwrite flag."""
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Copy the file; the highest exit code of all nodes."""
+    """Copy the file and return the highest exit code of all nodes."""
     parsed = OPTIONS.parse(arguments)
     if len(parsed.words) != 2:
         raise OptionError(f"error: Need two file names, have {len(parsed.words)} names")

@@ -1,4 +1,4 @@
-"""scancel: end jobs, elements of arrays, or send them a signal."""
+"""scancel: cancel or signal jobs and array elements."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ FILTERS = ("account", "jobname", "name", "partition", "reservation", "state", "u
 
 
 def main(arguments: Sequence[str]) -> int:
-    """End what is named, or what the filters leave; an id that nobody knows is no error, as there."""
+    """Cancel the named jobs, or the jobs that match the filters. As in Slurm, an unknown ID is not an error."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
     if not _is_signal(parsed.get("signal") or "TERM"):
         print(f"Unknown job signal: {parsed.get('signal')}", file=sys.stderr)
@@ -50,7 +50,7 @@ def main(arguments: Sequence[str]) -> int:
     if ids:
         query["ids"] = ",".join(str(job) for job, _ in ids)
     jobs = agent.jobs(**query, whole=0)
-    code = int(bool(agent.missing))  # what may run there is not ended
+    code = int(bool(agent.missing))  # jobs on unreachable nodes were not cancelled
     if name := next(unknown_users(parsed.each("user"), jobs), ""):
         raise OptionError(f"error: Invalid user name: {name}")
     ids, given, in_states = resolve_element_ids(jobs, ids), filters(parsed, empty_counts=True), _states(parsed)
@@ -77,7 +77,7 @@ def _is_signal(name: str) -> bool:
 
 
 def _cancel_step(parsed: ParsedOptions, step: re.Match[str]) -> int:
-    """`7.0`, `7_3.0`: signal the `srun` that runs it, which passes it on."""
+    """Signal a step such as `7.0` or `7_3.0` through its `srun`, which forwards the signal."""
     from node.cli.connect import agents
     from node.cli.exec_session import ExecSession
 
@@ -95,7 +95,7 @@ def _cancel_step(parsed: ParsedOptions, step: re.Match[str]) -> int:
 
 
 def _job(word: str) -> tuple[int, Ranges]:
-    """Return a job and the elements that are meant, () for all."""
+    """Parse a job ID into the job and the selected elements, or () for all elements."""
     try:
         return parse_job(word)
     except InvalidValue:
@@ -110,7 +110,7 @@ def _states(parsed: ParsedOptions) -> frozenset[str]:
 
 
 def _cancel(agent: AgentClient, parsed: ParsedOptions, job: int, tasks: Ranges = ()) -> int:
-    """End a job or tasks of it, or signal them; return what it means for the exit code."""
+    """Cancel or signal a job or some of its tasks, and return the exit code."""
     if "interactive" in parsed and not _confirmed(job):
         return 0
     name = parsed.get("signal") or os.environ.get("SCANCEL_SIGNAL", "")
@@ -130,7 +130,7 @@ def _cancel(agent: AgentClient, parsed: ParsedOptions, job: int, tasks: Ranges =
 
 
 def _signal(agent: AgentClient, job: int, path: str, body: dict[str, Any]) -> None:
-    """A job that is just being started gets its signal once it runs, as there."""
+    """Signal a job. As in Slurm, a job that is starting receives the signal once it runs."""
     until_s = time.monotonic() + START_TIMEOUT_S
     while True:
         try:

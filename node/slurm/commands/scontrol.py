@@ -1,4 +1,4 @@
-"""scontrol: show everything in full, and steer jobs, nodes and partitions."""
+"""scontrol: show details of jobs, nodes and partitions, and modify them."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def main(arguments: Sequence[str]) -> int:
         "update": _update,
         "ping": lambda _: _ping("json" in parsed),
         "write": _write,
-        "reconfigure": lambda _: 0,  # settings hold at once
+        "reconfigure": lambda _: 0,  # settings take effect immediately
         "version": lambda _: bool(print("slurm 23.11.4")),
     }
     matching = [name for name in actions if name == verb.lower()] or [n for n in actions if n.startswith(verb.lower())]
@@ -68,12 +68,12 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _split_job_list(words: Sequence[str]) -> list[str]:
-    """Return the jobs of lists such as `1001,2001_[1,3]`."""
+    """Split job lists such as `1001,2001_[1,3]` into individual IDs."""
     return re.findall(r"(?:[^, \[]|\[[^\]]*\]?)+", " ".join(words))
 
 
 def _each_job(words: Sequence[str], action: str) -> int:
-    """Carry out an order for every job named; `requeue` answers before the job is stopped, as a job may ask itself."""
+    """Apply an action to each named job. `requeue` returns before the job stops, because a job may requeue itself."""
     code = 0
     for word in _split_job_list(words):
         try:
@@ -82,7 +82,7 @@ def _each_job(words: Sequence[str], action: str) -> int:
             print(f"{INVALID_JOB} for job {word}", file=sys.stderr)
             return 1
         tasks = f".{format_ranges(ranges)}" if ranges else ""
-        if action == "requeue":  # a job that asks for itself is told to end before its own call has returned
+        if action == "requeue":  # a job that requeues itself is signalled during this call
             for each in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
                 signal.signal(each, signal.SIG_IGN)
         try:
@@ -97,7 +97,7 @@ def _each_job(words: Sequence[str], action: str) -> int:
 
 
 def _set_frozen(agent: AgentClient, job: int, ranges: Ranges, action: str) -> None:
-    """Stop all that runs of a job, or of its elements that are meant, or let it go on; ApiProblem."""
+    """Freeze or thaw the running tasks of a job or of the selected elements. Raises ApiProblem on failure."""
     jobs = agent.jobs(ids=job, tasks="live")
     ((job, ranges),) = resolve_element_ids(jobs, [(job, ranges)])
     running = [task["index"] for each in jobs for task in each["listed"] if task["state"] == "running"]
@@ -108,7 +108,7 @@ def _set_frozen(agent: AgentClient, job: int, ranges: Ranges, action: str) -> No
 
 
 def _path(word: str) -> str:
-    """Return where a job is, or elements of an array."""
+    """Return the API path of a job or of array elements."""
     job, ranges = parse_job(word)
     return f"/v1/jobs/{job}" + (f".{format_ranges(ranges)}" if ranges else "")
 
@@ -121,7 +121,10 @@ def _wait(words: Sequence[str]) -> int:
 
 
 def _update(words: Sequence[str]) -> int:
-    """`Name=value`, `Name value`, or `Name+=value` for `Name=+value`; names from their third letter on."""
+    """Run `update`, which accepts `Name=value`, `Name value`, and `Name+=value` for `Name=+value`.
+
+    Names may be abbreviated to three letters.
+    """
     given, rest = dict[str, str](), list(words)
     while rest:
         name, equals, value = rest.pop(0).partition("=")
@@ -140,7 +143,7 @@ def _update(words: Sequence[str]) -> int:
 
 
 def _expand_names(given: Mapping[str, str], known: Sequence[str]) -> dict[str, str]:
-    """Return what is given by its whole names; OptionError for what can't be changed."""
+    """Expand abbreviated field names. Raises OptionError for a field that cannot be changed."""
     by_name = {}
     for name, value in given.items():
         full_name = next((each for each in known if len(name) > 2 and each.lower().startswith(name)), "")
@@ -236,7 +239,7 @@ def _ping(as_json: bool) -> int:
 
 
 def _write(words: Sequence[str]) -> int:
-    """`write batch_script JOB [FILE|-]`."""
+    """Run `write batch_script JOB [FILE|-]`."""
     if len(words) < 2 or words[0] != "batch_script":
         raise OptionError("error: use `write batch_script JOB [FILE]`")
     text = AgentClient().text(f"/v1/jobs/{parse_job(words[1])[0]}/script")
@@ -255,4 +258,4 @@ ENTITIES: Mapping[str, Callable[[str, dict[str, str]], int]] = {
     "nodename": _update_node,
     "partitionname": _update_partition,
 }
-"""What can be updated, by the name that says which one."""
+"""The update functions, by the field that identifies the entity."""

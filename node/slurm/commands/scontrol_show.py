@@ -1,4 +1,4 @@
-"""scontrol show: jobs, steps, nodes, partitions and what else there is, in full."""
+"""scontrol show: print the details of jobs, steps, nodes, partitions and other entities."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ KINDS = {
     "partitions partition partitionname": "partition", "reservations reservation reservationname": "reservation",
     "licenses license": "license", "daemons": "daemons", "topology": "topology",
 }  # fmt: skip
-"""What can be shown, by its names; their beginnings will do."""
+"""The entities that can be shown, by their accepted names. Prefixes are accepted too."""
 CONFIG = {
     "MaxArraySize": "1000001", "MaxJobCount": "1000000", "MaxTasksPerNode": "4096", "MinJobAge": "300 sec",
     "KillWait": f"{KILL_WAIT_S} sec", "SlurmctldPort": "8642", "SelectType": "select/cons_tres",
@@ -37,7 +37,7 @@ CONFIG = {
     "ClusterName": "fofoca", "DefMemPerCPU": str(MEMORY_PER_CORE_BYTES >> 20), "JobRequeue": "1",
     "SLURM_VERSION": entries.VERSION,
 }  # fmt: skip
-"""What programs ask of a configuration."""
+"""The configuration values that client programs look up."""
 
 
 def show(words: Sequence[str], *, one_line: bool, as_json: bool, details: bool = False) -> int:
@@ -73,7 +73,7 @@ _PLAIN: Mapping[str, Callable[[str], str]] = {
 
 
 def _show_others(kind: str, value: str, one_line: bool, as_json: bool) -> int:
-    """Nodes, partitions, and what operators set."""
+    """Show nodes, partitions, reservations or licences."""
     agent = AgentClient()
     settings = agent.get("/v1/settings")
     if kind in ("reservation", "license"):

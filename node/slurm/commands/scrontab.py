@@ -1,4 +1,4 @@
-"""scrontab: set, edit, list and remove the jobs that Slurm would run by the clock. Each entry is a schedule."""
+"""scrontab: install, edit, list and remove cron jobs. Each crontab entry becomes a schedule."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from node.slurm.sbatch_options import SBATCH
 
 OPTIONS = table_of(values="user/u", flags="edit/e list/l remove/r verbose/v help usage version/V")
 PREFIX = "scrontab-"
-"""Begins the names of schedules that are entries; their numbers follow."""
+"""The name prefix of schedules that are crontab entries. The entry's number follows it."""
 EXAMPLE = (
     "# Each entry is a recurring job. It uses the options of the #SCRON lines directly above it:\n#\n# #SCRON "
     "--time=1:00:00 --mem=1G\n# 0 3 * * * $HOME/backup.sh\n"
@@ -31,7 +31,7 @@ EXAMPLE = (
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Do one of the four, of the own crontab or, for operators, of another user's."""
+    """Install, edit, list or remove the user's crontab. Operators can list and remove other users' crontabs."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
     agent, user = AgentClient(), parsed.get("user") or current_user()
     owner_query = f"?owner={quote(user, safe='')}" if "user" in parsed else ""
@@ -56,7 +56,7 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _installed(agent: AgentClient, user: str) -> list[dict[str, Any]]:
-    """The schedules that are entries of the user's crontab, in their order."""
+    """Return the schedules of the user's crontab, in entry order."""
     entries = [each for each in agent.get("/v1/schedules", owner=user) if each["name"].startswith(PREFIX)]
     return sorted(entries, key=lambda each: int(each["name"].removeprefix(PREFIX)))
 
@@ -76,7 +76,7 @@ def _read(path: str) -> str:
 
 
 def _install(agent: AgentClient, text: str, installed: Sequence[dict[str, Any]]) -> None:
-    """Have these entries and no others; a wrong one changes nothing."""
+    """Replace the installed entries with those in `text`. If any entry is invalid, nothing changes."""
     bodies = [(entry, _body(entry)) for entry in entries(text)]
     for test in ("?test=1", ""):
         for number, (entry, body) in enumerate(bodies, 1):
@@ -91,7 +91,7 @@ def _install(agent: AgentClient, text: str, installed: Sequence[dict[str, Any]])
 
 
 def _body(entry: CrontabEntry) -> dict[str, Any]:
-    """The request for an entry: a batch job in the home of its user, with the environment of a login."""
+    """Build the request for an entry: a batch job in the user's home directory with a login environment."""
     check_support(entry.options, SBATCH)
     home = os.path.expanduser("~")
     name = os.path.basename(entry.command.split()[0])
@@ -105,7 +105,7 @@ def _body(entry: CrontabEntry) -> dict[str, Any]:
 
 
 def _edit(agent: AgentClient, installed: Sequence[dict[str, Any]]) -> int:
-    """Let the user's editor change the crontab, until it can be taken or the user gives up."""
+    """Open the crontab in the user's editor, repeating until it is valid or the user gives up."""
     editor = os.environ.get("VISUAL") or os.environ.get("EDITOR") or "vi"
     with tempfile.NamedTemporaryFile("w+", prefix="scrontab-") as file:
         file.write("".join(each["source"] for each in installed) or EXAMPLE)

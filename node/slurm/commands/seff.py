@@ -1,4 +1,4 @@
-"""seff: how much of what a job asked for it used, and what to ask for next time."""
+"""seff: report how much of its requested resources a job used, and recommend future requests."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ OPTIONS = table_of(
 
 
 FAILURES = ("FAILED", "TIMEOUT", "OUT_OF_MEMORY", "NODE_FAIL")
-"""States of an array's element that are told of the array."""
+"""If any array element is in one of these states, that state is reported for the whole array."""
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Tell of each job, or element of an array."""
+    """Print a report for each job or array element."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
     if not parsed.words:
         raise OptionError("error: Specify a job ID, such as 1001 or 1001_3.")
@@ -70,7 +70,10 @@ def _report(job: Mapping[str, Any], ranges: Ranges) -> list[str]:
 
 
 def _efficiency(line: JobRow, use: JobUsage) -> list[str]:
-    """Of several tasks their times together, and the most memory of one: what each asked for."""
+    """Return the efficiency lines.
+
+    CPU time is summed over tasks. Memory is the highest peak, since it is requested per task.
+    """
     cores = max(1, line.cpus // line.node_count)
     reserved_s, requested_bytes = use.run_s * line.asked.get("cpu_milli", 0) / 1000, line.asked.get("memory_bytes", 0)
     return [
@@ -89,7 +92,7 @@ def _percent(part: float, whole: float) -> str:
 
 
 def _size(count: float) -> str:
-    """As seff has it: `2.10 GB`."""
+    """Format a size as seff does, for example `2.10 GB`."""
     for unit in ("B", "KB", "MB", "GB"):
         if count < 1024:
             return f"{count:.2f} {unit}"

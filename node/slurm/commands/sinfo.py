@@ -1,4 +1,4 @@
-"""sinfo: partitions and nodes."""
+"""sinfo: list partitions and nodes."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ BY_NODE_LONG = "%#N %.6D %.#P %.11T %.4c %.8z %.6m %.8d %.6w %.8f %20E"
 LONG = "%#P %.5a %.10l %.10s %.4r %.8h %.10g %.6D %.11T %.11i %N"
 REASONS = "%20E %9u %19H %N"
 NODE_SELECTORS = ("list-reasons", "Node", "states", "nodes", "dead", "responding")
-"""Who asks for some nodes is not told of partitions that have none."""
+"""Options that select nodes. With any of them, partitions without matching nodes are omitted."""
 OPTIONS = table_of(
     values="format/o Format/O clusters/M iterate/i nodes/n partition/p sort/S states/t",
     flags="all/a dead/d exact/e noheader/h hide long/l Node/N responding/r list-reasons/R summarize/s reservation/T "
@@ -46,7 +46,7 @@ OPTIONS = table_of(
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Print the partitions, their nodes by state; or node by node."""
+    """Print each partition's nodes grouped by state, or one row per node."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
     if parsed.words:
         raise OptionError(f"error: Unrecognized option: {parsed.words[0]}")
@@ -84,7 +84,7 @@ def _show(parsed: ParsedOptions) -> None:
 
 
 def _show_reservations(settings: Iterable[Mapping[str, Any]], *, header: bool) -> None:
-    """`-T`: reserved nodes, and from when to when."""
+    """Print the reservations with their nodes and times (`-T`)."""
     form = "{:<12}  {:>8}  {:>19}  {:>19}  {:>11}  {}"
     settings = [each for each in settings if each["kind"] == "reservation"]
     if not settings:
@@ -119,7 +119,7 @@ def _passes_filters(parsed: ParsedOptions, node: dict[str, str]) -> bool:
 def _groups(
     parsed: ParsedOptions, fields: Sequence[Field[NodeGroup]], shown: Iterable[Partition]
 ) -> Iterable[NodeGroup]:
-    """Yield the lines: nodes that look the same in all that is shown are on one, whatever their partition."""
+    """Yield the rows. Nodes that agree in all displayed columns share a row, even across partitions."""
     lines: dict[tuple[str, ...], NodeGroup] = {}
     differing = [each.column for each in fields if each.column.header not in AGGREGATE_COLUMNS]
     for partition in shown:
@@ -135,7 +135,7 @@ def _groups(
 
 
 def _widths(shown: Iterable[Partition]) -> tuple[int, int]:
-    """Of the columns for nodes and partitions: as wide as the longest name, and never less than 9."""
+    """Return the widths of the node and partition columns: the longest name, but at least 9."""
     names = [len(node["name"]) for each in shown for node in each.nodes]
     return max(9, *names, 0), max(9, *(len(each.name) + each.default for each in shown), 0)
 

@@ -1,4 +1,4 @@
-"""sprio: the parts of waiting jobs' ranks."""
+"""sprio: show the priority factors of pending jobs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ DEFAULT = "%.15i %9r %.10Y %.10S %.10A"
 LONG = "%.15i %9r %.8u %.10Y %.10S %.10A %.10B %.10F %.10J %.10P %.10Q %.11N %.20T"
 NORMAL = "%.15i %9r %.10y %.10s %.10a"
 AGE_MAX_S = 7 * 86_400
-"""Slurm's PriorityMaxAge, of which normalized ages are parts."""
+"""Slurm's PriorityMaxAge. Normalized ages are fractions of it."""
 
 
 def _age_s(line: JobRow) -> float:
@@ -28,7 +28,7 @@ def _age_s(line: JobRow) -> float:
 
 
 def _constant(value: str) -> Callable[[JobRow], str]:
-    """The other factors are part of the rank that the queue's leader keeps (`fofoca queue`)."""
+    """Return a constant column. The other factors are part of the queue leader's rank, which `fofoca queue` shows."""
     return lambda _: value
 
 
@@ -56,7 +56,7 @@ COLUMNS = {letter: Column(header, value) for letter, (header, value) in _TABLE.i
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Print the jobs that wait: a job's priority, and what of it comes of waiting."""
+    """Print each pending job's priority and the part of it that comes from age."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
     wanted = [parse_job(word)[0] for word in parsed.each("jobs") + parsed.words]
     default_format = LONG if "long" in parsed else NORMAL if "norm" in parsed else DEFAULT
@@ -79,7 +79,7 @@ def main(arguments: Sequence[str]) -> int:
         and ("user" not in parsed or line.job["owner"] in parsed.each("user"))
         and ("partition" not in parsed or line.partition in parsed.each("partition"))
     ]
-    if wanted and not waiting:  # as there, no error
+    if wanted and not waiting:  # as in Slurm, this is not an error
         print("Unable to find jobs matching user/id(s) specified")
         return 0
     if "sort" in parsed:

@@ -1,4 +1,4 @@
-"""squeue: the jobs that wait and run."""
+"""squeue: list pending and running jobs."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from node.slurm.jobs import COMPACT, UNFINISHED, JobRow, lines, read_states
 from node.slurm.option_parser import OptionError, ParsedOptions, table_of
 
 MIN_JOB_AGE_S = 300.0
-"""Slurm's MinJobAge: for so long ended jobs are still shown to who asks for their states."""
+"""Slurm's MinJobAge: how long finished jobs are still listed when their states are requested."""
 DEFAULT = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R"
 LONG = "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R"
 ESTIMATE_COLUMNS = ("START_TIME", "END_TIME")
-"""Columns that tell of jobs that wait what only the queue's leader knows."""
+"""Columns that need the queue leader's start estimates for pending jobs."""
 STEPS = "%.15i %.8j %.9P %.8u %.9M %N"
 OPTIONS = table_of(
     values="account/A Format/O format/o jobs/j licenses/L clusters/M name/n partition/p qos/q reservation/R sort/S "
@@ -37,11 +37,11 @@ VARIABLES = {
     "user": "SQUEUE_USERS", "partition": "SQUEUE_PARTITION", "name": "SQUEUE_NAMES", "account": "SQUEUE_ACCOUNT",
     "qos": "SQUEUE_QOS", "licenses": "SQUEUE_LICENSES", "states": "SQUEUE_STATES", "sort": "SQUEUE_SORT",
 }  # fmt: skip
-"""What stands in for options that are not given."""
+"""The environment variables that supply defaults for options."""
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Print the queue once, or every so many seconds."""
+    """Print the queue once, or repeatedly with --iterate."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
     if parsed.words:
         raise OptionError(f"error: Unrecognized option: {parsed.words[0]}")
@@ -98,7 +98,7 @@ def _job(word: str) -> tuple[int, Any]:
 
 
 def _steps(agent: AgentClient, parsed: ParsedOptions, shown: Iterable[JobRow]) -> Iterator[JobRow]:
-    """The steps that run, all or those that are named by their ids, or their jobs'."""
+    """Yield the running steps, optionally only those selected by step ID or job ID."""
     from node.slurm.accounting import running_steps
     from node.slurm.commands.sacct import step_fetcher
 
@@ -110,7 +110,7 @@ def _steps(agent: AgentClient, parsed: ParsedOptions, shown: Iterable[JobRow]) -
 
 
 def _words(parsed: ParsedOptions, name: str) -> list[str]:
-    """What an option says; commas in brackets part nothing."""
+    """Split an option's values at commas outside brackets."""
     text = ",".join(parsed.lists.get(name, ()))
     words, depth, start = [], 0, 0
     for position, letter in enumerate(f"{text},"):
@@ -131,7 +131,7 @@ def states(parsed: ParsedOptions) -> frozenset[str]:
 
 
 def _query(parsed: ParsedOptions, wanted: list[tuple[int, Any]]) -> dict[str, object]:
-    """What to ask for: of ended jobs only those of the last minutes, as slurmctld remembers them."""
+    """Build the API query. Like slurmctld, it includes finished jobs only from the last few minutes."""
     unfinished = states(parsed) <= frozenset(UNFINISHED)
     query: dict[str, object] = {"tasks": "live" if unfinished else "all"}
     if unfinished:
@@ -144,7 +144,7 @@ def _query(parsed: ParsedOptions, wanted: list[tuple[int, Any]]) -> dict[str, ob
 
 
 def _known(agent: AgentClient, wanted: list[tuple[int, Any]]) -> bool:
-    """Whether any of the jobs was there a short while ago; as there, several ids are never an error."""
+    """Return whether a requested job exists. As in Slurm, a list of several IDs is never an error."""
     if len(wanted) > 1:
         return True
     return bool(agent.jobs(ids=wanted[0][0], tasks="live"))
@@ -164,7 +164,7 @@ def _select_rows(parsed: ParsedOptions, wanted: Sequence[JobSelector], shown: It
 
 
 def _order(line: JobRow) -> tuple[object, ...]:
-    """By partition, state, and priority, the highest first."""
+    """Return the default sort key: partition, state, and then descending priority."""
     return (
         line.partition,
         list(COMPACT).index(line.state),
@@ -175,7 +175,7 @@ def _order(line: JobRow) -> tuple[object, ...]:
 
 
 def _elements(line: JobRow) -> Iterable[JobRow]:
-    """One line for each element that waits (`-r`)."""
+    """Expand a row of pending array elements to one row per element (`-r`)."""
     if not line.waiting:
         return (line,)
     return (line.replace(waiting="", index=index) for first, last in line.elements for index in range(first, last + 1))

@@ -1,4 +1,4 @@
-"""sreport: how much of the cluster accounts and users had, by days."""
+"""sreport: report the cluster usage of accounts and users, in whole days."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TOP = 10
 
 
 class UsageRow(NamedTuple):
-    """What an account had, or a user of it; of the account itself `user` is ""."""
+    """The usage of one user in an account, or of the whole account if `user` is ""."""
 
     account: str
     user: str
@@ -31,7 +31,7 @@ class UsageRow(NamedTuple):
 
 
 class Report(NamedTuple):
-    """A report by its names, the columns it has unless told otherwise, and its lines."""
+    """A report's title, its default columns and the function that computes its rows."""
 
     title: str
     columns: str
@@ -46,7 +46,7 @@ def _by_account(used: Counter[tuple[str, str]]) -> Iterator[UsageRow]:
 
 
 def _by_user(used: Counter[tuple[str, str]]) -> Iterator[UsageRow]:
-    """Who had most comes first."""
+    """Return the users in descending order of usage."""
     return (UsageRow(account, user, count) for (account, user), count in used.most_common())
 
 
@@ -67,7 +67,7 @@ MORE_HELP = (
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Print a report: of yesterday, unless told of when."""
+    """Print a report. The default period is yesterday."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
     given = {
         normalize_name(name): value for name, equals, value in (word.partition("=") for word in parsed.words) if equals
@@ -94,7 +94,7 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _report(words: Sequence[str]) -> Report:
-    """By its two names, or their beginnings."""
+    """Look up a report by its two names, which may be abbreviated."""
     for names, report in REPORTS.items():
         if len(words) == 2 and all(map(str.startswith, names.split(), words)):
             return report
@@ -106,7 +106,7 @@ def _day(unix_s: float) -> str:
 
 
 def _used(usage: Iterable[Mapping[str, Any]], given: Mapping[str, str]) -> Counter[tuple[str, str]]:
-    """Add up days; `accounts` and `users` leave out the others."""
+    """Sum the daily usage in core-seconds, applying the `accounts` and `users` filters."""
     used: Counter[tuple[str, str]] = Counter()
     for row in usage:
         if all(row[name] in given.get(f"{name}s", row[name]).split(",") for name in ("account", "user")):

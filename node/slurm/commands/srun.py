@@ -1,6 +1,6 @@
-"""srun: run a step in the job that this is called from, or make a job for it.
+"""srun: run a step in the current job, or create a job for it.
 
-Inside of a job, steps on one node are node/containers/runtime/srun.c's alone; it calls this for all others.
+Inside a job, node/containers/runtime/srun.c handles single-node steps itself and calls this module for all others.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from node.slurm.steps import PROGRAM, SlurmAllocation, describe_options, ignored
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run a command's tasks; return their highest exit code."""
+    """Run a command's tasks and return their highest exit code."""
     parsed = SRUN.parse(arguments)
     job = parsed.get("jobid") or os.environ.get("SLURM_JOB_ID", "")
-    for prefix in ("SRUN",) if job else ("SRUN", "SLURM"):  # in a job the others tell of it
+    for prefix in ("SRUN",) if job else ("SRUN", "SLURM"):  # inside a job, SLURM_* describes the job
         for name, value in from_environment(prefix, SRUN, os.environ).items():
             if name not in parsed:
                 parsed.put(name, value)
@@ -62,7 +62,10 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _agents() -> Agents:
-    """Inside of a job its node's is known, and what finds others would take longer than a step."""
+    """Return the API client.
+
+    Inside a job it uses the node's socket directly, since discovery takes longer than a step.
+    """
     api_address = os.environ.get("FOFOCA_API", "")
     if "FOFOCA_JOB_ID" in os.environ and api_address.startswith("unix:"):
         return Agents([parse_address(api_address)], None)
@@ -91,7 +94,7 @@ def _run(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions) -> 
 
 
 def _run_hook(parsed: ParsedOptions, option: str, words: Sequence[str]) -> None:
-    """Run what is to run here before or after a step; it is told the step's command."""
+    """Run the local --prolog or --epilog program, with the step's command as its arguments."""
     program = parsed.get(option, "none")
     if program.lower() == "none":
         return
@@ -104,7 +107,7 @@ def _run_hook(parsed: ParsedOptions, option: str, words: Sequence[str]) -> None:
 
 
 def multi_prog_command(words: Sequence[str]) -> list[str]:
-    """Return what runs each task's own program, as a file says (`--multi-prog`)."""
+    """Return the command that runs each task's program from a `--multi-prog` configuration file."""
     try:
         with open(words[0], encoding="utf-8", errors="surrogateescape") as file:
             return programs(file.read(), words[1:])
@@ -114,7 +117,7 @@ def multi_prog_command(words: Sequence[str]) -> list[str]:
 
 
 def _environment(parsed: ParsedOptions, allocation: SlurmAllocation) -> Mapping[str, str]:
-    """What tasks get: the job's own words, and ours as --export says."""
+    """Return the tasks' environment: the variables that --export selects, plus the job's SLURM_ variables."""
     passed = {name: value for name, value in os.environ.items() if name != "_" and not name.startswith("FOFOCA_")}
     programs = os.path.dirname(PROGRAM)
     if programs not in passed.get("PATH", "").split(os.pathsep):
@@ -138,7 +141,7 @@ def _in_new_job(parsed: ParsedOptions) -> int:
 
     nodes = allocation_request("srun", parsed, SRUN, os.path.basename(parsed.words[0]))
     if "multi-prog" in parsed:
-        multi_prog_command(parsed.words)  # what is wrong with it is told before nodes are waited for
+        multi_prog_command(parsed.words)  # validate before waiting for nodes
     agents = _agents()
     if "test-only" in parsed:
         return print_expected_start(agents, nodes)

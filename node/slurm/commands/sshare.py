@@ -1,4 +1,4 @@
-"""sshare: who used what part of the cluster of late."""
+"""sshare: show the shares and recent usage of accounts and users."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LONG = DEFAULT.replace("Effectv", "NormUsage,Effectv") + ",LevelFS,GrpTRESMins,T
 
 
 class Share(NamedTuple):
-    """An account (`user` is "" then), or a user in one: what it may have, and had of late."""
+    """The share and recent usage of one user in an account, or of the whole account if `user` is ""."""
 
     account: str
     user: str
@@ -33,12 +33,12 @@ class Share(NamedTuple):
 
     @property
     def level(self) -> str:
-        """How much more it may have than it had."""
+        """Slurm's LevelFS: the ratio of the share to the usage."""
         return f"{self.norm / self.part:.6f}" if self.part else "inf"
 
     @property
     def factor(self) -> float:
-        """1 for who used nothing, a half for who used what was his."""
+        """The fair-share factor: 1 for no usage, and 0.5 for usage equal to the share."""
         return 2.0 ** -(self.part / self.norm) if self.norm else 0.0
 
 
@@ -61,7 +61,7 @@ COLUMNS = {normalize_name(name): (Column(name, value), width) for name, width, v
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Print accounts and their users: shares as they are set, use of the last 30 days."""
+    """Print accounts and their users, with their configured shares and their usage in the last 30 days."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
     agent, default_format = AgentClient(), LONG if "long" in parsed else DEFAULT
     shares = [row for row in _rows(agent.get("/v1/settings"), agent.get("/v1/usage")) if _passes_filters(parsed, row)]
@@ -71,7 +71,7 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _rows(settings: Sequence[Mapping[str, Any]], usage: Sequence[Mapping[str, Any]]) -> Iterator[Share]:
-    """Yield the whole cluster as `root`, then each account, followed by who used it."""
+    """Yield the whole cluster as `root`, and then each account followed by its users."""
     shares = {(each["kind"], each["name"]): each["shares"] for each in settings if "shares" in each}
     used: Counter[tuple[str, str]] = Counter()
     for row in usage:
@@ -94,7 +94,7 @@ def _rows(settings: Sequence[Mapping[str, Any]], usage: Sequence[Mapping[str, An
 
 def _passes_filters(parsed: ParsedOptions, row: Share) -> bool:
     users, accounts = parsed.each("users"), parsed.each("accounts")
-    if "Users" in parsed:  # their accounts alone; who has none has no line
+    if "Users" in parsed:  # omit account rows and users without an account
         return bool(row.account) and row.user in (users or [current_user()])
     if not users and "all" not in parsed and not accounts:
         users = [current_user()]

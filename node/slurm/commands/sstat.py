@@ -1,4 +1,4 @@
-"""sstat: what running jobs use now."""
+"""sstat: show the current resource usage of running jobs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Runs one step of a job from outside its nodes, or from one of them: a part on each, and their streams in between."""
+"""Run one step of a job, from one of its nodes or from outside.
+
+The step has one part per node. This module starts the parts and relays their streams and signals.
+"""
 
 from __future__ import annotations
 
@@ -36,20 +39,20 @@ from node.slurm.steps import (
 )
 
 STEPS_FILE = "/run/job/steps"
-"""There for who is inside a job (node/containers/runtime/srun.c)."""
+"""This file exists only inside a job (node/containers/runtime/srun.c)."""
 PIECE_BYTES = 64 << 10
 PIECES_AHEAD = 4
 CONCURRENT_SESSIONS_MAX = 32
 SESSION_IDLE_S = 600
-"""A step outlives agents that are away for less."""
+"""A step survives if agents are unreachable for less than this time."""
 WHOLE_NODE_CPUS = 1 << 20
-"""More than any node has: such a step waits for all of it."""
+"""More CPUs than any node has, so that such a step waits for the whole node."""
 PRESERVED_VARIABLES = frozenset({"SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NNODES"})
-"""What `--preserve-env` leaves as it was."""
+"""The variables that `--preserve-env` leaves unchanged."""
 NO_LAUNCHER_TYPES = ("none", "openmpi", "")
-"""Kinds of `--mpi` that want nothing of us."""
+"""The `--mpi` types that need no launcher."""
 ABORT_S = 1.0
-"""Two Ctrl-C within this time end a step at once."""
+"""Pressing Ctrl-C twice within this time aborts the step."""
 FORWARDED_SIGNALS = {
     signal.SIGINT: "INT", signal.SIGTERM: "TERM", signal.SIGHUP: "HUP", signal.SIGQUIT: "QUIT", signal.SIGUSR1: "USR1",
     signal.SIGUSR2: "USR2",
@@ -57,7 +60,7 @@ FORWARDED_SIGNALS = {
 
 
 class JobContainers:
-    """Ways into the containers of a job, one on each of its nodes."""
+    """Opens exec sessions in a job's containers, of which there is one per node."""
 
     def __init__(self, agents: Agents, allocation: SlurmAllocation) -> None:
         self._agents = agents
@@ -67,10 +70,10 @@ class JobContainers:
         self._per_node = int(variables.get("FOFOCA_TASKS_PER_NODE", 1))
         is_inside_job = os.environ.get("FOFOCA_JOB_ID") == allocation.job and os.path.exists(STEPS_FILE)
         self.local_index = int(os.environ.get("FOFOCA_NODE_PLACE", 0)) if is_inside_job else None
-        """The place of the node that this runs on, if it is inside the job."""
+        """The index of the current node if this process runs inside the job, or else None."""
 
     def session(self, node_index: int, words: Sequence[str], **more: object) -> ExecSession:
-        """Run something on the node at that place of the job's."""
+        """Run a command on the job's node with index `node_index`."""
         task = self._first + node_index * self._per_node
         return ExecSession(
             self._agents, self._job, {"argv": list(words), "task": task, "idle_s": SESSION_IDLE_S, **more}
@@ -87,7 +90,7 @@ class StepPart(Protocol):
 
 
 class LocalPart:
-    """On this node: what its tasks write goes where ours does."""
+    """A part on this node. Its tasks inherit this process's stdout and stderr."""
 
     def __init__(self, words: Sequence[str]) -> None:
         self._process = subprocess.Popen(words, stdin=subprocess.PIPE)
@@ -115,7 +118,7 @@ class LocalPart:
 
 
 class RemotePart:
-    """On another node, through the agents."""
+    """A part on another node, reached through the agents."""
 
     def __init__(self, session: ExecSession) -> None:
         self._session = session
@@ -135,13 +138,13 @@ class RemotePart:
 
 
 def write_all(descriptor: int, data: bytes) -> None:
-    """Write without a buffer between, as several threads do."""
+    """Write all of `data` without buffering, because several threads share the descriptor."""
     while data:
         data = data[os.write(descriptor, data) :]
 
 
 class StepClaim:
-    """A step's place among the job's others: it waits until cores are free, and gives them back."""
+    """A step's reservation within its job. Creating it waits for free cores, and `release` returns them."""
 
     def __init__(
         self,
@@ -153,7 +156,7 @@ class StepClaim:
         whole: bool = False,
         gpus: int = 0,
     ) -> None:
-        """`gpus`: so many of each node's for itself, which `gpu_mask` then has."""
+        """`gpus` is the number of exclusive GPUs per node. `gpu_mask` then identifies the assigned ones."""
         cpus = WHOLE_NODE_CPUS if whole else request.cpus_per_task * max(request.tasks_per_node)
         claim_arguments = (int(overlaps), request.node_count, request.tasks, cpus, gpus, name, *request.nodes)
         words = [PROGRAM, "--claim", *map(str, claim_arguments)]
@@ -178,7 +181,7 @@ class StepClaim:
         self.step, self.gpu_mask, *self.nodes = map(int, line.split())
 
     def release(self, code: int) -> None:
-        """Say how it ended."""
+        """Release the reservation and record the step's exit code."""
         result_line = b"%d 0 0\n" % code
         if self._process is not None:
             self._process.communicate(result_line)
@@ -196,12 +199,12 @@ class StepClaim:
 
 
 def print_messages(lines: Iterable[str]) -> None:
-    """Say something of the step itself."""
+    """Print srun's own messages to stderr."""
     print("".join(f"srun: {line}\n" for line in lines), end="", file=sys.stderr, flush=True)
 
 
 def run_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions, environment: Mapping[str, str]) -> int:
-    """Run a step; return its highest exit code."""
+    """Run a step and return its highest exit code."""
     containers, request = JobContainers(agents, allocation), step_request(parsed, allocation)
     name = parsed.get("job-name") or os.path.basename(parsed.words[0])
     kind = parsed.get("mpi") or os.environ.get("SLURM_MPI_TYPE", "")
@@ -212,7 +215,7 @@ def run_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions,
     elif kind:
         launcher(kind)
         if containers.local_index is not None and "chdir" not in parsed and not shutil.which(parsed.words[0]):
-            kind = ""  # each task says that it is not there; a launcher would end the others after the first
+            kind = ""  # let each task report it (a launcher stops at the first)
     overlaps = "overlap" in parsed or "oversubscribe" in parsed or "SLURM_STEP_ID" in os.environ
     gpus = step_gpus(parsed.values, allocation.variables, request.node_count, request.tasks)
     claim = StepClaim(containers, request, name, overlaps=overlaps, whole="whole" in parsed, gpus=gpus.wanted or 0)
@@ -256,7 +259,7 @@ def run_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions,
 
 
 def _parts(containers: JobContainers, nodes: Sequence[int]) -> list[StepPart]:
-    """Enter all nodes, many at once: each takes a moment."""
+    """Start a part on each node. Remote sessions open concurrently because each takes some time."""
     words = [PROGRAM, "--part"]
     others = [node for node in nodes if node != containers.local_index]
     remote_parts: dict[int, StepPart] = {}
@@ -273,12 +276,12 @@ def _parts(containers: JobContainers, nodes: Sequence[int]) -> list[StepPart]:
         for part in remote_parts.values():
             part.end()
         raise
-    # One here ends with the thread that began it.
+    # Start local parts on this thread, because a local part exits with the thread that started it.
     return [remote_parts[node] if node in remote_parts else LocalPart(words) for node in nodes]
 
 
 def _feed(parts: Sequence[StepPart], launch_specs: Sequence[bytes]) -> None:
-    """Each gets its orders, and then all that we read."""
+    """Send each part its launch specification, followed by a copy of stdin."""
     queues: list[queue.Queue[bytes]] = [queue.Queue(PIECES_AHEAD) for _ in parts]
     for part, waiting, first in zip(parts, queues, launch_specs, strict=True):
         waiting.put(first)
@@ -323,7 +326,7 @@ def _wait_for_parts(parts: Sequence[StepPart], *, kill_on_failure: bool, quit_on
 
 @contextmanager
 def _signals(parts: Sequence[StepPart], *, quit_on_interrupt: bool) -> Iterator[None]:
-    """Ours are the tasks'; `at_once`: the first Ctrl-C ends them."""
+    """Forward signals to the tasks. With `quit_on_interrupt`, the first Ctrl-C aborts them."""
     last_s = -ABORT_S
 
     def forward_signal(number: int, _frame: FrameType | None) -> None:

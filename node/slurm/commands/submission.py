@@ -1,4 +1,4 @@
-"""Submits what sbatch, srun and salloc ask for, and says in their words why it is not taken."""
+"""Submit jobs for sbatch, srun and salloc, and report rejections in Slurm's wording."""
 
 from __future__ import annotations
 
@@ -12,18 +12,21 @@ from node.slurm.sizes import describe_node_need, nodes_for
 from node.slurm.submission_messages import WOULD_WAIT, SubmissionRejected, rejection_for, unschedulable_message
 
 SendRequest = Callable[[str, str, Any], Any]
-"""Sends a method, a path and a body; returns the answer as JSON, or raises ApiProblem."""
+"""Sends a request with a method, a path and a body. Returns the JSON response or raises ApiProblem."""
 
 
 def submit_line() -> str:
-    """Return the command that this is, as it was typed."""
+    """Return this process's command line."""
     return " ".join((os.path.basename(sys.argv[0]), *sys.argv[1:]))
 
 
 def on_enough_nodes(
     send_request: SendRequest, options: Mapping[str, str], send: Callable[[Mapping[str, str]], int]
 ) -> int:
-    """Send a job; one that has no room on the nodes that it names at least, on as many as it needs. NotTaken."""
+    """Submit a job, retrying with more nodes if it does not fit on its minimum node count.
+
+    Raises SubmissionRejected.
+    """
     try:
         return send(options)
     except SubmissionRejected:
@@ -43,7 +46,11 @@ def on_enough_nodes(
 
 
 def submit(send_request: SendRequest, body: Mapping[str, Any], failed: str) -> int:
-    """Return the job's id; NotTaken, also for a job that no node could ever run. `failed`: what is told before why."""
+    """Submit a job and return its ID.
+
+    Raises SubmissionRejected if the job is rejected or no node could ever run it. `failed` is the prefix of Slurm's
+    message.
+    """
     try:
         for can_retry in (True, False):
             try:
@@ -55,7 +62,7 @@ def submit(send_request: SendRequest, body: Mapping[str, Any], failed: str) -> i
                 reason = unschedulable_message(warnings, send_request("GET", "/v1/nodes", None), failed, codes, body)
             if not reason:
                 break
-            if not can_retry:  # a node that was away at first may have come back before it was looked for
+            if not can_retry:  # retry once: a node may have returned between the two requests
                 raise SubmissionRejected(reason)
         return _id_of(send_request("POST", "/v1/jobs", body))
     except ApiProblem as problem:
@@ -63,7 +70,7 @@ def submit(send_request: SendRequest, body: Mapping[str, Any], failed: str) -> i
 
 
 def _id_of(response: Mapping[str, Any]) -> int:
-    """Return a job's id, and say what will not be done for it. Why it waits is for `squeue` to say."""
+    """Return the job's ID, and print warnings about ignored settings. `squeue` shows why a job is pending."""
     for warning, code in zip(response.get("warnings", ()), response.get("warning_codes", ()), strict=False):
         if code in ("nobody-told", "image-ignored"):
             print(f"{os.path.basename(sys.argv[0])}: {warning}", file=sys.stderr)

@@ -1,4 +1,4 @@
-"""A shell, or another command, on a node of a job, as if it ran on this terminal."""
+"""Run a shell or another command on one of a job's nodes, attached to this terminal."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ REMOTE_WRAPPER = 'cd "$1"; export TERM="$2"; shift 2; exec "$@"'
 def on_terminal(
     agents: Agents, allocation: SlurmAllocation, words: Sequence[str], directory: str, environment: Mapping[str, str]
 ) -> int:
-    """Run it on the job's first node; return its exit code."""
+    """Run a command on the job's first node and return its exit code."""
     return _run(JobContainers(agents, allocation), 0, words, directory, environment)
 
 
 def pty_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions, environment: Mapping[str, str]) -> int:
-    """The same as a step (`srun --pty`): one task, on the first node that the options leave. Others need not wait."""
+    """Run a command as an `srun --pty` step: one task on the first selected node. Other steps may overlap with it."""
     containers, request = JobContainers(agents, allocation), step_request(parsed, allocation)
     single_task = StepRequest(tasks=1, node_count=1, nodes=request.nodes[:1] or (0,))
     claim, code = (
@@ -44,7 +44,7 @@ def pty_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions,
 def _run(
     containers: JobContainers, node_index: int, words: Sequence[str], directory: str, environment: Mapping[str, str]
 ) -> int:
-    if containers.local_index == node_index:  # the terminal is there already
+    if containers.local_index == node_index:  # the terminal is already on that node
         with ignore_ctrl_c():
             code = subprocess.call(words, env=environment, cwd=directory)
         return code if code >= 0 else 128 - code
@@ -56,7 +56,7 @@ def _run(
 
 @contextmanager
 def ignore_ctrl_c() -> Iterator[None]:
-    """Ctrl-C is the command's, which gets it from the terminal as we do."""
+    """Ignore Ctrl-C in this process. The child command receives it directly from the terminal."""
     before = signal.signal(signal.SIGINT, lambda *_: None)
     try:
         yield

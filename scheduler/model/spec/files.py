@@ -1,8 +1,9 @@
-"""Volumes, temporary and scratch space, secrets, single files and the root file system of a task.
+"""A task's volumes, tmpfs mounts, scratch space, secrets, config files and root file system.
 
-Targets are paths inside the container. What a task wrote into one volume must not later decide where the next mount
-lands: so one lies in another only where the node may make its place, in a user's own volume or in memory, and no link
-is followed there. The words of paths are plain, since runtimes part mount lines at blanks.
+Targets are paths inside the container. Data that a task wrote to one volume must never determine where another mount
+ends up. Mounts can therefore be nested only inside a personal volume or a tmpfs, where the node can create the mount
+point without following symbolic links. Paths are restricted to simple characters, because runtimes split mount entries
+at spaces.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from scheduler.model.spec.part import Part, require
 VOLUME_UNAVAILABLE = "volume unavailable"
 """The prefix of the error of an attempt whose node cannot provide one of the owner's volumes."""
 PERSONAL_VOLUMES_ROOT = "own"
-"""The name of the volume below which users have their own, each a folder of its root."""
+"""The name of the volume that contains the users' personal volumes, each as a directory."""
 MOUNTS_MAX = 16
 SECRETS_MAX = 32
 SECRET_BYTES_MAX = 32 * 1024
@@ -34,11 +35,11 @@ _SECRET_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}")
 _KERNEL_PATHS = ("/proc", "/sys", "/dev")
 
 Need = tuple[str, str]
-"""A node's label, and what must be in its list."""
+"""A node label, and an entry that its comma-separated value must contain."""
 
 
 class Volume(Part, frozen=True):
-    """A directory of the node, from a root its operator allowed."""
+    """A directory on the node, under a root that an operator has allowed."""
 
     name: str
     target: str
@@ -47,21 +48,21 @@ class Volume(Part, frozen=True):
 
 
 class Tmpfs(Part, frozen=True):
-    """Files in memory, charged to the task; gone with the container."""
+    """An in-memory file system. It counts toward the task's memory and is deleted with the container."""
 
     target: str
     size_bytes: int
 
 
 class Scratch(Part, frozen=True):
-    """Room on the node's disk for one attempt, no more than its size; gone with the container."""
+    """Size-limited space on the node's disk for one attempt. It is deleted with the container."""
 
     size_bytes: int
     target: str = "/scratch"
 
 
 class Secret(Part, frozen=True):
-    """A file in memory below /run/secrets. Users send `content`, which is stored only as `sealed`."""
+    """An in-memory file in /run/secrets. Users send `content`, which is stored only in encrypted form as `sealed`."""
 
     name: str
     content: bytes = b""
@@ -70,7 +71,7 @@ class Secret(Part, frozen=True):
 
     @property
     def path(self) -> str:
-        """What it goes by among the task's secrets and configs."""
+        """The identifier of this file among the task's secrets and config files."""
         return self.name
 
     def __repr__(self) -> str:
@@ -78,7 +79,7 @@ class Secret(Part, frozen=True):
 
 
 class Config(Part, frozen=True):
-    """A file at a place of its own that all users inside may read; its content is kept as a secret's."""
+    """A file at `target` that all users in the container can read. Its content is stored encrypted, like a secret's."""
 
     target: str
     content: bytes = b""
@@ -94,9 +95,7 @@ class Config(Part, frozen=True):
 
 
 class Files(Part, frozen=True):
-    """Volumes, temporary and scratch space, secrets, single files and the root file system of a task. `free_bytes`: the
-    free space that its node's disk needs when it starts. `volume_files`: targets of volumes whose `folder` is a file.
-    """
+    """A task's volumes, tmpfs mounts, scratch space, secrets, config files and root file system."""
 
     volumes: tuple[Volume, ...] = ()
     tmpfs: tuple[Tmpfs, ...] = ()
@@ -106,23 +105,25 @@ class Files(Part, frozen=True):
     root_bytes: int = 0
     shm_bytes: int = 0
     free_bytes: int = 0
+    """The free disk space that the node must have when the task starts."""
     configs: tuple[Config, ...] = ()
     volume_files: tuple[str, ...] = ()
+    """The targets of the volumes whose `folder` is a single file."""
 
     @property
     def has_writable_volume(self) -> bool:
-        """Whether a task writes to a volume: to what may be there before it, beside it and after it."""
+        """Whether the task mounts a writable volume, whose data other tasks can share and which outlives the task."""
         return any(not each.read_only for each in self.volumes)
 
     @property
     def is_nested(self) -> bool:
-        """Whether a mount lies in another."""
+        """Whether any mount is inside another mount."""
         targets = [target for _, target in _targets(self)]
         return any(inner.startswith(f"{outer}/") for inner in targets for outer in targets)
 
     @property
     def personal_volumes(self) -> list[str]:
-        """Return the names of the owner's own volumes that a task uses."""
+        """The names of the personal volumes that the task uses."""
         return [
             *dict.fromkeys(each.folder.partition("/")[0] for each in self.volumes if each.name == PERSONAL_VOLUMES_ROOT)
         ]
@@ -202,7 +203,7 @@ def _check_subdirectory(directory: str) -> None:
 
 
 def _check_secrets(secrets: tuple[Secret, ...]) -> None:
-    """Values are not named in refusals: they would end in logs and on screens."""
+    """Validate the names and owners of secrets. Errors never include a secret's value, which would leak into logs."""
     names = [secret.name for secret in secrets]
     require(len(set(names)) == len(names), "files.secrets", names, "Each secret must have a unique name.")
     for secret in secrets:
@@ -238,7 +239,7 @@ def _check_contents(field: str, files: tuple[Secret, ...] | tuple[Config, ...]) 
 
 
 def _targets(files: Files) -> list[tuple[str, str]]:
-    """Return where all mounts go, each with its field."""
+    """Return the (field, target) of every mount."""
     targets = [("files.secrets", SECRETS_TARGET)] if files.secrets else []
     targets += [("files.volumes.target", each.target) for each in files.volumes]
     targets += [("files.tmpfs.target", each.target) for each in files.tmpfs]

@@ -1,4 +1,4 @@
-"""Tasks that run together on several nodes or not at all."""
+"""Gangs: tasks that start together on several nodes or not at all."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ GANG_TASKS_MAX = 4096
 
 
 class Gang(Part, frozen=True):
-    """Tasks that run together: `tasks_per_node` of them on each of `nodes` different nodes, or none at all.
+    """A gang of `tasks_per_node` tasks on each of `nodes` different nodes. All tasks start together or not at all.
 
-    Rank r, which is also the task's index, runs on the node number r // tasks_per_node.
+    The task with rank r has the index r, and runs on the gang's node number `r // tasks_per_node`.
     """
 
     nodes: int = 1

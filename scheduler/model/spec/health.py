@@ -1,7 +1,6 @@
-"""Health checks of a task, and what happens when they fail.
+"""The options of a task's health check, and their validation.
 
-Owns the options and their bounds. scheduler/executor/task_health.py decides when a task is healthy, the node makes the
-checks.
+The node runs the checks, and scheduler/executor/task_health.py derives the task's health from their results.
 """
 
 from __future__ import annotations
@@ -22,31 +21,35 @@ PERIOD_S_MIN = 0.1
 PERIOD_S_MAX = 86_400.0
 COUNT_MAX = 1000
 CHECKS = "checks"
-"""The label in which nodes tell which checks they can make."""
+"""The label in which a node advertises the kinds of checks that it supports."""
 
 _PATH = re.compile(r"/[\x21-\x7e]{0,1023}")
 _HOST = re.compile(r"[A-Za-z0-9.:\[\]_-]{0,253}")
 
 
 class OnUnhealthy(enum.StrEnum):
-    """What becomes of a task that is not healthy (any more)."""
+    """The action to take when a task becomes unhealthy."""
 
     RESTART = "restart"
     REPORT = "report"
 
 
 class HttpCheck(Part, frozen=True):
-    """A GET request that must be answered with a status in the range. `host`: the Host header; "": the address."""
+    """An HTTP GET check, which passes if the status is between `status_min` and `status_max`."""
 
     port: int
     path: str = "/"
     host: str = ""
+    """The Host header. It defaults to the task's address."""
     status_min: int = 200
     status_max: int = 399
 
 
 class Health(Part, frozen=True):
-    """Exactly one of `command`, `tcp` (a port that must accept) and `http` says what is looked at, again and again."""
+    """A periodic health check.
+
+    Exactly one of `command`, `tcp` (a port that must accept connections) and `http` is set.
+    """
 
     command: tuple[str, ...] = ()
     tcp: int = 0
@@ -60,12 +63,12 @@ class Health(Part, frozen=True):
 
     @property
     def connects(self) -> bool:
-        """Whether the node connects to the task, instead of running something inside."""
+        """Whether the check connects to the task rather than running a command inside it."""
         return not self.command
 
 
 class ImageHealth(Part, frozen=True):
-    """What a job changes of its image's own check; None: as the image says. `off`: nothing is checked."""
+    """Overrides for the image's built-in health check. None keeps the image's value, and `off` disables all checks."""
 
     off: bool = False
     interval_s: float | None = None
@@ -76,7 +79,7 @@ class ImageHealth(Part, frozen=True):
     unhealthy: OnUnhealthy | None = None
 
     def apply_to(self, image_check: Health) -> Health:
-        """Return an image's check with these changes."""
+        """Return the image's check with these overrides applied."""
         return replace(
             image_check, **{name: each for name, each in asdict(self).items() if name != "off" and each is not None}
         )

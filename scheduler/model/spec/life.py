@@ -1,4 +1,4 @@
-"""Restart policy and health check of services: whether an ended process is started again, and after which pause."""
+"""A task's lifecycle options: restart policy, backoff, health check and signals."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from scheduler.model.spec.part import Part, require
 BACKOFF_MAX_S = 86_400.0
 WARN_MAX_S = 604_800.0
 SIGNALS = ("TERM", "INT", "QUIT", "HUP", "ABRT", "USR1", "USR2", "ALRM", "WINCH", "URG", "XCPU", "CONT")
-"""What a task may be told by; KILL is what follows in any case."""
+"""The allowed stop and warning signals. KILL always follows a stop signal, so it is not listed."""
 
 
 class Restart(enum.StrEnum):
-    """When the task of a service is started again. What never ran, or was lost with its node, always is."""
+    """The restart policy of a service. A task that failed to start, or whose node failed, is always restarted."""
 
     ALWAYS = "always"
     ON_FAILURE = "on-failure"
@@ -24,12 +24,10 @@ class Restart(enum.StrEnum):
 
 
 class Life(Part, frozen=True):
-    """Restarts of a service. The pause doubles from the first to the longest; 0: as the cluster's own.
+    """A task's lifecycle options.
 
-    A task is asked to end by `stop_signal`, or as its image says, or by TERM. It is warned `warn_s` before its time
-    limit by `warn_signal`, if there is one (`warn_alone`: its command, and nothing that it started). `init`: an init is
-    process 1 of its container, and not its command. Without a `terminal` or `stdin_open` the command reads nothing.
-    `systemd`: the command becomes systemd, though it has another name.
+    The restart delay doubles from `backoff_s` up to `backoff_max_s`, where 0 selects the cluster's setting. Standard
+    input is empty unless `terminal` or `stdin_open` is set.
     """
 
     restart: Restart = Restart.ALWAYS
@@ -37,21 +35,29 @@ class Life(Part, frozen=True):
     backoff_max_s: float = 0.0
     health: Health | None = None
     stop_signal: str = ""
+    """The signal that stops the task. It defaults to the image's stop signal, or TERM."""
     warn_signal: str = ""
+    """The signal to send `warn_s` seconds before the time limit, if any."""
     warn_s: float = 0.0
     warn_alone: bool = False
+    """Whether only the main process receives the warning signal, and not its children."""
     init: bool = False
+    """Whether an init process, rather than the command, is PID 1 of the container."""
     terminal: bool = False
     stdin_open: bool = False
     image_health: ImageHealth | None = None
     systemd: bool = False
+    """Whether the command executes systemd although it has a different name."""
 
     def should_restart(self, success: bool) -> bool:
-        """Whether a service is started again after its process ended like this."""
+        """Return whether a service is restarted after its process exited with this result."""
         return self.restart is Restart.ALWAYS or (self.restart is Restart.ON_FAILURE and not success)
 
     def restart_delay_s(self, tries: int, first_s: float, longest_s: float) -> float:
-        """Return the pause after a number of tries, with the cluster's bounds if the job sets none."""
+        """Return the restart delay after `tries` attempts.
+
+        `first_s` and `longest_s` apply if the job sets no bounds.
+        """
         first_s = self.backoff_s or first_s
         longest_s = max(first_s, self.backoff_max_s or longest_s)
         return min(first_s * 2.0 ** min(tries, 30), longest_s)

@@ -1,8 +1,8 @@
-"""Limits by control groups and rlimits, beyond memory, CPU and process count.
+"""The cgroup limits and rlimits of a task, other than memory, CPU and process count.
 
-Owns the words users have for each knob, and their bounds. What they become on a host is node/base/host/cgroups's; which
-nodes can do it is scheduler/placement/requirements.py's. Names of disks and devices are the operator's: users never
-name a path.
+This module defines and validates the options. node/base/host/cgroups applies them on a host, and
+scheduler/placement/requirements.py determines which nodes support them. Users refer to disks and devices by names that
+an operator has defined, never by path.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ UNLIMITED = -1
 AMOUNT_MAX = 1 << 60
 CORES_MAX = 4096
 CPU_LIMIT_MILLI_MIN = 10
-"""The least CPU limit of the usual period. Lower ones are raised to it."""
+"""The minimum CPU limit with the default period. Lower limits are raised to this value."""
 RLIMITS = (
     "as", "core", "cpu", "data", "fsize", "locks", "memlock", "msgqueue", "nice", "nofile", "nproc", "rss", "rtprio",
     "rttime", "sigpending", "stack",
 )  # fmt: skip
-"""As setrlimit(2) names them, in small letters; bytes, seconds, microseconds or counts, as there."""
+"""The resource names of setrlimit(2) in lowercase. The values have the same units as in setrlimit(2)."""
 _NAME = re.compile(r"[a-z0-9]([a-z0-9_-]{0,30}[a-z0-9])?")
 _LIST = re.compile(r"\d{1,4}(-\d{1,4})?(,\d{1,4}(-\d{1,4})?)*", re.ASCII)
 _CLASS = re.compile(r"([0-9a-f]{1,4}):([0-9a-f]{1,4})")
@@ -29,7 +29,7 @@ _PAGE_UNITS = {"KB": 1 << 10, "MB": 1 << 20, "GB": 1 << 30}
 
 
 class DiskLimit(Part, frozen=True):
-    """Reads and writes of one disk, per second; 0: not limited."""
+    """The read and write limits of one disk, per second. 0 means no limit."""
 
     disk: str = ""
     read_bytes: int = 0
@@ -39,14 +39,14 @@ class DiskLimit(Part, frozen=True):
 
 
 class HugePages(Part, frozen=True):
-    """How many bytes of huge pages of one size may be used."""
+    """The maximum number of bytes in huge pages of one size."""
 
     page: str
     bytes: int
 
 
 class Rlimit(Part, frozen=True):
-    """A resource limit of each process: its own (soft), and how far it may raise that (hard). -1: unlimited."""
+    """A per-process resource limit. A process can raise its `soft` limit up to `hard`. -1 means unlimited."""
 
     name: str
     soft: int
@@ -54,12 +54,12 @@ class Rlimit(Part, frozen=True):
 
     @property
     def ceiling(self) -> int:
-        """The hard limit; the soft one where none is given."""
+        """The hard limit, which defaults to the soft limit."""
         return self.soft if self.hard is None else self.hard
 
 
 class Limits(Part, frozen=True):
-    """What the container's control groups and rlimits enforce beyond memory, CPU and process count."""
+    """The cgroup limits and rlimits of a container, other than memory, CPU and process count."""
 
     swap_bytes: int = 0
     memory_soft_bytes: int = 0
@@ -214,12 +214,12 @@ def _check_rlimits(rlimits: tuple[Rlimit, ...]) -> None:
 
 
 def cpu_limit_milli_min(period_us: int) -> int:
-    """Return the least CPU limit for a period: the kernel takes no quota below a millisecond."""
+    """Return the minimum CPU limit for a period. The kernel rejects quotas below one millisecond."""
     return max(CPU_LIMIT_MILLI_MIN, -(-1_000_000 // period_us))
 
 
 def parse_cpu_list(text: str) -> tuple[int, ...]:
-    """Return the numbers of a list such as "0-3,8", sorted; empty for what is none, or has numbers beyond 4095."""
+    """Parse a list such as "0-3,8" into sorted numbers. Return () if it is malformed or has a number above 4095."""
     if not _LIST.fullmatch(text):
         return ()
     numbers: set[int] = set()
@@ -232,6 +232,6 @@ def parse_cpu_list(text: str) -> tuple[int, ...]:
 
 
 def class_number(text: str) -> int:
-    """Return a traffic class such as "1:10" as the kernel counts it: 0x00010010."""
+    """Convert a traffic class such as "1:10" into the kernel's class ID, 0x00010010."""
     match = _CLASS.fullmatch(text)
     return (int(match[1], 16) << 16 | int(match[2], 16)) if match else 0

@@ -1,7 +1,7 @@
-"""Networking of a task beyond its network mode: interfaces, rates, published ports and names.
+"""A task's network options other than the network mode: interfaces, bandwidth limits, published ports and names.
 
-Addresses are no option: they belong to nodes, and a task may run anywhere. What stays the same is its name,
-`task-INDEX.job-ID.fofoca`, and the ports it publishes.
+A job cannot choose an IP address, because addresses belong to nodes and a task can run on any node. The stable ways to
+reach a task are its DNS name, `task-INDEX.job-ID.fofoca`, and its published ports.
 """
 
 from __future__ import annotations
@@ -15,25 +15,25 @@ from scheduler.model.spec.files import Need
 from scheduler.model.spec.part import Part, require
 
 BRIDGE = "bridge"
-"""The network mode of tasks with addresses of their own: JobSpec.network."""
+"""The `JobSpec.network` mode in which each task has its own addresses."""
 HOST_NETWORK = "host"
-"""The network mode of tasks that use the node's addresses: JobSpec.network."""
+"""The `JobSpec.network` mode in which tasks use the node's addresses."""
 SHARED = "shared"
-"""The network mode of gangs whose tasks on one node are in one network: JobSpec.network."""
+"""The `JobSpec.network` mode in which a gang's tasks on the same node share a network namespace."""
 PORTS_MAX = 32
 NETWORKS_MAX = 4
 HOSTS_MAX = 64
 SYSCTLS_MAX = 32
 HOST_GATEWAY = "host-gateway"
-"""Docker's word for the address at which a container reaches its host."""
+"""Docker's name for the address at which a container reaches its host."""
 MTU_MIN, MTU_MAX = 1280, 65_535
-"""The least that IPv6 works with, and the most that a packet can have."""
+"""The minimum MTU that IPv6 requires, and the maximum packet size."""
 RATE_BYTES_MIN, RATE_BYTES_MAX = 1_000, 1 << 37
 _NAME = re.compile(r"[a-z0-9]([a-z0-9_-]{0,30}[a-z0-9])?")
 HOSTNAME_PATTERN = re.compile(r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
 _HOST = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.-]{0,252})")
 SYSCTL = re.compile(r"net(\.[\w-]{1,64}){1,6}=[\w.:,-]([\w.:, \t-]{0,254}[\w.:,-])?", re.ASCII)
-"""Each network has these for itself. The kernel hides, or refuses, those of them that would count for the host."""
+"""Matches the sysctls of a network namespace. The kernel hides or rejects any that would affect the host."""
 _MAC = re.compile(r"[0-9a-f]{2}(:[0-9a-f]{2}){5}")
 LOCAL_BIT, GROUP_BIT = 0x02, 0x01
 
@@ -44,19 +44,18 @@ class Protocol(enum.StrEnum):
 
 
 class Publish(Part, frozen=True):
-    """A port of the task that is reached through its node; `host_port` 0: the node picks one of its range.
-
-    `local`: a service's, at nodes that run an instance alone, so that each sees its clients' addresses.
-    """
+    """A task port that is published on the task's node."""
 
     port: int
     host_port: int = 0
+    """The port on the node. With 0, the node picks one from its port range."""
     protocol: Protocol = Protocol.TCP
     local: bool = False
+    """For a service, whether only nodes that run an instance publish the port. This preserves the client addresses."""
 
 
 class Networking(Part, frozen=True):
-    """Interfaces, rates, published ports and names of a task beyond its network mode. Rates: bytes per second."""
+    """A task's interfaces, bandwidth limits (in bytes per second), published ports and names."""
 
     publish: tuple[Publish, ...] = ()
     rate_in: int = 0
@@ -69,9 +68,9 @@ class Networking(Part, frozen=True):
     traffic_class: str = ""
     hostname: str = ""
     hosts: tuple[str, ...] = ()
-    """NAME=ADDRESS for /etc/hosts."""
+    """Additional entries for /etc/hosts, as NAME=ADDRESS."""
     sysctls: tuple[str, ...] = ()
-    """NAME=VALUE."""
+    """Kernel parameters, as NAME=VALUE."""
 
 
 def check(networking: Networking) -> None:
@@ -159,12 +158,15 @@ def _check_published(ports: tuple[Publish, ...]) -> None:
 
 
 def _is_local_unicast(mac: str) -> bool:
-    """Whether it is one that users may make up: of one station, and of no maker of hardware."""
+    """Return whether a MAC address is a locally administered unicast address."""
     return _MAC.fullmatch(mac) is not None and int(mac[:2], 16) & (LOCAL_BIT | GROUP_BIT) == LOCAL_BIT
 
 
 def needs(networking: Networking, service_ports: Iterable[Publish] = ()) -> Iterator[Need]:
-    """`of_service`: ports that the task's service publishes."""
+    """Yield the node features that these options require.
+
+    `service_ports` are the ports that the task's service publishes.
+    """
     if any(each.local for each in (*networking.publish, *service_ports)):
         yield "network", "local-ports"
     yield from (("networks", name) for name in networking.networks)

@@ -1,4 +1,4 @@
-"""Notifications when a job begins and ends. Its home sends them; no other node reads this."""
+"""The options for job notifications. Only the job's home reads them and sends the notifications."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ class Occasion(enum.StrEnum):
 
 
 class Notify(Part, frozen=True):
-    """The recipients and the occasions. `end` is any end, `fail` one without success."""
+    """The recipients of notifications, and the events that trigger them.
+
+    `end` matches any final state, and `fail` matches any final state except success.
+    """
 
     url: str = ""
     mail: str = ""
@@ -29,7 +32,7 @@ class Notify(Part, frozen=True):
 
     @property
     def addresses(self) -> list[str]:
-        """The mail addresses, separated by commas."""
+        """The email addresses in the comma-separated `mail` field."""
         return [address.strip() for address in self.mail.split(",") if address.strip()]
 
 

@@ -1,7 +1,7 @@
-"""The base of all parts of a job's spec, and the one way to refuse a value.
+"""The base class of the parts of a job spec, and the helper that rejects invalid values.
 
-A part is at once the JSON that users send, the row in the ledger and the words on the wire, so a field exists in one
-place. Unknown fields are refused at decode everywhere: a limit that a node does not know must never be lost in silence.
+The same struct defines the JSON that users send, the ledger row and the wire format, so each field is defined once.
+Decoding always rejects unknown fields, because a node must never silently ignore a limit that it does not support.
 """
 
 from __future__ import annotations
@@ -13,15 +13,18 @@ import msgspec
 from scheduler.model.errors import InvalidSpec
 
 VARIABLE = re.compile(r"[^=\0]{1,255}")
-"""The name of an environment variable, which need not be one for a shell: Spring reads `spring.profiles.active`."""
+"""Matches the name of an environment variable.
+
+It need not be a valid shell name: Spring reads `spring.profiles.active`.
+"""
 VARIABLE_EXPECTED = "Use a variable name of 1 to 255 characters without '='."
 
 
 class Part(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
-    """The base of every part: immutable; fields at their defaults are not sent."""
+    """Base class of the parts of a job spec. Parts are immutable, and fields at their defaults are not encoded."""
 
 
 def require(condition: object, field: str, value: object, expected: str) -> None:
-    """Raise InvalidSpec, naming field, value and what would be right, unless the condition holds."""
+    """Raise InvalidSpec unless the condition is true. `expected` explains the valid values in complete sentences."""
     if not condition:
         raise InvalidSpec(field, value, expected)

@@ -1,8 +1,7 @@
-"""Affinity rules of a job: near to other jobs, apart from them or from each other, spread over racks.
+"""A job's affinity, anti-affinity and topology spread rules, similar to those of Kubernetes.
 
-What Kubernetes calls affinity, anti-affinity and topology spread, in the words of a job: `id:1001`, `name:db` and
-`label:tier=db` stand for every running job of that id, name or label. A rule is judged when a task starts, and only
-for the job that has it.
+The targets `id:1001`, `name:db` and `label:tier=db` match every running job with that ID, name or label. A rule is
+evaluated when a task starts, and applies only to the job that has the rule.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ _NODE_LABEL = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/-]{0,62}")
 
 
 class Placement(Part, frozen=True):
-    """Rules on what runs where; those that begin with `prefer` are left when no node obeys them."""
+    """A job's placement rules. The rules that start with `prefer` are dropped if no node satisfies them."""
 
     labels: tuple[str, ...] = ()
     near: tuple[str, ...] = ()
@@ -34,12 +33,12 @@ class Placement(Part, frozen=True):
 
     @property
     def depends_on_siblings(self) -> bool:
-        """Whether where a task may go depends on where the job's others are."""
+        """Whether the placement of a task depends on where the job's other tasks run."""
         return bool(self.per_node or self.spread or self.prefer_spread)
 
     @property
     def has_hard_rules(self) -> bool:
-        """Whether any rule has to be obeyed."""
+        """Whether any of the rules is mandatory."""
         return bool(self.near or self.apart or self.per_node or self.spread)
 
 

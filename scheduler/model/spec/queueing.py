@@ -1,6 +1,6 @@
-"""Queueing of a job: when it may start, its partition and account, and where it may run.
+"""A job's queueing options: start time, dependencies, account, partition and licences.
 
-The kinds of dependencies and what they mean are Slurm's (`sbatch --dependency`), whose users need learn nothing new.
+The dependency types have the same names and meanings as in Slurm's `sbatch --dependency`.
 """
 
 from __future__ import annotations
@@ -20,36 +20,37 @@ NICE_MAX = 1_000_000
 LICENCES_MAX = 16
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,62}")
 ALL_NODES = "all"
-"""What Slurm's commands call the partition of a cluster without any."""
+"""The partition name that the Slurm commands show for a cluster without partitions."""
 
 
 class After(enum.StrEnum):
-    """What has to have happened to the other job."""
+    """The condition that the other job of a dependency must meet."""
 
-    AFTER = "after"  # all its tasks began, or it was cancelled
-    OK = "afterok"  # it ended, and every task succeeded
-    NOT_OK = "afternotok"  # it ended, and not every task succeeded
-    ANY = "afterany"  # it ended
-    CORRESPONDING = "aftercorr"  # task by task: the one of the same index succeeded
+    AFTER = "after"  # All its tasks started, or it was cancelled.
+    OK = "afterok"  # It finished, and all tasks succeeded.
+    NOT_OK = "afternotok"  # It finished, and some task did not succeed.
+    ANY = "afterany"  # It finished.
+    CORRESPONDING = "aftercorr"  # Per task: the task with the same index succeeded.
 
 
 class Unmet(enum.StrEnum):
-    """What becomes of a job whose dependencies can never be met any more."""
+    """The action to take when a job's dependencies can never be satisfied."""
 
     KEEP = "keep"
     CANCEL = "cancel"
 
 
 class Dependency(Part, frozen=True):
-    """One other job of the same owner, at whichever home. `delay_s` counts from its begin, and is only for `after`."""
+    """A dependency on another job of the same owner, at any home node."""
 
     kind: After
     job: int
     delay_s: float = 0.0
+    """A delay that counts from the start of the other job. It is allowed only with `after`."""
 
 
 class Queueing(Part, frozen=True):
-    """When a job may start, in whose name it is queued, and where it may run."""
+    """A job's start time, dependencies, account, partition and licences."""
 
     hold: bool = False
     begin_unix_s: float = 0.0
@@ -66,7 +67,7 @@ class Queueing(Part, frozen=True):
 
     @property
     def corresponding(self) -> Dependency | None:
-        """The dependency whose tasks free this job's tasks one by one, if there is one."""
+        """The `aftercorr` dependency, which releases this job's tasks individually, or None."""
         return next((each for each in self.after if each.kind is After.CORRESPONDING), None)
 
 

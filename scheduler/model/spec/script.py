@@ -1,7 +1,7 @@
-"""A batch script, and what surrounds a task's command: its folder, its files, its umask.
+"""A job's batch script, working directory, standard streams and umask.
 
-The words are Slurm's (`sbatch`), whose users bring their scripts. Paths are as the task sees them. Files are opened by
-the job's own user and with nobody else's rights, so only jobs of a node's users have them.
+The options follow Slurm's `sbatch`, so that existing scripts work. Paths are resolved inside the task. Files are opened
+with the permissions of the job's user only, so redirection requires a local account on the nodes.
 """
 
 from __future__ import annotations
@@ -14,26 +14,21 @@ from scheduler.model.spec.part import Part, require
 
 TEXT_BYTES_MAX = 4 << 20
 SENT_BYTES_MAX = 32 << 10
-"""A longer text stays at the job's home, and does not travel with every admission."""
+"""A longer script stays at the job's home instead of being sent with every admission request."""
 PATH_LENGTH_MAX = 4096
 TITLE_LENGTH_MAX = 1024
 COMMENT_LENGTH_MAX = 16 << 10
 TASKS_MAX = 1_000_000
 WIDTH_MAX = 10
 PLACEHOLDERS = "%AaJjNnstux"
-"""After a %, what a file's name may have: see sbatch(1), filename pattern."""
+"""The characters that can follow % in a file name. See "filename pattern" in sbatch(1)."""
 
 
 class Script(Part, frozen=True):
-    """A batch script, and what surrounds a task's command.
-
-    With `text` that is run, and the job has no `argv`. `tasks`: how many the script is told that it may start (in all).
-    `text_at_home`: there is a text, and nodes ask the job's home for it; users don't set this. `title`: the job's name
-    as its user wrote it, where that can't be one here; `comment`: a text of the submitter's own; `file`: where the text
-    was read.
-    """
+    """A batch script, and the working directory, standard streams and umask of a task's command."""
 
     text: str = ""
+    """The script to run. A job with a script has no `argv`."""
     arguments: tuple[str, ...] = ()
     directory: str = ""
     umask: int = 0o022
@@ -42,10 +37,15 @@ class Script(Part, frozen=True):
     stderr: str = ""
     append: bool = False
     tasks: int = 1
+    """The total number of tasks that the script may start."""
     text_at_home: bool = False
+    """Whether nodes must fetch the text from the job's home. Users cannot set this field."""
     title: str = ""
+    """The job name as submitted, if it is not a valid Fofoca job name."""
     comment: str = ""
+    """A free-form comment from the submitter."""
     file: str = ""
+    """The path that the script was read from."""
 
     @property
     def has_text(self) -> bool:
@@ -53,7 +53,7 @@ class Script(Part, frozen=True):
 
     @property
     def has_files(self) -> bool:
-        """Whether anything is to be opened for it."""
+        """Whether any standard stream is redirected to or from a file."""
         return bool(self.stdin or self.stdout or self.stderr)
 
 
@@ -111,14 +111,17 @@ def check(script: Script) -> None:
 
 
 def as_sent(script: Script) -> Script:
-    """Return the script as nodes get it with a task."""
+    """Return the script in the form that is sent to executing nodes, which omits a large text."""
     large = len(script.text) > SENT_BYTES_MAX
     return replace(script, text="", text_at_home=True) if large else script
 
 
 def expand_file_pattern(pattern: str, values: Mapping[str, str]) -> str:
-    """Return the name that a pattern means; `values`: by placeholder. A number after the % sets a number's width."""
-    if "\\" in pattern:  # as there: then it is taken as it is
+    """Expand a Slurm file name pattern with `values`, which are keyed by placeholder letter.
+
+    A number after the % pads a numeric value with zeros to that width.
+    """
+    if "\\" in pattern:  # As in Slurm, a backslash disables expansion.
         return pattern.replace("\\", "")
     name, rest = "", pattern
     while rest:

@@ -1,7 +1,7 @@
-"""Seccomp, capabilities and masks of a container, within what the nodes' operators allow.
+"""A container's seccomp profile, capabilities and masked paths, within the limits that operators allow.
 
-What every container has anyway is no option: a user namespace, no new privileges, a system call filter, masked files of
-/proc and /sys, no inherited descriptors.
+Some protections always apply and have no option: a user namespace, no new privileges, a system call filter, masked
+files in /proc and /sys, and no inherited file descriptors.
 """
 
 from __future__ import annotations
@@ -25,14 +25,17 @@ CAPABILITIES = frozenset((
     "sys_module", "sys_nice", "sys_pacct", "sys_ptrace", "sys_rawio", "sys_resource", "sys_time", "sys_tty_config",
     "syslog", "wake_alarm",
 ))  # fmt: skip
-"""The capabilities of Linux (capabilities(7)), in small letters and without CAP_."""
+"""The Linux capabilities of capabilities(7), in lowercase and without the CAP_ prefix."""
 
 CAPABILITIES_DEFAULT = frozenset((
     "chown", "dac_override", "fowner", "fsetid", "kill", "net_bind_service", "setfcap", "setgid", "setpcap", "setuid",
     "sys_chroot",
 ))  # fmt: skip
-"""What package managers and servers that drop root need; all of them count inside the user namespace only. Not kept,
-among others: sys_admin, net_admin, net_raw (neighbours on the bridge could be impersonated), mknod, sys_ptrace."""
+"""The capabilities needed by package managers and by servers that drop root. They apply only inside the user namespace.
+
+The default excludes sys_admin, net_admin, mknod and sys_ptrace, among others. It also excludes net_raw, which would let
+a task impersonate its neighbors on the bridge.
+"""
 
 _ACCOUNT = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
 USER_PATTERN = re.compile(f"{_ACCOUNT.pattern}(:{_ACCOUNT.pattern})?")
@@ -41,7 +44,7 @@ _MASKED = re.compile(r"/(proc(?!/(\d|self|thread-self))|sys)(/(?!\.{1,2}(/|$))[A
 
 
 class Security(Part, frozen=True):
-    """Seccomp, capabilities and masks of a container, and the user that its command runs as inside."""
+    """A container's seccomp profile, capabilities and masked paths, and the user that its command runs as."""
 
     seccomp: str = ""
     capabilities_add: tuple[str, ...] = ()
@@ -88,7 +91,7 @@ def needs(security: Security) -> Iterator[Need]:
 
 
 def capabilities(security: Security) -> tuple[str, ...]:
-    """Return what the container's processes may have at most, sorted."""
+    """Return the sorted capabilities that the container's processes can have."""
     retained = set() if ALL in security.capabilities_drop else CAPABILITIES_DEFAULT - set(security.capabilities_drop)
     return tuple(sorted(retained | set(security.capabilities_add)))
 

@@ -1,6 +1,6 @@
-"""Marks a job as an instance of a service: which one, which version, and the ports that lead to it at every node.
+"""The part of a job spec that marks the job as an instance of a service.
 
-A service's keeper writes it into the specs that it submits; submissions of users have no field for it.
+The service's controller adds this part to the specs that it submits. Users cannot set it.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from scheduler.model.spec.networking import Publish
 
 
 class ServiceMember(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """`born`: tells a service from an earlier one of its name. `publish`: `host_port` is that of every node.
-
-    `port_check`: the spec's check is not its owner's, and gives way to the image's own.
-    """
+    """Identifies the service and version that a job is an instance of."""
 
     name: str
     version: int
     born: int
+    """The service's creation time, which distinguishes it from an earlier service with the same name."""
     publish: tuple[Publish, ...] = ()
+    """The service's published ports. Each `host_port` is opened on every node."""
     port_check: bool = False
+    """Whether the spec's health check is an implicit port check, which the image's own check overrides."""

@@ -1,6 +1,7 @@
-"""The host account that a job runs as on its nodes, as its home's host knows it.
+"""The host account that a job runs as, as defined on the job's home node.
 
-Only the home sets it, from the kernel's credentials of the submitting process. A node whose accounts differ refuses.
+Only the home sets the account, from the kernel's credentials of the submitting process. A node on which the account
+differs refuses the job.
 """
 
 from __future__ import annotations
@@ -13,18 +14,24 @@ from scheduler.model.spec.part import Part, require
 from scheduler.model.spec.script import Script
 
 HOST_IMAGE = "host"
-"""Names the node's own files in place of an image."""
+"""The image name that selects the node's own file system."""
 HOST = "host"
-"""The label in which nodes tell what they let jobs have of their own."""
+"""The label in which a node advertises the host features that jobs may use."""
 PIDS_PER_CORE = 4_096
-"""Processes and threads that a user's job may have: on large hosts each program starts a thread a core."""
+"""The process and thread limit per core for a host user's job.
+
+On large hosts, many programs start one thread per core.
+"""
 ID_MAX = (1 << 32) - 2
 GROUPS_MAX = 128
-"""As many as the kernel can give a container beside its other ids (user_namespaces(7))."""
+"""The maximum number of groups that the kernel can map into a container in addition to its other IDs.
+
+See user_namespaces(7).
+"""
 
 
 class HostUser(Part, frozen=True):
-    """An account of the hosts, and the groups it is in."""
+    """An account on the hosts, with its groups."""
 
     name: str
     uid: int
@@ -48,7 +55,7 @@ def check(user: HostUser) -> None:
 
 
 def needs(user: HostUser | None, script: Script | None, image: str, network: str) -> Iterator[Need]:
-    """Yield what a node must let the job have."""
+    """Yield the host features that a node must allow for the job."""
     if user is not None:
         yield HOST, "users"
     if script is not None:

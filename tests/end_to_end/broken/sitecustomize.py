@@ -1,4 +1,4 @@
-"""On a test's PYTHONPATH: no agent can start."""
+"""Makes every agent fail at startup when this directory is on PYTHONPATH."""
 
 import os
 import sys

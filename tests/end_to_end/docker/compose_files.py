@@ -1,4 +1,4 @@
-"""What a Compose file asks for, in the same words whether `docker-compose config` tells it or a request to an agent."""
+"""Reduce the output of `docker-compose config` and a request to an agent to one form, so that they can be compared."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ Table = dict[str, Any]
 
 
 def write_part(text: str, directory: Path) -> None:
-    """Write the Compose file of a part, and what it has beside it."""
+    """Write a test case's Compose file and its accompanying files."""
     first, *others = re.split(r"(?m)^--- ", text)
     (directory / "compose.yaml").write_text(first)
     for name, _, content in (other.partition("\n") for other in others):
@@ -32,7 +32,7 @@ def write_part(text: str, directory: Path) -> None:
 
 
 def of_compose(directory: Path, options: str) -> Table | str:
-    """Ask the real one, with no variables of this shell but these."""
+    """Parse the file with the real Compose, in a minimal environment."""
     environment = {"PATH": os.environ["PATH"], "HOME": "/root"}
     command = ["docker-compose", "--file", "compose.yaml", *options.split(), "config", "--format", "json"]
     result = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
@@ -94,7 +94,7 @@ def _seconds(text: str) -> float:
 
 
 def of_request(body: Mapping[str, Any]) -> Table:
-    """Return what a service is deployed with."""
+    """Return the comparable form of a service's deployment request."""
     parts: dict[str, Table] = {
         name: body.get(name) or {} for name in ("networking", "files", "limits", "life", "limit")
     }
@@ -137,7 +137,7 @@ def _clean(table: Table) -> Table:
 
 
 def record_compose_reference(directory: Path) -> None:
-    """Ask the real one what it understands of each file, and keep that."""
+    """Record how the real Compose interprets each file."""
     understood = {}
     for number, (title, (options, text)) in enumerate(read_parts(FILES).items()):
         case_dir = directory / f"{number}"

@@ -1,7 +1,7 @@
-"""Asks Docker's engine, or a lab, what programs see in containers and how they end, by one Compose file for both.
+"""Run one Compose file on a Docker engine or on a lab, and collect each program's output and exit code.
 
-`make test-references` starts Podman, which serves Docker's API, and keeps what it said in reference/answers.json, with
-which tests/end_to_end/test_docker_conformance.py compares a lab.
+`make test-references` starts Podman, which serves Docker's API, and records its results in reference/answers.json.
+tests/end_to_end/test_docker_conformance.py compares a lab with that file.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ HERE = Path(__file__).with_name("reference")
 ANSWERS = HERE / "answers.json"
 TIMEOUT_S = 120.0
 SMALL = {"mem_limit": "64m", "deploy": {"resources": {"reservations": {"cpus": "0.01", "memory": "16M"}}}}
-"""A lab reserves what a service asks for."""
+"""Small requests, because a lab reserves the resources that a service requests."""
 SERVER = "web"
-"""It answers others, and says nothing itself."""
+"""A service that only responds to other services and has no case of its own."""
 FILE = {
     "name": "asked",
     "volumes": {name: {} for name in ("fresh", "fresh2", "freshly", "seeded", "outer")},
@@ -40,27 +40,30 @@ FILE = {
     "configs": {"conf": {"file": "./app.conf"}},
 }
 _VOLATILE_PATTERNS = (
-    (r"(?m)^(FOFOCA_\w+|container|TERM)=.*\n", ""),  # TERM is Podman's own habit where there is no terminal
+    (r"(?m)^(FOFOCA_\w+|container|TERM)=.*\n", ""),  # Podman sets TERM even without a terminal
     (r"[ \t]+(?=\n|$)", ""),
 )
 
 
 class Engine(Protocol):
-    """Runs a Compose file. Services are known by their names there."""
+    """Runs a Compose file. Services are identified by their names in that file."""
 
     def up(self, file: Path) -> None: ...
 
     def logs(self) -> Mapping[str, str]:
-        """Return what each service has written, by its first container."""
+        """Return the output of each service's first container."""
 
     def codes(self) -> Mapping[str, int]:
-        """Return the exit codes of those that have ended."""
+        """Return the exit codes of the services that have exited."""
 
     def stop(self) -> None: ...
 
 
 def run_cases(engine: Engine, directory: Path) -> Answers:
-    """Return the answers by the questions; those of a service without any are its output and exit code."""
+    """Run all cases and return the normalized output of each.
+
+    For a service without commands, the result is the service's own output and exit code.
+    """
     shutil.copytree(HERE / "project", directory)
     parts = read_parts(HERE / "questions.txt")
     questions = {name: text.split("\n")[:-1] for name, (_, text) in parts.items()}
@@ -82,7 +85,7 @@ def run_cases(engine: Engine, directory: Path) -> Answers:
 
 
 def _logs(engine: Engine) -> dict[str, str]:
-    """Without what terminals add to the ends of lines, which Compose does not show."""
+    """Return the logs without the carriage returns that terminals add, which Compose does not show."""
     return {name: text.replace("\r\n", "\n") for name, text in engine.logs().items()}
 
 
@@ -92,7 +95,9 @@ def _service(fields: str, questions: list[str]) -> dict[str, Any]:
 
 
 def _wait(engine: Engine, questions: Mapping[str, list[str]]) -> None:
-    """Until all are answered, and all others have ended or said that they are ready to be ended."""
+    """Wait until all commands have run, and every other service has exited or printed that it is ready to be
+    stopped.
+    """
     deadline = time.monotonic() + TIMEOUT_S
     while True:
         logs, codes = _logs(engine), engine.codes()
@@ -111,7 +116,7 @@ def _wait(engine: Engine, questions: Mapping[str, list[str]]) -> None:
 
 
 def _split(log: str) -> Iterator[str]:
-    """Yield each answer, its exit code last, with what is of the day replaced."""
+    """Yield each command's output followed by its exit code, with the values that differ between runs replaced."""
     head, *answers = re.split(r"(?m)^=== (?:question|end)\n", log)
     hostname, _, address = head.removeprefix("=== ").strip().partition(" ")
     host_patterns = ((re.escape(hostname or "-"), "HOSTNAME"), (re.escape(address or "-"), "ADDRESS"))
@@ -120,7 +125,7 @@ def _split(log: str) -> Iterator[str]:
 
 
 class Docker:
-    """One behind a socket, as `docker-compose` and `podman` know it."""
+    """A Docker engine behind a socket, driven by `docker-compose` and `podman`."""
 
     def __init__(self, environment: Mapping[str, str], podman: list[str]) -> None:
         self._podman = podman
@@ -135,14 +140,14 @@ class Docker:
         services = list(yaml.safe_load(file.read_text())["services"])
         checked = [name for name in services if "check" in name]
         threading.Thread(target=self._check_health, args=(checked,), daemon=True).start()
-        with ThreadPoolExecutor(4) as pool:  # one by one, for the first that can't be started would keep others from it
+        with ThreadPoolExecutor(4) as pool:  # separately, so that one failure does not block the rest
             list(pool.map(self._start, services))
 
     def _start(self, service: str) -> None:
         started = subprocess.run(
             [*self._compose, "start", service], env=self._environment, check=False, capture_output=True, text=True
         )
-        if started.returncode:  # what `docker run` ends with then
+        if started.returncode:  # use the exit code of `docker run`
             self._not_started[service] = 127 if re.search("not found|no such file", started.stderr) else 126
 
     def logs(self) -> Mapping[str, str]:
@@ -155,7 +160,10 @@ class Docker:
         return texts
 
     def _check_health(self, services: list[str]) -> None:
-        """Podman leaves it to systemd to say when. It refuses for a container without a check, and before the start."""
+        """Run the health checks, which Podman leaves to systemd to schedule.
+
+        Podman refuses the command for a container that has no check or has not started.
+        """
         while not self._stopped.wait(1.0):
             for name in services:
                 command = [*self._podman, "healthcheck", "run", f"{FILE['name']}-{name}-1"]
@@ -177,8 +185,8 @@ class Docker:
 
 
 def main() -> None:
-    """Start a real engine, ask it, keep what it says, and take it down. Ask Compose, too."""
-    directory = Path(tempfile.mkdtemp(prefix="fofoca-docker.", dir="/tmp"))  # Podman takes no long paths
+    """Start a real engine, record its results as the reference, and shut it down. Also record Compose's results."""
+    directory = Path(tempfile.mkdtemp(prefix="fofoca-docker.", dir="/tmp"))  # Podman rejects long paths
     top = directory / "engine"
     try:
         record_compose_reference(directory / "files")

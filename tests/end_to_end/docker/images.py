@@ -1,4 +1,4 @@
-"""Makes images as popular ones are built, from this machine's programs, as `docker save` writes them."""
+"""Build test images that imitate popular ones from this machine's programs, in the format of `docker save`."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ printf '#!/bin/sh\\necho "finish: $1 $2"\\n' >/run/service/app/finish
 chmod +x /run/service/app/*
 exec s6-svscan /run/service
 """
-"""What s6-overlay does, which Debian lacks: it insists on being process 1, and becomes s6's own."""
+"""Imitates s6-overlay, which Debian does not package. The script requires PID 1 and then executes s6's own init."""
 S6_PROGRAMS = ("s6-svscan", "s6-supervise", "s6-applyuidgid")
 SYSTEMD = Path("/lib/systemd")
 SYSTEMD_PROGRAMS = (
     "systemctl", "journalctl",
     *(f"{SYSTEMD}/systemd{end}" for end in ("", "-shutdown", "-journald", "-executor")),
 )  # fmt: skip
-"""Releases before 255 have no executor."""
+"""Releases of systemd before 255 have no executor."""
 SYSTEMD_UNITS = ("*.target", "systemd-halt.service", "systemd-journald.s*")
 UNIT = """[Unit]
 Wants=systemd-journald.service
@@ -70,7 +70,10 @@ stat -c '%a %n' /run /tmp; grep -cE ' (/run|/run/lock|/tmp|/var/log/journal) ' /
 until journalctl -o cat | grep 'to the journal'; do sleep 0.1; done
 echo ready; exec sleep 999
 """
-"""The one unit of a system says what it sees. Like most of Debian's it asks for mounts, which it can't have."""
+"""The script of the system's only unit, which prints its environment.
+
+Like most Debian units, the unit requests mounts that it cannot get.
+"""
 QUIET = "[Manager]\nShowStatus=no\nLogTarget=journal\nLogLevel=crit\n"
 MISSING = [name for name in ("tini-static", "s6-svscan", "systemctl") if shutil.which(name) is None]
 RECORD_CHECK = 'echo "$(pwd) $(id -u) $WORD" >>/tmp/looked'
@@ -84,12 +87,12 @@ GROUP = "root:x:0:\ndaemon:x:1:\nstaff:x:50:app\nvideo:x:44:app\napp:x:1000:\nno
 
 
 class Image(NamedTuple):
-    """What an image's configuration says, as Docker writes it, and its files over those of `base`."""
+    """An image's configuration in Docker's format, and the files that it adds on top of `base`."""
 
     config: dict[str, Any]
     entries: tuple[Entry, ...] = ()
     programs: tuple[str, ...] = ()
-    """Those of this machine that it has, with their libraries."""
+    """Programs to copy from this machine, together with their libraries."""
 
 
 def directory(name: str, user: int = 0, mode: int = 0o755) -> Entry:
@@ -109,7 +112,7 @@ def link(name: str, target: str) -> Entry:
 
 
 def _system() -> Iterator[Entry]:
-    """Yield what a system of one unit has beside systemd's programs."""
+    """Yield the files, other than systemd's programs, of a system with one unit."""
     yield from (link("lib", "usr/lib"), link("sbin/init", f"{SYSTEMD}/systemd"), script("app", APP))
     for unit in sorted(each for pattern in SYSTEMD_UNITS for each in (SYSTEMD / "system").glob(pattern)):
         name = f"usr/lib/systemd/system/{unit.name}"
@@ -166,7 +169,7 @@ IMAGES = {
 
 
 def archives(output_dir: Path, *names: str) -> Iterator[tuple[str, Path]]:
-    """Write these images, or all, as `docker save` does, and yield its name and file."""
+    """Write the named images, or all images, in the format of `docker save`. Yield each image's name and path."""
     base = tar(*_base())
     for name in names or IMAGES:
         image = IMAGES[name]

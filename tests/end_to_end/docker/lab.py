@@ -1,4 +1,4 @@
-"""A lab that runs Compose files, as the questions to Docker's engine are put to it."""
+"""An engine that runs the Docker conformance cases on a lab."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.end_to_end.docker.images import archives
 
 
 class LabEngine:
-    """Services are deployed by the command line; their many outputs are read from an agent."""
+    """Deploys services with the command line, and reads their many logs directly from an agent."""
 
     def __init__(self, fofoca: CommandLine, lab: Lab) -> None:
         self._fofoca = fofoca
@@ -35,12 +35,12 @@ class LabEngine:
         return {name: self._log(job) for name, job in self._jobs.items()}
 
     def _log(self, job: int) -> str:
-        with suppress(ApiProblem):  # it has not begun
+        with suppress(ApiProblem):  # the job has not started
             return self._agents.get(f"/v1/jobs/{job}/logs", attempt="1", alone=1).body.decode()
         return ""
 
     def codes(self) -> Mapping[str, int]:
-        """Of first attempts: what fails is started again here."""
+        """Return the exit codes of the first attempts, because a lab restarts services that fail."""
         return {name: code for name, job in self._jobs.items() if (code := self._code(job)) is not None}
 
     def _code(self, job: int) -> int | None:
@@ -49,7 +49,7 @@ class LabEngine:
         return 128 + result["signal"] if result.get("signal") else result.get("exit_code")
 
     def stop(self) -> None:
-        """End all, and wait for how those did that ran."""
+        """Remove all services, and wait for the exit codes of those that were running."""
         running = {name for name, job in self._jobs.items() if self._state(job) == "running"}
         self._fofoca.ok("service", "rm", *self._jobs)
         eventually("all have ended", lambda: running <= self.codes().keys())

@@ -1,21 +1,21 @@
-"""A lab under load for as long as one likes, and faults at random; then what was lost, doubled or left is counted.
+"""Run a lab under load with random faults, then report anything that was lost, duplicated or leaked.
 
     python -m tests.end_to_end.endurance --for 1h --seed 7
-    python -m tests.end_to_end.endurance --for 1h --mixed              n2 and n3 go to the released commit and back
-    meanwhile
-    python -m tests.end_to_end.endurance --for 8m --released n3        n3 runs the released commit all the time
-    python -m tests.end_to_end.endurance --for 1h --protected          hosts are lost with their disks, and no job
-    with them
+    python -m tests.end_to_end.endurance --for 1h --mixed          n2 and n3 switch to the released commit and back
+    python -m tests.end_to_end.endurance --for 8m --released n3    n3 runs the released commit throughout
+    python -m tests.end_to_end.endurance --for 1h --protected      hosts are lost with their disks, but no job may be
 
-As root, with LXC and busybox. Jobs of all kinds come to all nodes (load.py), services roll and sites wake
-(service_load.py), nodes are reserved and given back (reservations.py); meanwhile agents and hosts die, links are
-cut, disks
-fill, data directories get lost and return, backups are put back, and firewalls are flushed (faults.py). One agent lives
-through it all. Users go on asking for their jobs, and no answer may be wrong (queries.py). At the end all is healed,
-what still runs is cancelled, and the books are compared with what the tasks wrote down themselves (audit.py); what
-agents take of their hosts, and the time of their answers, must have stayed flat (samples.py). Exit code 1 and a line
-for each difference, if there is one; nothing of the lab stays in any case. The same seed draws the same faults, but
-real machines don't meet them at the same moments.
+The test needs root, LXC and BusyBox. It submits jobs of all kinds to all nodes (load.py), rolls out services and wakes
+sites (service_load.py), and creates and removes reservations (reservations.py). Meanwhile it kills agents and hosts,
+cuts links, fills disks, removes and returns data directories, restores backups and flushes firewalls (faults.py). One
+agent is never killed. Users keep querying their jobs, and no response may be wrong (queries.py).
+
+At the end, all faults are repaired and the remaining jobs are cancelled. The cluster's records are then compared with
+the logs that the tasks wrote themselves (audit.py). The agents' resource usage and response times must not have grown
+(samples.py).
+
+If there are differences, the test prints one line for each and exits with code 1. The lab is always removed. The same
+seed produces the same faults, but their timing varies on real machines.
 """
 
 from __future__ import annotations
@@ -44,15 +44,15 @@ from tests.upgrade import released
 from tests.upgrade.mixed_lab import NODES, MixedLab
 
 LOG_LINES = 40
-"""Of each node, where the run itself fails."""
+"""The number of log lines to print from each node if the run itself fails."""
 PAUSE_MAX_S = 1.5
 MEMORY = "512M"
-"""Of each node: little, so that a few greedy tasks are too many."""
+"""Each node's memory. It is small, so that a few greedy tasks exceed it."""
 REPORT_EVERY_S = 60.0
 
 
 def main(arguments: list[str]) -> int:
-    """Run a lab for the time given; 1 if something was lost, doubled or left behind."""
+    """Run the endurance test. Return 1 if anything was lost, duplicated or leaked."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--for", dest="lasts", default="1h", help="how long, such as 8m (default 1h)")
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
@@ -96,7 +96,7 @@ def main(arguments: list[str]) -> int:
 def endure(
     lab: MixedLab, user: User, rng: random.Random, duration_s: float, *, mixed: bool, protected: bool
 ) -> list[str]:
-    """Load and trouble, then calm, then the reckoning."""
+    """Apply load and faults, repair all faults, and return the differences that the final audit finds."""
     load = Load(lab, user, random.Random(rng.random()))
     faults = Faults(lab, load, random.Random(rng.random()), mixed=mixed, protected=protected)
     services, samples = ServiceLoad(lab, load, random.Random(rng.random())), Samples(lab, load)

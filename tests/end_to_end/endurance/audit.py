@@ -1,7 +1,8 @@
-"""What is different at the end: jobs that are gone, ran twice or got another's, and what is left on the nodes.
+"""The final audit, which finds jobs that were lost, ran twice or got another job's output, and resources that nodes
+leaked.
 
-Compares three accounts of every job: what its client was told, what its home says, and what its tasks wrote down
-themselves (no test module).
+It compares three sources for every job: the response that its client received, its home node's record, and the logs
+that its tasks wrote.
 """
 
 from __future__ import annotations
@@ -25,11 +26,13 @@ GROWTH_MAX = 2.0
 LINES_MAX = 30
 WARM_UP_KINDS = ("batch", "talking", "array", "published")
 IGNORED_PREFIXES = ("file ", "folder mounts/", "mount ", "descriptor user:")
-"""What nodes keep on purpose, in amounts that depend on what ran there, such as images, outputs and maps of ids."""
+"""Prefixes of resources that nodes retain on purpose, in amounts that depend on the workload, such as images, output
+and ID maps.
+"""
 
 
 class Audit:
-    """Of one lab; made before the trouble begins."""
+    """The audit of one lab. Create it before the first fault, because it records a baseline."""
 
     def __init__(self, lab: MixedLab, load: Load) -> None:
         self._lab = lab
@@ -39,7 +42,7 @@ class Audit:
         self._memory = {name: self._memory_bytes(name) for name in NODES}
 
     def _warm_up(self) -> None:
-        """Some jobs on each node, so that what is made once is there."""
+        """Run some jobs on each node, so that all resources that are created only once exist."""
         for node, kind in [(node, kind) for node in NODES for kind in WARM_UP_KINDS]:
             job = self._load.submit_now(kind, node)
             eventually("it ends", lambda: self._state(node, job) in FINAL, END_TIMEOUT_S)  # noqa: B023
@@ -50,7 +53,7 @@ class Audit:
 
     def _resources(self, name: str) -> Counter[str]:
         held = Node(self._lab.fofoca, name).resources_in_use()
-        # The ledger's log is read with the first commit that is synced, which may be long after the start.
+        # The ledger's write-ahead log is opened at the first synced commit, which may be long after the start.
         relevant = {line: count for line, count in held.items() if not line.endswith("ledger.db-wal")}
         return Counter({line: count for line, count in relevant.items() if not line.startswith(IGNORED_PREFIXES)})
 
@@ -59,7 +62,7 @@ class Audit:
         return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * 4096
 
     def differences(self) -> list[str]:
-        """Return a line for each."""
+        """Finish all jobs and return one line per difference."""
         self._load.finish(END_TIMEOUT_S)
         differences = [*self._check_jobs(), *self._check_texts()]
         if len(differences) > LINES_MAX:
@@ -70,7 +73,7 @@ class Audit:
             time.sleep(2.0)
         return [*differences, *leaks]
 
-    # --- jobs
+    # --- Jobs
 
     def _check_jobs(self) -> Iterator[str]:
         by_id: dict[int, Submission] = {}
@@ -90,7 +93,7 @@ class Audit:
         ended = {task["state"] for task in response["tasks"]} & {"succeeded", "failed"}
         for task in response["tasks"]:
             if submission.kind == "gang" and ended and task["state"] in ("lost", "cancelled"):
-                continue  # a gang does not start again once one of its tasks has ended
+                continue  # a gang does not restart once one of its tasks has finished
             lines = self._task_log(submission.id, task["index"])
             problems = (*self._check_final_state(submission, task, lines), *self._check_attempts(submission, lines))
             yield from (
@@ -108,14 +111,16 @@ class Audit:
             if not any(line.startswith("end ") for line in lines):
                 yield "lost: succeeded without having run"
         elif submission.kind == "greedy" and state == "failed" and "out of memory" in reason:
-            pass  # homes of the released version put a word of theirs before it
+            pass  # released home nodes add a prefix to the reason
         elif submission.kind == "greedy" and state == "lost" and task["attempt"] >= submission.body["attempts_max"]:
-            pass  # it has few tries and one node, which may be cut off during the last
+            pass  # few attempts on one node, which may be cut off during the last
         elif state not in FINAL or (state != "cancelled" and submission.kind != "once"):
             yield f"lost: is {state} on {task['node']}: {reason}"
 
     def _check_attempts(self, submission: Submission, lines: list[str]) -> Iterator[str]:
-        """Some must not be started again, others not while they may still run."""
+        """Check that no attempt started twice, that `once` jobs did not restart, and that `single` attempts did not
+        overlap.
+        """
         starts = sum(line.startswith("start ") for line in lines)
         if submission.kind == "once" and starts > 1 and not submission.may_have_rerun:
             yield f"doubled: was started {starts} times"
@@ -126,10 +131,10 @@ class Audit:
         if submission.kind == "single" and attempts != sorted(attempts) and not submission.may_have_rerun:
             yield f"doubled: ran twice at once, as attempts {attempts}"
 
-    # --- whose is what
+    # --- Ownership of output
 
     def _check_texts(self) -> Iterator[str]:
-        """Each text belongs to one job, and a job's output is its own text."""
+        """Check that each text belongs to one job, and that each job's output is its own text."""
         jobs_of: defaultdict[str, set[int]] = defaultdict(set)
         for path in (path for directory in self._load.log_dirs for path in directory.iterdir()):
             for line in path.read_text(errors="replace").splitlines():
@@ -145,7 +150,7 @@ class Audit:
                 if others := set(output.decode(errors="replace").splitlines()[:-1]) - {submission.text}:
                     yield f"somebody else's: the output of {submission.kind} {submission.id} has {sorted(others)[:3]}"
 
-    # --- nodes
+    # --- Nodes
 
     def _leaks(self) -> Iterator[str]:
         for name in NODES:

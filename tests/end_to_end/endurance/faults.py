@@ -1,6 +1,6 @@
-"""What befalls the nodes of a lab, drawn at random, and how all of it is healed (no test module).
+"""Inject random faults into the nodes of a lab, and repair them.
 
-At most one thing at a time befalls a node, and one node at least is left alone. Each fault has an end of its own.
+A node has at most one fault at a time, and at least one node has none. Each fault is repaired after its own delay.
 """
 
 from __future__ import annotations
@@ -32,15 +32,22 @@ APPEARS_S = 2.0
 DISTURBED_S = 15.0
 ORPHAN_GRACE_S = 60.0
 DISK = "8G"
-"""A file without content: only what is written to the disk takes room."""
+"""The size of the separate disk. Its backing file is sparse, so only written data takes space."""
 
 
 class Faults:
-    """Of one lab. One node has a disk of its own, which can be filled. Nodes of the released version only lose their
-    agents and links: it breaks promises where more happens, and can't be started by the present lab's commands."""
+    """The fault injector for one lab.
+
+    One node has a separate disk that can be filled. Nodes that run the released version only have their agents killed
+    and their links cut. That version violates guarantees under other faults, and the current lab commands cannot start
+    it.
+    """
 
     def __init__(self, lab: MixedLab, load: Load, rng: random.Random, *, mixed: bool, protected: bool) -> None:
-        """`mixed`: nodes change between the releases. `protected`: no job may be lost with its host."""
+        """If `mixed` is true, nodes switch between releases.
+
+        If `protected` is true, no job may be lost with its host.
+        """
         self._lab = lab
         self._protected = protected
         self._mixed = mixed
@@ -50,19 +57,21 @@ class Faults:
         self._sequence = count()
         self._healed_s = -DISTURBED_S
         self.affected: set[str] = set()
-        """Nodes that something befalls now."""
+        """The nodes that currently have a fault."""
         self._next_s = time.monotonic() + EVERY_S
         self._image = Path(lab.node("n1").data).with_name("busybox.tar")
         self._directories = count(1)
         self._with_disk = max(lab.present)
         self.spared = min(lab.present)
-        """Its agent lives on, so that what it grows by shows."""
+        """The node whose agent is never killed, so that its growth can be measured."""
         self.counts: Counter[str] = Counter()
         self.differences: list[str] = []
-        """Agents that ended by themselves, and what they said last; what did not outlive other people's firewalls."""
+        """Problems seen so far: agents that exited on their own, with their last log lines, and damage from firewall
+        flushes.
+        """
 
     def prepare(self) -> None:
-        """Change the lab so that all can happen; `close` takes it back, however far this came."""
+        """Prepare the lab for all kinds of faults. `close` undoes the changes, even after a partial failure."""
         self._lab.fofoca.ok("image", "export", "busybox", "-o", self._image)
         for node in self._lab.present:
             self._shorten_orphan_grace(node)
@@ -72,7 +81,7 @@ class Faults:
         return ", ".join(f"{count} {name}" for name, count in sorted(self.counts.items())) or "no fault yet"
 
     def step(self, now: float) -> None:
-        """End what is due, start what fell, and begin something new now and then."""
+        """Repair the faults that are due, restart crashed agents, and occasionally inject a new fault."""
         self._restart_crashed_agents()
         while self._repairs and self._repairs[0][0] <= now:
             heapq.heappop(self._repairs)[2]()
@@ -109,7 +118,7 @@ class Faults:
                 self._lab.start(name)
 
     def heal(self) -> None:
-        """End everything, and wait until all nodes see each other."""
+        """Repair all faults and wait until all nodes see each other."""
         while self._repairs:
             heapq.heappop(self._repairs)[2]()
         self._lab.fofoca("lab", "heal")
@@ -118,7 +127,7 @@ class Faults:
             self._lab.run_present_on(frozenset(NODES))
 
     def _schedule_repair(self, node: str, repair: Callable[[], object], longest_s: float = 20.0) -> None:
-        """Undo it after a while; then the node may be hit again."""
+        """Schedule the fault's repair after a random delay. After the repair, the node may get another fault."""
 
         def finish() -> None:
             repair()
@@ -129,20 +138,20 @@ class Faults:
             self._repairs, (time.monotonic() + self._rng.uniform(0.0, longest_s), next(self._sequence), finish)
         )
 
-    # --- the faults
+    # --- Faults
 
     def agent(self, node: str) -> None:
-        """kill -9; containers run on."""
+        """Kill the agent with SIGKILL. Its containers keep running."""
         self._lab.fofoca("lab", "kill", node)
         self._schedule_repair(node, lambda: self._lab.start(node))
 
     def host(self, node: str) -> None:
-        """The plug is pulled; the disk stays."""
+        """Power off the host. Its disk survives."""
         self._lab.fofoca("lab", "kill", node, "--host")
         self._schedule_repair(node, lambda: self._lab.start(node))
 
     def worker(self, node: str) -> None:
-        """A worker of a range is killed in the middle of its work; sometimes its agent, too."""
+        """Kill a range's worker while it runs tasks, and sometimes the agent as well."""
         self._load.submit("short", node)
         until_s, of_lab = time.monotonic() + APPEARS_S, f"--range\0{Path(self._lab.node(node).data).parent}/".encode()
         while not (workers := list(_processes_with(of_lab))) and time.monotonic() < until_s:
@@ -157,13 +166,13 @@ class Faults:
             self._schedule_repair(node, lambda: None, longest_s=0.0)
 
     def link(self, node: str) -> None:
-        """Nobody else reaches it, or one other node does not."""
+        """Cut the node off from all other nodes, or from one of them."""
         others = [name for name in NODES if name != node]
         self._lab.fofoca("lab", "cut", node, *([] if self._rng.random() < 0.5 else others[:1]))
         self._schedule_repair(node, lambda: self._lab.fofoca("lab", "heal"))
 
     def lost_directory(self, node: str) -> None:
-        """The host dies and comes back with an empty disk; later, maybe, with the one it had."""
+        """Restart the host with an empty data directory, and later possibly with its old one again."""
         self._lab.fofoca("lab", "kill", node, "--host")
         data, number, former = Path(self._lab.node(node).data), next(self._directories), self._load.directories[node]
         aside = data.with_name(f"{node}.{number}")
@@ -187,7 +196,7 @@ class Faults:
         self._schedule_repair(node, repair, longest_s=40.0)
 
     def lost_disk(self, node: str) -> None:
-        """The host is gone with all that it had; a while later another one has its name."""
+        """Destroy the host and its disk, and later start a new host with the same name."""
         self._lab.fofoca("lab", "kill", node, "--host")
         _empty(Path(self._lab.node(node).data))
 
@@ -198,12 +207,12 @@ class Faults:
         self._schedule_repair(node, repair, longest_s=60.0)
 
     def _can_lose_host(self) -> bool:
-        """Whether the cluster says that it could lose another host without losing a job."""
+        """Return whether the cluster reports that it can lose another host without losing a job."""
         result = self._lab.fofoca("cluster", "--json")
         return result.code == 0 and json.loads(result.out)["hosts_that_may_be_lost"] > 0
 
     def old_ledger(self, node: str) -> None:
-        """An operator restores a backup."""
+        """Take a backup now and restore it later, as an operator would."""
         lab_node = self._lab.node(node)
         backup = Path(lab_node.data).with_name(f"{node}.backup")
         backup.unlink(missing_ok=True)
@@ -221,7 +230,7 @@ class Faults:
         self._schedule_repair(node, restore)
 
     def full_disk(self, node: str) -> None:
-        """To the last byte."""
+        """Fill the node's disk completely."""
         filler = Path(self._lab.node(node).data) / "filler"
         with filler.open("wb") as file, suppress(OSError):
             free = os.statvfs(filler)
@@ -232,7 +241,7 @@ class Faults:
         self._schedule_repair(node, lambda: filler.unlink())
 
     def firewall(self, node: str) -> None:
-        """Somebody loads their own, and the agent's rules are gone."""
+        """Flush the node's firewall, as loading another ruleset would, which removes the agent's rules."""
         before, others = Firewall(self._lab, self._load, node), self.counts.total()
         alone, recently_disturbed = self.affected == {node}, time.monotonic() < self._healed_s + DISTURBED_S
 
@@ -244,7 +253,7 @@ class Faults:
         self._schedule_repair(node, verify)
 
     def release(self, node: str) -> None:
-        """A node is upgraded, or goes back to the released version, as docs/upgrading.md has it."""
+        """Upgrade the node or roll it back to the released version, following docs/upgrading.md."""
         if node not in self._lab.present:
             self._lab.change_release(node)
             self._schedule_repair(node, lambda: None)
@@ -261,10 +270,10 @@ class Faults:
 
         self._schedule_repair(node, go_back)
 
-    # --- what is made ready
+    # --- Preparation
 
     def _shorten_orphan_grace(self, node: str) -> None:
-        """What a lost home had running elsewhere is to be over before the reckoning."""
+        """Shorten the grace period for orphans, so that a lost home node's tasks stop before the final audit."""
         config = Path(self._lab.node(node).config)
         config.write_text(
             config.read_text().replace("[scheduler]\n", f"[scheduler]\norphan_grace_s = {ORPHAN_GRACE_S}\n")
@@ -291,7 +300,7 @@ class Faults:
         eventually("all nodes see each other", self._lab.has_converged, START_TIMEOUT_S)
 
     def close(self) -> None:
-        """Give the disk back."""
+        """Unmount the separate disk."""
         self._lab.fofoca("lab", "kill", self._with_disk, "--host")
         subprocess.run(["umount", self._lab.node(self._with_disk).data], check=False, capture_output=True)
 
@@ -304,7 +313,7 @@ def _processes_with(words: bytes) -> Iterator[int]:
 
 
 def _agent_appears(node: LabNode) -> bool:
-    """Whether an agent that is not there is only just being started."""
+    """Wait briefly for an agent that may still be starting, and return whether it is running."""
     deadline = time.monotonic() + APPEARS_S
     while not status.agent_pid(node) and time.monotonic() < deadline:
         time.sleep(0.1)
@@ -312,7 +321,7 @@ def _agent_appears(node: LabNode) -> bool:
 
 
 def _move(source: Path, target: Path) -> None:
-    """All that is in a directory. What is on a disk of its own, or goes there, is copied, as operators do."""
+    """Move a directory's contents. Moves to or from a separate disk are copies, as an operator would make them."""
     if source.is_mount() or target.is_mount():
         target.mkdir(mode=0o711, exist_ok=True)
         subprocess.run(["cp", "-a", f"{source}/.", target], check=True)

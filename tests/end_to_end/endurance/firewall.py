@@ -1,7 +1,6 @@
-"""Somebody else's firewall is loaded anew on a node: `nft flush ruleset`, in the lab's namespace of that node (no test
-module).
+"""Imitate a firewall reload by running `nft flush ruleset` in a lab node's network namespace.
 
-The agent has to put its own rules back within seconds, and no task may lose its attempt by it.
+The agent must restore its rules within seconds, and no task may lose its attempt as a result.
 """
 
 from __future__ import annotations
@@ -16,13 +15,13 @@ from tests.upgrade.mixed_lab import MixedLab
 
 RESTORE_TIMEOUT_S = 10.0
 STEADY = ("batch", "talking", "array", "service", "published")
-"""Nothing but their own end, or a fault, ends these attempts."""
+"""The kinds of jobs whose attempts stop only by finishing or through a fault."""
 Rules = Counter[str]
 Attempts = dict[tuple[int, int], int]
 
 
 class Firewall:
-    """Of one node."""
+    """Flushes one node's firewall and checks that the node recovers."""
 
     def __init__(self, lab: MixedLab, load: Load, node: str) -> None:
         self._lab = lab
@@ -34,10 +33,10 @@ class Firewall:
         lab.fofoca.ok("lab", "exec", node, "--", "nft", "flush", "ruleset")
 
     def differences(self, *, alone: bool, recently_disturbed: bool) -> Iterator[str]:
-        """Return what has not come back by now, or in ten seconds since.
+        """Yield a line for each lost attempt, and for any rules that are still missing ten seconds after the flush.
 
-        `alone`: nothing else befell the cluster meanwhile. `shaken`: something had just before, so that homes may still
-        have been about to give the node up.
+        `alone` means that no other fault occurred in the meantime. `recently_disturbed` means that a fault had just
+        ended, so home nodes may still have been about to declare the node failed.
         """
         while missing := self._rules - self._base_chain_rules():
             if time.monotonic() > self._flushed_s + RESTORE_TIMEOUT_S:
@@ -49,12 +48,13 @@ class Firewall:
             now = next((each for each in document.get("tasks", ()) if each["index"] == index), None)
             if status == OK and now is not None and now["attempt"] > attempt:
                 reason = next((each["reason"] for each in now["previous"] if each["attempt"] == attempt), "")
-                reserved = reason.startswith(f"{self._node} is reserved")  # by reservations.py, which has its own clock
+                # by reservations.py, which runs on its own schedule
+                reserved = reason.startswith(f"{self._node} is reserved")
                 if not reserved and not (recently_disturbed and reason == f"{self._node} is lost"):
                     yield f"task {job}.{index} of {self._node} lost attempt {attempt} by a flush of rules: {reason}"
 
     def _base_chain_rules(self) -> Rules:
-        """Count the rules of each chain that packets come to by themselves."""
+        """Count the rules of each base chain, which is a chain with a hook."""
         listed = self._lab.fofoca("lab", "exec", self._node, "--", "nft", "-j", "list", "ruleset")
         entries = json.loads(listed.out)["nftables"] if listed.code == 0 else []
         chains = [each["chain"] for each in entries if "hook" in each.get("chain", ())]

@@ -1,7 +1,8 @@
-"""Jobs of all kinds, what their clients were told of them, and where the tasks themselves write (no test module).
+"""Submit jobs of all kinds and record the responses that their clients receive.
 
-Every submission has a text of its own, which its tasks print, and write into a folder that no fault touches: so it
-shows whose output, result and id one gets. A submission without an answer is repeated with its key, as a client should.
+Every submission has a unique text. Its tasks print the text and write it to a directory that no fault affects, which
+reveals whose output, result and ID a client gets. A submission that gets no response is retried with its idempotency
+key, as a real client should do.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ DIRECTORY = "endurance"
 ANA_DIRECTORY = f"ana/{DIRECTORY}"
 RESPONSE_TIMEOUT_S = 20.0
 OK, REFUSED = 200, 400
-"""From this status on there is an answer, but no job."""
+"""A status of `REFUSED` or above means that the node responded but created no job."""
 TRIES = 100
 OTHER_DIRECTORY = "its home has another data directory now"
 
@@ -61,28 +62,27 @@ KINDS: dict[str, dict[str, Any]] = {
     "plain": {},
     "slurm": {},
 }
-"""A plain one is submitted by an account of the hosts, and runs on their own files; a Slurm one likewise, by sbatch.
+"""The options of each kind of job.
 
-Short ones are worked off in ranges, and one of their tasks lasts. A crowd asks for much more CPU than it wants, and
-greedy ones take more memory than they ask for, and together more than a node has: so nodes stand at the edge of what
-they may promise. These go to the one node that is always of the present version, for the released one lets them hurt
-others.
+- `plain` jobs are submitted by a host account and run on the host's files. `slurm` jobs are the same, but use sbatch.
+- `short` jobs run in ranges, and one of their tasks is long-running.
+- `crowd` jobs request much more CPU than they use.
+- `greedy` jobs use more memory than they request, and together more than a node has.
+
+The last two kinds keep nodes at their overcommit limit. Greedy jobs go to the one node that always runs the current
+version, because the released version lets them harm other tasks.
 """
 HOST_ACCOUNT_KINDS = ("plain", "slurm")
 NUMBER = re.compile(r"[0-9]+")
-"""What refusals for one reason differ in."""
+"""Matches the numbers in a refusal, which are masked so that refusals with the same reason are grouped."""
 DURATION_MAX = {"single": 40, "once": 20, "crowd": 100, "short": 0}
-"""Half seconds; 8 for others."""
+"""The maximum duration of each kind in half seconds. The default is 8."""
 SERVICES_MAX = 3
 
 
 @dataclass
 class Submission:
-    """A job as its client knows it. `directory`: which of its home's data directories has it.
-
-    `excused`: why it need not be there any more. `again`: its home went back to a backup, so what had ended since may
-    have run a second time.
-    """
+    """A job as its client sees it."""
 
     kind: str
     text: str
@@ -90,32 +90,35 @@ class Submission:
     body: dict[str, Any]
     id: int = 0
     directory: int = 0
+    """The number of the home node's data directory that stores the job."""
     excused: str = ""
+    """The reason why the job may be missing, or "" if it must still exist."""
     may_have_rerun: bool = False
+    """Whether the home node was restored from a backup, so that tasks that finished since may have run twice."""
 
 
 class SocketConnection(http.client.HTTPConnection):
-    """To an agent's socket, which is there whichever version made the lab."""
+    """An HTTP connection to an agent's Unix socket, which exists whichever version created the lab."""
 
     def __init__(self, path: str) -> None:
         super().__init__("localhost", timeout=RESPONSE_TIMEOUT_S)
         self._path = path
 
     def connect(self) -> None:
-        """As http.client asks for."""
+        """Connect to the socket. `http.client` calls this method."""
         self.sock = socket.socket(socket.AF_UNIX)
         self.sock.settimeout(self.timeout)
         self.sock.connect(self._path)
 
 
 class Load:
-    """What is submitted, and to whom."""
+    """Generates submissions and records the node that accepted each."""
 
     def __init__(self, lab: MixedLab, user: User, rng: random.Random) -> None:
         self.lab = lab
         self._user = user
         self._rng = rng
-        # A lab that was made by the released version has nothing for accounts of its hosts.
+        # A lab that the released version created does not support host accounts.
         self._kinds = [
             kind for kind in KINDS if kind not in (*HOST_ACCOUNT_KINDS, "short") or lab.present == frozenset(NODES)
         ]
@@ -124,7 +127,7 @@ class Load:
         self.directories: Counter[str] = Counter()
         self.refused: Counter[str] = Counter()
         self.latencies_s: defaultdict[str, list[float]] = defaultdict(list)
-        """How long each node took to take a job, since somebody looked."""
+        """Each node's submission latencies since the last sample."""
         self._shared = Path(lab.node("n1").data).with_name("homes") / ANA_DIRECTORY
         self._shared.mkdir(parents=True, exist_ok=True)
         self._shared.chmod(0o777)
@@ -139,10 +142,10 @@ class Load:
         refused = "".join(f"; {count} refused: {reason}" for reason, count in self.refused.items())
         return f"{len(self.submissions)} jobs ({counted}), {len(self._unanswered)} without an answer{refused}"
 
-    # --- what clients do
+    # --- Client actions
 
     def step(self) -> None:
-        """Submit something, or ask again; end a service when there are many."""
+        """Submit a job or retry a submission, and cancel a service if there are too many."""
         if self._unanswered and self._rng.random() < 0.5:
             self._send(self._unanswered.pop(0))
             return
@@ -193,7 +196,10 @@ class Load:
             self.submissions.append(submission)
 
     def _send_as_account(self, submission: Submission) -> None:
-        """By the command line, for the kernel tells who types it. It has no key, so it is not asked again."""
+        """Submit with the command line, because the kernel identifies the user.
+
+        Such a submission has no idempotency key, so it is not retried.
+        """
         env = {**submission.body["env"], "SHARED": str(self.log_dirs[1])}
         if submission.kind == "slurm":
             variables = "\n".join(f"export {name}={value}" for name, value in env.items())
@@ -225,20 +231,20 @@ class Load:
             submission.excused = "cancelled"
 
     def has_account_tasks_on(self, node: str) -> bool:
-        """Whether anything of an account of the hosts runs on a node, as far as any home says."""
+        """Return whether any home node reports a host account's task on the node."""
         status, jobs = self.request("n1", "GET", "/v1/jobs?state=pending,running&tasks=live")
         running = [task.get("node") for job in jobs if job["name"] in HOST_ACCOUNT_KINDS for task in job["listed"]]
         return status != OK or node in running
 
     def submit_now(self, kind: str, node: str) -> int:
-        """Submit a short job that runs on this node; return its id."""
+        """Submit a short job that runs on this node, and return its ID."""
         body = {**self._body(kind, "first", duration=1), "constraints": [f"node={node}"]}
         status, response = self.request(node, "POST", "/v1/jobs", body)
         assert 0 < status < REFUSED, response
         return int(response["id"])
 
     def finish(self, timeout_s: float) -> None:
-        """Get all answers, cancel what would run for ever, and wait until everything has ended."""
+        """Retry the unacknowledged submissions, cancel the services, and wait until all jobs have finished."""
         unanswered, self._unanswered = self._unanswered, []
         for submission in unanswered:
             self._send(submission)
@@ -252,15 +258,18 @@ class Load:
                     self.request("n1", "DELETE", f"/v1/jobs/{job['id']}")
             time.sleep(1.0)
 
-    # --- asking
+    # --- Requests
 
     def request(self, node: str, method: str, path: str, body: Any = None, key: str = "") -> tuple[int, Any]:
-        """Return status and answer; 0 where none came."""
+        """Send a request and return its status and JSON response. The status is 0 if there was no response."""
         status, response = self.request_bytes(node, method, path, body, key)
         return status, json.loads(response or b"{}")
 
     def request_bytes(self, node: str, method: str, path: str, body: Any = None, key: str = "") -> tuple[int, bytes]:
-        """The same for an answer that is no JSON. Jobs are ana's; an administrator looks at them."""
+        """Send a request and return its status and raw response.
+
+        POST requests use Ana's token, and all others the administrator's.
+        """
         token = self.lab.ana if method == "POST" else self.lab.lab.token
         headers = {"authorization": f"Bearer {token}", **({"idempotency-key": key} if key else {})}
         with closing(SocketConnection(self.lab.node(node).api_socket)) as connection:
@@ -271,10 +280,10 @@ class Load:
             except (OSError, http.client.HTTPException):
                 return 0, b""
 
-    # --- what a home loses
+    # --- Data loss at home nodes
 
     def record_directory_change(self, node: str, directory: int) -> None:
-        """A home goes on with another data directory: it has the jobs that were taken with that one."""
+        """Record that a home node now uses another data directory, and so has only the jobs that are stored there."""
         self.directories[node] = directory
         for each in self.submissions:
             if each.node == node and each.directory != directory:
@@ -283,7 +292,7 @@ class Load:
                 each.excused = ""
 
     def record_restore(self, node: str, known: int) -> None:
-        """A home has a backup again, made when there were so many submissions."""
+        """Record that a home node was restored from a backup that was taken after `known` submissions."""
         for number, each in enumerate(self.submissions):
             if each.node == node and each.directory == self.directories[node]:
                 each.may_have_rerun = True

@@ -1,8 +1,7 @@
-"""What users ask while all else happens, mostly of jobs whose homes are away, and what is wrong in the answers (no test
-module).
+"""Query jobs during the run, mostly those with an unreachable home node, and check the responses.
 
-An answer may tell what is known, or that the home does not answer. It may never say that a job is not there whose id a
-client was given, nor that it has ended otherwise than it has, nor leave it out of a list without naming its home.
+A response may report the known state, or that the home node is unreachable. It must never deny a job whose ID a client
+received, report a wrong final state, or omit a job from a list without naming its home node.
 """
 
 from __future__ import annotations
@@ -25,9 +24,9 @@ from tests.upgrade.mixed_lab import MixedLab
 EVERY_S = 4.0
 RESPONSE_S_MAX = 75.0
 RECENT = 60
-"""Of so many newest jobs most have not ended."""
+"""The number of newest jobs to choose from. Most of them have not finished."""
 TASKS = {"array": 5, "crowd": 4, "greedy": 3, "gang": 2}
-"""One for others."""
+"""The number of tasks of each kind of job. The default is 1."""
 MAY_FAIL = ("service", "once", "greedy", "gang")
 ENDS = {"succeeded": True, "failed": False, "cancelled": False, "lost": False}
 SLURM_ENDS = {"COMPLETED": True, "FAILED": False, "CANCELLED": False, "NODE_FAIL": False, "TIMEOUT": False}
@@ -36,12 +35,12 @@ UNREACHABLE = re.compile(
     r"it alone knows|can't be reached|no answer|does not answer|unable to contact|is away", re.IGNORECASE
 )
 UNKNOWN = 999_999_001
-"""An id that no job gets."""
+"""An ID that no job gets."""
 
 
 @dataclass
 class Query:
-    """One that is being asked. `ended`: the job had, when it was."""
+    """A query in progress. `finished` is whether the job had finished when the query started."""
 
     command: str
     submission: Submission
@@ -51,7 +50,7 @@ class Query:
     finished: bool
 
     def has_exited(self) -> bool:
-        """Whether the command has ended. What it has written by now is read: a full pipe would keep it from its end."""
+        """Return whether the command has exited. Its output so far is read, because a full pipe would block it."""
         try:
             self.process.communicate(timeout=0.01)
         except subprocess.TimeoutExpired:
@@ -60,10 +59,10 @@ class Query:
 
 
 class Queries:
-    """Of one lab, one at a time."""
+    """Runs queries against one lab, one at a time."""
 
     def __init__(self, lab: MixedLab, load: Load, slurm: Path, rng: random.Random) -> None:
-        """`slurm`: the folder of its commands, if there are any."""
+        """`slurm` is the directory with the Slurm-compatible commands, which may not be installed."""
         self._lab = lab
         self._load = load
         self._rng = rng
@@ -80,7 +79,7 @@ class Queries:
         return f"asked {summary}, {len(self._wrong)} kinds of wrong answers"
 
     def step(self, now: float, affected: Collection[str]) -> None:
-        """Read an answer that has come, and ask anew now and then; `away`: nodes that something befalls."""
+        """Check a completed query, and occasionally start a new one. `affected` lists the nodes that have a fault."""
         if self._open is not None:
             if not self._open.has_exited() and now < self._open.since_s + RESPONSE_S_MAX:
                 return
@@ -145,11 +144,11 @@ class Queries:
             yield f"is said to be {state}, and nobody ended it"
 
     def _state(self, query: Query, result: CommandResult) -> str | None:
-        """Return what an answer says of the job; None if nothing."""
+        """Return the job's state according to a response, or None if the response has none."""
         if query.command == "wait":
             return {0: "succeeded", 1: "failed"}.get(result.code)
         if query.command == "squeue":
-            task_states = set(result.out.split())  # a line for each of an array's
+            task_states = set(result.out.split())  # one line per array task
             return task_states.pop() if len(task_states) == 1 else None
         with suppress(ValueError, KeyError, TypeError):
             document = json.loads(result.out)
@@ -159,7 +158,7 @@ class Queries:
         return None
 
     def _has_finished(self, submission: Submission) -> bool:
-        """By what its tasks wrote themselves."""
+        """Return whether the job has finished, according to the logs that its tasks wrote."""
         ended = set()
         for index in range(TASKS.get(submission.kind, 1)):
             for path in (directory / f"{submission.id}.{index}" for directory in self._load.log_dirs):
@@ -170,7 +169,7 @@ class Queries:
         return len(ended) == TASKS.get(submission.kind, 1)
 
     def _record_problem(self, query: Query, problem: str, result: CommandResult) -> None:
-        """One line for each kind of trouble: the first, with how often it came is enough to look for it."""
+        """Count a wrong response. Only the first of each kind is stored, which is enough for debugging."""
         key = f"{query.command}: {problem}"
         submission = query.submission
         self.counts[f"WRONG {key}"] += 1
@@ -182,7 +181,7 @@ class Queries:
         )
 
     def differences(self) -> Iterator[str]:
-        """Return a line for each kind of wrong answer, with the first of its kind."""
+        """Yield a line for each kind of wrong response, with its count and first occurrence."""
         if self._open is not None:
             stop(self._open.process)
         for key, first in self._wrong.items():

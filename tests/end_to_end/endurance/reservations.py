@@ -1,7 +1,7 @@
-"""Reservations that come and go while jobs and services run (no test module).
+"""Create and remove reservations while jobs and services run.
 
-One on all nodes next month concerns nothing that starts today; one on a node now sends others' jobs elsewhere, and lets
-go on what runs there.
+A reservation of all nodes for next month must not affect jobs that start today. A current reservation of one node sends
+other users' jobs elsewhere, and lets the tasks on that node continue.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ FINAL = ("succeeded", "failed", "cancelled", "lost")
 
 
 class Reservations:
-    """Of one lab. They are for eve, who has no jobs."""
+    """The reservations of one lab. They are for Eve, who has no jobs."""
 
     def __init__(self, lab: MixedLab, load: Load, rng: random.Random) -> None:
         self._lab = lab
@@ -39,7 +39,7 @@ class Reservations:
         return ", ".join(f"{count} {name}" for name, count in sorted(self.counts.items())) or "no reservation yet"
 
     def step(self, now: float) -> None:
-        """Make or remove one, now and then."""
+        """Occasionally create or remove a reservation."""
         if now < self._next_s:
             return
         self._next_s = now + self._rng.expovariate(1 / EVERY_S)
@@ -66,8 +66,10 @@ class Reservations:
             self._active.discard(name)
 
     def differences(self) -> Iterator[str]:
-        """Once all is healed: with a window next month, jobs start on every node as without one. It stays for what
-        services have to do then."""
+        """After all faults are repaired, check that jobs start on every node despite a reservation for next month.
+
+        The reservation stays in place for the final checks of the services.
+        """
         home = min(self._lab.present)
         self._remove(NOW, home)
         self._create(NEXT_MONTH, home, NODES)
@@ -85,6 +87,6 @@ class Reservations:
         return str(self._load.request(node, "GET", f"/v1/jobs/{job}")[1].get("state"))
 
     def close(self) -> None:
-        """Remove all."""
+        """Remove all reservations."""
         for name in (NEXT_MONTH, NOW):
             self._remove(name, min(self._lab.present))

@@ -1,9 +1,10 @@
-"""What agents take of their hosts in the long run, and how fast they answer: it must stay flat (no test module).
+"""Sample the agents' resource usage and response times, which must not grow over a long run.
 
-Of the present release, as the released one takes other amounts.
+Only agents of the current version are sampled, because the released version uses different amounts.
 
-A measure may grow by what LIMITS says between the second and the last quarter of a run. Of each quarter the least value
-counts, for what comes and goes with jobs is no leak; of answers the median.
+Between the second and the last quarter of a run, a metric may grow by the amount in `LIMITS`. Each quarter is
+represented by its minimum, because usage that varies with the jobs is not a leak. Response times use the median
+instead.
 """
 
 from __future__ import annotations
@@ -23,14 +24,16 @@ from tests.upgrade.mixed_lab import NODES, MixedLab
 
 EVERY_S = 10.0
 SETTLED_S = 15.0
-"""An agent that has just started has less than it needs."""
+"""The minimum age of a sampled agent. An agent that has just started has not reached its normal usage."""
 SAMPLES_MIN = 8
-"""Fewer have no quarters worth comparing."""
+"""With fewer samples, the quarters are too small to compare."""
 
 
 @dataclass(frozen=True)
 class Limit:
-    """`times` what it was, and so much more; `for_each_job`: of those that were taken meanwhile and are remembered."""
+    """The allowed value of a metric: `factor` times its earlier value, plus `margin`, plus `for_each_job` for each job
+    accepted since.
+    """
 
     factor: float
     margin: float
@@ -47,14 +50,14 @@ LIMITS = {
 
 @dataclass(frozen=True)
 class Sample:
-    """One look at one node; `jobs`: how many had been submitted by then."""
+    """One sample of one node. `jobs` is the number of jobs submitted until then."""
 
     jobs: int
     values: dict[str, float]
 
 
 class Samples:
-    """Of one lab."""
+    """The samples of all nodes of one lab."""
 
     def __init__(self, lab: MixedLab, load: Load) -> None:
         self._lab = lab
@@ -63,7 +66,7 @@ class Samples:
         self._samples: dict[str, list[Sample]] = {name: [] for name in NODES}
 
     def step(self, now: float) -> None:
-        """Look at every node whose present agent has run for a while, now and then."""
+        """Periodically sample every node whose current-version agent has run long enough."""
         if now < self._next_s:
             return
         self._next_s = now + EVERY_S
@@ -86,7 +89,7 @@ class Samples:
         }
 
     def differences(self) -> Iterator[str]:
-        """Return a line for each measure that grew beyond its limit."""
+        """Yield a line for each metric that grew beyond its limit."""
         for name, metric, before, after, allowed in self._compared():
             if after > allowed:
                 yield f"{name}: grew: {metric} from {before:.0f} to {after:.0f}; at most {allowed:.0f} is flat"
@@ -97,7 +100,7 @@ class Samples:
         return "; ".join(grown) or "too short to compare"
 
     def _compared(self) -> Iterator[tuple[str, str, float, float, float]]:
-        """Node, measure, its value in the second quarter and in the last, and how much it may be by then."""
+        """Yield the node, the metric, its values in the second and last quarter, and its allowed value."""
         for name, samples in self._samples.items():
             quarter = len(samples) // 4
             if len(samples) < SAMPLES_MIN:
@@ -113,7 +116,7 @@ class Samples:
 
 
 def _age_s(pid: int) -> float:
-    """For how long a process has run; 0 for none."""
+    """Return how long a process has been running, or 0 if there is no such process."""
     started_s = state.start_ticks(pid) / os.sysconf("SC_CLK_TCK") if pid else 0.0
     return time.clock_gettime(time.CLOCK_BOOTTIME) - started_s if started_s else 0.0
 

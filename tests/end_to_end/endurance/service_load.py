@@ -1,7 +1,7 @@
-"""Services that roll and sites that wake while all else happens, and whether they stand at the end (no test module).
+"""Roll out services and wake sites during the run, and check that they are healthy at the end.
 
-Services are changed at the present nodes: a new version, another number of instances, or a version that can't run and
-has to be taken back. Sites are asked for at all doors, whichever release those are of.
+Services are changed through nodes of the current version. A change is a new version, a different replica count, or a
+broken version that must be rolled back. Sites are requested at all gateways, whichever release these run.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ BROKEN = "echo this version cannot run; exit 3"
 
 
 class ServiceLoad:
-    """Of one lab, owned by ana like all else."""
+    """The services and sites of one lab. Like the jobs, the services belong to Ana."""
 
     def __init__(self, lab: MixedLab, load: Load, rng: random.Random) -> None:
         self._lab = lab
@@ -40,7 +40,7 @@ class ServiceLoad:
         self._accepted: set[str] = set()
         self._next_s = 0.0
         self._visitor: subprocess.Popen[str] | None = None
-        """Asks for a site meanwhile: doors hold requests while a node is away."""
+        """Requests a site in the background, because gateways hold requests while a node is unreachable."""
         self._gateways = [f"10.78.0.{number}:8650" for number in range(1, len(NODES) + 1)]
         self.counts: Counter[str] = Counter()
 
@@ -48,7 +48,7 @@ class ServiceLoad:
         return ", ".join(f"{count} {name}" for name, count in sorted(self.counts.items())) or "no service yet"
 
     def warm_up(self) -> None:
-        """One of each on every node, and gone again, so that what is made once is there."""
+        """Deploy and remove a service and the sites, so that all resources that are created only once exist."""
         self._deploy("web", replicas=len(NODES))
         eventually("the service stands", lambda: self._is_healthy("web"), SETTLE_TIMEOUT_S)
         for site in SITES:
@@ -56,7 +56,7 @@ class ServiceLoad:
         self._remove()
 
     def step(self, now: float) -> None:
-        """Change a service, or visit a site, now and then."""
+        """Occasionally change a service or visit a site."""
         if self._visitor is not None and self._visitor.poll() is not None:
             out, _ = self._visitor.communicate()
             self.counts["visits" if _statuses(out) == {"200"} else "visits in vain"] += 1
@@ -72,7 +72,11 @@ class ServiceLoad:
         self.counts["versions" if accepted else "versions not taken"] += 1
 
     def differences(self) -> Iterator[str]:
-        """Once all is healed: what was taken is known, rolls once more, and answers; then all of it is removed."""
+        """After all faults are repaired, check that each accepted service exists and can roll out, and that each site
+        responds.
+
+        Then remove all services and sites.
+        """
         if self._visitor is not None:
             stop(self._visitor)
         for name in sorted(self._accepted):
@@ -87,7 +91,7 @@ class ServiceLoad:
         self._remove()
 
     def _deploy(self, name: str, replicas: int, line: str = SERVE) -> bool:
-        """Return whether it was taken; each is a new version."""
+        """Deploy a new version of the service, and return whether it was accepted."""
         body = {
             "argv": ["sh", "-c", line],
             "env": {"VERSION": f"{self._rng.getrandbits(32):x}"},
@@ -115,11 +119,11 @@ class ServiceLoad:
         return self._load.request(node, method, f"/v1/services/{name}?owner=ana", body)
 
     def _visit(self, site: str) -> set[str]:
-        """Return the statuses that all doors answer, however long that takes."""
+        """Request the site at all gateways and return the set of statuses, however long that takes."""
         return _statuses(self._lab.fofoca(*self._visit_command(site)).out)
 
     def _visit_command(self, site: str) -> tuple[object, ...]:
-        """The words that ask all doors for a site."""
+        """Return the command that requests a site at all gateways."""
         client = (sys.executable, gateway_client.__file__, "many", len(NODES), site, *self._gateways)
         return ("lab", "exec", min(self._lab.present), "--", *client)
 

@@ -1,4 +1,4 @@
-"""Accounts of this machine, made for tests, and the command lines as they type them on a lab's first node."""
+"""Local user accounts for tests, and helpers that run commands as those users on a lab's first node."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ SMALL = ("--cpu", "100m", "--memory", "64M")
 
 @dataclass(frozen=True)
 class User:
-    """One of them."""
+    """A local user account that was created for tests."""
 
     name: str
     fofoca: CommandLine
     commands: str = ""
-    """The folder that has Slurm's."""
+    """The directory with the Slurm-compatible commands."""
 
     @property
     def home(self) -> Path:
@@ -38,15 +38,15 @@ class User:
         return path
 
     def __call__(self, *words: object) -> CommandResult:
-        """`fofoca`, in their home."""
+        """Run `fofoca` in the user's home directory."""
         return self.shell('exec fofoca "$@"', *words)
 
     def shell(self, line: str, *words: object) -> CommandResult:
-        """A line of theirs, in their home; Slurm's commands are in its PATH."""
+        """Run a shell command in the user's home directory, with the Slurm-compatible commands on PATH."""
         return self.fofoca(*self._command_as_user(line), *words)
 
     def start(self, line: str, output: Path) -> subprocess.Popen[str]:
-        """The same, but it goes on; `output`: a file for what it prints."""
+        """Start a shell command in the background and write its stdout to `output`."""
         return self.fofoca.start(*self._command_as_user(line), output=output)
 
     def _command_as_user(self, line: str) -> tuple[str, ...]:
@@ -54,6 +54,6 @@ class User:
         return ("lab", "exec", "n1", "--", "runuser", "-u", self.name, "--", "env", f"HOME={self.home}", *shell)
 
     def run(self, script: str, *options: str) -> CommandResult:
-        """What a script wrote, and how it ended."""
+        """Run a script as a job, and return its output and exit code."""
         self.write("job.sh", f"#!/bin/bash\n{script}\n")
         return self("run", "--quiet", *SMALL, *options, "job.sh")

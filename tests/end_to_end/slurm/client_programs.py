@@ -1,4 +1,4 @@
-"""Programs that speak Slurm, installed as their users do it: pinned, once a machine, and for every account to run."""
+"""Install pinned versions of third-party Slurm clients, once per machine and executable by every account."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ NAME = "slurm-clients-"
 
 
 def ensure_installed() -> Path:
-    """Return the folder with their commands; the first time it takes a minute."""
+    """Return the directory with the clients' commands. The first call installs them, which takes a minute."""
     python = public_python()
     digest = hashlib.sha256(PINNED.read_bytes() + python.encode()).hexdigest()[:12]
     directory = CACHE / f"{NAME}{digest}"
@@ -33,7 +33,7 @@ def ensure_installed() -> Path:
 
 
 def _install(directory: Path, python: str) -> None:
-    """uv takes a sixth of pip's time; where it doesn't find the packages, pip does."""
+    """Install with uv, which takes a sixth of pip's time. Fall back to pip if uv cannot find the packages."""
     _run(python, "-m", "venv", directory)
     venv_python = directory / "bin/python"
     _run(venv_python, "-m", "pip", "install", "--quiet", "uv")

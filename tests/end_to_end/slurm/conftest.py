@@ -1,4 +1,4 @@
-"""One lab for all that users of the hosts do, and two accounts, which are removed with it."""
+"""One lab and two local accounts, shared by all tests of host users and removed afterwards."""
 
 from __future__ import annotations
 

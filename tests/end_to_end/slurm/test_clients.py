@@ -1,6 +1,6 @@
-"""Programs that speak Slurm, unmodified, each with a small workflow of its own (clients/), as an ordinary user.
+"""Run unmodified third-party Slurm clients as a regular user, each with a small workflow from clients/.
 
-They run at once, as users do: what a workflow mostly does is wait.
+The workflows run concurrently, because they spend most of their time waiting.
 """
 
 from __future__ import annotations
@@ -19,8 +19,11 @@ from tests.end_to_end.slurm.client_programs import ensure_installed
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
 WORKFLOWS = {path.stem.removeprefix("run_"): path for path in sorted(Path(__file__).parent.glob("clients/run_*"))}
 RUN_AS_SECOND_USER = ("simple_slurm", "psij")
-"""Their user is another: the first reads no queue that has arrays waiting, the second none that has a job which ran out
-of memory. It would wait until that is forgotten, after five minutes."""
+"""Workflows that run as the second user.
+
+simple_slurm cannot parse a queue with pending arrays. PSI/J cannot parse a queue with a job that ran out of memory, and
+would wait five minutes for that job to leave the listing.
+"""
 TIMEOUT_S = 300
 
 
@@ -29,7 +32,7 @@ def user_of(users: tuple[User, User], name: str) -> User:
 
 
 def start(users: tuple[User, User], name: str) -> subprocess.Popen[str]:
-    """Start a workflow, in a folder of its own."""
+    """Start a workflow in a directory of its own."""
     user, path = user_of(users, name), WORKFLOWS[name]
     directory = user.home / name
     shutil.rmtree(directory, ignore_errors=True)
@@ -43,7 +46,7 @@ def start(users: tuple[User, User], name: str) -> subprocess.Popen[str]:
 
 @pytest.fixture(scope="module")
 def running(users: tuple[User, User]) -> Iterator[dict[str, subprocess.Popen[str]]]:
-    """All workflows; who waits for one takes it out, so that a second try is one."""
+    """Start all workflows. Each test removes its process from the result, so that a rerun starts a new one."""
     started = {name: start(users, name) for name in WORKFLOWS}
     try:
         yield started

@@ -1,6 +1,6 @@
-"""Scripts of a host's own users in a real lab: as themselves, in their folders, and never as anybody else.
+"""Scripts of host users run in a real lab as those users, in their directories, and never as another user.
 
-Two accounts are made for these tests, and removed. What one of them tries to reach is the other's.
+The tests use two temporary accounts. One account tries to access the other's files and jobs.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ def test_commands_inside_job_run_as_its_user(ana: User) -> None:
     ana.fofoca.ok("cancel", job)
 
 
-# --- each of these is closed
+# --- Access control
 
 
 def test_output_file_is_limited_to_users_permissions(ana: User, ben: User) -> None:
@@ -94,7 +94,7 @@ def test_script_does_not_run_in_other_users_directory(ana: User, ben: User) -> N
 
 
 def test_lab_admin_rights_require_read_access_to_key(ana: User) -> None:
-    """What root runs has a token; what it runs as somebody else has none."""
+    """A command that root runs gets a token, unless root runs it as another user."""
     assert "FOFOCA_TOKEN=fof1" in ana.fofoca("lab", "exec", "n1", "--", "env").out
     assert "FOFOCA_TOKEN" not in ana.fofoca("lab", "exec", "n1", "--", "runuser", "-u", ana.name, "--", "env").out
     assert ana("cordon", "n2").code != 0
@@ -104,7 +104,7 @@ def test_lab_admin_rights_require_read_access_to_key(ana: User) -> None:
 
 
 def test_environment_variables_do_not_change_script_user(ana: User, ben: User) -> None:
-    """A library that is to be loaded before all others is loaded by his own programs alone."""
+    """A library in LD_PRELOAD is loaded only by processes that run as the user."""
     source = "#include <stdio.h>\n#include <unistd.h>\n__attribute__((constructor)) static void who(void)"
     ana.write(
         "who.c", f'{source} {{ FILE *f = fopen("{ana.home}/who", "a"); if (f) fprintf(f, "%d\\n", getuid()); }}\n'

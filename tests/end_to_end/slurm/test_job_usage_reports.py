@@ -1,4 +1,4 @@
-"""An ordinary user hears how a job ended and what it used of what it asked for, on a lab of three nodes."""
+"""A regular user is notified of a job's result and of its usage compared with its request, on a lab of three nodes."""
 
 from __future__ import annotations
 
@@ -52,5 +52,5 @@ def test_webhook_and_seff_recommend_resource_requests(ana: User, tmp_path: Path)
 def test_out_of_memory_kill_is_reported_in_job_output(ana: User) -> None:
     ana.write("job.sh", "#!/bin/sh\n#SBATCH --mem=40M -o oom.txt\nsleep 0.5; head -c 200M /dev/zero | tail | wc -c\n")
     job = ana.shell("sbatch --parsable --wait job.sh").out.strip()
-    # Some kernels kill again while the first is on its way out.
+    # Some kernels kill a second process while the first is exiting.
     assert re.search(rf"Detected \d+ oom_kill events? in StepId={job}\.batch\.", (ana.home / "oom.txt").read_text())

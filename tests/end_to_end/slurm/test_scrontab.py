@@ -1,4 +1,4 @@
-"""A crontab of Slurm's users: as its man page says, on this cluster's schedules."""
+"""`scrontab` behaves as its man page describes, and is backed by the cluster's schedules."""
 
 from __future__ import annotations
 

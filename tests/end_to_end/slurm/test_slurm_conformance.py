@@ -1,5 +1,6 @@
-"""People's scripts and questions are answered as by a real Slurm, which was asked the same
-(tests/node/slurm/reference)."""
+"""Scripts and commands produce the same output as on a real Slurm, whose results are recorded in
+tests/node/slurm/reference.
+"""
 
 from __future__ import annotations
 
@@ -37,24 +38,27 @@ KNOWN_DIFFERENCES = {
     "the last four digits of ids": ["a port from the id"],
     "steps of a job with `--export=NAMES`": ["what steps see of chosen variables"],
 }
-"""Rows of the manual's table, and which answers are other ones for that reason."""
+"""Maps each row of the manual's table of differences to the cases whose output differs for that reason."""
 
 
 DEPENDS_ON_OTHER_JOBS = {
     "sacct -n -X -s R -S now-1hour -E now -o jobname | sort | uniq | head -5",
     "sshare -h -P -u $USER -o account,user",
 }
-"""Other tests run jobs in this lab, too."""
+"""Commands whose output depends on the jobs that other tests run in this lab."""
 
 
 def comparable_lines(question: str, answer: str) -> list[str]:
-    """Return an answer's lines; those that are sorted begin with ids, whose lengths are this lab's."""
+    """Return the lines of a command's output.
+
+    Sorted output is sorted again, because its order depends on the length of this lab's job IDs.
+    """
     return sorted(answer.splitlines()) if "| sort" in question else answer.splitlines()
 
 
 @pytest.fixture
 def as_ana(ana: User) -> Iterator[list[str]]:
-    """The words that run a command as her, in the account that she has on the real Slurm."""
+    """Yield the command prefix that runs a command as Ana, with the Slurm account that she has in the reference."""
     settings = ("account/users", f"user/{ana.name}")
     ana.fofoca.ok("settings", "set", settings[0], "shares=1")
     ana.fofoca.ok("settings", "set", settings[1], "account=users")

@@ -1,4 +1,4 @@
-"""Steps, signals, allocations and MPI programs of an ordinary user, on a lab of three nodes."""
+"""Test job steps, signals, allocations and MPI programs as a regular user on a lab of three nodes."""
 
 from __future__ import annotations
 
@@ -36,7 +36,10 @@ int main(int count, char **arguments) {
 
 
 def run_batch_job(user: User, script: str) -> tuple[str, str]:
-    """A batch job's id, and what it wrote, once it has ended. A login shell, as in many scripts, sets PATH anew."""
+    """Run a batch job to completion and return its ID and output.
+
+    Like many real scripts, this one uses a login shell, which resets PATH.
+    """
     user.write("job.sh", f"#!/bin/bash -l\n{script}")
     (user.home / "out").unlink(missing_ok=True)
     submitted = user.shell("sbatch --wait --parsable -o out job.sh")
@@ -102,7 +105,7 @@ srun true : false || echo code $?
 
 
 def test_job_requeues_itself_on_time_limit_warning(ana: User) -> None:
-    """As submitit does: the shell survives the signal, and the order to requeue has succeeded before the job ends."""
+    """As with submitit, the shell survives the signal, and the requeue command succeeds before the job stops."""
     _, out = run_batch_job(
         ana,
         """#SBATCH --mem=100M --open-mode=append --time=1 --signal=USR2@57
@@ -111,7 +114,7 @@ trap : TERM
 srun bash -c 'trap : TERM; trap "scontrol requeue $SLURM_JOB_ID; echo told \\$?" USR2; while :; do sleep 0.1; done'
 """,
     )
-    # Shells also tell of the signals that ended what they had started.
+    # Shells also print the signals that killed their children.
     assert [line for line in out.splitlines() if line.startswith(("told", "again"))] == ["told 0", "again"]
 
 
@@ -164,7 +167,7 @@ def test_salloc_shell_runs_on_first_node(ana: User) -> None:
 
 def test_steps_and_allocations_survive_agent_restart(ana: User) -> None:
     script = "#SBATCH -N3 -n3 --mem=100M\nsrun -l bash -c 'for i in {1..8}; do echo $i; sleep 1; done'"
-    (ana.home / "out").unlink(missing_ok=True)  # or what a test before wrote would pass for a beginning
+    (ana.home / "out").unlink(missing_ok=True)  # an earlier test's output would look like a start
     with ThreadPoolExecutor() as threads:
         allocation = threads.submit(ana.shell, "salloc -Q --mem=100M sleep 8")
         ran = threads.submit(run_batch_job, ana, script)
@@ -217,7 +220,7 @@ def test_draining_node_is_listed_with_reason(ana: User) -> None:
 
 
 def test_array_element_has_own_job_id(ana: User) -> None:
-    """As a double, which is what most readers of JSON keep of a number."""
+    """The ID must survive conversion to a double, which is how most JSON parsers store numbers."""
     job = ana.shell("sbatch --parsable --mem=50M -o o%j --array=0-2 --wrap 'echo $SLURM_JOB_ID; sleep 60'").out.strip()
     eventually("all run", lambda: len(list(ana.home.glob("o[0-9]*"))) == 3)
     listed = json.loads(ana.shell(f"squeue --json -j {job}").out)["jobs"]

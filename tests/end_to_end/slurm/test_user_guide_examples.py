@@ -1,4 +1,4 @@
-"""What the manual tells the users of a cluster to type works, and prints what it says."""
+"""The commands in the user guide work and print the documented output."""
 
 from __future__ import annotations
 

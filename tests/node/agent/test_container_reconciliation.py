@@ -1,4 +1,7 @@
-"""What a ledger says of containers and what is there: the containers know themselves, a copied ledger knows others'."""
+"""Tests for reconciling the ledger's allocations with the containers that exist on the host.
+
+Containers carry their own allocation records. A ledger that was copied from another host lists that host's containers.
+"""
 
 from __future__ import annotations
 

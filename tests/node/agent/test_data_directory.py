@@ -1,4 +1,4 @@
-"""The data directory is made closed, stays closed, and is never somebody else's."""
+"""Tests that the data directory has restrictive permissions and never belongs to another user."""
 
 from __future__ import annotations
 

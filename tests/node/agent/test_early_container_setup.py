@@ -1,4 +1,6 @@
-"""A container is set up while its allocation is written down, and runs only then; in virtual time."""
+"""Tests that container setup overlaps the commit of its allocation, and that the container starts only after the
+commit.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,7 @@ SET_UP, RUN = ("prepare", str(ALLOCATION_ID)), ("start", str(ALLOCATION_ID))
 def commit_and_start(
     disk: Disk, nursery: trio.Nursery, ledger: MemoryLedger, allocation: Allocation, *then: Action
 ) -> None:
-    """Have an agent write an allocation down and start its container, as its machine would."""
+    """Make a new agent commit an allocation and start its container, as its scheduler would."""
     runner: AllocationRunner = disk.create_runner(nursery, settings=RuntimeSettings(start_timeout_s=5.0))
 
     def perform(action: Action) -> None:

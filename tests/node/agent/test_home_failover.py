@@ -1,4 +1,4 @@
-"""Who stands in for a lost home, when, and with which configuration."""
+"""Tests for the failover of a home node: which node takes over, when, and with which configuration."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ def make_config(directory: Path, name: str = "n1", **ledger: object) -> AgentCon
 
 
 class Cluster:
-    """What gossip says, and which homes a node carried on; a test ends them."""
+    """Fake member states, and a record of the homes that one node took over.
+
+    A test stops a takeover by setting its event in `stop_events`.
+    """
 
     def __init__(self, directory: Path, name: str = "n1", **ledger: object) -> None:
         self.states = dict.fromkeys(NAMES, "alive")

@@ -1,4 +1,7 @@
-"""Searching for garbage: what has settled is left alone, and what became garbage in it is found at last."""
+"""Tests for the agent's garbage collector tuning.
+
+Long-lived objects are frozen, so that regular collections skip them. A full collection still frees cycles among them.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ libc.fflush(None)
 
 
 class Node:
-    """Part of a cycle."""
+    """An object that forms a reference cycle."""
 
     def __init__(self) -> None:
         self.itself = self
@@ -38,7 +41,7 @@ class Node:
 
 @pytest.fixture(autouse=True)
 def as_before() -> Iterator[None]:
-    """Leave this process's collector as it was."""
+    """Restore the garbage collector's settings after each test."""
     thresholds, callbacks = gc.get_threshold(), list(gc.callbacks)
     yield
     gc.callbacks[:] = callbacks

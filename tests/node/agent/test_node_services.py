@@ -1,4 +1,4 @@
-"""What one node does for services: it never takes a port from a program of its host."""
+"""Tests that a node never gives a service a port on which a host program listens."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def test_service_does_not_take_port_used_by_host_program(monkeypatch: pytest.Mon
     driver: Any = type("Driver", (), {"machine": None})
     node = NodeServices("n1", driver, control=driver)
     assert set(node._without_busy_ports(ROUTES)) == {WEB}
-    listening.add(WEB)  # by the agent itself, on loopback
+    listening.add(WEB)  # the agent itself listens on loopback
     assert set(node._without_busy_ports(ROUTES)) == {WEB}
     listening.remove(SSH)
     assert set(node._without_busy_ports(ROUTES)) == {SSH, WEB}

@@ -1,5 +1,8 @@
-"""Who wants to know how a job ended is told once, by servers and programs of this test alone, and never where an
-agent's word counts for more than a user's."""
+"""Tests for job notifications by webhook and mail.
+
+Each notification is delivered once, and never to an address that would trust the agent more than a user. The tests
+contact only servers and programs that they create.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ ALLOW_LOOPBACK = NotifySection(url_networks=("127.0.0.0/8",))
 
 
 class Server:
-    """Answers with one status after the other, the last one again and again."""
+    """A webhook server that responds with each of `statuses` in turn and then repeats the last status."""
 
     def __init__(self, port: int) -> None:
         self.url = f"http://127.0.0.1:{port}/hook"
@@ -75,7 +78,7 @@ async def server() -> AsyncIterator[Server]:
 
 
 class Home:
-    """One job, whose owner wants something told."""
+    """A fake home node with one job that requests notifications."""
 
     def __init__(self, wanted: Notify) -> None:
         self.job = JobSpec("fit", ("true",), Resources(4000, 16 << 30), notify=wanted)
@@ -107,7 +110,7 @@ def ended(state: str = "succeeded") -> Notice:
 
 
 async def wait_until_delivered(directory: Path) -> None:
-    """Return once nothing is left to tell."""
+    """Wait until no notification is pending."""
     with trio.fail_after(10):
         while any((directory / "notices").iterdir()):
             await trio.sleep(0.01)
@@ -128,7 +131,7 @@ def test_unreadable_notification_is_left_for_next_agent(tmp_path: Path):
 
 
 def test_webhook_policy_rejects_local_and_host_only_addresses():
-    """Judged only; nothing is called."""
+    """This test only evaluates the policy and opens no connection."""
     reachable = AddressPolicy([ip_network("127.0.0.8/32")], own=lambda: ["10.1.0.5"])
     for address in ("93.184.216.34", "10.1.0.6", "192.168.7.7", "2606:2800:220:1::1", "fd12::7", "127.0.0.8"):
         assert reachable.blocked_reason(address) == "", address

@@ -1,4 +1,4 @@
-"""What a service manager hears of an agent, and the units that this project has for systemd."""
+"""Tests for the agent's notifications to systemd and for the project's unit files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A cluster of fake nodes: real API, real peers and seals, fake jobs and containers, no sockets."""
+"""A cluster of fake nodes for API tests.
+
+The API, the calls between peers and their encryption are real. Jobs and containers are fakes, and there are no sockets.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +73,7 @@ NOW = 1_700_000_000.0
 
 
 class FakeJobs:
-    """Jobs in a dictionary; a test moves their tasks by hand."""
+    """An in-memory job store. Tests change task states with `move`."""
 
     def __init__(self, name: str, number: int, others: list[tuple[str, int]]) -> None:
         self.machine = self
@@ -304,7 +307,11 @@ class Chunk:
 
 
 class FakeLogs:
-    """What containers wrote; `ended` names those that will write no more, `whole` those that wait for a reader."""
+    """In-memory container output.
+
+    `ended` holds the allocations that will write no more. `whole` holds the allocations that were read with `whole`,
+    which makes a container wait for its reader.
+    """
 
     def __init__(self) -> None:
         self.written: dict[tuple[str, str], bytes] = {}
@@ -333,7 +340,7 @@ class FakeLogs:
 
 
 class FakeImages:
-    """Images in a dictionary."""
+    """An in-memory image store."""
 
     def __init__(self, node: str) -> None:
         self.node = node
@@ -383,14 +390,14 @@ class FakeImages:
 
 @dataclass
 class FakeLoad:
-    """What a node remembers of its load."""
+    """A node's load history."""
 
     own: Trend = field(default_factory=Trend)
     cluster: Trend = field(default_factory=Trend)
 
 
 class FakeTransport:
-    """Carries peers' bodies; a node that is cut off can't be reached."""
+    """An in-memory transport for calls between peers. The addresses in `cut` are unreachable."""
 
     def __init__(self) -> None:
         self.peers: dict[str, Peers] = {}
@@ -423,18 +430,18 @@ class FakeNode:
     states: dict[str, str] = field(default_factory=dict)
 
     def client(self, user: str | None = "ana", role: str = "user", **headers: str) -> httpx.AsyncClient:
-        """Return a client of this node that shows a token of this user (None: no token)."""
+        """Return a client for this node that sends a token for `user`, or no token if `user` is None."""
         if user is not None:
             token = Tokens(KEY).create(user, role, now_unix_s=_now(), lifetime_s=3600)
             headers["authorization"] = f"Bearer {token}"
-        # What an application lets escape must fail the test.
+        # An exception that escapes the application must fail the test.
         transport = httpx.ASGITransport(app=self.app, raise_app_exceptions=True)
         return httpx.AsyncClient(transport=transport, base_url="http://n", headers=headers)
 
 
 @dataclass
 class FakeCluster:
-    """Nodes by name, and the wire between them."""
+    """The fake nodes by name, and the transport between them."""
 
     nodes: dict[str, FakeNode]
     wire: FakeTransport
@@ -450,7 +457,7 @@ def _now() -> float:
 
 
 def make_cluster(count: int = 3, key: bytes | None = KEY, **bounds: float) -> FakeCluster:
-    """Return nodes n1, n2, ... that know each other."""
+    """Return a cluster of nodes n1, n2, ... that are all peers of each other."""
     wire = FakeTransport()
     numbers = [(f"n{number}", number) for number in range(1, count + 1)]
     nodes = {name: _make_node(wire, name, number, numbers, key, bounds) for name, number in numbers}
@@ -500,7 +507,7 @@ def _make_node(
         load=FakeLoad(),
         volumes=SimpleNamespace(rooms=SimpleNamespace(settings=dict)),
         services=SimpleNamespace(all_of=lambda owner: []),
-        registries=None,  # tests of these routes bring their own, or have a lab
+        registries=None,  # tests supply their own or use a lab
         exec_sessions=None,
         sites=SimpleNamespace(all_of=_no_sites),
         events=_events(peers, wire, [other for other, _ in numbers if other != name]),
@@ -528,7 +535,7 @@ def new_cluster() -> object:
 
 
 def as_loader(app: ASGIApp) -> Load:
-    """Return an application as a server takes it."""
+    """Wrap an application in the async loader that the server expects."""
 
     async def load() -> ASGIApp:
         return app

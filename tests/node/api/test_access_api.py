@@ -1,4 +1,4 @@
-"""Who may call: tokens, the node without a key, the door between nodes, and requests that other nodes forward."""
+"""Tests for access control: tokens, nodes without a key, the RPC endpoint between nodes, and forwarded requests."""
 
 from __future__ import annotations
 
@@ -154,7 +154,7 @@ async def test_keyless_node_accepts_local_hostnames(new_cluster, host):
         assert (await client.get("/v1/version", headers={"origin": f"http://{host}"})).status_code == 200
 
 
-# --- the door between nodes
+# --- The RPC endpoint between nodes
 
 
 async def test_rpc_without_cluster_key_is_refused_and_counted(cluster):
@@ -201,7 +201,7 @@ async def test_rpc_endpoint_accepts_only_posts_of_bounded_size(cluster):
         problem(response, 413, "too-large")
 
 
-# --- forwarding
+# --- Forwarding
 
 
 def forwarded(path: str, method: str = "GET", user: str = "ana") -> bytes:
@@ -220,7 +220,7 @@ async def test_forwarded_request_is_not_forwarded_again(cluster):
 
 
 async def test_nodes_that_disagree_about_home_do_not_loop(cluster):
-    # Each takes the other for the node with number 7.
+    # Each node maps number 7 to the other node.
     cluster["n1"].peers.set_member("n2", 7, "n2:8642")
     cluster["n2"].peers.set_member("n1", 7, "n1:8642")
     async with cluster["n1"].client() as client:

@@ -1,4 +1,4 @@
-"""What jobs are advised to ask for."""
+"""Tests for recommended resource requests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an agent imports before it speaks, and that the rest of the API comes with the first who asks."""
+"""Tests that an agent starts without importing the API's routes, and loads them on the first request."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def test_first_forwarded_request_loads_routes(cluster: Any) -> None:
     async def call() -> None:
         responses.append(msgspec.msgpack.decode(await peers.call("n1", METHOD, request, 60), type=ForwardedResponse))
 
-    async with trio.open_nursery() as nursery:  # together: it is built once
+    async with trio.open_nursery() as nursery:  # concurrent requests build it once
         nursery.start_soon(call)
         nursery.start_soon(call)
     assert [response.status for response in responses] == [200, 200]

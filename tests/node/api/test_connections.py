@@ -1,4 +1,4 @@
-"""What a connection to the API costs ends with it."""
+"""Tests that closing an API connection releases its resources."""
 
 from __future__ import annotations
 
@@ -37,5 +37,5 @@ async def test_closed_connection_frees_its_slot(tmp_path: Path, monkeypatch: pyt
                 async with await trio.open_unix_socket(path) as stream:
                     await stream.send_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
                     assert b"200" in await stream.receive_some()
-                    await trio.sleep(0.05)  # so that it waits for the next request when it is closed
+                    await trio.sleep(0.05)  # close while the server awaits the next request
         nursery.cancel_scope.cancel()

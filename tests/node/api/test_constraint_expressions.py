@@ -1,4 +1,4 @@
-"""Conditions on nodes with &, | and parentheses: what they mean, and what nodes of earlier releases make of them."""
+"""Tests for constraint expressions with &, | and parentheses, and for how nodes of earlier releases decode them."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def expressions(depth: int = 3) -> st.SearchStrategy[str]:
 
 
 def evaluate_as_slurm(text: str, labels: dict[str, str]) -> bool:
-    """What Slurm's manual says: strictly from left to right, but for parentheses."""
+    """Evaluate an expression as Slurm's manual specifies: strictly from left to right, except for parentheses."""
     at = 0
 
     def operand() -> bool:
@@ -67,7 +67,7 @@ def evaluate_as_slurm(text: str, labels: dict[str, str]) -> bool:
 def test_expression_matches_slurm_semantics_and_round_trips(text: str) -> None:
     try:
         constraints = parse_constraints(text)
-    except InvalidValue:  # it has too many alternatives
+    except InvalidValue:  # too many alternatives
         reject()
     again = tuple(one for each in constraints for one in parse_constraints(format_constraint(each)))
     for labels in EVERY_NODE:
@@ -99,7 +99,7 @@ def test_unmet_alternatives_are_all_described() -> None:
 
 
 class EarlierConstraint(msgspec.Struct, frozen=True, array_like=True):
-    """A constraint as released nodes read it."""
+    """The layout of a constraint in earlier releases."""
 
     label: str
     operator: Operator = Operator.EXISTS

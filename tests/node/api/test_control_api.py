@@ -1,4 +1,4 @@
-"""Hold, release, requeue, cordon and drain over the API: who may, on which node it is done, and what is refused."""
+"""Tests for hold, release, requeue, cordon and drain over HTTP: permissions, routing to the right node, and errors."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def test_tasks_are_selected_by_query_or_id_suffix(cluster, asked):
         assert (await owner.post(f"/v1/jobs/{job}/requeue?tasks=7,5-6", json={})).status_code == 202
         refused = await owner.delete(f"/v1/jobs/{job}?tasks=3-1")
         assert (refused.status_code, refused.json()["field"]) == (400, "tasks")
-        # What is about whole jobs takes no tasks for them, as nodes of the first release do.
+        # Routes for whole jobs reject a task suffix instead of ignoring it, as in the first release.
         assert (await owner.get(f"/v1/jobs/{job}.3/logs")).status_code == 400
     assert cluster["n1"].jobs.control_calls == [
         ("cancel", job, False, (0, 24), (30, 30)),

@@ -1,4 +1,4 @@
-"""GET /v1/events: everybody's own, in pages and as a stream."""
+"""Tests for GET /v1/events: visibility per user, pagination and streaming."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""No space left is an answer of its own: 507, whoever found out."""
+"""Tests for detecting a full disk, which the API reports as status 507 regardless of the source of the error."""
 
 from __future__ import annotations
 

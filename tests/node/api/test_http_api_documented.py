@@ -1,4 +1,4 @@
-"""docs/http-api.md speaks of every path, field and problem there is."""
+"""Tests that docs/http-api.md documents every path, field and problem type."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ READ = re.compile(r"""(?:context|self)\.(?:text|flag|integer|seconds)\(\s*"(\w+)
 
 
 def test_reference_matches_code():
-    """`python -m node.api.manual` writes it anew."""
+    """Run `python -m node.api.manual` to regenerate the reference."""
     assert with_fields(rewritten(TEXT)) == TEXT
     assert with_fields(JOB_PAGE) == JOB_PAGE
 
@@ -48,7 +48,7 @@ def test_every_parameter_is_documented_with_its_route():
 def test_declared_parameters_match_those_read():
     declared = {parameter.name for known in PARAMETERS.values() for parameter in known}
     read = {name for file in (ROOT / "node" / "api").rglob("*.py") for name in READ.findall(file.read_text())}
-    assert declared == read | {"last"}  # whose name is in a variable
+    assert declared == read | {"last"}  # read through a variable
 
 
 def test_every_submission_field_is_documented_with_default():

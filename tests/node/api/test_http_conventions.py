@@ -1,4 +1,4 @@
-"""What clients expect of any HTTP API: unchanged answers cost nothing, long ones little, errors quote as one writes."""
+"""Tests for standard HTTP behaviour: ETags, compression, OPTIONS, redirects, body encodings and quoting in errors."""
 
 from __future__ import annotations
 

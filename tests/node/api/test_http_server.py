@@ -1,4 +1,4 @@
-"""Requests are read strictly, and answered in turn, whatever of HTTP/1.1 their clients use."""
+"""Tests that the HTTP/1.1 server parses requests strictly and responds in order."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ CHUNKED = b"POST /chunks HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r
 
 
 class App:
-    """Says what it was sent; /stream tells when its client has gone."""
+    """An ASGI application that echoes a summary of each request. `/stream` sets `left` when its client disconnects."""
 
     def __init__(self) -> None:
         self.left = trio.Event()
@@ -57,7 +57,7 @@ class App:
 
 
 async def exchange(path: Path, app: App, *pieces: bytes, until: bytes) -> bytes:
-    """Send pieces over one connection; return what came when the last of the answers has."""
+    """Send `pieces` over one connection, and return the bytes received once they contain `until`."""
     response = b""
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery:

@@ -1,4 +1,4 @@
-"""Changes of a live job's limits over HTTP: what stays, what is refused by name, and whose job it must be."""
+"""Tests for updating a job over HTTP: omitted fields, validation errors and ownership."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Jobs over HTTP: submit, list, show, wait, cancel, explain; whose they are, and what bad input is told."""
+"""Tests for the job routes (submit, list, show, wait, cancel and explain), including ownership and validation
+errors.
+"""
 
 from __future__ import annotations
 
@@ -216,7 +218,7 @@ async def test_list_merges_all_homes_and_names_missing_ones(cluster):
 
 
 async def test_whole_list_includes_cached_jobs_of_unreachable_home_or_fails(cluster):
-    """Slurm's clients take a job that is not listed for one that ended."""
+    """Slurm clients assume that a job that is not listed has finished."""
     for node in ("n1", "n2", "n3"):
         async with cluster[node].client() as client:
             await client.post("/v1/jobs", json=JOB)

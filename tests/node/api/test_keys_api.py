@@ -1,4 +1,6 @@
-"""/v1/keys: administrators alone, ids alone, and orders whose refusals repeat nothing that may be a key."""
+"""Tests for /v1/keys. Only administrators have access, responses contain only key IDs, and errors never echo a possible
+key.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,7 @@ TEXT = base64.b64encode(NEW).decode()
 
 
 class FakeKeys:
-    """Takes orders down; a test says what comes of them."""
+    """A fake key manager that records commands. Tests set `fail_with` to make them fail."""
 
     def __init__(self) -> None:
         self.commands: list[tuple[str, Any]] = []
@@ -46,7 +48,7 @@ class FakeKeys:
 
 @pytest.fixture
 def keys(cluster: Any) -> FakeKeys:
-    """The fake keys of n1, whose API is built anew with them."""
+    """Rebuild n1's API with a `FakeKeys`, and return the fake."""
     node, fake = cluster["n1"], FakeKeys()
     node.peers._methods.clear()
     node.services = replace(node.services, keys=fake)

@@ -1,4 +1,4 @@
-"""Whoever lists very many jobs keeps nobody else waiting."""
+"""Tests that listing very many jobs does not block the event loop."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Metrics and health: what monitoring reads without a token, by the rules of Prometheus' own parser."""
+"""Tests for the metrics and health endpoints, which need no token. Metrics are checked with Prometheus's own parser."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes, images and logs over HTTP."""
+"""Tests for the node, image and log routes."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ async def test_version_and_members_reflect_local_node(cluster):
         assert (member["name"], member["state"]) == ("n1", "alive")
 
 
-# --- images
+# --- Images
 
 
 async def test_image_uploaded_to_one_node_is_listed_by_all(cluster):
@@ -200,7 +200,7 @@ async def test_image_size_is_limited(new_cluster):
         problem(await client.put("/v1/images/x", content=b"y" * 1001), 413, "too-large")
 
 
-# --- logs
+# --- Logs
 
 
 async def test_task_output_is_readable_through_any_node(cluster):
@@ -494,7 +494,7 @@ async def test_prune_keeps_image_names_while_a_node_is_unreachable(cluster):
     async with cluster["n1"].client("root", "admin") as client:
         for tag in ("1", "2", "3"):
             await client.put(f"/v1/images/app:{tag}", content=tag.encode())
-        cluster["n1"].states["n3"] = "left"  # its agent is being upgraded, and its containers run on
+        cluster["n1"].states["n3"] = "left"  # agent upgrade: its containers keep running
         pruned = await client.delete("/v1/images?keep_last=1")
         assert (pruned.json()["names"], pruned.headers["x-fofoca-missing"]) == ([], "n3")
         assert (await client.get("/v1/images")).headers["x-fofoca-missing"] == "n3"

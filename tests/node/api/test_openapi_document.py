@@ -1,4 +1,4 @@
-"""The description for programs has every request, with its body and its answer."""
+"""Tests that the OpenAPI document describes every route."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The queue, usage, settings, dry runs and idempotency keys over the API."""
+"""Tests for the queue, usage and settings routes, dry runs and idempotency keys."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A new version of a service takes over what its request does not name."""
+"""Tests that a new service version inherits every field that its request omits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Users are told where a node without containers does not use their image, and where its instances listen."""
+"""Tests for nodes without containers: the warning that the image is ignored, and the addresses of their instances."""
 
 from __future__ import annotations
 

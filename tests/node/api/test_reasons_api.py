@@ -1,4 +1,4 @@
-"""What reasons tell of others' jobs: operators which, everybody else that there is one."""
+"""Tests that task reasons reveal the IDs of other users' jobs only to operators."""
 
 from __future__ import annotations
 

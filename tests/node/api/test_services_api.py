@@ -1,4 +1,4 @@
-"""/v1/services: what this node knows of a service beside what its keeper does."""
+"""Tests for /v1/services when the controller or an instance's node does not respond."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from tests.node.api.conftest import FakeNode, make_cluster
 
 
 class UnresponsivePeers:
-    """Peers that let every call run out of time."""
+    """Fake peers whose calls always time out."""
 
     def register(self, _method: str, _receiver: object) -> None:
-        """The application is built a second time over the same node."""
+        """Ignore the registration, because the application is built a second time for the same node."""
 
     async def call(self, node: str, _method: str, _payload: bytes, timeout_s: float) -> bytes:
         await trio.sleep(timeout_s)
@@ -28,7 +28,7 @@ class UnresponsivePeers:
 
 
 def serving_node(controller: str) -> FakeNode:
-    """Return n1, which knows a service with an instance there and one on n2."""
+    """Return n1 with a service that has one instance on n1 and one on n2."""
     spec = JobSpec(name="web", argv=("a",), image="shop", request=Resources(), kind=JobKind.SERVICE)
     version = ServiceVersion(1, spec)
     service = Service("ana", "web", 1, controller, (version,), 1, proven=1, replicas=2)

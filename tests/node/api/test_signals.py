@@ -1,4 +1,4 @@
-"""Signals to jobs: how they are named, and who of a job gets them."""
+"""Tests for parsing signal names and for which processes of a job receive a signal."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ GANG = JobSpec("job", (), Resources(1, 1), script=Script(text="#!/bin/sh\n"), ga
         (SCRIPT, "all", ["all", "all"]),
         (GANG, "steps", ["steps", "steps"]),
         (GANG, "script", ["command"]),
-        (GANG, "all", ["all", "steps"]),  # what keeps room on the other node must not end
+        (GANG, "all", ["all", "steps"]),  # the placeholder on the other node must survive
     ],
 )
 def test_signal_reaches_steps_script_or_all(spec: JobSpec, whom: str, received: list[str]) -> None:

@@ -1,4 +1,4 @@
-"""/v1/sites: users have their own, front ends make those of all, and nobody sees a stranger's."""
+"""Tests for /v1/sites. Users manage and see only their own sites, and reverse proxies can create sites for any user."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ AWAKE = {"address": "10.77.1.5", "port": 8080, "node": "n2"}
 
 
 class FakeSites:
-    """Sites in a dictionary; they are awake at once."""
+    """An in-memory site store whose sites wake immediately."""
 
     def __init__(self) -> None:
         self.sites: dict[str, SiteView] = {}
@@ -69,7 +69,7 @@ def sites(cluster: Any) -> FakeSites:
 
 
 class _StubPeers:
-    """Peers that are asked nothing: the application is built a second time over the same node."""
+    """Fake peers that ignore registrations, because the application is built a second time for the same node."""
 
     def register(self, method: str, handler: object) -> None:
         pass

@@ -1,4 +1,7 @@
-"""Users speak HTTPS where the API has a certificate, other nodes go on with their sealed calls, on one port."""
+"""Tests for TLS on the API port.
+
+Users connect with HTTPS, while other nodes make their encrypted calls on the same port.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ NO_ENCRYPTION = serialization.NoEncryption()
 def write_certificate(
     directory: Path, name: str, encryption: serialization.KeySerializationEncryption = NO_ENCRYPTION
 ) -> None:
-    """Write NAME.pem, which signs itself and is good for 127.0.0.1, and NAME.key."""
+    """Write a self-signed certificate for 127.0.0.1 to NAME.pem, and its key to NAME.key."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     now = datetime.datetime.now(datetime.UTC)
@@ -63,7 +66,7 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 async def counting(scope: Scope, receive: Receive, send: Send) -> None:
-    """Answer with the number of bytes that came, then many more."""
+    """Respond with the size of the request body, followed by a large payload for `/big`."""
     if scope["type"] != "http":
         return
     count, more = 0, True

@@ -1,4 +1,4 @@
-"""Tokens have ids, are listed once they were used, and end for the whole cluster at once when they are revoked."""
+"""Tests for token IDs, the list of used tokens, and immediate cluster-wide revocation."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ async def test_responses_never_contain_part_of_token(cluster) -> None:
 async def test_revocation_is_resent_to_unreachable_node(cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(token_registry, "RETRY_S", 0.01)
     register, unreachable = cluster["n1"].services.tokens, cluster["n3"].services.tokens
-    register._alive = lambda: ["n2", "n3"]  # a link that loses calls, and no member
+    register._alive = lambda: ["n2", "n3"]  # calls are lost, but n3 is still a member
     cluster.wire.cut.add("n3:8642")
     assert await register.revoke("3fa9c1000000", 2_000_000_000) == ["n3"]
     async with trio.open_nursery() as nursery:
@@ -92,7 +92,7 @@ async def test_revocation_aborts_long_polls_and_streams(cluster, monkeypatch: py
         async def fetch(path: str) -> None:
             try:
                 statuses[path] = (await ana.get(path)).status_code
-            except AssertionError:  # httpx's, for a body that broke off
+            except AssertionError:  # httpx raises this for a truncated body
                 statuses[path] = TRUNCATED
 
         waiting = (f"/v1/jobs/{job}?wait_s=50", "/v1/events?follow=1", "/v1/events?wait_s=50")

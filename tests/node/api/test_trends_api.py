@@ -1,4 +1,4 @@
-"""How full it was: the cluster as the asked node saw it, or one node, which is asked for it."""
+"""Tests for load history, either of the cluster as the queried node recorded it, or of a single node."""
 
 from __future__ import annotations
 

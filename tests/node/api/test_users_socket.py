@@ -1,4 +1,4 @@
-"""Where all users of a host call, one agent listens: another one neither takes the place nor removes it."""
+"""Tests that a second agent on a host neither replaces nor removes the first agent's users' socket."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The configuration refuses what it can't take in one clear line, and its documentation is its declaration."""
+"""Tests for configuration parsing, its one-line error messages, and the generated reference documentation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The loop that takes connections survives what goes wrong, and serves no more at once than it has slots."""
+"""Tests for the accept loop: recovery from errors, the concurrency limit, and graceful shutdown."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from node.base.http.connections import ServerConnections, accept
 
 
 class FailingListener:
-    """A listener whose host has no file descriptors left, the first times."""
+    """A listener whose first `failures` calls of `accept` fail with EMFILE."""
 
     def __init__(self, listener: trio.SocketListener, failures: int) -> None:
         self.listener = listener
@@ -59,7 +59,7 @@ async def test_shutdown_closes_idle_connections_and_gives_active_ones_a_grace_pe
     outcomes: list[str] = []
 
     async def serve(stream: trio.SocketStream) -> None:
-        """Finish by a second word, which is waited for as libraries do that let nobody cancel them."""
+        """Wait for a second message in a shielded scope, like a library that cannot be cancelled."""
         if await stream.receive_some() == b"idle":
             with connections.while_idle():
                 await trio.sleep_forever()
@@ -94,7 +94,7 @@ async def test_shutdown_closes_idle_connections_and_gives_active_ones_a_grace_pe
 
 
 async def finish(idle: trio.SocketStream, busy: trio.SocketStream, grace_s: float) -> None:
-    """Say the last word of an open request once the idle connection has ended."""
+    """Complete the active request after the idle connection has been closed."""
     assert await idle.receive_some() == b""
     if grace_s > 1:
         await busy.send_all(b"done")

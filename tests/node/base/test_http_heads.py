@@ -1,4 +1,4 @@
-"""One reader of heads for all who speak HTTP: strict in every line, and quick whatever comes."""
+"""Tests that the shared HTTP header parser is strict and stays fast on any input."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Turns by name: one at a time, in the order of coming, and nothing is left behind."""
+"""Tests for `KeyedLocks`: mutual exclusion per key, FIFO order, and cleanup of unused keys."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Logs: one event a line, whatever is in it."""
+"""Tests that the agent logs one line per event, whatever the event contains."""
 
 from __future__ import annotations
 

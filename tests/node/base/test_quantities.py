@@ -1,4 +1,4 @@
-"""Amounts: what people write, exactly; what makes no sense, refused."""
+"""Tests for parsing and formatting CPU amounts, sizes and durations."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Moments as people write them, in all forms of Slurm's manual pages, and how long ago something was."""
+"""Tests for parsing timestamps in every format of Slurm's manual pages, and for relative times in the past."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tokens: what was signed is believed, and nothing else."""
+"""Tests that only correctly signed tokens are accepted."""
 
 from __future__ import annotations
 

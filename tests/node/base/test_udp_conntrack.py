@@ -1,4 +1,4 @@
-"""Who sends datagrams from one port for long is led on when what takes them is gone."""
+"""Tests that a long-lived UDP flow reaches a new backend after the conntrack entries of the old backend are deleted."""
 
 from __future__ import annotations
 

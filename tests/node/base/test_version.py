@@ -1,4 +1,4 @@
-"""Versions grow with each commit, for dpkg too, and are told without asking git each time."""
+"""Tests that the version increases with each commit, also in dpkg's ordering, and is cached to avoid running git."""
 
 import shutil
 import subprocess

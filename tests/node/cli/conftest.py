@@ -1,4 +1,4 @@
-"""A command line whose agent is a table of prepared answers, and Pythons of two ages."""
+"""Fixtures for CLI tests: a fake agent with prepared responses, and tarfile with and without extraction filters."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from node.cli.program import run
 
 @dataclass
 class PreparedAgent:
-    """Answers requests from a queue for each (method, path); the last answer is given again and again."""
+    """A fake agent with a queue of responses for each method and path. The last response repeats indefinitely."""
 
     responses: dict[tuple[str, str], list[Any]] = field(default_factory=dict)
     requests: list[tuple[str, str, Any]] = field(default_factory=list)
@@ -98,9 +98,9 @@ def fofoca(capfdbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.Monkey
 
 @pytest.fixture(params=["with filters", "before 3.11.4"])
 def filters(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Unpack tar streams as Pythons do whose tarfile has filters, and as those before."""
+    """Run the test with tarfile's extraction filters, and again as on Python versions that lack them."""
     if request.param == "before 3.11.4":
-        if hasattr(tarfile, "data_filter"):  # 3.14 filters unasked
+        if hasattr(tarfile, "data_filter"):  # 3.14 filters by default
             trusting = staticmethod(tarfile.fully_trusted_filter)
             monkeypatch.setattr(tarfile.TarFile, "extraction_filter", trusting)
         for name in ("data_filter", "tar_filter"):

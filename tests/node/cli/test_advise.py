@@ -1,4 +1,4 @@
-"""`fofoca advise`: what people and programs see, and what is changed."""
+"""Tests for `fofoca advise`: its text and JSON output, and `--apply`."""
 
 from __future__ import annotations
 

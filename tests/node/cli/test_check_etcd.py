@@ -1,4 +1,4 @@
-"""`fofoca node check --config` looks at the etcd that an agent would use."""
+"""Tests that `fofoca node check --config` checks the etcd that the agent would use."""
 
 from __future__ import annotations
 

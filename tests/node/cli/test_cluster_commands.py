@@ -1,4 +1,4 @@
-"""nodes, members, images: what people see."""
+"""Tests for the output of `fofoca nodes`, `fofoca members` and `fofoca image`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What helps to type: names that shells complete, the nearest command, the common options first."""
+"""Tests for shell completion, suggestions for misspellings, and the order of options in help."""
 
 import click
 import pytest
@@ -40,7 +40,7 @@ def test_completion_offers_cluster_objects(agent, path, answer, words, completio
         ("bash", "submit --image =", 3, "plain,busybox:latest"),
         ("bash", "submit --env A = 1 --image = bu", 8, "plain,busybox:latest"),
         ("bash", "submit --env A = --image bu", 6, "plain,busybox:latest"),
-        ("bash", "submit --image=bu", 2, "plain,--image=busybox:latest"),  # where COMP_WORDBREAKS lacks the sign
+        ("bash", "submit --image=bu", 2, "plain,--image=busybox:latest"),  # COMP_WORDBREAKS without "="
         ("bash", "submit --image = busybox --image", 6, "plain,busybox:latest"),
         ("zsh", "submit --image=bu", 2, "plain\n--image=busybox:latest\n_"),
         ("fish", "submit --image=bu", "--image=bu", "plain,--image=busybox:latest"),
@@ -98,7 +98,7 @@ keys.create keys.add keys.use keys.remove agent app.check node.restore node.repa
 cluster.remove site.restart volume.rm volume.export volume.import
 lab.up lab.down lab.start lab.kill lab.cut lab.heal sim.world sim.snapshot sim.model.lublin sim.model.services
 """
-"""They pass on what others wrote, print one word or file, or only say that it is done."""
+"""The commands that need no `--json`. They relay output, print a single word or file, or only confirm an action."""
 
 
 def commands(group, *path):

@@ -1,4 +1,6 @@
-"""What people move in with: environment files and Compose files, as editors save them, and the words of other tools."""
+"""Tests for migrating from other tools: environment files in various encodings, Compose files, and hints for other
+tools' commands and options.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +71,7 @@ configs:
 
 LITTLE_CPU: dict[str, Any] = {"cpu_milli": 100, "limits": {"cpu_weight": 100}}
 DEFAULT_RESOURCES = {**LITTLE_CPU, "limit": {"memory_bytes": 2 << 30}}
-"""What services have that say nothing of CPU, or of memory either."""
+"""The defaults for a service that specifies neither CPU nor memory. `LITTLE_CPU` is the default for CPU alone."""
 
 
 def project_fields(name: str) -> dict[str, Any]:
@@ -299,7 +301,7 @@ def test_project_name_matches_compose(
     fofoca: Callable[..., Any], agent: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch,
     own: str, variables: dict[str, str], words: list[str], project: str,
 ) -> None:  # fmt: skip
-    """Each as `docker-compose config` of Compose 5 has it."""
+    """The expected names come from `docker-compose config` in Compose 5."""
     monkeypatch.delenv("COMPOSE_PROJECT_NAME", raising=False)
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
@@ -327,7 +329,7 @@ def test_project_name_invalid_in_compose_is_rejected(
 def test_env_files_interpolate_variables_like_compose(
     fofoca: Callable[..., Any], agent: Any, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What `docker-compose config` of Compose 5 makes of the same files."""
+    """The expected values come from `docker-compose config` in Compose 5."""
     monkeypatch.setenv("SHELLED", "shell")
     (folder / ".env").write_text("BASE=dot\nFROM_DOT=${BASE}-x\n")
     (folder / "app.env").write_text(
@@ -385,7 +387,7 @@ services:
 def test_compose_edge_cases_match_compose(
     fofoca: Callable[..., Any], agent: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What `docker-compose config` of Compose 5 says of the same file: unlimited is -1 there."""
+    """The expected values come from `docker-compose config` in Compose 5, where -1 means unlimited."""
     for name in ("A", "B", "C", "UNSET", "NOT_SET", "FROM_ENV"):
         monkeypatch.delenv(name, raising=False)
     (tmp_path / ".env").write_text("FROM_ENV=hello\nA=\n")
@@ -432,7 +434,7 @@ services:
 
 
 def test_extends_merges_like_compose(fofoca: Callable[..., Any], agent: Any, tmp_path: Path) -> None:
-    """What `docker-compose config` of Compose 5 says of the same file."""
+    """The expected values come from `docker-compose config` in Compose 5."""
     (tmp_path / "compose.yaml").write_text(EXTENDING)
     agent.prepare("PUT", "/v1/services/a", service(name="a"))
     result = fofoca("service", "deploy", "a", "-f", str(tmp_path / "compose.yaml"))

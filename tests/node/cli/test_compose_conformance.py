@@ -1,5 +1,6 @@
-"""Compose files mean here what they mean to Docker Compose, which was asked about each
-(tests/end_to_end/docker/reference)."""
+"""Tests that Compose files mean the same as in Docker Compose, whose recorded results are in
+tests/end_to_end/docker/reference.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +25,9 @@ DIFFERS = {
     "gpus": "`privileged`, `devices`, `gpus: all`",
     "hooks": "`post_start`, `pre_stop`",
 }
-"""Files that mean something else here, and the row of the manual that says why."""
+"""The Compose files that Fofoca interprets differently, each with the row of the manual that explains the
+difference.
+"""
 PARTS, REFERENCE = read_parts(FILES), read_reference(UNDERSTOOD)
 
 

@@ -1,4 +1,4 @@
-"""Which cluster is meant."""
+"""Tests for how the CLI chooses the cluster, the token and the CA file."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LAB = Lab(runtime="lxc", isolated=True, token="lab-token", nodes=(NODE,), owner_
 
 
 def agents_at(url: str) -> Agents:
-    """Those that a command asks that was given --node-api."""
+    """Return the agents that a command uses when it is given `--node-api url`."""
     with click.Context(click.Command("jobs")) as context:
         context.meta["--node-api"] = url
         return connect.agents()

@@ -1,4 +1,4 @@
-"""hold, release, requeue, cordon, drain, and the options of submit that say when a job may start."""
+"""Tests for hold, release, requeue, cordon and drain, and for the options of submit that control when a job starts."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_unknown_target_does_not_stop_remaining_targets(fofoca: Callable[..., An
     names = ("1", "2", "3") if "jobs" in path else ("a", "b", "c")
     for name in (names[0], names[2]):
         agent.prepare(verb, path.format(name), {"state": "running"})
-    agent.prepare("GET", "/v1/nodes", [])  # of a job that is not known any more, one may still run a task
+    agent.prepare("GET", "/v1/nodes", [])  # a node may still run a task of an unknown job
     result = fofoca(*command.split(), *names)
     assert (result.code, result.err.count("\n")) == (2, 1)
     assert path.format(names[1]) in result.err

@@ -1,4 +1,4 @@
-"""`fofoca cp` into a task: what can't be read here does not pass for copied."""
+"""Tests for `fofoca cp` into a task. An unreadable local file must not look like a successful copy."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from node.containers.runtime import copy_files
 
 
 class Session:
-    """Takes what is sent as a task would; `whole`: its end was told."""
+    """A fake exec session that collects its input. `complete` is set when the input reaches EOF."""
 
     def __init__(self) -> None:
         self.received = b""
@@ -76,7 +76,7 @@ def test_unreadable_file_is_named_and_copy_is_aborted(source: Path, monkeypatch:
 
 
 def put(target: Path, monkeypatch: pytest.MonkeyPatch, entry: tarfile.TarInfo) -> None:
-    """Unpack as it is done inside a task."""
+    """Extract one entry with the code that runs inside a task."""
     stream = BytesIO()
     with tarfile.open(fileobj=stream, mode="w") as tar:
         tar.addfile(entry)

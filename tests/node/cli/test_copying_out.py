@@ -1,4 +1,6 @@
-"""`fofoca cp` out of a task whose tar stream lies, on Pythons whose tarfile has filters and on those before."""
+"""Tests for `fofoca cp` from a task that sends a malicious tar stream, with and without tarfile's extraction
+filters.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +83,7 @@ def test_escaping_paths_and_special_files_fail_extraction(tmp_path: Path, hostil
 def test_escaping_symlinks_are_skipped_and_rest_is_extracted(
     tmp_path: Path, links: tuple[tarfile.TarInfo, ...]
 ) -> None:
-    """Logs of an image may be a link to /dev/stdout; the folder is wanted all the same."""
+    """An image's log file can be a link to /dev/stdout, and the rest of the directory must still be copied."""
     target = tmp_path / "deep" / "target"
     target.mkdir(parents=True)
     (tmp_path / "out").write_bytes(b"untouched")

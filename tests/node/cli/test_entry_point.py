@@ -1,4 +1,4 @@
-"""The outermost frame: one clear line, the right exit code, never a traceback."""
+"""Tests for the CLI's entry point. An error prints one clear line, sets the right exit code, and shows no traceback."""
 
 from __future__ import annotations
 
@@ -228,7 +228,7 @@ def test_other_command_lines_have_no_fast_path(words: list[str]) -> None:
 def test_agent_starts_through_fast_path(tmp_path: Path) -> None:
     config = tmp_path / "agent.toml"
     started = ["agent", "--config", str(config)]
-    assert find_quick_command(started) is None  # the whole program says what is wrong
+    assert find_quick_command(started) is None  # the full program reports the error
     config.touch()
     assert find_quick_command(started) == find_quick_command([*started, "--first-start", "new"])
     assert find_quick_command(started) is not None

@@ -1,4 +1,4 @@
-"""What the options of files and confinement become, and what a mistake in one is told."""
+"""Tests for parsing the file and security options, and for their error messages."""
 
 from __future__ import annotations
 

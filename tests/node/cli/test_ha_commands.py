@@ -1,4 +1,4 @@
-"""`fofoca cluster`, `protect` and `recover`: what they ask for, and what they say of a cluster's state."""
+"""Tests for the requests and output of `fofoca cluster`, `fofoca cluster protect` and `fofoca cluster recover`."""
 
 from __future__ import annotations
 

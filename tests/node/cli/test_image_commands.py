@@ -1,4 +1,4 @@
-"""`fofoca image`: what people see of images."""
+"""Tests for the output of `fofoca image`."""
 
 from __future__ import annotations
 

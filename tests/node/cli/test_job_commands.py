@@ -1,4 +1,4 @@
-"""submit, wait, job, jobs, explain, cancel: what is asked, printed and returned."""
+"""Tests for the requests, output and exit codes of submit, wait, job, jobs, explain and cancel."""
 
 from __future__ import annotations
 

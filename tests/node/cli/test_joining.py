@@ -1,4 +1,4 @@
-"""`fofoca cluster`: what it asks for, prints and writes."""
+"""Tests for the requests, output and written files of `fofoca cluster`."""
 
 import json
 import re
@@ -32,7 +32,7 @@ def test_invite_prints_join_command(agent, fofoca):
 
 @pytest.fixture
 def welcoming(monkeypatch):
-    """A cluster that welcomes by one invitation, and a host without errors or a service manager."""
+    """Fake a cluster that accepts one invitation, and a host that passes its checks and has no service manager."""
     invitation, join_requests = Invitation.new(), []
 
     def respond(self, path, body, **query):

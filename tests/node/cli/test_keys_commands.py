@@ -1,4 +1,4 @@
-"""`fofoca keys`: what goes out, what people see, and who is named."""
+"""Tests for the requests and output of `fofoca keys`."""
 
 from __future__ import annotations
 

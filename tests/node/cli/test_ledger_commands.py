@@ -1,4 +1,7 @@
-"""`fofoca node backup`, `restore` and `repair` say what they need; tests of ledgers try what they do."""
+"""Tests for the preconditions and errors of `fofoca node backup`, `restore` and `repair`.
+
+The ledger tests cover their effects.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the options of a task's life become, and what a mistake in one is told."""
+"""Tests for parsing the health check and signal options, and for their error messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What tasks wrote, byte by byte."""
+"""Tests for `fofoca logs`."""
 
 from __future__ import annotations
 
@@ -100,7 +100,9 @@ def test_both_streams_come_from_last_attempt_with_output(fofoca: Callable[..., A
 def test_gap_is_reported_and_sets_exit_code(
     fofoca: Callable[..., Any], one_task: Any, gap: dict[str, Any], newest: int, words: tuple[str, ...], code: int
 ) -> None:
-    """But for what a lost attempt may have written last, when another one followed."""
+    """The exit code stays 0 if only the possible tail of a lost attempt is missing and the command follows the next
+    attempt.
+    """
     gaps = json.dumps([{"stream": "stdout", "why": "n2 is gone", "attempt": 1, **gap}])
     headers = {"x-next-offset": "9", "x-ended": "1", "x-newest-attempt": str(newest), "x-gaps": gaps}
     one_task.prepare("GET", "/v1/jobs/1/logs", piece(b"", 9, True)._replace(headers=headers))
@@ -152,7 +154,7 @@ def test_slow_reader_gets_all_output_and_sends_keepalives(monkeypatch: pytest.Mo
     notified, received = threading.Event(), bytearray()
 
     def read() -> None:
-        notified.wait(10)  # not a byte before the nodes have heard of this reader
+        notified.wait(10)  # read nothing before the first keepalive
         while piece := os.read(read_end, 65536):
             received.extend(piece)
 

@@ -1,4 +1,4 @@
-"""queue, top, usage, settings, reserve, and submit --test-only: what is asked and printed."""
+"""Tests for the requests and output of queue, top, usage, settings, reserve and `submit --test-only`."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_usage_by_job_is_sorted_numerically() -> None:
 
 
 def changed(fofoca: Callable[..., Any], agent: Any, name: str, *fields: str) -> Any:
-    """Return the setting as it is sent, after a change."""
+    """Run `fofoca settings set`, and return the request body."""
     agent.prepare("PUT", f"/v1/settings/{name}", {})
     assert fofoca("settings", "set", name, *fields).code == 0
     return agent.asked[-1][2]

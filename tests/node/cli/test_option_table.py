@@ -1,4 +1,4 @@
-"""The table of what can be said of a job names every field there is, and nothing else."""
+"""Tests that the table of job options covers exactly the fields of a job."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Directories become a tar; tars of any usual compression go as they are."""
+"""Tests for image uploads. A directory is converted to a tar, and a tar in any common compression is sent unchanged."""
 
 from __future__ import annotations
 

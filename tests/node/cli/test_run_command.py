@@ -1,4 +1,4 @@
-"""`fofoca run`: the job's exit code is the command's."""
+"""Tests for `fofoca run`, which exits with the job's exit code."""
 
 from __future__ import annotations
 

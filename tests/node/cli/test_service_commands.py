@@ -1,4 +1,4 @@
-"""fofoca service: returns when it is well, says what it waits for, and takes its options from a file, too."""
+"""Tests for `fofoca service`: waiting until a service is healthy, progress output, and options from a file."""
 
 from __future__ import annotations
 
@@ -168,7 +168,7 @@ def test_registry_allow_adds_redirect_host(fofoca: Callable[..., Any], agent: An
 
 
 def test_service_without_ready_instance_is_shown_as_down(fofoca: Callable[..., Any], agent: Any) -> None:
-    """Programs get the state that released versions gave them."""
+    """The JSON output keeps the state name of earlier releases."""
     for ready, word in ((0, "down"), (1, "degraded")):
         known = service(state="degraded", ready=ready, replicas=2)
         agent.prepare("GET", "/v1/services", [known])

@@ -1,4 +1,4 @@
-"""Sizing and sweeping from the command line."""
+"""Tests for the simulator's sizing and sweep commands."""
 
 from __future__ import annotations
 
@@ -161,7 +161,7 @@ def test_interrupted_seed_is_excluded_if_others_completed() -> None:
 def test_history_processor_count_covers_cluster_and_peak_usage(
     fofoca: Callable[..., Any], agent: Any, tmp_path: Path
 ) -> None:
-    """Four tasks of 8 cores at once, on a node that has shrunk since."""
+    """Four 8-core tasks ran concurrently on a node that has since shrunk."""
     task = EndedTask(
         job=1, index=0, name="x", owner="a", account="", kind="batch", state="succeeded", node="n1", attempt=1,
         exit_code=0, submitted_unix_s=1e9, started_unix_s=1e9, ended_unix_s=1e9 + 60, time_limit_s=None,

@@ -1,4 +1,4 @@
-"""Worlds in virtual time, from the command line: a seed says it all."""
+"""Tests for `fofoca sim world` and `fofoca sim gossip`, whose results depend only on the seed."""
 
 from __future__ import annotations
 

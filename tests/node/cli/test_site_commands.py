@@ -1,4 +1,4 @@
-"""fofoca site and app: one line a site, one clear line for what is wrong."""
+"""Tests for the output and error messages of `fofoca site` and `fofoca app`."""
 
 from __future__ import annotations
 

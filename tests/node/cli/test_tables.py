@@ -1,4 +1,4 @@
-"""Tables as people and programs read them."""
+"""Tests for table output to terminals and pipes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What every ledger promises, run on every backend."""
+"""The ledger contract, tested against every backend."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.node.ledger.memory_ledger import MemoryLedger
 
 
 class Store:
-    """A place where a ledger can be opened again and again."""
+    """Storage for a ledger that can be closed and reopened."""
 
     def __init__(self, backend: str, directory: Path, url: str) -> None:
         self._backend = backend
@@ -61,7 +61,7 @@ class Store:
 
 @pytest.fixture(scope="module")
 def etcd_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """A real etcd, shared: every test has a prefix of its own."""
+    """The URL of a real etcd that all tests share. Each test uses its own key prefix."""
     if ETCD is None:
         pytest.skip("no etcd (on Debian: apt-get install etcd-server)")
     etcd = RealEtcd(tmp_path_factory.mktemp("etcd"))

@@ -1,4 +1,4 @@
-"""One suite for every container runtime: what `node.containers.runtime.protocol` promises, on each backend."""
+"""The contract of `node.containers.runtime.protocol`, tested against every container runtime."""
 
 from __future__ import annotations
 
@@ -65,7 +65,10 @@ BACKENDS = [
 
 @dataclass
 class Backend:
-    """A runtime, how to get the next agent's handle on the same containers, and commands in its language."""
+    """A runtime under test, with test commands in the form that it understands.
+
+    Each call of `open` returns a new handle on the same containers, as a restarted agent would have.
+    """
 
     kind: str
     open: Callable[[], Runtime]
@@ -128,7 +131,7 @@ async def backend(
 
 
 def namespace_pids(pid: int) -> list[str]:
-    """A process's ids in its namespaces, ours first."""
+    """Return a process's ID in each of its PID namespaces, outermost first."""
     status = Path(f"/proc/{pid}/status").read_text().splitlines()
     return next(line.split()[1:] for line in status if line.startswith("NSpid:"))
 
@@ -139,7 +142,7 @@ async def start_container(runtime: Runtime, spec: ContainerSpec) -> None:
 
 
 async def start_and_await_output(runtime: Runtime, spec: ContainerSpec) -> None:
-    """Started, and no longer listening to SIGTERM."""
+    """Start a container and wait for its first output, which shows that its signal handlers are installed."""
     await start_container(runtime, spec)
     with trio.fail_after(10):
         while not runtime.read_log(spec.name, "stdout", 0, 10).data:
@@ -191,7 +194,7 @@ async def test_missing_command_is_named_in_error(backend: Backend) -> None:
 async def test_host_shutdown_marks_containers_lost(
     backend: Backend,
 ) -> None:
-    """As systemd-shutdown does: SIGSTOP to all, SIGTERM to all, SIGCONT to all."""
+    """Imitate systemd-shutdown, which sends SIGSTOP, SIGTERM and SIGCONT to all processes in turn."""
     if backend.kind == "fake":
         pytest.skip("it has no processes")
     runtime = backend.open()
@@ -204,7 +207,7 @@ async def test_host_shutdown_marks_containers_lost(
     processes = [top, *top.children(recursive=True)]
     for number in (signal.SIGSTOP, signal.SIGTERM, signal.SIGCONT):
         for process in processes:
-            with suppress(psutil.NoSuchProcess):  # those that go on first may have ended the others
+            with suppress(psutil.NoSuchProcess):  # a resumed process may have killed others
                 process.send_signal(number)
     with trio.fail_after(20):
         exit_status = await runtime.wait("1.1.1")
@@ -248,7 +251,7 @@ async def test_command_exit_stops_container_after_agent_restart(backend: Backend
 
 
 async def test_slow_container_teardown_keeps_exit_code(backend: Backend) -> None:
-    """As on a host where very many end at once: LXC's init gets no time for seconds."""
+    """When many containers exit at once, LXC's init can be starved of CPU for seconds."""
     if backend.kind != "lxc":
         pytest.skip("only LXC has an init of its own")
     runtime = backend.open()
@@ -287,7 +290,7 @@ async def test_stop_terminates_gracefully(backend: Backend) -> None:
 
 
 async def test_stop_reaches_processes_forked_meanwhile(backend: Backend) -> None:
-    """Told one after the other, a process had time to start another before its own turn came."""
+    """If processes are signalled one by one, a process can fork before it receives the signal."""
     if backend.kind != "lxc":
         pytest.skip("a process group is told as one")
     fork_loop = "i=0; while [ $i -lt 300 ]; do sleep 600 & i=$((i+1)); [ $i = 20 ] && echo there; sleep 0; done"
@@ -316,7 +319,7 @@ async def test_command_inherits_no_ignored_or_blocked_signals(backend: Backend) 
         for number, handler in before.items():
             signal.signal(number, handler)
     words = runtime.read_log("1.1.1", "stdout", 0, 200).data.split()
-    usual = sum(1 << number - 1 for number in signal.valid_signals())  # the C library keeps two for itself
+    usual = sum(1 << number - 1 for number in signal.valid_signals())  # the C library reserves two signals
     assert [int(word, 16) & usual for word in words[1::2]] == [0, 0]
 
 
@@ -371,7 +374,7 @@ async def test_warning_signal_precedes_time_limit(backend: Backend) -> None:
 
 async def test_warning_lead_longer_than_time_limit_fires_immediately(backend: Backend) -> None:
     spec = backend.spec("1.1.1", backend.traps("USR1", 5), time_limit_s=60.0, warn_signal="USR1", warn_s=120.0)
-    if backend.kind != "fake":  # it may come before the shell has set its trap, and then ends it
+    if backend.kind != "fake":  # the signal may precede the shell's trap and kill it
         spec = replace(spec, argv=("/bin/sh", "-c", "while :; do sleep 0.05; done"))
     exit_status = await run(backend.open(), spec)
     assert exit_status.timed_out is False
@@ -395,7 +398,10 @@ STEP = """printf '#!/bin/sh\\ntrap "echo srun" USR1; sh -c "$1" & wait; wait' > 
 
 
 async def test_signal_reaches_selected_processes(backend: Backend) -> None:
-    """What runs below an `srun` is a step; without one all that the command started is."""
+    """The steps are the processes below an `srun`.
+
+    If there are none, they are all processes that the command started.
+    """
     if not backend.kind.startswith("lxc"):
         pytest.skip("whose processes can't be told apart")
     runtime, loop = backend.open(), "while :; do sleep 0.05; done"
@@ -692,7 +698,7 @@ async def test_updated_time_limit_applies_without_agent_and_moves_warning(
 async def test_time_limit_update_is_reverted_if_supervisor_does_not_acknowledge(
     backend: Backend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As with one of an earlier release."""
+    """A supervisor of an earlier release behaves this way."""
     if backend.kind == "fake":
         pytest.skip("it has no supervisor")
     monkeypatch.setattr("node.containers.runtime.runtime.DIRECTIVE_TIMEOUT_S", 0.1)
@@ -836,10 +842,13 @@ async def test_files_are_copied_in_and_out(backend: Backend, tmp_path: Path) -> 
 async def test_group_shares_network_until_last_container_is_removed(
     backend: Backend, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first one ends, the agent dies in between, and the network stays as it was; the last one takes it along."""
+    """The network survives an agent restart and the removal of the first container.
+
+    It is deleted with the last container.
+    """
     (directory := tmp_path / "gone").mkdir()
     monkeypatch.chdir(directory)
-    directory.rmdir()  # where somebody had started the agent
+    directory.rmdir()  # the agent's working directory is deleted
     bridge = f"ffg{os.getpid()}"
     network = NetworkSpec(bridge=bridge, address="10.93.9.2/24", rate_in=1_000_000, group="1.0.1.net")
     serve = (f"echo heard | nc -l -p 9{each}" for each in (1, 2))
@@ -881,7 +890,7 @@ async def test_group_shares_network_until_last_container_is_removed(
 
 
 async def inside(runtime: Runtime, name: str, line: str) -> str:
-    """What a shell line says inside a container that runs."""
+    """Run a shell command inside a running container, and return its stdout and stderr."""
     command = [*runtime.attach_command(name).command, "/bin/sh", "-c", line]
     done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
     return (done.stdout + done.stderr).decode().strip()

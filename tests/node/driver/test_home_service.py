@@ -1,4 +1,6 @@
-"""The home as the API sees it: images are resolved when a job is taken, and those who wait are woken once it ends."""
+"""Tests for `HomeService`, the API's interface to the home node: image resolution at submission, and waiting for
+jobs.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,7 @@ DIGEST = "sha256:" + "d" * 64
 
 
 class Images:
-    """Knows one name, of an image that wants to be asked to end by QUIT."""
+    """A fake image exchange with a single image, whose stop signal is QUIT."""
 
     async def digest_of(self, reference: str) -> str:
         await trio.lowlevel.checkpoint()

@@ -1,4 +1,7 @@
-"""How full a cluster was is remembered by every node, within bounds, across restarts, gaps and wrong clocks."""
+"""Tests for the cluster load history that every node stores.
+
+It stays bounded and tolerates restarts, gaps and clock jumps.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,7 @@ def test_week_of_samples_stays_small() -> None:
 
 
 class SharedGossip:
-    """What all nodes say by gossip, heard by all at once."""
+    """The gossiped state of all nodes. Every update is immediately visible to every node."""
 
     def __init__(self) -> None:
         self.states: dict[str, dict[str, bytes]] = defaultdict(dict)
@@ -93,7 +96,7 @@ async def test_every_node_stores_cluster_and_local_load_across_restart(cluster: 
     cluster.run(0.5)
     sample_all()
     cluster.run(60.0)
-    sample_all()  # each hears of the others' ends when they have told them
+    sample_all()  # Other nodes' completions arrive one round later.
     sample_all()
     for name, watch in watches.items():
         (cluster_step,) = watch.cluster.steps("hours", AT_S)

@@ -1,4 +1,7 @@
-"""From gossip to the machine: who is up, and under which number; on gossip that travels in a test's time."""
+"""Tests for converting gossip into membership events for the scheduler, and for claiming node numbers.
+
+Gossip runs in virtual time.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ TIMELINES = (Timeline("t"),)
 
 
 class FakeGossipNetwork:
-    """Gossip between fakes: what one publishes, the others hear after a random delay (at once without a nursery)."""
+    """A fake gossip network that delivers each update after a random delay, or immediately if it has no nursery."""
 
     def __init__(self, nursery: trio.Nursery | None = None, seed: int = 0, delay_s_max: float = 0.0) -> None:
         self._nursery = nursery
@@ -66,7 +69,7 @@ class FakeGossipNetwork:
 
 
 class GossipNode:
-    """One node's gossip, and its Members."""
+    """One node's fake gossip endpoint and its `Members`."""
 
     def __init__(self, name: str, network: FakeGossipNetwork, boot_epoch: int) -> None:
         self.name = name
@@ -106,7 +109,7 @@ class GossipNode:
         self.members_.on_member(MemberChanged(member, None, state, "a test", self.name))
 
     def receive(self, name: str, key: str, value: bytes, version: int | None = None) -> None:
-        """Take what a member published, unless something newer was heard before."""
+        """Apply a member's published value, unless a newer version was already received."""
         version = next(self._versions) if version is None else version
         if version < self._newest.get((name, key), 0):
             return
@@ -228,7 +231,7 @@ async def test_node_with_seeds_claims_no_number_until_it_reaches_one(autojump_cl
     assert await node.members_.claim_number(boot_epoch=1, seeds=True, probe_interval_s=1.0) == 2
 
 
-# --- which homes there were
+# --- Registry of home nodes
 
 
 def homes_of(node: GossipNode) -> set[tuple[str, int]]:

@@ -1,4 +1,7 @@
-"""Messages between machines: in order, together, bounded; what can't be delivered is dropped."""
+"""Tests for the outbox between schedulers.
+
+Messages are ordered, batched and bounded, and undeliverable messages are dropped.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ async def no_backlog() -> None:
 
 
 def pair(wire: Wire, nursery: trio.Nursery) -> tuple[Outbox, ReceivedMessages]:
-    """An outbox of n1, and what n2 hears."""
+    """Return n1's outbox and a list of the messages that either node receives."""
     delivered: ReceivedMessages = []
     first, second = wire.join("n1"), wire.join("n2")
     Outbox(second, lambda sender, *messages: delivered.extend((sender, each) for each in messages), no_backlog, nursery)
@@ -105,7 +108,7 @@ async def test_malformed_batch_is_rejected_without_affecting_later_ones(nursery:
 
 
 class EchoScheduler:
-    """A machine that says each message back, as soon as its disk has it: after `commit_s`."""
+    """A fake scheduler that echoes each message after a commit delay of `commit_s`."""
 
     def __init__(self, nursery: trio.Nursery, commit_s: float) -> None:
         self.nursery, self.commit_s = nursery, commit_s
@@ -125,7 +128,7 @@ class EchoScheduler:
 
 
 def replying_pair(wire: Wire, nursery: trio.Nursery, commit_s: float) -> tuple[Outbox, EchoScheduler, list[bytes]]:
-    """An outbox of n1, the machine of n2, and what n1 hears."""
+    """Return n1's outbox, n2's scheduler and a list of the messages that n1 receives."""
     delivered: list[bytes] = []
     first, second = wire.join("n1"), wire.join("n2")
     machine = EchoScheduler(nursery, commit_s)

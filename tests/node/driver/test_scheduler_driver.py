@@ -1,4 +1,7 @@
-"""First the ledger, then the world: whatever fails in between, nothing was said that a restart would not remember."""
+"""Tests that `SchedulerDriver` commits to the ledger before it performs actions.
+
+No failure may expose an effect that a restarted agent would have no record of.
+"""
 
 from __future__ import annotations
 
@@ -106,9 +109,9 @@ async def test_submission_rejected_for_unwritable_ledger_never_runs(
         existing_job = await node.submit()
         await node.effects.flush()
         node.done.clear()
-        ledger._commit_delay_s = 60.0  # etcd is away
+        ledger._commit_delay_s = 60.0  # etcd is unreachable.
         node.effects._write_error = lambda: LedgerUnreachable("etcd takes nothing")
-        for _ in range(2):  # its client tries again
+        for _ in range(2):  # The client retries.
             with pytest.raises(LedgerUnreachable, match="nothing was taken"):
                 await node.effects.request(SubmitJob("ann", SPEC, 0.0, "key"))
         with pytest.raises(LedgerUnreachable, match="carried out as soon as it can be written"):
@@ -127,7 +130,7 @@ async def test_submission_rejected_for_unwritable_ledger_never_runs(
 async def test_retry_with_idempotency_key_of_rejected_submission_is_also_rejected(
     autojump_clock: trio.abc.Clock,
 ) -> None:
-    """The second one would be told the id of a job that never runs."""
+    """Otherwise the second caller would receive the id of a job that never runs."""
     ledger, responses = CountingLedger(), list[object]()
     async with running(ledger) as node:
         await node.effects.flush()
@@ -233,7 +236,7 @@ async def test_scheduler_timers_fire_on_time(autojump_clock: trio.abc.Clock) -> 
 
 
 class BrokenScheduler:
-    """A machine with a bug."""
+    """A fake scheduler that raises an unexpected exception."""
 
     def handle(self, now: float, event: object) -> Outcome:
         raise ZeroDivisionError("a bug")
@@ -255,7 +258,7 @@ async def test_scheduler_bug_stops_agent_and_suppresses_pending_actions(autojump
 
 
 class TimerScheduler:
-    """A machine with one alarm, which any event sets."""
+    """A fake scheduler with a single timer. Every other event sets the timer's deadline."""
 
     def __init__(self) -> None:
         self.due_s: float | None = None
@@ -289,7 +292,7 @@ async def test_timer_fires_only_at_its_latest_deadline(autojump_clock: trio.abc.
 
 
 class RecordingScheduler:
-    """A machine that remembers when it heard of which containers."""
+    """A fake scheduler that records the time of each batch of container events."""
 
     def __init__(self) -> None:
         self.batches: list[tuple[float, list[int]]] = []

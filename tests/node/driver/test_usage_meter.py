@@ -1,4 +1,4 @@
-"""What a node says it has and uses."""
+"""Tests for measuring and reporting a node's resources and their usage."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What tests of the door's front need: sites in memory, honest backends on loopback, clients that speak raw bytes."""
+"""Helpers for tests of the gateway's HTTP handling: in-memory sites, backends on loopback, and raw clients."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ PATIENCE_S = 30.0
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    """Wait for something to become true."""
+    """Poll until `condition` is true, or fail after `PATIENCE_S` seconds."""
     with trio.fail_after(PATIENCE_S):
         while not condition():
             await trio.sleep(0.01)
@@ -36,7 +36,10 @@ async def until(condition: Callable[[], bool]) -> None:
 
 @dataclass
 class MemorySites:
-    """Sites of one imagined keeper: each starts in `start_s`, and listens where `ports` says (else nowhere)."""
+    """The in-memory sites of one fake controller.
+
+    Each site takes `start_s` to start and listens on its port in `ports`. A site without an entry does not listen.
+    """
 
     start_s: float = 0.0
     ports: dict[str, int] = field(default_factory=dict)
@@ -51,7 +54,7 @@ class MemorySites:
     starting: dict[str, trio.Event] = field(default_factory=dict)
 
     def add(self, key: str = KEY, host: str = HOST, port: int = 0, phase: str = "awake", **more: object) -> None:
-        """Have a site already."""
+        """Add an existing site."""
         self.ports[key] = port or self.ports.get(key, 0)
         view = SiteView(key, "shop", SitePhase(phase), "n1", hosts=(host,), port=self.ports[key])
         self.views[key] = msgspec.structs.replace(view, address="127.0.0.1" if phase == "awake" else "", **more)
@@ -62,7 +65,7 @@ class MemorySites:
         return await self.wake(site.key, wait_s)
 
     def _fail(self) -> None:
-        """Fail, as long as there are failures left."""
+        """Raise `failing` if `failures` is not yet used up."""
         if self.failing is not None and self.failures:
             self.failures -= 1
             raise self.failing
@@ -120,7 +123,7 @@ Responder = Callable[["Backend", h11.Connection, trio.SocketStream], Awaitable[N
 
 @dataclass
 class Backend:
-    """A server that notes every byte, reads requests with h11, and answers with what it saw, as JSON."""
+    """A server that records the raw bytes it receives, parses requests with h11, and echoes them as JSON."""
 
     port: int = 0
     raw: bytearray = field(default_factory=bytearray)
@@ -130,7 +133,7 @@ class Backend:
     responder: Responder | None = None
 
     def headers(self, number: int = -1) -> dict[str, str]:
-        """Return the headers of a request it got; of those that came twice, the last."""
+        """Return the headers of a received request. For a repeated header, the last value is returned."""
         return dict(self.requests[number]["headers"])  # type: ignore[call-overload, no-any-return]
 
     async def serve(self, stream: trio.SocketStream) -> None:
@@ -186,7 +189,7 @@ class Backend:
 
 
 async def send_response(connection: h11.Connection, stream: trio.SocketStream, body: bytes, **fields: str) -> None:
-    """Send a whole answer."""
+    """Send a complete response."""
     headers = [("Content-Type", "application/json"), ("Content-Length", str(len(body)))]
     headers += [(name.replace("_", "-"), value) for name, value in fields.items()]
     await stream.send_all(
@@ -198,7 +201,7 @@ async def send_response(connection: h11.Connection, stream: trio.SocketStream, b
 
 @asynccontextmanager
 async def backend(responder: Responder | None = None) -> AsyncIterator[Backend]:
-    """Serve on a loopback port."""
+    """Run a `Backend` on a loopback port."""
     made = Backend(responder=responder)
     async with trio.open_nursery() as nursery:
         listeners = await nursery.start(
@@ -213,7 +216,7 @@ async def backend(responder: Responder | None = None) -> AsyncIterator[Backend]:
 
 @asynccontextmanager
 async def scripted(script: Callable[[trio.SocketStream], Awaitable[None]]) -> AsyncIterator[int]:
-    """Serve connections with a script of raw bytes; yields the port."""
+    """Handle each connection with `script`, and yield the port."""
 
     async def play(stream: trio.SocketStream) -> None:
         with contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError):
@@ -227,7 +230,7 @@ async def scripted(script: Callable[[trio.SocketStream], Awaitable[None]]) -> As
 
 @dataclass
 class RunningGateway:
-    """A door that serves, and what it stands on."""
+    """A running gateway with its sites and metrics."""
 
     port: int
     sites: MemorySites
@@ -243,7 +246,7 @@ class RunningGateway:
 async def run_gateway(
     sites: MemorySites, verify: Verify | None = None, **settings: object
 ) -> AsyncIterator[RunningGateway]:
-    """Run a door on a loopback port."""
+    """Run a gateway on a loopback port."""
     config = replace(GatewaySection(front_ends=(), hold_s=PATIENCE_S, stop_grace_s=1.0), **settings)
     counts = GatewayMetrics()
     async with trio.open_nursery() as nursery:
@@ -261,21 +264,21 @@ async def run_gateway(
 
 
 class RawClient:
-    """A client that sends the bytes it is told to."""
+    """An HTTP client that sends raw bytes."""
 
     def __init__(self, stream: trio.SocketStream) -> None:
         self.stream = stream
         self.buffer = bytearray()
 
     async def send(self, data: bytes) -> None:
-        """Send raw bytes; a door that closed already is no error here."""
+        """Send raw bytes, ignoring a connection that the gateway has already closed."""
         try:
             await self.stream.send_all(data)
         except trio.BrokenResourceError:
             return
 
     async def read_response(self, method: str = "GET") -> tuple[int, dict[str, str], bytes]:
-        """Read one answer with h11: status, headers, body."""
+        """Read one response with h11, and return its status, headers and body."""
         connection = h11.Connection(h11.CLIENT)
         connection.send(h11.Request(method=method, target="/", headers=[("Host", "x")]))
         connection.send(h11.EndOfMessage())
@@ -303,7 +306,7 @@ class RawClient:
         return head.status_code, headers, bytes(body)
 
     async def read_to_eof(self) -> bytes:
-        """Read until the door closes."""
+        """Read until the gateway closes the connection."""
         received = bytes(self.buffer)
         self.buffer.clear()
         with trio.fail_after(PATIENCE_S):

@@ -1,7 +1,7 @@
-"""Nodes with real machines, keepers and doors, on a wire in memory; containers are told of, not run (no test module).
+"""A test cluster with real schedulers, site controllers and gateway directories on an in-memory transport.
 
-A wire may lose calls; a node may be killed, which takes its containers and its memory, and is restarted with its
-ledger. Time is trio's, so tests run in virtual time.
+Containers are simulated. The transport can lose calls. Killing a node discards its containers and its memory, and the
+node restarts from its ledger. The cluster uses trio's clock, so tests can run in virtual time.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def site(key: str = KEY, **changes: object) -> Site:
 
 @dataclass
 class LossyTransport:
-    """Carries calls between nodes; some are lost on their way there, some on their way back."""
+    """An in-memory transport between nodes that can lose requests and responses."""
 
     random: random.Random
     loss: float = 0.0
@@ -64,7 +64,7 @@ class LossyTransport:
         await trio.sleep(DELAY_S * self.random.random())
         if self.random.random() < self.loss:
             raise AgentUnreachable(address, "it is cut off")
-        if address not in self.peers:  # a host without power says nothing
+        if address not in self.peers:  # a powered-off host never responds
             await trio.sleep(timeout_s)
             raise AgentUnreachable(address, "nothing is heard of it")
         response = await self.peers[address].handle(body)
@@ -77,7 +77,7 @@ class LossyTransport:
 
 
 class Node:
-    """One node's agent, as far as sites go."""
+    """The parts of a node's agent that sites need."""
 
     def __init__(self, cluster: Cluster, name: str, number: int, ledger: MemoryLedger, boot_epoch: int) -> None:
         self.cluster, self.name, self.number, self.ledger, self.boot_epoch = cluster, name, number, ledger, boot_epoch
@@ -146,7 +146,7 @@ class Node:
 
 @dataclass
 class Cluster:
-    """Up to nine nodes that know each other as soon as they are up, and hear of a death after a while."""
+    """Up to nine nodes that discover each other immediately and detect a failure after `detect_s` seconds."""
 
     wire: LossyTransport
     nursery: trio.Nursery
@@ -185,7 +185,7 @@ class Cluster:
                 node.driver.post(GossipReceived(name, key, value))
 
     def kill(self, name: str) -> None:
-        """The host is gone; the others hear of it after a while."""
+        """Power off a host. The other nodes detect the failure after `detect_s` seconds."""
         del self.wire.peers[name]
         self.nodes[name].scope.cancel()
         self.nursery.start_soon(self._detect_failure, name)
@@ -206,7 +206,7 @@ class Cluster:
 
 @asynccontextmanager
 async def cluster_of(count: int, seed: int, loss: float = 0.0, **config: float) -> AsyncIterator[Cluster]:
-    """A cluster of nodes n1, n2, ..., all of which know each other's room."""
+    """Run a cluster of nodes n1, n2, ... that have received each other's capacity reports."""
     print("seed", seed)
     async with trio.open_nursery() as nursery:
         cluster = Cluster(LossyTransport(random.Random(seed)), nursery, SchedulerConfig(lost_grace_s=3.0, **config))  # type: ignore[arg-type]
@@ -219,6 +219,6 @@ async def cluster_of(count: int, seed: int, loss: float = 0.0, **config: float) 
 
 
 async def probe_always_ready(address: str, port: int, path: str, ready_s: float) -> str:
-    """Stand in for connecting: containers of these tests answer as soon as they run."""
+    """A fake readiness probe that always succeeds."""
     await trio.sleep(DELAY_S)
     return ""

@@ -1,4 +1,4 @@
-"""A container may say that its own site is busy, and nothing else."""
+"""Tests for the endpoint through which a container can mark only its own site as busy."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""What containers are told of a visitor is the same in both spellings, whichever of them a front end uses."""
+"""Tests that containers get consistent `Forwarded` and `X-Forwarded-*` headers, whichever form the reverse proxy
+sends.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +15,17 @@ REVERSE_PROXY = "10.0.0.9"
 
 
 def forwarded_headers(**headers: str) -> dict[str, str]:
-    """Return the fields that a container gets, by their names."""
+    """Return the headers that a container receives, by name."""
     names = {name: name.replace("_", "-") for name in headers}
     fields = Fields(Field(names[name].lower(), names[name], value) for name, value in headers.items())
     return dict(line.split(": ", 1) for line in origin_lines(fields, REVERSE_PROXY, "inner.example"))
 
 
 def first_and_last(forwarded: str, name: str) -> set[str]:
-    """Return what Spring (the first) and Rack (the last) find of a pair in the whole field."""
+    """Return the first and last values of a parameter in a `Forwarded` header.
+
+    Spring uses the first, and Rack uses the last.
+    """
     values = re.findall(rf'{name}="?([^";,]+)', forwarded)
     return {values[0], values[-1]}
 
@@ -32,7 +37,7 @@ def first_and_last(forwarded: str, name: str) -> set[str]:
         {"Forwarded": "for=9.9.9.9;proto=https;host=shop.example"},
         {"Forwarded": 'Proto=https; Host="shop.example"; For="9.9.9.9:4711"'},
         {"Forwarded": "for=9.9.9.9;proto=https;by=10.0.0.8", "X_Forwarded_Host": "shop.example"},
-        # What a visitor sends in the other spelling does not count.
+        # A `Forwarded` header spoofed by the client is ignored.
         {"X_Forwarded_For": "9.9.9.9", "X_Forwarded_Proto": "https", "X_Forwarded_Host": "shop.example",
          "Forwarded": "for=6.6.6.6;proto=http;host=evil.example"},
     ],

@@ -1,4 +1,6 @@
-"""What two readers could understand differently is refused, and the application behind hears nothing of it."""
+"""Tests that the gateway rejects ambiguous or abusive requests, such as request smuggling, and that the backend never
+receives them in full.
+"""
 
 from __future__ import annotations
 
@@ -112,7 +114,7 @@ async def test_malformed_request_is_rejected_and_never_reaches_backend(name: str
             status, headers, body = await client.read_response()
             assert (status, headers["connection"]) == (400, "close")
             assert json.loads(body)["type"] == "urn:fofoca:problem:malformed"
-            # A second request, hidden or not, is not answered.
+            # No further request on this connection gets a response, whether smuggled or not.
             await client.send(HIDDEN.encode())
             await client.stream.send_eof()
             assert await client.read_to_eof() == b""
@@ -211,7 +213,7 @@ async def test_slow_headers_and_bodies_time_out() -> None:
                 for letter in text:
                     await client.send(letter.encode())
                 assert (await client.read_response())[0] == 408, text
-            # A head that drips has no more time than one that stops.
+            # Headers that trickle in get no more time than headers that stall.
             client = await gateway.connect()
             began_s = trio.current_time()
             with trio.move_on_after(10):
@@ -219,7 +221,7 @@ async def test_slow_headers_and_bodies_time_out() -> None:
                     await client.send(b"G")
                     await trio.sleep(0.05)
             assert trio.current_time() - began_s < 10
-            # One that says nothing at all is told nothing.
+            # A connection that sends nothing is closed without a response.
             assert await (await gateway.connect()).read_to_eof() == b""
 
 

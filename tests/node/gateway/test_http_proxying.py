@@ -1,4 +1,4 @@
-"""Requests get to their site and answers back: whole, piece by piece, over connections that last."""
+"""Tests for proxying requests and responses: integrity, streaming and keep-alive connections."""
 
 from __future__ import annotations
 
@@ -158,7 +158,7 @@ async def test_slow_reader_applies_backpressure_to_backend() -> None:
         while before != sent:
             before = sent
             await trio.sleep(0.3)
-        # What the kernel's buffers hold, and no more.
+        # Only the kernel's socket buffers are filled.
         assert sent < 64 << 20
 
 
@@ -326,7 +326,7 @@ async def test_only_idempotent_request_is_retried() -> None:
         for request, status in ((GET, 200), (GET, 200), (GET.replace(b"GET", b"POST"), 502)):
             await client.send(request)
             assert (await client.read_response())[0] == status
-        # The second GET went over the kept connection first, and again over a new one; the POST only once.
+        # The second GET used the pooled connection and was retried on a new one. The POST was sent only once.
         assert tries == [b"GET ", b"GET ", b"GET ", b"POST"]
         assert gateway.counts.retried == 1
 

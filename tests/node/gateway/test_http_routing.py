@@ -1,4 +1,6 @@
-"""Which site a request is for, whom the door believes, how long it waits, and what it says by itself."""
+"""Tests for the gateway's routing to sites, its trust in reverse proxies, its waiting for starts, and its own
+responses.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +56,7 @@ def verify(token: str) -> Principal:
     return Principal("edge", Role(token.removeprefix("fof1.good.")))
 
 
-# --- trust
+# --- Trust
 
 
 async def test_reverse_proxy_headers_create_and_wake_site() -> None:
@@ -138,7 +140,7 @@ async def test_other_tokens_do_not_authenticate_reverse_proxy() -> None:
         assert (await fetch(gateway, X_Fofoca_Token="fof1.bad", **SITE_HEADERS))[0] == 401
         assert (await fetch(gateway, X_Fofoca_Token="fof1.good.user", **SITE_HEADERS))[0] == 403
         site_headers = {**SITE_HEADERS, "X-Backend": "b:u:shop:7"}
-        # What is in Authorization may be the application's own affair: it passes, and makes nobody anything.
+        # The Authorization header may be meant for the application, so it is forwarded and grants no trust.
         for value in ("Bearer fof1.good.user", "Bearer fof1.bad", "Basic eDp5"):
             assert (await fetch(gateway, Authorization=value, **site_headers))[0] == 200
             assert upstream.headers()["authorization"] == value
@@ -172,7 +174,7 @@ def test_client_addresses_are_normalized_and_ipv6_is_grouped_by_network() -> Non
     assert client_of("2001:db8::1") == client_of("2001:db8::ffff:1") != client_of("2001:db8:0:1::1")
 
 
-# --- which site
+# --- Site selection
 
 
 async def test_unknown_host_returns_404_with_hint() -> None:
@@ -235,7 +237,7 @@ async def test_x_instance_header_selects_instance() -> None:
         assert (len(one.requests), len(two.requests)) == (2, 5)
 
 
-# --- answering instead of forwarding
+# --- Returning the backend's address instead of forwarding
 
 
 async def test_answer_mode_returns_backend_address() -> None:
@@ -287,7 +289,7 @@ async def test_container_cannot_spoof_gateway_headers() -> None:
         nursery.cancel_scope.cancel()
 
 
-# --- waiting
+# --- Waiting
 
 
 async def test_hold_timeout_returns_503_with_retry_after() -> None:
@@ -359,7 +361,7 @@ async def test_browsers_have_shorter_hold_time() -> None:
 
 
 async def test_missing_image_returns_503_naming_image() -> None:
-    refused = error_from_response(error_response(UnknownImage("tomcat8")))  # as it comes from the keeper's node
+    refused = error_from_response(error_response(UnknownImage("tomcat8")))  # as received from the controller's node
     async with run_gateway(MemorySites(failing=refused), front_ends=LOCAL) as gateway:
         status, headers, body = await fetch(gateway, **SITE_HEADERS)
         assert (status, headers["retry-after"]) == (503, "30")
@@ -516,7 +518,7 @@ async def test_waiting_requests_are_limited_in_total_and_per_site() -> None:
         status, headers, body = await fetch(gateway, "h1.example")
         assert (status, headers["retry-after"]) == (503, "2")
         assert "door.waiting_max" in json.loads(body)["detail"]
-        # One that gives up makes room.
+        # A client that disconnects frees its slot.
         await clients[2].stream.aclose()
         await until(lambda: gateway.counts.waiting == 2)
         assert "door.site_waiting_max" in json.loads((await fetch(gateway, "h1.example"))[2])["detail"]
@@ -548,7 +550,7 @@ async def test_controller_refusal_is_passed_on() -> None:
         assert "100 sites" in json.loads(body)["detail"]
 
 
-# --- what is known of it
+# --- Logs and metrics
 
 
 async def test_access_log_has_one_line_per_request_if_enabled(caplog: pytest.LogCaptureFixture) -> None:

@@ -1,4 +1,4 @@
-"""Headers and JSON say the same thing; the catalogue says what runs; what is wrong is named."""
+"""Tests for building sites from headers or JSON and the application catalogue, and for their validation errors."""
 
 from __future__ import annotations
 

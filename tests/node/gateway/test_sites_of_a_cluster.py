@@ -1,4 +1,7 @@
-"""One backend has one container, whichever nodes are asked, with calls lost and keepers killed."""
+"""Tests for sites in a cluster.
+
+A site has one container, whichever nodes receive its requests, even with lost calls and failed controllers.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,7 @@ async def test_hundred_requests_at_different_nodes_start_one_container(seed: int
 async def test_one_container_remains_with_30_percent_call_loss(seed: int, autojump_clock: MockClock) -> None:
     async with cluster_of(4, seed, loss=0.3) as cluster:
         views: list[SiteView] = []
-        await request_hundred_times(cluster, views, wait_s=90.0)  # some wait for a repetition's third or fourth try
+        await request_hundred_times(cluster, views, wait_s=90.0)  # some need a third or fourth retry
         cluster.wire.loss = 0.0
         await trio.sleep(30)
         assert {view.phase for view in views} == {SitePhase.AWAKE}
@@ -151,7 +154,7 @@ async def test_stale_response_does_not_overwrite_newer_state(autojump_clock: Moc
         old = await gateway.ensure_awake(site(idle_s=5.0), 10.0)
         await trio.sleep(7)
         assert gateway._unwrap(SiteResponse(old)).phase is SitePhase.FROZEN
-        await cluster.add(old.keeper)  # with a new life the keeper counts on
+        await cluster.add(old.keeper)  # the controller's counter continues after a restart
         await trio.sleep(1)
         assert (await gateway.show(KEY)).phase is SitePhase.FROZEN
 

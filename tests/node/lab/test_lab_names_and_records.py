@@ -1,4 +1,6 @@
-"""What a lab leaves on the machine has names known beforehand, and its record tells a keeper from a stranger."""
+"""Tests for the predictable names of a lab's resources, and for its state file, which identifies the lab's own
+processes.
+"""
 
 from __future__ import annotations
 

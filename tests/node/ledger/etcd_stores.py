@@ -1,4 +1,6 @@
-"""An etcd in memory with the part of the gateway that the ledger uses, and a real one on loopback (no test module)."""
+"""Test helpers: an in-memory etcd with the part of the gateway API that the ledger uses, and a real etcd on
+loopback.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,10 @@ def _text(data: bytes) -> str:
 
 
 class FakeEtcd:
-    """Keys and leases in memory, with etcd's bounds. `before` may raise EtcdError, `after` too: then it happened."""
+    """An in-memory store of keys and leases that enforces etcd's request limits.
+
+    The hooks `before` and `after` can raise `EtcdError`. If `after` raises, the request has already taken effect.
+    """
 
     def __init__(self) -> None:
         self.keys: dict[bytes, tuple[bytes, str]] = {}
@@ -130,7 +135,7 @@ class FakeEtcd:
 
 
 def _reject_duplicate_keys(operations: list[Mapping[str, Any]]) -> None:
-    """As etcd does: no key is set twice, or set and removed, in one transaction."""
+    """Reject a transaction that puts a key twice, or both puts and deletes it, as etcd does."""
     set_keys = [_bytes(each["requestPut"], "key") for each in operations if "requestPut" in each]
     if len(set_keys) != len(set(set_keys)):
         raise EtcdError("etcdserver: duplicate key given in txn request", 3)
@@ -143,10 +148,13 @@ def _reject_duplicate_keys(operations: list[Mapping[str, Any]]) -> None:
 
 
 class RealEtcd:
-    """One etcd of the test's own, on loopback, its data in the test's folder."""
+    """A private etcd process on loopback that stores its data in the test's directory."""
 
     def __init__(self, directory: Path, tls: Sequence[str] = ()) -> None:
-        """`tls`: etcd's options for certificates; with them its URL is https, and it is healthy once it says so."""
+        """`tls` holds etcd's certificate options.
+
+        With TLS the URL uses https, and readiness is detected from etcd's log.
+        """
         self.directory = directory
         self._tls = tls
         self.client_port, self._peer_port = _free_ports(2)

@@ -1,4 +1,4 @@
-"""Home records whose etcd is in memory (no test module)."""
+"""Test helpers for home records that use an in-memory etcd."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ACCESS = EtcdAccess(urls=("http://127.0.0.1:1",), cluster="one")
 
 
 class FakeLedgerLocation:
-    """Where the record belongs, until a test says otherwise."""
+    """A fake ledger location that a test changes with `move_to`."""
 
     def __init__(self, etcd: EtcdAccess | None) -> None:
         self.etcd = etcd
@@ -32,7 +32,7 @@ class FakeLedgerLocation:
         return self.etcd
 
     def client(self) -> EtcdClient:
-        raise NotImplementedError  # the etcd is the test's
+        raise NotImplementedError  # The test supplies its own etcd.
 
     def mark_stored(self, etcd: EtcdAccess | None) -> None:
         self.settled.append(etcd)
@@ -51,7 +51,7 @@ async def home_record(
     node: str = "n1",
     accept_loss: bool = False,
 ) -> HomeRecord:
-    """Open the record of n1 on a host; another `node` stands in for it."""
+    """Open n1's record on a host. If `node` is not n1, that node opens the record as the failover node."""
 
     async def open_etcd(access: EtcdAccess) -> EtcdLedger:
         return await EtcdLedger.open(

@@ -1,7 +1,7 @@
-"""A ledger in memory, for tests. Its `crash` loses what a real crash would lose.
+"""An in-memory ledger for tests. Its `crash` method loses the same commits that a real crash would lose.
 
-Knows no disk. A commit becomes durable after `commit_delay_s` (virtual seconds under a mock clock), so that a test can
-crash in the middle of one.
+A commit becomes durable after `commit_delay_s` (virtual seconds under a mock clock), so that a test can crash in the
+middle of a commit.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from scheduler.model.actions import Change, Put
 
 
 class MemoryLedger:
-    """A Ledger whose disk is a dictionary."""
+    """A `Ledger` that stores its tables in a dictionary."""
 
     def __init__(self, content: Content | None = None, commit_delay_s: float = 0.0) -> None:
         self._tables = {name: dict(table) for name, table in (content or {}).items()}
@@ -25,22 +25,23 @@ class MemoryLedger:
         self._group = GroupCommit(self._write)
 
     async def load(self) -> Content:
-        """Read everything; see Ledger.load."""
+        """Return all rows. See `Ledger.load`."""
         await trio.lowlevel.checkpoint()
         return self._copy()
 
     async def commit(self, changes: Sequence[Change]) -> None:
-        """Make the changes durable; see Ledger.commit."""
+        """Make the changes durable. See `Ledger.commit`."""
         await self._group.commit(changes)
 
     async def close(self) -> None:
-        """Finish the waiting commits."""
+        """Finish the pending commits."""
         await self._group.close()
 
     def crash(self) -> MemoryLedger:
-        """Return the ledger that a restarted agent finds: what was acknowledged, and nothing that still waited.
+        """Return the ledger that a restarted agent would find. It contains all acknowledged commits and no pending
+        ones.
 
-        The old one refuses everything from now on, and its waiting callers get LedgerClosed.
+        This ledger rejects all further commits, and its waiting callers get `LedgerClosed`.
         """
         survivor = MemoryLedger(self._copy(), self._commit_delay_s)
         self.fail_with(LedgerClosed("the ledger crashed"))
@@ -48,7 +49,7 @@ class MemoryLedger:
         return survivor
 
     def fail_with(self, error: LedgerError) -> None:
-        """Let the next write fail, as a full disk would."""
+        """Make the next write fail, as a full disk would."""
         self._failure = error
 
     async def _write(self, changes: Sequence[Change]) -> None:

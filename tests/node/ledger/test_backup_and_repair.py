@@ -1,4 +1,4 @@
-"""Backups made at work, put back, and what is left of a damaged ledger without one."""
+"""Tests for online backups, restoring them, and repairing a damaged ledger without a backup."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from scheduler.model.job import JobRecord, JobSpec
 from scheduler.model.resources import Resources
 from tests.node.ledger.test_damaged_ledger import content_of, overwrite
 
-JOB = 5_007  # of node number 7
+JOB = 5_007  # a job of node number 7
 
 
 def job(number: int, size: int = 0) -> Put:
@@ -80,7 +80,7 @@ async def test_restore_replaces_ledger_and_retains_previous_one(tmp_path: Path) 
     assert path.stat().st_mode & 0o777 == 0o600
     assert former is not None
     assert len(read_backup(former).rows[JOBS]) == 4
-    restore(path, former, "n7")  # the files of a stopped agent are as good
+    restore(path, former, "n7")  # A stopped agent's files work as a backup.
     assert await jobs_of(path) == before
 
 
@@ -142,7 +142,7 @@ async def test_repair_recovers_all_undamaged_rows(tmp_path: Path, seed: int) -> 
     except LedgerCorrupt:
         pass
     else:
-        return  # a page that nobody uses
+        return  # The damage hit an unused page.
     dry_run = repair(path, "n7", used=True, accept_loss=False)
     assert dry_run.why
     assert dry_run.former is None

@@ -1,4 +1,4 @@
-"""What becomes of a ledger whose files were damaged, lost or replaced: it is noticed, or nothing is missing."""
+"""Tests for ledger files that were damaged, lost or replaced. Either the damage is detected or no data is missing."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ COMMITS = 40
 
 
 class KilledLedger:
-    """The files of a ledger whose agent was killed, and what it held."""
+    """The files of a ledger whose agent was killed, and the ledger's content at that time."""
 
     def __init__(self, directory: Path, content: Content, early: bytes) -> None:
         self.path = directory / "ledger.db"
         self.log = directory / "ledger.db-wal"
         self.lock = directory / "ledger.db.lock"
         self.content = content
-        self.early = early  # the file itself after an earlier stop, with a single row
+        self.early = early  # the database after an earlier stop, with one row
 
     def files(self) -> dict[str, bytes]:
         return {path.name: path.read_bytes() for path in (self.path, self.log) if path.exists()}
@@ -38,7 +38,7 @@ async def commit_some(ledger: SqliteLedger, rng: random.Random, commits: int = C
 
 
 async def killed_ledger(tmp_path: Path, seed: int = 0) -> KilledLedger:
-    """What lies on the disk while an agent works is what kill -9 leaves."""
+    """Simulate kill -9 by copying the files of an open ledger."""
     rng = random.Random(seed)
     working = tmp_path / "working"
     working.mkdir()
@@ -82,7 +82,7 @@ async def test_wal_damaged_anywhere_is_rejected_and_left_unchanged(tmp_path: Pat
     ledger = await killed_ledger(tmp_path)
     overwrite(ledger.log, int(share * (ledger.log.stat().st_size - 8)))
     before = ledger.files()
-    for _ in range(2):  # a service manager starts the agent again and again
+    for _ in range(2):  # A service manager restarts the agent repeatedly.
         with pytest.raises(LedgerCorrupt, match=r"ledger\.db-wal is damaged: up to 41 commits.*restore a backup"):
             await content_of(ledger.path)
         assert ledger.files() == before
@@ -112,7 +112,7 @@ async def test_empty_or_missing_database_is_detected_and_wal_is_preserved(tmp_pa
 
 
 async def test_empty_ledger_without_metadata_is_rejected_in_used_directory(tmp_path: Path) -> None:
-    """As the first release left it: its lock says no more than a process number."""
+    """The first release wrote only a process id to the lock file."""
     (tmp_path / "ledger.db").touch()
     (tmp_path / "ledger.db.lock").write_text("1234\n")
     with pytest.raises(LedgerCorrupt, match=r"ledger\.db is empty"):
@@ -123,12 +123,12 @@ async def test_empty_ledger_without_metadata_is_rejected_in_used_directory(tmp_p
 async def test_incomplete_last_commit_is_not_treated_as_damage(tmp_path: Path) -> None:
     ledger = await killed_ledger(tmp_path)
     with ledger.log.open("ab") as file:
-        file.write(ledger.log.read_bytes()[32:9000])  # frames with the right salts, which nothing ends
+        file.write(ledger.log.read_bytes()[32:9000])  # valid salts, but no commit frame
     assert await content_of(ledger.path) == ledger.content
 
 
 async def test_ledger_opens_intact_with_outdated_lock_file(tmp_path: Path) -> None:
-    """A power loss may take the newest words about the ledger, and none of its commits."""
+    """A power loss can lose the latest metadata in the lock file, but no commit."""
     ledger = await SqliteLedger.open(tmp_path / "ledger.db")
     lock = tmp_path / "ledger.db.lock"
     lock_contents = [lock.read_bytes()]
@@ -146,7 +146,7 @@ async def test_ledger_opens_intact_with_outdated_lock_file(tmp_path: Path) -> No
 
 
 async def test_manually_restored_older_database_is_marked_as_older(tmp_path: Path) -> None:
-    """The log of the newer one is not for it: mixed, they would be a state that never was."""
+    """The newer WAL must not be applied to the older database. The result would be a state that never existed."""
     ledger = await killed_ledger(tmp_path)
     ledger.path.write_bytes(ledger.early)
     content = await content_of(ledger.path)
@@ -159,7 +159,7 @@ async def test_manually_restored_older_database_is_marked_as_older(tmp_path: Pat
 
 
 async def test_wal_checkpointed_by_external_tool_is_not_reported_missing(tmp_path: Path) -> None:
-    """SQLite's tools remove the log of a killed agent when they close the file."""
+    """SQLite's tools checkpoint and remove the WAL of a killed agent when they close the database."""
     ledger = await killed_ledger(tmp_path)
     with closing(sqlite3.connect(ledger.path)) as connection:
         assert connection.execute("SELECT count(*) FROM record").fetchone() == (COMMITS + 1,)
@@ -168,13 +168,13 @@ async def test_wal_checkpointed_by_external_tool_is_not_reported_missing(tmp_pat
 
 
 async def test_old_database_with_restarted_wal_is_marked_as_older(tmp_path: Path) -> None:
-    """What the log had before is in the file that was replaced, and nowhere else."""
+    """The WAL's earlier content exists only in the database file that was replaced."""
     working = tmp_path / "working"
     working.mkdir()
     ledger = await SqliteLedger.open(working / "ledger.db")
     rows = [Put("jobs", str(number), bytes(10_000)) for number in range(50)]
     copies, last = [], b""
-    for number in range(40):  # the log begins anew after 8 of them; all go to pages that are there already
+    for number in range(40):  # The WAL restarts after 8. No pages are added.
         last = b"%d" % number
         await ledger.commit([*rows, Put("jobs", "7", last)])
         copies.append((working / "ledger.db").read_bytes())
@@ -217,7 +217,7 @@ async def test_random_corruption_is_detected_or_harmless(tmp_path: Path, seed: i
     rng = random.Random(seed)
     ledger = await killed_ledger(tmp_path, seed)
     if rng.random() < 0.5:
-        await content_of(ledger.path)  # closed in order: the log is folded in
+        await content_of(ledger.path)  # A clean close checkpoints the WAL.
     target = rng.choice([path for path in (ledger.path, ledger.log) if path.exists()])
     offset = rng.randrange(target.stat().st_size - 8)
     data = rng.choice([bytes(8), b"00000000", rng.randbytes(8)])
@@ -226,7 +226,7 @@ async def test_random_corruption_is_detected_or_harmless(tmp_path: Path, seed: i
     try:
         assert await content_of(ledger.path) == ledger.content
     except LedgerCorrupt as error:
-        assert "ledger.db" in str(error)  # noqa: PT017 (either is right)
+        assert "ledger.db" in str(error)  # noqa: PT017 (both outcomes are valid)
 
 
 async def test_rows_written_by_release_without_checksums_are_accepted(tmp_path: Path) -> None:
@@ -234,7 +234,7 @@ async def test_rows_written_by_release_without_checksums_are_accepted(tmp_path: 
     ledger = await SqliteLedger.open(path)
     await ledger.commit([Put("jobs", "1", b"a"), Put("jobs", "2", b"b")])
     await ledger.close()
-    (tmp_path / "ledger.db.lock").write_text("1234\n")  # as the first release does before anything else
+    (tmp_path / "ledger.db.lock").write_text("1234\n")  # as the first release does on startup
     with sqlite3.connect(path) as connection:
         upsert = "INSERT INTO record VALUES (?, ?, ?) ON CONFLICT (name, key) DO UPDATE SET value = excluded.value"
         connection.executemany(upsert, [("jobs", "1", b"A"), ("jobs", "3", b"C")])

@@ -1,4 +1,4 @@
-"""What `fofoca node check` says of an etcd."""
+"""Tests for the etcd findings of `fofoca node check`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The ledger in etcd when things go wrong: crashes between transactions, lost and late messages, others, no etcd."""
+"""Tests for the etcd ledger under faults: crashes between transactions, lost and delayed messages, competing agents,
+and an unreachable etcd.
+"""
 
 from __future__ import annotations
 
@@ -35,16 +37,16 @@ async def open_ledger(etcd: FakeEtcd, path: Path, node: str = "n1") -> EtcdLedge
 
 
 def die(ledger: EtcdLedger) -> None:
-    """As kill -9 would: the kernel lets go of the lock, nobody tells etcd."""
+    """Simulate kill -9. The kernel releases the file lock, but etcd is not notified."""
     ledger._instance.close()
 
 
 class Crash(BaseException):
-    """The agent's process ends here."""
+    """Simulates the death of the agent's process."""
 
 
 def batch(seed: int) -> list[Change]:
-    """Rows and a large value: more than a transaction takes."""
+    """Return many rows and one large value, which together exceed the limits of a single transaction."""
     rng = random.Random(seed)
     return [*(Put("t", str(n), rng.randbytes(8)) for n in range(250)), Put("t", "large", rng.randbytes(1_300_000))]
 
@@ -83,7 +85,7 @@ async def test_batch_is_atomic_across_crash_at_any_transaction(tmp_path: Path, h
         assert content in ((state(new),) if acknowledged else (state(old), state(new))), f"crash at call {crash_at}"
         assert etcd.names("/pending/") == []
         seen.add((content == state(new), acknowledged))
-        # What was finished for it is the same to write on.
+        # The recovered ledger accepts further writes as usual.
         await survivor.commit([Delete("t", "large")])
         assert [name for name in etcd.names() if "/parts/" in name] == []
         await survivor.close()
@@ -138,7 +140,7 @@ async def test_delayed_duplicate_transaction_has_no_effect(tmp_path: Path, etcd:
 async def test_replaced_agent_can_never_write_again(tmp_path: Path, etcd: FakeEtcd, autojump_clock: MockClock) -> None:
     first = await open_ledger(etcd, tmp_path / "1", "host-a")
     await first.commit([Put("t", "1", b"first")])
-    await trio.sleep(LEASE_S + 1)  # nobody renews its lease
+    await trio.sleep(LEASE_S + 1)  # Its lease is not renewed.
     second = await open_ledger(etcd, tmp_path / "2", "host-b")
     assert await second.load() == {"t": {"1": b"first"}}
     with pytest.raises(LedgerTaken, match="held by an agent on host-b"):
@@ -265,7 +267,7 @@ async def test_commits_wait_while_etcd_is_unreachable_and_then_complete(
                 commits.start_soon(ledger.commit, [Put("t", str(number), b"")])
             await trio.sleep(LEASE_S)
             assert ledger.write_error == "connection refused"
-            await trio.sleep(300)  # the lease runs out meanwhile, and nobody takes the home over
+            await trio.sleep(300)  # The lease expires, but no node takes over.
             assert ledger.write_error == "connection refused"
             etcd.before = lambda path, body: None
         assert ledger.write_error == ""

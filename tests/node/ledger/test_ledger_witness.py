@@ -1,4 +1,4 @@
-"""The file beside the ledger notices an older ledger, another one, and copies; and nothing else."""
+"""Tests that the witness file detects an older, foreign or copied ledger, without false alarms."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.node.ledger.memory_ledger import MemoryLedger
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """A data directory whose ledger has come to job 7001."""
+    """A data directory whose ledger has reached job 7001."""
     folder = tmp_path / "n1"
     folder.mkdir()
     (folder / "ledger.db").write_bytes(b"rows")
@@ -54,7 +54,7 @@ def restored(folder: Path) -> None:
 
 
 def test_older_copy_written_over_directory_in_place_is_detected(folder: Path, tmp_path: Path) -> None:
-    """As by `cp -a backup/. directory`: files keep their inodes, and have what they had."""
+    """As with `cp -a backup/. directory`, the files keep their inodes but get their earlier content."""
     shutil.copytree(folder, tmp_path / "backup")
     witness = witness_of(folder)
     witness.renew(7, 1)
@@ -93,7 +93,7 @@ def test_sequence_is_recovered_from_name_of_corrupt_file(content: bytes, folder:
 
 
 async def test_commit_fails_if_data_directory_was_replaced(folder: Path) -> None:
-    """It was emptied, replaced, or its disk set back to a snapshot under the running agent."""
+    """The directory was emptied, replaced or rolled back to a snapshot while the agent was running."""
     witness = witness_of(folder)
     witness.renew(7, 1)
     (folder / "ledger.witness.7").rename(folder / "ledger.witness.5")

@@ -1,4 +1,4 @@
-"""What a crash of the simulated disk loses, and what it does not."""
+"""Tests for the crash and failure behaviour of the in-memory ledger."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A record moves between its host's file and etcd while commits go on, and the power may go at any step."""
+"""Tests for migrating a home's record between its local file and etcd during commits, with a power loss at any step."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from tests.node.ledger.home_records import ACCESS, FakeLedgerLocation, home_reco
 
 ROWS = 250
 RECENT_JOBS = 40
-"""How many rows of the newest commits there are beside the others."""
+"""The number of recent job rows that exist in addition to the `ROWS` initial rows."""
 
 
 def commit(number: int) -> list[Change]:
-    """The changes of one commit, of which a host keeps the last for itself."""
+    """Return the changes of one commit. The last change is to a host-local table."""
     return [
         Put("jobs", str(number), b"job %d" % number),
         Delete("jobs", str(number - RECENT_JOBS)),
@@ -36,7 +36,7 @@ def commit(number: int) -> list[Change]:
 
 
 def content_after(number: int) -> Content:
-    """What the record has after so many commits."""
+    """Return the expected content of the record after `number` commits."""
     jobs = {str(each): b"job %d" % each for each in range(max(0, number - RECENT_JOBS) + 1, number + 1)}
     old = {f"old {each}": b"%d" % each for each in range(ROWS)}
     return {"tasks": old, **({"jobs": jobs, "meta": {"sequence": b"%d" % number}} if number else {})}
@@ -45,7 +45,7 @@ def content_after(number: int) -> Content:
 async def migrate(
     record: HomeRecord, location: FakeLedgerLocation, etcd: EtcdAccess | None, meanwhile: Callable[[], Any]
 ) -> None:
-    """Let the record go there, while something else goes on."""
+    """Migrate the record to `etcd` (None for the local file) while calling `meanwhile` repeatedly."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(record.run)
         record.allow_moves()
@@ -60,7 +60,7 @@ async def migrate(
 
 
 class PowerCuts:
-    """Copies of all there is, as it was before and after each write to the file or to etcd."""
+    """Snapshots of the host's files and of etcd, taken before and after every write to either."""
 
     def __init__(self, host: Path, etcd: FakeEtcd, monkeypatch: pytest.MonkeyPatch) -> None:
         self._host = host
@@ -69,7 +69,7 @@ class PowerCuts:
         self.taken: list[tuple[Path, FakeEtcd, int]] = []
         etcd.before = etcd.after = lambda path, body: self.take(path == "/v3/kv/txn" and bool(body["success"]))
         write_batch = database_file.write_batch
-        self._lock = RLock()  # the file is written by a thread
+        self._lock = RLock()  # A thread writes the file.
 
         def watched(*arguments: Any) -> None:
             with self._lock:
@@ -120,7 +120,8 @@ async def test_power_loss_at_any_step_leaves_one_location_with_all_acknowledged_
     assert len(cuts.taken) > 50
     locations = set()
     for number, (directory, snapshot_etcd, acknowledged) in enumerate(cuts.taken[:: max(1, len(cuts.taken) // 150)]):
-        snapshot_etcd.keys = {key: row for key, row in snapshot_etcd.keys.items() if not row[1]}  # leases have run out
+        # The leases have expired.
+        snapshot_etcd.keys = {key: row for key, row in snapshot_etcd.keys.items() if not row[1]}
         expected = content_after(acknowledged), content_after(acknowledged + 1)
         try:
             failover_record = await home_record(tmp_path / f"n2 {number}", snapshot_etcd, node="n2")
@@ -136,7 +137,7 @@ async def test_power_loss_at_any_step_leaves_one_location_with_all_acknowledged_
         rows = without_host(await survivor.load())
         assert rows in expected, f"cut {number}"
         locations.add(survivor.in_etcd)
-        if number % 10 < 2:  # and the next move begins with what this one left
+        if number % 10 < 2:  # Also migrate again from this state.
             await migrate(survivor, now, None if survivor.in_etcd else ACCESS, trio.lowlevel.checkpoint)
             assert without_host(await survivor.load()) == rows
         await survivor.close()
@@ -166,7 +167,7 @@ async def test_etcd_outage_during_copy_does_not_block_commits(tmp_path: Path, au
             assert not record.in_etcd
             await trio.sleep(0.5)
         etcd.before = lambda path, body: None
-        while not record.in_etcd:  # time goes on by itself while the file is written
+        while not record.in_etcd:  # Virtual time advances during file writes.
             await trio.sleep(1)
         assert (await record.load())["jobs"].keys() == {str(number) for number in range(100 - RECENT_JOBS, 100)}
         nursery.cancel_scope.cancel()
@@ -219,7 +220,7 @@ async def test_failover_node_leaves_record_in_etcd_until_home_reclaims_it(tmp_pa
 
 
 def timeline_rows(timeline: str, first: int, *sequences: int) -> list[Change]:
-    """A record of home 7's, whose ids begin there."""
+    """Return the rows of a record of home 7 whose timeline starts at sequence number `first`."""
     jobs = [Put("jobs", f"{sequence}007", timeline.encode()) for sequence in sequences]
     tasks = [Put("tasks", f"{sequence}007.0", timeline.encode()) for sequence in sequences]
     return [*jobs, *tasks, Put("meta", "timelines", b'[["%s",%d,0,7]]' % (timeline.encode(), first))]
@@ -248,7 +249,7 @@ async def test_home_restarted_with_empty_ledger_merges_new_jobs_into_its_record(
         assert rows["tasks"].keys() == {f"{key}.0" for key in rows["jobs"]}
         assert rows["meta"]["timelines"] == b'[["new",500,0,7],["old",1,3,7]]'
         await joined.close()
-    # The same files once more, as a backup of the host has them: they tell nothing new.
+    # A backup of the host contains the same files again. They add nothing to the record.
     await joined_from_older(tmp_path, etcd)
 
 

@@ -1,4 +1,4 @@
-"""What only the file has: its lock, its schema, damage, and what a kill leaves."""
+"""Tests specific to the SQLite ledger: its lock, its schema, corruption, full disks and kill -9."""
 
 from __future__ import annotations
 
@@ -146,7 +146,7 @@ async def test_full_disk_fails_current_and_later_commits_but_preserves_earlier_o
 
 
 async def test_database_is_locked_exclusively_and_has_no_wal_index_file(tmp_path: Path) -> None:
-    """A full disk may end a process that writes to a mapped file."""
+    """A full disk can kill a process that writes to a memory-mapped file."""
     ledger = await SqliteLedger.open(tmp_path / "ledger.db")
     await ledger.commit([Put("t", "1", b"a")])
     reader = sqlite3.connect(tmp_path / "ledger.db", timeout=0)

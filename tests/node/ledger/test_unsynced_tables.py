@@ -1,4 +1,7 @@
-"""What may be lost with the host is not waited for; what may not be is synced, and everything before it."""
+"""Tests for tables whose rows may be lost with the host.
+
+A commit that changes only such tables skips the sync. Any other commit is synced, together with all earlier commits.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The stream of all nodes' events: nothing is lost and nothing doubled, wherever a reader goes on."""
+"""Tests that the cluster-wide event stream neither loses nor duplicates events, wherever a reader resumes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ EPOCH_S = 1_700_000_000.0
 
 
 class InlineLog(EventLog):
-    """Reads and writes at once: virtual time does not wait for threads."""
+    """An event log that reads and writes inline, because virtual time does not wait for threads."""
 
     async def _in_thread(self, what, *arguments):  # type: ignore[no-untyped-def]
         await trio.lowlevel.checkpoint()
@@ -29,7 +29,7 @@ class InlineLog(EventLog):
 
 
 class Wire:
-    """Calls between nodes, some of which can't be reached for a while."""
+    """An in-memory network for calls between nodes. Nodes in `cut` are unreachable."""
 
     def __init__(self) -> None:
         self.methods: dict[str, Callable[[str, bytes], Awaitable[bytes]]] = {}
@@ -54,7 +54,7 @@ class Calls:
 
 
 class Cluster:
-    """Nodes whose clocks differ."""
+    """A set of nodes with skewed clocks."""
 
     def __init__(self, nursery: trio.Nursery, skews_s: dict[str, float]) -> None:
         self.wire = Wire()
@@ -104,7 +104,7 @@ async def test_reader_resuming_on_any_node_gets_each_event_once(seed: int, autoj
             async with aclosing(reader.follow(EventFilter(), Cursor.parse(after))) as stream:
                 async for batch in stream:
                     for event, cursor in batch:
-                        if events_until_disconnect > 0:  # The connection breaks in the middle of a batch.
+                        if events_until_disconnect > 0:  # The connection can break in mid-batch.
                             received[event.source].append(event.notice.text)
                             after, longest = cursor, max(longest, len(cursor))
                             events_until_disconnect -= 1

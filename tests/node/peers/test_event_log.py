@@ -1,4 +1,4 @@
-"""A node's events: what is told is there again, also for the next agent, within bounds."""
+"""Tests for a node's event log: persistence across agent restarts, retention limits and filtering."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ async def test_new_events_never_precede_position_reported_as_complete(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(events.run)
         until = (await events.from_metadata(EventQuery())).until
-        now[0] = 1_000_000.0  # the clock is set back by decades
+        now[0] = 1_000_000.0  # The clock jumps back by decades.
         events.emit([ended(1)])
         page = await events.from_metadata(EventQuery(after=until, wait_s=5))
         assert [event.notice.job for event in page.events] == [1]

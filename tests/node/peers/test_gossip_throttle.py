@@ -1,4 +1,6 @@
-"""Gossip is told at a pace: the first at once, of many the last, and nothing is kept back for good."""
+"""Tests for gossip rate limiting: the first value is published immediately, and the latest value is always published
+eventually.
+"""
 
 from __future__ import annotations
 

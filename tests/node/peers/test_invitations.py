@@ -1,4 +1,6 @@
-"""Invitations: the cluster's keys reach the host that was invited, and nobody else; its network is nobody else's."""
+"""Tests for invitations: only the invited host receives the cluster's keys, and it gets an address pool that is not in
+use.
+"""
 
 import pytest
 
@@ -22,7 +24,7 @@ def invitations(clock=None, pools=(), own_pool="10.77.1.0/24", more=()):
         {"name": "n2", "host": "192.168.1.2", "port": 7946, "state": "alive"},
         {"name": "n3", "host": "192.168.1.3", "port": 7946, "state": "failed"},
         {"name": "n4", "host": "192.168.1.1", "port": 40123, "state": "alive"},
-    ]  # n1 stands in for n4
+    ]  # n1 has taken over for n4.
     facts = ClusterFacts(
         name="main", keys=lambda: KEYS, members=lambda: [*members, *more], alive=lambda: {"n1", "n2"},
         pools=lambda: pools, local_pool=own_pool, routed=True, api_port=8642,

@@ -1,4 +1,7 @@
-"""Keys change on all nodes at once, in one order, and are in the file before they are in use."""
+"""Tests for key rotation.
+
+All nodes apply key changes in the same order, and write each key to disk before they use it.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ class KeyNode:
 
 
 class KeyNodes:
-    """Nodes with real seals and files, and a wire between them from which some can be cut."""
+    """Nodes with real encryption and key files, on an in-memory network. Nodes in `cut` are unreachable."""
 
     def __init__(self, directory: Path, *names: str) -> None:
         self.directory = directory
@@ -194,7 +197,7 @@ async def test_paused_node_syncs_keys_on_message_under_unknown_key(nodes: KeyNod
     nodes.cut.add("n3")
     exchange = nodes["n1"].exchange
     await exchange.add(NEW)
-    nodes["n1"].ring.replace(NEW, OLD)  # as after `use`, which counts live nodes only
+    nodes["n1"].ring.replace(NEW, OLD)  # as after `use`, which ignores dead nodes
     nodes.cut.clear()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(nodes["n3"].exchange.run)

@@ -1,4 +1,4 @@
-"""Connections between nodes: kept while they are good, given up when they are not, and bounded."""
+"""Tests for the pool of connections between nodes: reuse, closing of broken connections, and limits."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ADDRESS = "n1:8642"
 
 
 class FakeConnection:
-    """A connection to a fake node, which answers each request with a function."""
+    """A connection to a fake node. The function `respond` computes the response to each request."""
 
     def __init__(self, respond: Callable[[bytes], bytes | None]) -> None:
         self.respond = respond
@@ -46,7 +46,7 @@ class FakeConnection:
 
 
 class Node:
-    """Hands out lines to itself, and keeps them."""
+    """A fake node that creates and records connections to itself."""
 
     def __init__(self, respond: Callable[[bytes], bytes | None]) -> None:
         self.respond = respond

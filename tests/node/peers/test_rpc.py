@@ -1,4 +1,4 @@
-"""Calls between nodes: sealed, bound, counted, bounded; what goes wrong is named."""
+"""Tests for RPC between nodes: encryption, replay protection, limits and error reporting."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ KEY = bytes(range(32))
 
 
 class Wire:
-    """Carries bodies between fake addresses; a test may tamper with them."""
+    """An in-memory transport between fake addresses. A test can modify responses with `tamper`."""
 
     def __init__(self) -> None:
         self.nodes: dict[str, Peers] = {}
@@ -118,7 +118,7 @@ async def test_replayed_request_is_rejected():
 async def test_tampered_request_is_rejected():
     first, second, wire = pair()
     second.register("echo", echo)
-    wire.nodes["b:2"] = first  # so that the body is captured unopened
+    wire.nodes["b:2"] = first  # Capture the body before n2 sees it.
     with pytest.raises(PeerRefused):
         await first.call("n2", "echo", b"hi", 5)
     body = wire.sent[0]
@@ -196,7 +196,7 @@ async def test_call_times_out(autojump_clock):
 
     second.register("hang", hang)
     start = trio.current_time()
-    # Whoever's clock ends first, ours or the other node's.
+    # The timeout can expire first on either node.
     with pytest.raises((PeerUnreachable, PeerRefused), match="no answer"):
         await first.call("n2", "hang", b"", 3)
     assert trio.current_time() - start == pytest.approx(3)

@@ -1,11 +1,11 @@
-"""Asks a Slurm, or a lab that has its commands, what reference/ holds, and takes out of the answers what is chance.
+"""Run the commands and scripts in reference/ on a real Slurm or on a lab, and normalize the output for comparison.
 
-`make test-references` starts a real one and keeps what it said in reference/answers.json, with which
-tests/end_to_end/slurm/test_slurm_conformance.py compares a lab.
+`make test-references` starts a real Slurm and records its output in reference/answers.json.
+tests/end_to_end/slurm/test_slurm_conformance.py compares a lab with that file.
 
-Open OnDemand's adapter and Nextflow's wrapper come by none of the registries that tests install from. They run where
-FOFOCA_TEST_SOURCES names a folder, open to all, with checkouts of ood_core, ood_support and nextflow; what they made of
-the real Slurm is in reference/clients.json.
+Open OnDemand's adapter and Nextflow's wrapper are not available from the registries that tests install from. They run
+only if FOFOCA_TEST_SOURCES names a world-readable directory with checkouts of ood_core, ood_support and nextflow. Their
+results on the real Slurm are in reference/clients.json.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ CLIENT_TIMEOUT_S = 300
 
 _VOLATILE_PATTERNS = (
     (r"\b20\d\d-\d\d-\d\dT\d\d:\d\d:\d\d", "TIME"),
-    (r"slurmstepd-n\d:", "slurmstepd:"),  # several of them share a machine there
+    (r"slurmstepd-n\d:", "slurmstepd:"),  # several daemons share a machine there
     (r" ON n\d ", " ON NODE "),
     (r"\b0:[0-5]\d(?= +(\d|n\d|1-02))", "0:SS"),
-    (r"(?<=[A-Z]{4})([ .])\1+", r"\1"),  # ids have as many digits as they have
+    (r"(?<=[A-Z]{4})([ .])\1+", r"\1"),  # the length of IDs varies
     (r"([ .])\1+(?=[A-Z]{4})", r"\1"),
-    # More is told here, before Slurm's sentence.
+    # Fofoca prints more detail before Slurm's message.
     (r"(?m)^(sbatch|srun|salloc): error: .*\n(?=\1: error: .*(failed|Invalid|allocate|node count))", ""),
     (r"[ \t]+(?=\n|$)", ""),
     (r"[ \t]+", " "),
@@ -46,7 +46,10 @@ _VOLATILE_PATTERNS = (
 def run_cases(
     prefix: Sequence[str], user: str, directory: Path, environment: Mapping[str, str] | None = None
 ) -> Answers:
-    """Return the answers, by the questions; `before`: the words that run a command as `user` beside the commands."""
+    """Run all cases and return the normalized output of each.
+
+    `prefix` is the command prefix that runs a command as `user`, with Slurm's commands available.
+    """
     shutil.rmtree(directory, ignore_errors=True)
     here = directory / "asked"
     shutil.copytree(HERE, here)
@@ -71,7 +74,7 @@ def run_cases(
 def run_client(
     name: str, prefix: Sequence[str], user: str, directory: Path, environment: Mapping[str, str]
 ) -> list[str]:
-    """Return what a client of SOURCES makes of the answers, as it runs its workflow."""
+    """Run the workflow of a client from `SOURCES` and return its normalized output lines."""
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir()
     program, workflow = CLIENTS[name]
@@ -90,12 +93,12 @@ def read_questions() -> list[str]:
 
 
 def read_scripts() -> dict[str, tuple[str, str]]:
-    """Return each script by its title: the options it is submitted with, and its text."""
+    """Return the submission options and the text of each script, by title."""
     return read_parts(HERE / "scripts.txt")
 
 
 class _Normalizer:
-    """What an answer says to everybody: names and numbers of the day are gone."""
+    """Replaces the user names, paths and numbers that differ between runs with fixed placeholders."""
 
     def __init__(self, directory: Path, user: str, ids: dict[str, str]) -> None:
         self._texts = {str(directory): "HERE", user: "ana", user[:8]: "ana"}
@@ -112,7 +115,7 @@ class _Normalizer:
         return normalize(text, _VOLATILE_PATTERNS)
 
     def of_script(self, directory: Path, number: int) -> str:
-        """Return its end and all files that it left, with what is in them."""
+        """Return a script's submission output, its final state, and the contents of all files that it created."""
         job = (directory / f"{number}.id").read_text().partition(";")[0].strip()
         output = (directory / f"{number}.said").read_text() + (directory / f"{number}.state").read_text()
         script_dir = directory / str(number)
@@ -125,7 +128,7 @@ class _Normalizer:
 
 
 def main() -> None:
-    """Start a real Slurm, ask it, keep what it says, and take it down."""
+    """Start a real Slurm, record its output as the reference, and shut it down."""
     user, directory = "fofoca-a1234", Path("/tmp/fofoca-slurm-reference")
     subprocess.run(["useradd", "--create-home", "--shell", "/bin/sh", user], check=True)
     try:

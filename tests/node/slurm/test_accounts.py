@@ -1,4 +1,4 @@
-"""sshare, sacctmgr and scontrol update: accounts, users and jobs are told of and changed in Slurm's words."""
+"""sshare, sacctmgr and `scontrol update` show and change accounts, users and jobs in Slurm's syntax."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_sreport_shows_usage_of_accounts_and_users(
 
     def usage(_: AgentClient, path: str, **query: object) -> list[dict[str, Any]]:
         received_query.update(query)
-        return [*rows, rows[0]]  # two days of hers
+        return [*rows, rows[0]]  # Ana has usage on two days
 
     monkeypatch.setattr(AgentClient, "get", usage)
     words = ["cluster", "AccountUtilizationByUser", "start=2026-12-01T12:00", "end=2026-12-03T12:00", "-t", "hours"]

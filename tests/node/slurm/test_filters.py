@@ -1,4 +1,4 @@
-"""Options of squeue, sacct and scancel that choose among jobs: none is taken and then forgotten."""
+"""Every job filter option that squeue, sacct and scancel accept takes effect."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ JOB_SPEC = {
 
 @pytest.fixture(autouse=True)
 def ended(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Jobs that were told to end; there is one, of four cores on one node."""
+    """Fake an agent that has one job with four cores on one node, and return the list that records its cancellation
+    requests.
+    """
     job = {"id": 7, "name": "fit", "owner": "ana", "state": "running", "asked": JOB_SPEC, "home": "n1", "waits_for": ""}
     job |= {"submitted_unix_s": 1.0, "started_unix_s": 1.0, "listed": [], "why": ""}
     requests: list[str] = []

@@ -1,4 +1,4 @@
-"""Host names that stand in files, as people save them."""
+"""Read host names from files in the formats that common editors save."""
 
 from __future__ import annotations
 

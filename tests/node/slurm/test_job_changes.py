@@ -1,4 +1,4 @@
-"""`scontrol update` leaves a job as if it had been submitted so."""
+"""`scontrol update` gives the same job as a submission with the new values."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""squeue, sacct and sinfo: lines, columns and states as programs read them, made of the API's documents."""
+"""squeue, sacct and sinfo turn API documents into the lines, columns and states that programs parse."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ RESULT = {"exit_code": 0, "signal": None, "started_unix_s": 1000.0, "ended_unix_
 
 
 def job(state: str = "running", **more: Any) -> dict[str, Any]:
-    """A job as GET /v1/jobs tells it."""
+    """Return a job document as GET /v1/jobs returns it."""
     spec = {"cpu_milli": 1500, "memory_bytes": 2 << 30, "time_limit_s": 3600, "uid": 1000} | more.pop("asked", {})
     usual = {"id": 1001, "name": "fit", "owner": "ana", "submitted_unix_s": 900.0, "started_unix_s": 1000.0}
     return {
@@ -159,7 +159,7 @@ def test_job_is_listed_by_its_original_name() -> None:
 
 
 def test_jobs_are_sorted_as_requested() -> None:
-    """Scripts cancel the first one that is listed."""
+    """Scripts rely on the order, for example to cancel the first job that is listed."""
     jobs = [{**job("pending"), "id": 1000 * n + 1, "submitted_unix_s": 900.0 + n % 11} for n in (2, 10, 9)]
     listed = [line for each in jobs for line in lines(each)]
 
@@ -253,7 +253,9 @@ def test_user_text_cannot_forge_lines_or_move_cursor() -> None:
 
 
 def test_array_element_ids_are_safe_for_json_parsers() -> None:
-    """What was tried has the id that its home gave it, what waits the array's, as in Slurm."""
+    """As in Slurm, a started element has the ID that its home node assigned, and pending elements have the array's
+    ID.
+    """
     listed = [task(0, "succeeded") | {"job_id": 2001}, task(2, "running") | {"job_id": 1001}]
     array = job(asked={"array": "0-9", "directory": "/"}, listed=listed, untried={"waiting": "3-9"}, untouched=[3, 9])
     elements = list(lines(array))
@@ -273,7 +275,7 @@ def test_array_element_from_earlier_release_keeps_its_number() -> None:
 
 
 def test_columns_use_requested_separator() -> None:
-    """Open OnDemand parts them by a control character."""
+    """Open OnDemand separates columns with a control character."""
     fields = by_names("JobID:\x1f,StateCompact:|", BY_NAME)
     assert list(table(fields, lines(job()), header=False)) == ["1001\x1fR|"]
     (head, row) = table(by_letters("%all", BY_LETTER), lines(job()), header=True)

@@ -1,4 +1,7 @@
-"""While nobody answers who knows, Slurm's commands wait, and then say so: none that may be there is said to be gone."""
+"""During an outage, Slurm's commands wait and then report the outage.
+
+They never report a job that may still exist as gone.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ HOME_UNREACHABLE = ApiProblem(503, {"type": agent_client.HOME_UNREACHABLE, "deta
 
 @pytest.fixture
 def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Where the agent's socket would be."""
+    """Return the path where the commands expect the agent's socket."""
     monkeypatch.setenv("FOFOCA_LAB_USERS", f"none:unix://{tmp_path}/s")
     monkeypatch.setattr(agent_client, "RETRY_FOR_S", 0.3)
     monkeypatch.setattr(agent_client, "PAUSE_S", 0.01)
@@ -72,7 +75,7 @@ def test_command_waits_for_restarting_agent(
 
 @pytest.mark.usefixtures("place")
 def test_only_idempotent_requests_are_retried() -> None:
-    """What may have been taken is not sent again, unless doing it again changes nothing."""
+    """A request that may have been processed is sent again only if repeating it changes nothing."""
     sent: list[str] = []
 
     def send_failing(method: str, error: Exception) -> None:

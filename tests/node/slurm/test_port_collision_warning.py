@@ -1,4 +1,4 @@
-"""Scripts that make ports of their ids are warned where these ports would collide."""
+"""A script that derives a port from its job ID gets a warning if many jobs would share that port."""
 
 import re
 

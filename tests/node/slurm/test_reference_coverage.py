@@ -1,4 +1,6 @@
-"""What a client that is not installed asked of the real Slurm, every lab is asked as well."""
+"""The reference cases include every query that an optional client sent to the real Slurm, so every lab is tested with
+them.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,7 @@ LISTINGS = ("squeue", "sinfo", "sacct", "scontrol show")
 
 
 def words(line: str) -> set[str]:
-    """Return commands, options and columns, however a shell has them quoted."""
+    """Return the commands, options and columns in a line, regardless of shell quoting."""
     return set(re.findall(r"[A-Za-z][\w-]*", re.sub(r"\\03\d", " ", line))) - {"ID", "ana"}
 
 

@@ -1,4 +1,4 @@
-"""What `sbatch` is told, as the body of a submission."""
+"""Test the conversion of `sbatch` options into a submission's request body."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_tasks_are_distributed_to_one_container_per_node(words: str, nodes: int,
 
 @pytest.mark.parametrize(("said", "had"), [("/tmp/ana", "/tmp"), ("/dev/shm/x", "/tmp"), ("/scratch/a", "/scratch/a")])
 def test_tmpdir_points_to_existing_directory(said: str, had: str) -> None:
-    """slurmd takes /tmp where it can't make the submitter's."""
+    """slurmd falls back to /tmp if it cannot create the submitter's TMPDIR."""
     assert body(environment={"TMPDIR": said})["env"]["TMPDIR"] == had
 
 
@@ -70,7 +70,7 @@ def test_amounts_and_times_use_slurm_units() -> None:
 
 def test_features_follow_slurm_and_unsupported_forms_are_rejected_with_hint() -> None:
     assert body("-C", "sky|lake")["constraints"] == ["sky|lake"]
-    assert body("-C", "[sky|lake]")["constraints"] == ["(sky|lake)"]  # one node shares them with itself
+    assert body("-C", "[sky|lake]")["constraints"] == ["(sky|lake)"]  # one node always matches itself
     with pytest.raises(InvalidValue, match=r"constraint: '\[sky\|lake\]' is not valid; .* allow a mix by a\|b"):
         body("-N", "2", "-C", "[sky|lake]")
     with pytest.raises(InvalidValue, match="a job has one kind of nodes"):

@@ -1,4 +1,4 @@
-"""Every option that sbatch, srun and salloc take does what it is said to do: a walk through their tables."""
+"""Walk the option tables of sbatch, srun and salloc, and check that every option has its declared effect."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ IN_JOBS = {
     "priority": "5", "requeue": "--no-requeue", "reservation": "r", "signal": "USR1@60", "time": "5",
     "tmp": "2G", "tres-per-task": "cpu=2",
 }  # fmt: skip
-"""A value of each option with which a job is another one; the words before it stand there without the option, too."""
+"""For each option, a value that changes the job. Any words before the value are also passed in the baseline."""
 IN_STEPS = {
     "chdir": "/tmp", "cpus-per-task": "3", "distribution": "cyclic", "error": "e", "exclude": "n1",
     "gpu-bind": "--gpus=6 single:1", "gpus": "1", "gpus-per-node": "1", "gpus-per-socket": "1", "gpus-per-task": "1",
@@ -53,7 +53,7 @@ IN_STEPS = {
 OF_PROGRAMS: dict[str, tuple[ModuleType, ...]] = {
     "sbatch": (sbatch,), "srun": (srun, step, allocation, components), "salloc": (salloc, allocation),
 }  # fmt: skip
-"""What a command does with an option by itself stands there, by the option's name."""
+"""The modules in which each command handles options itself. Such an option's name appears in their source."""
 
 
 def used(table: OptionTable) -> Iterator[Option]:
@@ -61,7 +61,7 @@ def used(table: OptionTable) -> Iterator[Option]:
 
 
 def words(option: Option, example: str) -> tuple[list[str], list[str]]:
-    """The option with its value, and what stands beside it."""
+    """Return the arguments for the option with its value, and the accompanying arguments."""
     *beside, value = example.split(" ") if option.value is not Value.NONE else [*example.split(), ""]
     return [f"--{option.name}{'=' if value else ''}{value}"], beside
 
@@ -72,7 +72,7 @@ def body(table: OptionTable, arguments: Sequence[str]) -> dict[str, Any]:
 
 
 def step_of(arguments: Sequence[str]) -> object:
-    """What the nodes of a step are told."""
+    """Return everything that is sent to a step's nodes."""
     job_env = {"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "n[1-3]", "SLURM_NTASKS": "5", "SLURM_GPUS_ON_NODE": "4"}
     job, parsed = SlurmAllocation.read(job_env), SRUN.parse([*arguments, "true"])
     request = step_request(parsed, job)
@@ -152,7 +152,7 @@ def test_script_gets_requested_resources_as_slurm_variables() -> None:
 
 
 def visible_gpus(options: str, tasks: int = 1, mask: int = 0, **job: str) -> list[list[int]]:
-    """Which of its node's four GPUs each task has, by what its command would see."""
+    """Return the indices of the GPUs that each task sees, out of its node's four."""
     import subprocess
 
     variables = {"SLURM_JOB_ID": "7", "SLURM_GPUS_ON_NODE": "4", **job}

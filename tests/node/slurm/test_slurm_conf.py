@@ -1,4 +1,6 @@
-"""slurm.conf, by the rules of its manual page: nodes, partitions, and what is said of the rest."""
+"""Nodes and partitions are imported from slurm.conf as its man page specifies, and unsupported settings are
+reported.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +51,7 @@ def test_nodes_and_partitions_are_imported() -> None:
 
 
 def test_fair_share_is_worth_same_wait_time_as_in_slurm() -> None:
-    """Twice the weight of an age that is full after 7 days."""
+    """The fair-share weight is twice the age weight, and age reaches its maximum after 7 days."""
     ranking = next(each for each in read_slurm_conf(CONF).settings if each["kind"] == "ranking")
     assert ranking == {"kind": "ranking", "name": "default", "share_s": 14 * 86_400, "half_life_s": 14 * 86_400}
     plain = read_slurm_conf("NodeName=n1\nPriorityType=priority/basic\n").settings

@@ -1,4 +1,4 @@
-"""Slurm's spellings, as its manual pages have them."""
+"""Test the parsing and formatting of Slurm's syntax, as its man pages specify it."""
 
 from __future__ import annotations
 

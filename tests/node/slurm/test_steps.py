@@ -1,4 +1,4 @@
-"""Steps: which node gets which tasks, and the program that starts them inside of jobs, compiled and run for real."""
+"""Test how a step's tasks are distributed over nodes, and compile and run the launcher that starts them inside jobs."""
 
 from __future__ import annotations
 
@@ -93,11 +93,11 @@ def test_multi_prog_runs_separate_program_per_task(tmp_path: Path) -> None:
             command(invalid)
 
 
-# --- the program
+# --- The launcher
 
 
 class Job:
-    """What `srun` finds around itself inside of a job, as far as it looks."""
+    """The parts of a job's environment that `srun` uses."""
 
     def __init__(self, program: Path, directory: Path, cores: int = 2) -> None:
         self.program, self.directory = program, directory
@@ -119,7 +119,7 @@ class Job:
         )
 
     def __call__(self, *words: str, text: str = "") -> tuple[int, list[str], str]:
-        """Exit code, lines of output in order, and errors."""
+        """Run the launcher and return its exit code, sorted stdout lines and stderr."""
         process = self.start(*words)
         out, err = process.communicate(text, timeout=30)
         return process.returncode, sorted(out.splitlines()), err
@@ -130,7 +130,7 @@ STEPS = f"/tmp/fofoca-test-steps-{os.getpid()}"
 
 @pytest.fixture(scope="module")
 def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """With its list of steps where a test may write."""
+    """Compile the launcher with its step list at a path that tests can write."""
     target = tmp_path_factory.mktemp("program") / "srun"
     done = subprocess.run(
         ["cc", "-O1", "-Wall", "-Wextra", "-Werror", f'-DSTEPS="{STEPS}"', "-o", target, steps.SOURCE],

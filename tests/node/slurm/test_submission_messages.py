@@ -1,4 +1,4 @@
-"""What Slurm's commands say of a submission, in the words that tools read."""
+"""Test the messages that Slurm's commands print about a submission, in the wording that tools parse."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_unknown_gres_type_is_distinguished_from_unknown_gres() -> None:
 
 
 def test_warning_is_interpreted_by_its_code() -> None:
-    """However it is worded; agents of earlier releases send none."""
+    """The warning's text does not matter. Agents of earlier releases send no code."""
     for code, sentence in (("never-met", "Job dependency problem"), ("no-such-node", "configuration is not available")):
         assert unschedulable_message(["it is: so"], [node()], codes=[code]).endswith(sentence)
     assert unschedulable_message([INSUFFICIENT_GPU], [node()], codes=["beyond-limit"]) == ""
@@ -72,7 +72,7 @@ def test_forecast_shows_start_time_and_nodes() -> None:
 
 
 def test_node_that_returns_during_submission_does_not_cause_rejection() -> None:
-    """What waits for a node, and finds all there when it looks, is asked for again."""
+    """If a job would wait for a node but all nodes then turn out to be available, the submission is retried."""
     problem = {"type": WOULD_WAIT, "warnings": [INSUFFICIENT_GPU]}
 
     def fake_api(refusals: int, nodes: list[dict[str, Any]], requests: list[str]) -> SendRequest:

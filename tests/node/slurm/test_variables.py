@@ -1,6 +1,7 @@
-"""A script is told of itself what Slurm tells: libraries decide by what is set, and by what is not.
+"""A script gets the same environment variables as under Slurm, because libraries depend on which are set and unset.
 
-PyTorch Lightning takes a script that has SLURM_NTASKS for one of so many processes, and uses one GPU in each.
+For example, PyTorch Lightning treats a script with SLURM_NTASKS as one of that many processes, and uses one GPU in
+each.
 """
 
 from __future__ import annotations
@@ -20,11 +21,13 @@ from scheduler.model.task import Allocation, AllocationId
 
 REFERENCE = json.loads(Path(__file__).with_name("variables_22_05.json").read_text())["jobs"]
 OF_DEVICES = {"GPUS_ON_NODE"}
-"""Of whole nodes it is told by who hands them out (node/containers/allocations/resources/device_grants.py)."""
+"""For exclusive jobs, these variables are set when the devices are granted
+(node/containers/allocations/resources/device_grants.py).
+"""
 OF_LOGIN = {"EXPORT_ENV"}
-"""There the steps of a job without its user's environment have none either; here they have the job's."""
+"""In Slurm, the steps of a job without its user's environment also have none. In Fofoca they inherit the job's."""
 SHARES = {"-N2 -n4", "-n3 -N2"}
-"""There nodes may have different shares of a job's cores."""
+"""Options for which Slurm may give each node a different share of the job's cores."""
 
 
 def submitted(options: str) -> JobSpec:
@@ -52,7 +55,7 @@ def variables_for(options: str, nodes: list[str], index: int) -> dict[str, str]:
 def test_variables_match_slurm(options: str) -> None:
     expected = {**REFERENCE[options]}
     if expected.get("MEM_PER_CPU") == "100":
-        expected["MEM_PER_CPU"] = "512"  # the cluster's own default
+        expected["MEM_PER_CPU"] = "512"  # this cluster's default
     variables = variables_for(options, expand_hosts(expected["JOB_NODELIST"]), int(expected.get("ARRAY_TASK_ID", 0)))
     actual = {name.removeprefix("SLURM_"): value for name, value in variables.items() if name.startswith("SLURM_")}
     shares = {"JOB_CPUS_PER_NODE", "TASKS_PER_NODE", "CPUS_ON_NODE"} if options in SHARES else set()
@@ -62,7 +65,7 @@ def test_variables_match_slurm(options: str) -> None:
 
 
 KNOWN = {name for each in REFERENCE.values() for name in each}
-"""What is set for none of these jobs is not compared."""
+"""Variables that none of the reference jobs has are not compared."""
 
 
 def test_submit_dir_is_set_and_chdir_is_relative_to_it() -> None:

@@ -1,4 +1,6 @@
-"""What a task is doing reaches its home, and one that is unhealthy is ended and started again as its job says."""
+"""Tests that a task's condition reaches its home, and that unhealthy tasks are stopped and restarted according to the
+job's policy.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ CHECK = Health(command=("true",))
 
 
 class HealthCheckCluster(Cluster):
-    """Nodes that can check, and their word on a task."""
+    """A cluster whose nodes support health checks, with a helper to report a task's condition."""
 
     def __init__(self, **config: object) -> None:
         super().__init__(nodes=3, run_mean_s=100_000.0, **config)

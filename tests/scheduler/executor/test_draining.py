@@ -1,4 +1,7 @@
-"""Draining a node: services move at once, batch tasks at the deadline or never, and it is not forgotten."""
+"""Tests for draining a node.
+
+Services migrate immediately. Batch tasks migrate at the deadline, if there is one. The drain survives agent restarts.
+"""
 
 from __future__ import annotations
 
@@ -77,7 +80,7 @@ def test_drain_and_deadline_survive_agent_restart() -> None:
 
 
 def reported_error(cluster: Cluster, node: str) -> str:
-    """What other nodes hear."""
+    """Return the error in `node`'s report, as received by n1."""
     return next(each.report.trouble for each in cluster.agent("n1").nodes() if each.name == node and each.report)
 
 
@@ -134,7 +137,7 @@ def test_drain_reason_is_gossiped_until_uncordon() -> None:
 
 
 def test_services_that_cannot_migrate_are_identified_before_drain() -> None:
-    """Each alone would fit elsewhere, all together don't."""
+    """Each service would fit on another node, but not all of them together."""
     cluster = Cluster(nodes=2, run_mean_s=5000.0)
     cluster.world.hosts["n2"].post(SetAccepting(False))
     cluster.run(1)

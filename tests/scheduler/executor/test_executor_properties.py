@@ -1,4 +1,6 @@
-"""The executing node: whatever homes ask and in whatever order, it never commits more than it permits."""
+"""Tests that an executing node never commits more than its permitted capacity, for any sequence of requests from
+homes.
+"""
 
 from __future__ import annotations
 
@@ -46,13 +48,13 @@ MIB = 1 << 20
 
 
 def spec(cpu: int, gpus: int = 0) -> JobSpec:
-    """A job's spec that asks for so much."""
+    """Build a job spec that requests `cpu` millicores and `gpus` GPUs."""
     extra = (("gpu", gpus),) if gpus else ()
     return JobSpec("job", ("true",), Resources(cpu, MIB, extra))
 
 
 class Node:
-    """A node's machine with its ledger; the homes are whoever speaks to it."""
+    """One node's state machine with an in-memory ledger. The test plays the role of the homes."""
 
     def __init__(self, number: int = 9, **config: object) -> None:
         self.config = SchedulerConfig(**config)
@@ -111,7 +113,9 @@ class Node:
 
 
 class AdmissionMachine(RuleBasedStateMachine):
-    """Asks, ends, stops, crashes in any order, against a model of what runs."""
+    """Apply admissions, exits, stops and crashes in random order, and compare the node with a model of the running
+    tasks.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -196,7 +200,7 @@ class AdmissionMachine(RuleBasedStateMachine):
         self.node.handle(Timer())
 
     def first_boot(self, id_: AllocationId) -> int:
-        """The node's boot at which an attempt was first spoken of."""
+        """Return the node's boot epoch at the time of the first message about this attempt."""
         return self.boots.setdefault(id_, self.node.boot_epoch)
 
     def committed(self) -> Resources:

@@ -1,4 +1,4 @@
-"""Preemption that freezes: who stands still for whom, whose the CPU is meanwhile, and when what stands goes on."""
+"""Tests for preemption by freezing: which tasks are frozen, which jobs get their CPU, and when they resume."""
 
 from __future__ import annotations
 
@@ -32,7 +32,10 @@ WHOLE = Resources(1000, 64 * MIB)
 
 
 class FreezingCluster(Cluster):
-    """Nodes that can freeze, tiers, and a policy that has lower ones stand still; all that hosts were asked to do."""
+    """A cluster with priority tiers whose preemption policy freezes lower tiers.
+
+    `container_actions` records every freeze, thaw and stop that the hosts perform.
+    """
 
     def __init__(self, nodes: int = 1, labels: tuple[tuple[str, str], ...] = ((LIMITS, FREEZE),), **policy: object):
         self.world = World(replace(plan(nodes, 1e6), labels=(labels,) * nodes))
@@ -92,7 +95,7 @@ def states(cluster: Cluster, *jobs: int) -> list[str]:
     return [task(cluster, job).state.value for job in jobs]
 
 
-# --- who stands, and when it goes on
+# --- Freezing and resuming
 
 
 def test_lower_tier_is_frozen_and_resumes_in_same_attempt() -> None:
@@ -242,11 +245,11 @@ def test_resumed_task_runs_for_minimum_time_before_next_freeze() -> None:
     assert (cluster.frozen(low), states(cluster, second)) == ([low], ["running"])
 
 
-# --- whose the CPU is
+# --- CPU of frozen tasks
 
 
 def test_same_tier_cannot_take_cpu_of_frozen_task() -> None:
-    """It takes back what is left bit by bit, and nobody is told that there is room."""
+    """The frozen task reclaims CPU as it becomes free, and the node does not report that CPU as available."""
     cluster = FreezingCluster()
     low = cluster.submit_low_tier()
     high = [cluster.submit("n1", spec("high", request=Resources(cpu, 64 * MIB))) for cpu in (600, 300)]
@@ -345,7 +348,7 @@ def test_hold_of_same_tier_does_not_block_resume() -> None:
     assert (cluster.frozen(low), states(cluster, waiting)) == ([], ["pending"])
 
 
-# --- what may go wrong
+# --- Failures and edge cases
 
 
 def test_failed_freeze_is_not_retried_and_preemption_is_declined() -> None:

@@ -1,4 +1,4 @@
-"""What a node holds for waiting jobs, while these change places a hundred times a second."""
+"""Tests for a node's capacity holds for pending jobs, which can move between nodes a hundred times per second."""
 
 from __future__ import annotations
 

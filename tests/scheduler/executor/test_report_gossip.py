@@ -1,4 +1,4 @@
-"""How often a node gossips how full it is: what all nodes say together does not grow with their number."""
+"""Tests for how often a node gossips its load. The total rate of all nodes does not grow with the cluster size."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ PER_S = 10.0
 
 
 class GossipingNode(Node):
-    """n9 in a cluster of so many nodes; what it gossips is kept with the time."""
+    """Node n9 in a cluster of `nodes` nodes. It records each gossip update with its time."""
 
     def __init__(self, nodes: int) -> None:
         self.updates: list[tuple[float, Publish]] = []
@@ -43,7 +43,7 @@ class GossipingNode(Node):
         return effects
 
     def work(self, seconds: int, swing_milli: int) -> None:
-        """Use more CPU and less of it, second by second."""
+        """Alternate between high and low CPU usage every second."""
         for second in range(seconds):
             self.now += 1.0
             due_s = self.machine.next_timer()

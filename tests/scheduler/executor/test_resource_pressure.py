@@ -1,4 +1,7 @@
-"""What a node does when it had promised too much: in this order, told each time, and never to who did nothing wrong."""
+"""Tests for a node's response to memory, CPU and disk pressure after overcommit.
+
+The node escalates in a fixed order, emits a notice for each step, and targets tasks that exceed their requests first.
+"""
 
 import itertools
 
@@ -48,7 +51,7 @@ CAPACITY = Resources(4000, 10 * GIB)
 
 
 class Node:
-    """One node's machine; each event returns the actions of its kind."""
+    """One node's state machine. The methods that send an event return the resulting actions."""
 
     def __init__(self, **config):
         self.machine = Scheduler(SchedulerConfig(**config), "n9", 9, 1, 0)
@@ -244,7 +247,7 @@ def test_cpu_pressure_throttles_then_freezes_and_recovers():
     ids = [node.run(0.1, cpu=1000) for _ in range(4)]
     uses = [(ids[0], 1500), *((id_, 900) for id_ in ids[1:])]
     assert not of_type(node.cpu(*uses), SetCpuWeight), "what is wanted beyond the request is nobody's loss"
-    node.cores = 2  # the host has lost some
+    node.cores = 2  # the host lost two cores
     assert of_type(node.cpu(*uses), SetCpuWeight) == [SetCpuWeight(ids[0], 100)]
     assert node.machine.parts.executor.reporter.report().free.cpu_milli <= 0, "nothing new is promised"
     (frozen,) = of_type(node.cpu(*uses, times=4), FreezeContainer)

@@ -1,4 +1,4 @@
-"""When a task counts as healthy: a grace, failures in a row, successes in a row."""
+"""Tests for a task's health state: the start period, consecutive failures and consecutive successes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ CHECK = Health(tcp=80, interval_s=10.0, start_period_s=30.0, failures_max=3, suc
 
 
 def run_checks(task: TaskHealth, outcomes: str, took_s: float = 0.5) -> list[HealthState]:
-    """The states after each check, made when it was due: `+` went well, `-` did not."""
+    """Run each check when it is due, and return the state after each.
+
+    In `outcomes`, `+` is a success and `-` is a failure.
+    """
     states = []
     for outcome in outcomes:
         began_s = task.next_s

@@ -1,4 +1,6 @@
-"""Nothing waits without a true reason: for nodes that are away, too few or too small, and for jobs of nobody."""
+"""Tests that pending jobs report an accurate reason when nodes are unreachable, too few or too small, or when a
+dependency does not exist.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ from tests.scheduler.test_whole_cluster import replace_spec
 
 
 def restarted(home: Dispatcher) -> Dispatcher:
-    """All agents died; this one is the first that is back."""
+    """Restart the home as the first agent to come back after all agents crashed."""
     home.boot_epoch += 1
     home.machine = Scheduler(home.config, "n9", 9, home.boot_epoch, 0)
     home.apply_outcome(home.machine.restore(home.now, home.now, home.disk))

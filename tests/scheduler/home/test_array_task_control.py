@@ -1,4 +1,4 @@
-"""Tasks of an array that are cancelled, held, released or requeued one by one, beside a plain model of them."""
+"""Model-based tests for cancelling, holding, releasing and requeueing individual tasks of an array."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_numbers_in_ranges_behave_as_sequence(ranges, chosen):
 
 
 class ArrayControlMachine(RuleBasedStateMachine):
-    """An array whose tasks are steered one by one, and a plain set for each thing that can be true of a task."""
+    """Control individual tasks of an array, and compare the job with a model that has one set per task status."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -137,7 +137,7 @@ class ArrayControlMachine(RuleBasedStateMachine):
 
     @rule(count=st.integers(1, 3))
     def place(self, count):
-        """The leader orders more: only tasks that are free to start may be tried."""
+        """Send a placement from the leader, and check that only eligible tasks start."""
         before, self.go = set(self.live()), self.go + 1
         self.home.receive("n1", PlaceTasks(1001, self.go, self.job, "n2", count))
         for index in set(self.live()) - before:

@@ -1,4 +1,4 @@
-"""How a task's attempts ended is remembered, the last ones of them, and what went wrong last comes first."""
+"""Tests for the history of a task's recent attempts and for a job's last failure."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def failed(at_unix_s: float = 2.0, **fields: object) -> Result:
 
 
 def finish_attempt(home: Dispatcher, job: int, result: Result) -> None:
-    """The newest attempt starts and ends so; after the pause the leader has a place for the next one."""
+    """Start the newest attempt, finish it with `result`, and place the next attempt after the backoff."""
     node, id_ = home.requested_attempts()[-1]
     home.receive(node, Started(id_))
     home.receive(node, Ended(id_, result))
@@ -74,7 +74,7 @@ def test_cancelled_task_keeps_timestamps_and_usage():
     home.handle(CancelJob(job, home.now))
     assert home.machine.job(job).tasks[0].result is None
     stopped = Result(143, 15, started_unix_s=1.0, ended_unix_s=9.0, memory_peak_bytes=5, cpu_ns=7 * 10**9, stopped=True)
-    for _ in range(2):  # a node repeats it until it is taken
+    for _ in range(2):  # nodes resend until acknowledged
         home.receive(node, Ended(id_, stopped))
     home.boot()
     task = home.machine.job(job).tasks[0]

@@ -1,4 +1,7 @@
-"""What a home has taken on: bounded in number and size, with room left for others, and never counted anew."""
+"""Tests for a home's backlog of jobs.
+
+The backlog is limited in count and size, reserves capacity for other users, and is counted incrementally.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ def submit(home: Dispatcher, owner: str, spec=SPEC) -> int:
 
 
 def fill(home: Dispatcher, owner: str, spec) -> list[int]:
-    """Submit until the owner is refused."""
+    """Submit jobs until the owner is refused, and return the accepted job IDs."""
     accepted = []
     for _ in range(1_000):
         try:
@@ -36,7 +39,7 @@ def fill(home: Dispatcher, owner: str, spec) -> list[int]:
 
 
 def count_calls(home: Dispatcher, event: object) -> int:
-    """How many functions are called for an event."""
+    """Count the function calls needed to handle `event`."""
     count = 0
 
     def on_profile_event(_frame: FrameType, kind: str, _value: object) -> None:

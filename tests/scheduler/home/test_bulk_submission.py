@@ -1,4 +1,7 @@
-"""A list of jobs: taken whole or not at all, in one event, and otherwise as if they had come one by one."""
+"""Tests for submitting a list of jobs.
+
+The list is accepted atomically, in one event. Otherwise the jobs behave as if they had been submitted individually.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ CAPACITY = Resources(1000, 1 << 30)
 
 
 def home(**config: object) -> Scheduler:
-    """Return a node alone, which leads, runs tasks and takes jobs."""
+    """Return a single node that is the queue leader, the home and the executing node."""
     machine = Scheduler(SchedulerConfig(**config), "n1", 1, 1, 0)
     machine.restore(0.0, 0.0, {table: {} for table in TABLES})
     machine.handle(0.0, ResourcesMeasured(CAPACITY, CAPACITY, Resources()))
@@ -41,7 +44,7 @@ def submit_list(machine: Scheduler, specs: list[JobSpec], keys: tuple[str, ...] 
 
 
 def placed_nodes(machine: Scheduler) -> list[str]:
-    """Return by job where its task is, "" for nowhere."""
+    """Return the node of each job's task, or "" if the task is not placed."""
     return [machine.job(job.id).tasks[0].node for job in machine.jobs()]
 
 

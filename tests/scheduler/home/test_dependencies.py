@@ -1,4 +1,4 @@
-"""Dependencies: what each kind means, and that they hold across homes, restarts and forgetting."""
+"""Tests for each kind of job dependency, including across homes, restarts and history eviction."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def test_job_waits_for_dependency_on_same_or_other_home(home: str) -> None:
 
 @pytest.mark.parametrize("home", ["n1", "n2"])
 def test_job_can_depend_on_single_array_element(home: str) -> None:
-    """The element fails, or is cancelled, while others run on: the job need not wait for these."""
+    """The dependent job starts when the element fails or is cancelled, even though other elements are still running."""
     cluster, array = Cluster(run_mean_s=500.0), msgspec.structs.replace(SPEC, array=ArrayRange(0, 2))
     job_ids: list[int] = []
     cluster.world.hosts["n1"].request(SubmitJob("user", array, ZERO_UNIX_S + 10**7), job_ids.append)
@@ -180,7 +180,7 @@ def test_task_without_corresponding_task_stays_pending_with_reason() -> None:
 
 
 def test_all_tasks_with_failed_corresponding_task_are_cancelled_in_large_array() -> None:
-    """Of 12,000 tasks every other one failed: nothing of what came with that word may be lost."""
+    """Every second one of 12,000 tasks failed. No item in the messages that report this may be lost."""
     home, count = Dispatcher(), 12_000
     after = Queueing(after=(Dependency(kind=After.CORRESPONDING, job=1001),), unmet=Unmet.CANCEL)
     other = home.submit()

@@ -1,4 +1,7 @@
-"""Services that leave a drained node: without a gap where another node has room, and never two of a single one."""
+"""Tests for migrating services off a drained node.
+
+There is no downtime if another node has capacity. A `single` service never has two running attempts.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ SINGLE = msgspec.structs.replace(SERVICE, on_lost=OnLost.SINGLE)
 
 
 class HandoverCluster(HealthCheckCluster):
-    """A cluster whose second home runs a service on some other node, which is drained."""
+    """A cluster with a service whose home is n2 and that runs on another node, which `drain` drains."""
 
     def __init__(self, spec: JobSpec = SERVICE, **config: object) -> None:
         super().__init__(**config)
@@ -47,7 +50,7 @@ class HandoverCluster(HealthCheckCluster):
         host.post(Drain(deadline_s, host.unix()))
 
     def running_attempts(self) -> list[AllocationId]:
-        """The attempts that run now, oldest first."""
+        """Return the service's running attempts, oldest first."""
         return sorted(
             id_
             for host in self.world.hosts.values()
@@ -56,7 +59,7 @@ class HandoverCluster(HealthCheckCluster):
         )
 
     def running_counts(self, seconds: float) -> set[int]:
-        """How many attempts ran at once within the next seconds."""
+        """Run for `seconds` and return the observed numbers of concurrently running attempts."""
         numbers = set()
         for _ in range(round(seconds / STEP_S)):
             self.run(STEP_S)

@@ -1,4 +1,4 @@
-"""A home whose record another may take over grants leases only while it is surely the home."""
+"""Tests that a home that another node can take over grants leases only while it is certain to be the home."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The home: whatever nodes answer, and in whatever order, a task's result comes from its newest attempt alone."""
+"""Tests that a home takes a task's result only from its newest attempt, for any sequence of responses from nodes."""
 
 from __future__ import annotations
 
@@ -56,7 +56,10 @@ NODES = ("n1", "n2")
 
 
 class Dispatcher:
-    """A home's machine (n9) with its ledger; n1 leads and n2 works, and both say what the test makes them say."""
+    """The state machine of a home (n9) with an in-memory ledger.
+
+    The test supplies all messages from n1, the queue leader, and from n2, a worker.
+    """
 
     def __init__(self, **config: object) -> None:
         self.config = SchedulerConfig(**{"restart_s": 0.5, "restart_max_s": 2.0, **config})
@@ -114,7 +117,7 @@ class Dispatcher:
         return self.sent[before:]
 
     def requested_attempts(self) -> list[tuple[str, AllocationId]]:
-        """Every attempt ever asked for, with its node, oldest first."""
+        """Return the node and ID of every attempt in the `Admit` messages sent so far, oldest first."""
         return [
             (to, AllocationId(item.job, index, attempt))
             for to, item in self.sent
@@ -124,7 +127,7 @@ class Dispatcher:
 
 
 class NodeResponseMachine(RuleBasedStateMachine):
-    """Nodes that lie, repeat themselves and answer late."""
+    """Send the home false, duplicate and late responses."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -134,7 +137,7 @@ class NodeResponseMachine(RuleBasedStateMachine):
         self.finals: dict[int, tuple[State, int]] = {}
 
     def draw(self, data: st.DataObject) -> tuple[str, AllocationId]:
-        """Some attempt that was asked for, and the node it was asked of."""
+        """Draw a requested attempt and its node."""
         return data.draw(st.sampled_from(sorted(set(self.home.requested_attempts()))))
 
     @rule(data=st.data())
@@ -300,7 +303,7 @@ def test_refused_task_is_queued_at_leader_and_not_retried_by_home():
 
 @pytest.mark.parametrize("cause", MAY_HAVE_RUN)
 def test_single_task_waits_for_lease_expiry_after_ambiguous_refusal(cause: str) -> None:
-    """The home restarted, and its node lost what it knew, or is another host of that name."""
+    """The home restarted, and the executing node either lost its state or is a different host with the same name."""
     home = Dispatcher(lease_s=60.0)
     job = home.submit(on_lost=OnLost.SINGLE)
     ((node, id_),) = home.requested_attempts()
@@ -335,7 +338,7 @@ def test_task_refused_before_home_restart_stays_pending(on_lost: OnLost) -> None
     assert any(isinstance(item, PendingJob) and item.wanted == 1 for _, item in home.sent)
 
 
-@pytest.mark.parametrize("without", ["init", "systemd"])  # no job has both
+@pytest.mark.parametrize("without", ["init", "systemd"])  # the two are mutually exclusive
 def test_finished_job_record_has_no_fields_unknown_to_first_release(without: str) -> None:
     home = Dispatcher()
     samples = {"configs": (Config("/etc/app.conf", sealed=b"sealed"),), "hosts": ("db=10.0.0.1",)}

@@ -1,4 +1,4 @@
-"""Lists of jobs: what was asked for, page by page, and what is told of each."""
+"""Tests for listing jobs: filters, pagination and the reported fields."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.scheduler.test_whole_cluster import SPEC, Cluster, replace_spec
 
 
 def submit(cluster: Cluster, spec: JobSpec = SPEC) -> int:
-    """Submit at n1, now by its wall clock."""
+    """Submit a job at n1 with n1's current wall-clock time."""
     host, ids = cluster.world.hosts["n1"], []
     host.request(SubmitJob("user", spec, host.unix()), ids.append)
     cluster.run(0.1)

@@ -1,4 +1,7 @@
-"""A job that waits may get other dependencies, another partition and other nodes, and is then as if submitted so."""
+"""Tests for changing the dependencies, partition and node count of a pending job.
+
+The updated job behaves as if it had been submitted with the new values.
+"""
 
 from __future__ import annotations
 

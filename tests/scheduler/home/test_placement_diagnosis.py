@@ -1,4 +1,6 @@
-"""Why this node, and which were the next best; and that asking again does not look at every node again."""
+"""Tests for placement explanations: the chosen node, the runners-up, and the cache that avoids rescanning every
+node.
+"""
 
 from __future__ import annotations
 

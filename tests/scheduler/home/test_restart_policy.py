@@ -1,4 +1,4 @@
-"""What becomes of a task that ended; when a service is started again, after which pause; which signals tell a task."""
+"""Tests for what follows a task's exit: restart policies, backoff, and the stop and warning signals."""
 
 from __future__ import annotations
 

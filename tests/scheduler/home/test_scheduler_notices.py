@@ -1,4 +1,4 @@
-"""What machines tell those who watch: each thing that happened once, in order, with its reason."""
+"""Tests that state machines emit each notice once, in order and with its reason."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Singletons: one at a time of an owner's jobs of one name, in the order of submission, whichever homes took them."""
+"""Tests for singletons: an owner's jobs with the same name run one at a time, in submission order, across all homes."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_singletons_run_one_at_a_time_in_order_across_homes() -> None:
 
 
 def test_query_count_is_independent_of_number_of_pending_singletons() -> None:
-    """Whatever the number, each time the first alone asks, and who has nothing to wait for is not asked again."""
+    """Only the first pending job sends queries, and a home that reported no conflicting job is not queried again."""
     query_counts = {}
     for count in (1, 300):
         home = Dispatcher(follow_interval_s=1.0)

@@ -1,4 +1,6 @@
-"""The life of a task: the table is closed, ends are final, and what it does not list changes nothing."""
+"""Tests for the task transition table: it covers every phase, final states never change, and unlisted transitions
+raise.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Short tasks of arrays in ranges: users see what they would without, for few messages and in their turn."""
+"""Tests for running short array tasks in ranges.
+
+Ranges need far fewer messages, but results and queue order are the same as for individually placed tasks.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,10 @@ FAULTS = FaultKinds(
 
 
 class RangeCluster(Cluster):
-    """Nodes of four slots each, which offer these kinds of ranges; "" for one of an earlier release."""
+    """A cluster with four slots per node.
+
+    Each argument is the kind of range that one node supports, or "" for a node of an earlier release.
+    """
 
     def __init__(self, *offers: str, run_mean_s: float = 0.03) -> None:
         labels = tuple(((RANGES, each),) if each else () for each in offers)
@@ -218,7 +224,7 @@ def test_ranges_keep_invariants_under_fault_injection(batch):
 
 
 def test_ranges_of_lost_ledger_do_not_block_other_messages():
-    """What nobody took filled the window of all that a node had to tell their home."""
+    """Unacknowledged range results must not fill the send window that a node shares for all messages to their home."""
     assert run_world(104).passed
 
 

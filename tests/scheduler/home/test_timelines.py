@@ -1,4 +1,4 @@
-"""An id is given out once, ever, and answers the ledger that gave it out alone."""
+"""Tests that a job ID is never issued twice, and that nodes report on a job only to the ledger that issued its ID."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def submit(node: Node, owner: str = "ana") -> int:
 
 
 def submit_array(node: Node, count: int, unix_s: float) -> list[int]:
-    """The ids of an array and its elements, as far as these have any."""
+    """Submit an array, and return its elements' IDs, or only the array's ID if the elements have none."""
     array = ArrayRange(0, count - 1)
     job = node.machine.handle(node.now, SubmitJob("ana", msgspec.structs.replace(spec(1), array=array), unix_s))
     node.apply_outcome(job)
@@ -76,7 +76,7 @@ def test_first_job_id_of_new_node_is_small() -> None:
 
 @pytest.mark.parametrize("number", [9, 1234])
 def test_job_ids_are_never_reused_after_ledger_loss_or_restore(number: int) -> None:
-    """Ledgers are emptied and replaced by older ones at random; the time goes on."""
+    """Ledgers are randomly emptied or replaced by backups while time advances."""
     arrays = [0, 0]
     for seed in range(50):
         rng, node, now_s = random.Random(seed), Node(number=number), ZERO_UNIX_S + 86_400.0
@@ -166,7 +166,7 @@ def test_new_timeline_clears_restored_backup_marker() -> None:
     assert last_sequence(node.disk) == LATER - 1
 
 
-# --- what an executing node keeps for a home
+# --- State that an executing node stores for a home
 
 ID = AllocationId(1001, 0, 1)
 
@@ -177,7 +177,7 @@ def make_admit(timeline: str = "a", owner: str = "ana", boot_epoch: int = 1) -> 
 
 @pytest.fixture
 def holder() -> Node:
-    """A node that runs a task of n1, whose ledger is timeline `a`."""
+    """A node that runs a task for n1, whose ledger is on timeline `a`."""
     node = Node(orphan_grace_s=100.0)
     node.handle(MemberUp("n1", 1, 1, (Timeline("a"),)))
     node.receive("n1", make_admit())
@@ -229,7 +229,7 @@ def test_orphaned_task_is_listed_and_can_be_stopped_immediately(holder: Node) ->
 
 
 def test_late_admission_from_lost_ledger_is_eventually_stopped() -> None:
-    """Its message was on its way when the home began anew; or two live under one name for a moment."""
+    """The message was in flight when the home began a new timeline, or two nodes briefly had the same name."""
     node = Node(orphan_grace_s=100.0)
     begin_new_timeline(node)
     node.receive("n1", make_admit())

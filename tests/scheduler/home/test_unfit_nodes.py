@@ -1,4 +1,7 @@
-"""A node that can't do its work is not given any: others are asked, no try is used up, and people are told why."""
+"""Tests for nodes that cannot run a task or have a wrong clock.
+
+The task goes to another node without counting toward the attempt limit, and the reason is reported.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ def local_report(node: Node) -> Report:
 
 
 def home(**config):
-    """Of n1 and n2; it runs nothing itself."""
+    """Return a home that places tasks on n1 and n2 and runs none itself."""
     home = Dispatcher(**config)
     home.handle(MemberLeft("n1"))
     home.handle(MemberUp("n1", 1, 1))
@@ -124,7 +127,7 @@ def test_node_with_crashed_agent_keeps_only_admitted_tasks(taken, restarts):
     ((node, id_),) = dispatcher.asked()
     if taken:
         dispatcher.hear(node, Started(id_))
-    if restarts:  # no ledger has a node's answers
+    if restarts:  # node responses are not persisted
         dispatcher.boot()
     dispatcher.handle(MemberDown(node))
     for _ in range(3):
@@ -179,11 +182,14 @@ def test_node_reports_task_setup_error_temporarily():
     assert local_report(node).trouble == ""
 
 
-# --- clocks
+# --- Clocks
 
 
 def computed_offset(mine: tuple[int, float], *others: tuple[int, float]) -> int:
-    """What a node finds of its clock, given all nodes' numbers and how far their clocks are ahead of the true time."""
+    """Return the clock offset that a node computes for itself.
+
+    Each argument is a node's number and the seconds by which its clock is ahead of the true time.
+    """
     check = ClockCheck(mine[0], grace_s=10.0)
     for now in (90.0, 95.0, 111.0):
         check.measure(now, 1e9 + now + mine[1])
@@ -270,7 +276,7 @@ def test_cluster_replaces_leader_whose_clock_jumps():
     deliver = world.network.send
 
     def send(source, target, payload):
-        """As calls are: refused where the clocks of the two differ, while gossip passes."""
+        """Drop calls between nodes whose clocks differ, as real agents do. Gossip still passes."""
         if abs(ahead_s[source] - ahead_s[target]) <= 30:
             deliver(source, target, payload)
 

@@ -1,4 +1,6 @@
-"""Limits of live jobs are changed on all nodes or on none, and no node commits itself to more than it permits."""
+"""Tests that the limits of a running job change on all nodes or on none, and that no node exceeds its permitted
+capacity.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,10 @@ LONG = 10_000.0
 
 
 def amend(cluster: Cluster, home: str, job: int, index: int | None = None, **changes: object) -> object:
-    """Ask for a change and let it go its way; return how it went, or the refusal to begin with."""
+    """Request an update and run for a second.
+
+    Return the update's status, or None if the home did not accept the request.
+    """
     responses: list[object] = []
     spec: JobSpec = msgspec.structs.replace(cluster.agent(home).job(job).spec, **changes)
     cluster.world.hosts[home].request(
@@ -41,7 +46,7 @@ def committed(cluster: Cluster) -> int:
 
 
 def container_memory_mib(cluster: Cluster, job: int) -> set[int]:
-    """The memory that the live containers of a job really have."""
+    """Return the memory requests of the job's live containers, in MiB."""
     return {
         container.allocation.spec.request.memory_bytes // MIB
         for host in cluster.world.hosts.values()
@@ -78,12 +83,15 @@ def test_throttle_and_priority_can_change_while_tasks_run() -> None:
     assert (outcome.done, outcome.tasks, outcome.refusals) == (True, 0, ())
     cluster.run(5.0)
     assert running(cluster, job) == 5
-    amend(cluster, "n1", job, 0, priority=9)  # of one task
+    amend(cluster, "n1", job, 0, priority=9)  # for a single task
     assert cluster.agent("n1").job(job).spec.priority == 7
 
 
 class TimeLimitCluster(Cluster):
-    """Its job runs for ever, but for a limit of 100 s. `able`: whether its nodes' release can change that."""
+    """A cluster with a job that runs until its time limit of 100 s.
+
+    `supported` is whether the nodes' release can change time limits.
+    """
 
     def __init__(self, *, supported: bool = True, **fields: object) -> None:
         super().__init__(run_mean_s=1e9)
@@ -280,7 +288,7 @@ def test_random_updates_never_exceed_permitted_capacity(seed: int) -> None:
             request = Resources(rng.randint(50, 600), rng.randint(16, 500) * MIB)
             spec = msgspec.structs.replace(cluster.agent(owner).job(job).spec, request=request)
             cluster.world.hosts[owner].request(UpdateJob(job, spec), lambda _: None)
-        cluster.run(rng.uniform(0.0, 1.0))  # its checkers look at every container
+        cluster.run(rng.uniform(0.0, 1.0))  # the checkers inspect every container
     cluster.run(300.0)
     assert committed(cluster) == 0, f"seed {seed}"
 

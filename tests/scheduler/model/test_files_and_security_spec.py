@@ -1,4 +1,4 @@
-"""What a job may ask of files and confinement, and what such a wish asks of a node."""
+"""Tests for validating a job's file and security options, and for the node requirements that they imply."""
 
 from __future__ import annotations
 

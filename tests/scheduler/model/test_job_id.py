@@ -1,4 +1,4 @@
-"""An id names its home and its place among that home's jobs, and stays a number that everybody can read."""
+"""Tests for job IDs, which encode the home's number and a sequence number in an integer that every client can parse."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def submit_array(node: Node, array: ArrayRange, unix_s: float = ZERO_UNIX_S + 10
 
 @pytest.mark.parametrize("number", [7, 1234])
 def test_each_array_element_has_unique_job_id(number: int) -> None:
-    """As in Slurm the last has the array's own, which means all of them."""
+    """As in Slurm, the last element shares the array's ID, which refers to all elements."""
     node = Node(number=number)
     before, arrays = submit(node), [ArrayRange(0, 9), ArrayRange(3, 9, 2), ArrayRange(0, 40, 1, 0, ((0, 1), (40, 40)))]
     jobs = [submit_array(node, each) for each in arrays]
@@ -133,14 +133,14 @@ def test_job_filter_by_element_id_finds_array() -> None:
 
 
 def test_stored_sequence_skips_element_ids_for_older_releases() -> None:
-    """It knows the newest job's id, and the sequence that is written down beside the jobs."""
+    """A release without element IDs reads only the newest job's ID and the stored sequence number."""
     node = Node(number=7)
     job = submit_array(node, ArrayRange(0, 99))
     assert int(node.disk[META]["sequence"]) == split_job_id(job)[0] + 99
 
 
 def test_array_gets_no_element_ids_if_they_would_outrun_the_clock() -> None:
-    """A later timeline begins at a number made of the time, and must not give them out again."""
+    """A later timeline starts at a sequence number derived from the time, and must not reissue these IDs."""
     node, now_s = Node(number=1234), ZERO_UNIX_S + 10**7
     node.handle(BeginTimeline("a", first_sequence(now_s, 1234)))
     few, many = (node.machine.spec(submit_array(node, ArrayRange(0, last), now_s + 10)).array for last in (99, 9_999))

@@ -1,4 +1,6 @@
-"""Limits of a spec: what no cluster could take is refused by field, and nodes that lack what is asked are avoided."""
+"""Tests that invalid limits are rejected with the field name, and that nodes that cannot apply the limits are
+excluded.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +46,7 @@ def test_huge_page_size_must_be_valid_multiple_of_page(size_bytes: int) -> None:
 
 
 def test_cpu_limit_below_kernel_minimum_quota_is_rejected() -> None:
-    """The least quota is a millisecond."""
+    """The kernel's minimum quota is one millisecond per period."""
     for cpu_milli, period_us in ((50, 10_000), (999, 1_000)):
         spec = JobSpec(
             "a", ("true",), Resources(1, 1 << 20), Resources(cpu_milli), limits=Limits(cpu_period_us=period_us)

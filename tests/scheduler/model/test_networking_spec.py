@@ -1,4 +1,4 @@
-"""What a job may ask of the network, and which nodes can give it."""
+"""Tests for validating a job's network options, and for the node requirements that they imply."""
 
 from __future__ import annotations
 

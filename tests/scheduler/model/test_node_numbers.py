@@ -1,4 +1,4 @@
-"""Node numbers are unique, small and kept."""
+"""Tests that node numbers are unique, small and stable, and that job IDs resolve to the right home."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_numbers_of_absent_nodes_are_reused_last_and_oldest_first() -> None:
 
 
 def test_ids_with_shared_node_number_resolve_to_issuing_home() -> None:
-    """Two nodes had number 2: n2 from the beginning, n3 while n2 was away."""
+    """Two nodes had number 2: n2 from the start, and n3 while n2 was unreachable."""
     index = HomeIndex()
     index.set("n1", 1, ())
     index.set("n2", 2, (Timeline("a"),))
@@ -72,7 +72,7 @@ def test_ids_with_shared_node_number_resolve_to_issuing_home() -> None:
 
 @pytest.mark.parametrize("names", [("old", "new"), ("new", "old")])
 def test_jobs_of_renamed_host_resolve_to_new_name(names: tuple[str, str]) -> None:
-    """The node of its old name is remembered for a while: up to a day."""
+    """The node's old name stays in the index for up to a day."""
     index = HomeIndex()
     for name in names:
         index.set(name, 2, (Timeline("a"),), boot_epoch=8 if name == "new" else 7)

@@ -1,4 +1,6 @@
-"""Scripts and users of the hosts: which jobs are taken, which nodes are asked, names of files, gangs with a script."""
+"""Tests for batch scripts and host users: validation, node requirements, output file names, and gangs that run a
+script.
+"""
 
 from __future__ import annotations
 
@@ -97,7 +99,7 @@ def test_script_job_requires_nodes_that_allow_scripts() -> None:
 
 
 class ScriptHome(Dispatcher):
-    """Its nodes take scripts."""
+    """A home whose peers accept scripts."""
 
     def up(self, name: str) -> None:
         labels = (("host", "files,scripts,users"),)

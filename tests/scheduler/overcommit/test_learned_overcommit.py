@@ -1,4 +1,4 @@
-"""A node that learns how much it may promise: through its whole machine, as homes and other nodes see it."""
+"""Tests for learned overcommit through a node's whole state machine, as homes and other nodes observe it."""
 
 import random
 from itertools import count
@@ -34,7 +34,7 @@ DEFAULT_REQUEST = Resources(1000, 64 << 20)
 
 
 class Node:
-    """Its machine and ledger; `use` says what a task uses of its core."""
+    """One node's state machine with an in-memory ledger and simulated task usage."""
 
     def __init__(self, name="n9", swap_bytes=0, **config):
         self.config, self.name, self.swap_bytes = SchedulerConfig(**config), name, swap_bytes
@@ -68,7 +68,10 @@ class Node:
         ]
 
     def admit(self, request=DEFAULT_REQUEST, memory=0.1, use=0.1, **spec):
-        """Ask for a task; return why it was refused, or its id."""
+        """Request admission of a task, and return its ID or the cause of the refusal.
+
+        `use` is the task's mean CPU usage in cores. `memory` is the fraction of the memory request that it uses.
+        """
         id_ = AllocationId(next(self.numbers) * 1000 + 1, 0, 1)
         command = Admit(id_.job, "ana", JobSpec("web", ("x",), request, **spec), ((0, 1),), self.epoch)
         responses = self.handle(MessagesReceived("n1", *encode([command], 1 << 20)))
@@ -90,7 +93,7 @@ class Node:
         self.handle(ResourcesMeasured(CAPACITY, CAPACITY, Resources(), labels, **more))
 
     def step(self):
-        """Let a step of learning pass."""
+        """Advance by one learning step, and return the total CPU usage in millicores."""
         uses = {id_: round(1000 * min(1.0, use * self.rng.expovariate(1))) for id_, (use, _) in self.live.items()}
         self.now += STEP_S
         self.measure(tuple(TaskUse(id_, milli, 0, self.live[id_][1]) for id_, milli in uses.items()))
@@ -102,7 +105,9 @@ class Node:
 
 
 def fill(node, steps, life=100):
-    """Offer tasks without end, each for some steps; return how often they wanted more than there is."""
+    """Keep the node full of tasks for `steps` steps, and return the number of steps in which CPU demand exceeded
+    capacity.
+    """
     over, ends = 0, {}
     for step in range(steps):
         for id_ in [id_ for id_, end in ends.items() if end <= step]:
@@ -117,7 +122,7 @@ def fill(node, steps, life=100):
 
 @pytest.fixture(scope="module")
 def knowing():
-    """A node that has had tasks for a day; nobody changes it."""
+    """A node that has run tasks for a day. Tests must not modify it."""
     node = Node(learn_cpu=True)
     fill(node, DAY + 20)
     return node
@@ -198,7 +203,7 @@ def test_cpu_wait_counts_as_demand_only_if_task_is_rarely_idle():
 
 
 def test_releasing_all_tasks_in_any_order_leaves_zero_peak():
-    """Sums of floating-point numbers don't: what is left may be below 0."""
+    """Floating-point sums do not cancel exactly, so the remainder could be negative."""
     for seed in range(50):
         rng, node = random.Random(seed), NodeOvercommit(OvercommitPolicy(None, None))
         node.learn(0, {}, CAPACITY)

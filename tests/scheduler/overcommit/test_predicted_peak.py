@@ -1,4 +1,4 @@
-"""What a node learns of its tasks' use: it promises much more than it has, and keeps to the risk it was given."""
+"""Tests that `PeakEstimator` allows substantial overcommit while staying within the configured risk."""
 
 import math
 import random
@@ -13,13 +13,13 @@ HARD, EASY = (1,), (2,)
 
 
 def peak(estimator, tasks):
-    """The cores that tasks will want together at worst, by their names, relatives and requests."""
+    """Return the predicted peak demand in cores of `tasks`, given as tuples of name, group and request."""
     loads = [estimator.load(*each) for each in tasks]
     return estimator.peak_of(Load(*map(sum, zip(*loads, strict=True)))) if loads else 0.0
 
 
 class Node:
-    """One node with endless demand for tasks that ask for a core each; a quarter of them work hard."""
+    """A node with unlimited demand from tasks that request one core each. A quarter of the tasks are CPU-intensive."""
 
     def __init__(self, estimator, busy=lambda step: 1.0, seed=1):
         self.estimator, self.busy, self.rng = estimator, busy, random.Random(seed)

@@ -1,4 +1,7 @@
-"""The view of the cluster: free is what the newest report leaves, less what is claimed; placing never passes it."""
+"""Tests for `ClusterView`.
+
+A node's free capacity is the free capacity in its newest report minus all claims. Placement never exceeds it.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +25,13 @@ NOTHING = Resources()
 
 
 def report(name: str, sequence: int, committed: Resources = NOTHING, **overrides: object) -> Report:
-    """A node's report with the usual capacity."""
+    """Build a node report with the default capacity."""
     fields: dict[str, object] = {"capacity": CAPACITY, "allocatable": CAPACITY, **overrides}
     return Report(node=name, number=int(name[1:]), boot_epoch=1, sequence=sequence, committed=committed, **fields)
 
 
 def view_of(*reports: Report, policy: str = "best-fit") -> ClusterView:
-    """A view of n1 in which all these nodes are alive."""
+    """Build n1's view of a cluster in which all reporting nodes are alive."""
     view = ClusterView("n1", 1, POLICIES[policy], 5)
     for each in reports:
         view.set_membership(each.node, Membership.ALIVE, each.number)
@@ -37,7 +40,7 @@ def view_of(*reports: Report, policy: str = "best-fit") -> ClusterView:
 
 
 class ClusterViewMachine(RuleBasedStateMachine):
-    """Random reports, claims and members against sums made anew."""
+    """Apply random reports, claims and membership changes, and compare the view with recomputed totals."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -90,7 +93,7 @@ class ClusterViewMachine(RuleBasedStateMachine):
             assert not any(fits(request, free) for free in left.values())
 
     def free(self, name: str) -> Resources:
-        """What a node has free, summed up anew."""
+        """Recompute a node's free capacity from the model."""
         free = self.reports[name].free
         for on, amount in self.claims.values():
             free = free - amount if on == name else free
@@ -158,7 +161,7 @@ def test_renumbered_node_loses_leadership_when_it_fails():
     view = ClusterView("n5", 5, POLICIES["best-fit"], 5)
     view.set_membership("n2", Membership.ALIVE, 2)
     view.update_report(report("n2", 1))
-    view.set_membership("n2", Membership.ALIVE, 3)  # its next life: gossip tells its number, labels and report in turn
+    view.set_membership("n2", Membership.ALIVE, 3)  # rejoined: number, labels and report arrive in turn
     view.update_labels("n2", OverflowLabels(2, (("rack", "a"),)))
     view.update_report(msgspec.structs.replace(report("n2", 1), number=3, boot_epoch=2))
     assert (view.leader, view.alive_count) == ("n2", 2)

@@ -1,4 +1,4 @@
-"""One answer to "does it fit?", and scores in their range."""
+"""Tests for resource arithmetic, the `fits` check and the placement scores."""
 
 from __future__ import annotations
 

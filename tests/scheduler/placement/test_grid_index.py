@@ -1,4 +1,6 @@
-"""Best fit for CPU and memory: what the grid remembers of former searches never changes an answer."""
+"""Tests that the best-fit grid index for CPU and memory returns the same node as a full scan, regardless of cached
+searches.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,7 @@ REQUEST_MAX = 40
 
 
 def node_of(rng: random.Random, number: int, extra: Resources = NOTHING) -> Node:
-    """Return a node with something taken already."""
+    """Return a random, partly used node."""
     size = rng.choice(SIZES) + extra
     node = Node(f"n{number}", number, Membership.ALIVE)
     node.set_report(Report(node.name, number, 1, 1, size, size))
@@ -29,7 +31,7 @@ def node_of(rng: random.Random, number: int, extra: Resources = NOTHING) -> Node
 
 
 def best_by_scan(finder: PlacementEngine, nodes: dict[str, Node], request: Resources, seed: int) -> str | None:
-    """Look at every node."""
+    """Find the best node by a full scan."""
     fitting = [node for node in nodes.values() if fits(request, node.free)]
     return min(fitting, key=lambda node: finder.sort_key(request, node, seed)).name if fitting else None
 
@@ -39,7 +41,7 @@ def best_by_scan(finder: PlacementEngine, nodes: dict[str, Node], request: Resou
 def test_every_choice_matches_full_scan(world: int, steps: int):
     rng = random.Random(f"{world} {steps}")
     finder = PlacementEngine(POLICIES["best-fit"], steps)
-    extra = WHOLE if world % 2 else NOTHING  # agents have a third resource, which counts in the order
+    extra = WHOLE if world % 2 else NOTHING  # agents' third resource affects the ordering
     nodes = {node.name: node for node in (node_of(rng, number, extra) for number in range(1, rng.choice((3, 30, 150))))}
     for node in nodes.values():
         finder.update_node(node)
@@ -92,7 +94,7 @@ def test_batch_placement_matches_individual_placement():
 
 
 class CountedReads(list[int]):
-    """Counts how often somebody looks."""
+    """A list that counts item reads."""
 
     reads = 0
 

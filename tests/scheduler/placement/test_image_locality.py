@@ -1,4 +1,4 @@
-"""Placement prefers nodes that have the image, and never waits for one."""
+"""Tests that placement prefers nodes that have the job's image but never waits for them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The placement engine finds what a look at every node would, whatever happened to the cluster before."""
+"""Tests that the placement engine returns the same nodes as a full scan, after any sequence of cluster changes."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Query(NamedTuple):
 
 
 def scan(policy: str, steps: int, view: ClusterView, query: Query) -> dict[str, int]:
-    """Place one by one, looking at every node each time."""
+    """Reference implementation that scans every node for each task."""
     usable = [node for node in view.nodes() if node.usable]
     whole: dict[str, int] = {}
     for node in usable:
@@ -111,7 +111,7 @@ def scan(policy: str, steps: int, view: ClusterView, query: Query) -> dict[str, 
 
 
 class Cluster:
-    """Nodes that come, fill, empty, change and go, by one seed."""
+    """A cluster view whose nodes join, fill, empty, change and leave at random, determined by a seed."""
 
     def __init__(self, seed: int, policy: str, per_mille: int) -> None:
         self.rng = random.Random(seed)

@@ -1,4 +1,6 @@
-"""Near, apart, so many on a node, evenly over racks: on views, and on whole clusters whose views are late."""
+"""Tests for affinity, anti-affinity, per-node limits and spread, both on a single view and in clusters with stale
+views.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +50,7 @@ def spec(name: str = "web", tasks: int = 1, **placement: object) -> JobSpec:
     return JobSpec(name, ("true",), SPEC.request, array=array, placement=Placement(**placement))
 
 
-# --- words and tags
+# --- Rule syntax and tags
 
 
 def test_running_tags_count_added_and_dropped_tasks():
@@ -109,7 +111,7 @@ def spec_with_rules(**placement: object) -> JobSpec:
     return JobSpec("web", ("true",), SPEC.request, placement=Placement(**placement))
 
 
-# --- a view
+# --- Placement on a single view
 
 
 def view_of(
@@ -178,7 +180,7 @@ def test_in_flight_task_counts_until_claim_is_released():
 
 
 def test_placement_rules_of_many_jobs_share_one_index():
-    """Rules differ from job to job, and a roster costs a look at every node."""
+    """Rules differ between jobs, and building an index requires a scan of every node."""
     view = view_of({f"n{number}": [] for number in range(1, 5)})
     for job in range(1, 50):
         place(view, spec(per_node=1), 1, job)
@@ -199,7 +201,7 @@ def test_soft_label_constraint_is_a_preference():
     assert sum(view.place(SPEC.request, (preference,), 15, 1).values()) == 15
 
 
-# --- whole clusters, whose views are late
+# --- Whole clusters with stale views
 
 
 def plan(nodes: int, link: Link) -> Plan:

@@ -1,4 +1,7 @@
-"""Nodes of a large cluster hear all the time how others stand; that it costs little must leave nothing undone."""
+"""Tests that the fast path for node reports skips no work.
+
+Nodes of a large cluster receive reports constantly, so handling them must be cheap.
+"""
 
 import random
 
@@ -14,7 +17,7 @@ NODE = Resources(8000, 8 << 30)
 
 
 class CheckedMachines(Machines):
-    """After every word of another node it is tried whether any part of the machine had more to do."""
+    """A simulated cluster that checks after each report from another node whether any component had work left."""
 
     reports = undone = 0
 
@@ -35,7 +38,7 @@ def test_handling_a_report_leaves_no_pending_work():
     hosts = [Host(f"n{number}", number, NODE) for number in range(1, 7)]
     cluster = CheckedMachines(hosts, [host.name for host in hosts], Links(gossip_s=0.2))
     cluster.start_all()
-    for number in range(200):  # now and then more than there is room for, and then nobody waits again
+    for number in range(200):  # bursts that exceed capacity, then an empty queue
         at_s = 5.0 + number // 50 * 40 + rng.random() * 5
         spec = JobSpec("j", ("run",), Resources(rng.choice((500, 2000, 6000)), 1 << 30))
         cluster.kernel.at(at_s, cluster.post, rng.choice(hosts), SubmitJob("ana", spec, at_s))

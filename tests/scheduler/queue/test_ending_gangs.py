@@ -1,4 +1,4 @@
-"""Which gangs the leader waits for, and how long."""
+"""Tests for which finishing gangs the queue leader waits for, and for how long."""
 
 from __future__ import annotations
 

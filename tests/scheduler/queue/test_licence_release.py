@@ -1,4 +1,4 @@
-"""What the leader counts of licences follows those who have them, also those who forgot."""
+"""Tests that the queue leader's licence count follows the homes' usage, including after a home restarts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""How fast a line moves: messages until freed space is used again, and what a long line costs an event."""
+"""Tests for queue performance: the number of messages until freed capacity is reused, and the cost of an event when the
+queue is long.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +40,10 @@ TASK = Resources(1000, MIB)
 
 
 class Relay:
-    """n1 leads, n2 is a home, the `workers` run a task at a time. Messages travel in rounds, so they can be counted."""
+    """A cluster in which n1 leads, n2 is a home, and each of the `workers` runs one task at a time.
+
+    Messages are delivered in rounds, so that tests can count the hops.
+    """
 
     def __init__(self, workers: tuple[str, ...] = ("n3",)) -> None:
         self.now = 0.0
@@ -75,7 +80,7 @@ class Relay:
         return outcome
 
     def round(self) -> None:
-        """Deliver every message that is on its way; their answers belong to the next round."""
+        """Deliver all messages in flight. Responses are delivered in the next round."""
         in_flight, self.in_flight = self.in_flight, []
         for sender, to, message in in_flight:
             self.release(to, MessagesReceived(sender, message))
@@ -102,7 +107,7 @@ def test_freed_capacity_is_reused_within_three_messages():
 
 
 def gang_with_two_pending_jobs(*workers: str) -> tuple[Relay, list[AllocationId]]:
-    """A gang runs on both nodes; another waits for both, and behind it a short task that fits where one of them was."""
+    """Start a gang on both workers, then queue a second gang and a short task that fits on either worker."""
     relay = Relay(workers)
     for name, nodes, limit_s in (("leaves", 2, 3600.0), ("wide", 2, 3600.0), ("short", 0, 60.0)):
         spec = JobSpec(name, ("true",), TASK, time_limit_s=limit_s, gang=Gang(nodes=nodes) if nodes else None)
@@ -120,7 +125,7 @@ def gang_with_two_pending_jobs(*workers: str) -> tuple[Relay, list[AllocationId]
 @pytest.mark.parametrize("workers", [("n3", "n4"), ("n1", "n3"), ("n1", "n2")])
 def test_small_job_does_not_overtake_while_gang_is_finishing(workers: tuple[str, str]):
     relay, members = gang_with_two_pending_jobs(*workers)
-    members.sort(key=lambda id_: relay.at[id_])  # the leader's own first: it sees that room without being told
+    members.sort(key=lambda id_: relay.at[id_])  # leader first: it sees its free capacity immediately
     relay.release(relay.at[members[0]], ContainerEnded(members[0], Result(exit_code=0)))
     relay.settle()
     assert relay.started == []
@@ -191,7 +196,9 @@ def test_queue_retries_only_jobs_that_fit_freed_capacity():
 
 
 def leader_with_queue(jobs: int, sizes: int, owners: int = 1) -> tuple[Scheduler, list[Report]]:
-    """A leader of 100 full nodes and a line of so many jobs of so many sizes, of owners in turn."""
+    """Build a leader with 100 full nodes and `jobs` pending jobs, which cycle through `sizes` sizes and `owners`
+    owners.
+    """
     leader = Scheduler(SchedulerConfig(gather_s=0), "n1", 1, 1, 0)
     leader.restore(0.0, 0.0, {})
     reports = []
@@ -236,7 +243,7 @@ def test_pass_over_100_000_pending_jobs_keeps_agent_responsive():
     outcome = leader.handle(2.0, MessagesReceived(old.node, message))
     took_s = time.process_time() - began
     assert any(isinstance(action, Send) for action in outcome.actions)
-    # Far above what it takes (20 to 40 ms), for machines that are slow or busy.
+    # The pass takes 20 to 40 ms. The limit is much higher to allow for slow or busy machines.
     assert took_s < 0.25, f"{took_s * 1000:.0f} ms"
 
 

@@ -1,4 +1,6 @@
-"""Preemption: who gives way to whom, what is kept for whom, and what becomes of those that gave way."""
+"""Tests for preemption: the choice of victims, the capacity held for the preempting job, and the requeueing of
+victims.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The queue's leader: rank order, in-flight orders, epochs, holds; each pitfall that the protocol's models met."""
+"""Tests for the queue leader: ranking, in-flight placements, epochs and holds.
+
+The tests cover the pitfalls found with models of the protocol.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +52,10 @@ MIB = 1 << 20
 
 
 class LeaderHarness:
-    """The machine of n1, which leads; n2 and n3 are homes and nodes in the test's hands. n1 itself takes nothing."""
+    """The state machine of the queue leader n1, which runs no tasks itself.
+
+    The test plays n2 and n3, each as both a home and an executing node.
+    """
 
     def __init__(self, number: int = 1, nodes: tuple[str, ...] = ("n2", "n3"), **config: object) -> None:
         self.machine = Scheduler(SchedulerConfig(**{"gather_s": 0, **config}), f"n{number}", number, 1, 0)
@@ -66,7 +72,7 @@ class LeaderHarness:
             self.report(name)
 
     def begin(self) -> LeaderHarness:
-        """Let n1 take the role and both homes tell that nothing waits."""
+        """Let n1 become the leader, and complete its sync with no pending jobs."""
         self.wait(0.6)
         epoch = self.epoch
         for name in self.nodes:
@@ -100,7 +106,7 @@ class LeaderHarness:
         return self.handle(Timer())
 
     def report(self, name: str, cpu: int = 0, **fields: object) -> list[tuple[str, Item]]:
-        """The node pushes its report, with so much CPU committed."""
+        """Push a report from node `name` with `cpu` millicores committed."""
         self.sequences[name] = self.sequences.get(name, 0) + 1
         clock_ms = round(self.now * 1000)
         values = {"capacity": CAPACITY, "allocatable": CAPACITY, "committed": Resources(cpu, 0), "clock_ms": clock_ms}
@@ -110,7 +116,7 @@ class LeaderHarness:
     def report_pending(
         self, home: str, job: int, wanted: int = 1, cpu: int = 1000, **fields: object
     ) -> list[PlaceTasks]:
-        """A home tells what waits; the orders that follow are returned."""
+        """Report a pending job from `home`, and return the resulting placements."""
         self.versions[job] = self.versions.get(job, 0) + 1
         values = {
             "boot_epoch": 1,
@@ -128,12 +134,12 @@ class LeaderHarness:
 
 
 def placements_in(sent: list[tuple[str, Item]]) -> list[PlaceTasks]:
-    """The orders among what was said."""
+    """Return the `PlaceTasks` commands among the sent items."""
     return [item for _, item in sent if isinstance(item, PlaceTasks)]
 
 
 def leader_of_full_cluster(**config: object) -> LeaderHarness:
-    """A leader that knows both nodes to be full."""
+    """Return a leader to which both nodes have reported that they are full."""
     lead = LeaderHarness(**config).begin()
     lead.report("n2", 1000)
     lead.report("n3", 1000)
@@ -356,16 +362,16 @@ def test_new_measurement_is_pushed_to_leader():
     assert [to for to, item in sent if isinstance(item, ReportUpdate)] == ["n2"]
 
 
-# --- reservations, and holds on nodes
+# --- Reservations and capacity holds on nodes
 
 
 def holds(sent: list[tuple[str, Item]]) -> dict[tuple[str, int], HoldCapacity]:
-    """The holds among what was said, by node and job; the last word on each."""
+    """Return the latest `HoldCapacity` for each node and job among the sent items."""
     return {(to, item.job): item for to, item in sent if isinstance(item, HoldCapacity)}
 
 
 def gang_placements_in(sent: list[tuple[str, Item]]) -> list[PlaceGang]:
-    """The orders of gangs among what was said."""
+    """Return the `PlaceGang` commands among the sent items."""
     return [item for _, item in sent if isinstance(item, PlaceGang)]
 
 
@@ -514,7 +520,7 @@ def test_conservative_backfill_reserves_for_each_leading_job():
 
 
 class Worker:
-    """The machine of n3 as an executing node; homes and the leader (n1) are in the test's hands."""
+    """The state machine of the executing node n3. The test plays the homes and the leader (n1)."""
 
     def __init__(self, **config: object) -> None:
         self.machine = Scheduler(SchedulerConfig(**config), "n3", 3, 1, 0)
@@ -542,13 +548,13 @@ class Worker:
         return self.handle(Timer())
 
     def admit(self, home: str, job: int, attempt: int = 1, limit_s: float = 100.0, cpu: int = 1000, **fields: object):
-        """Ask for task 0; return the answer."""
+        """Request admission of task 0, and return the response."""
         spec = JobSpec("job", ("true",), Resources(cpu, MIB), time_limit_s=limit_s)
         sent = self.receive(home, Admit(job, "user", spec, ((0, attempt),), 1, **fields))
         return next(item for item in sent if isinstance(item, Admitted | Reserved | Refused))
 
     def hold(self, job: int, shadow_in_s: float = 50.0, sequence: int = 1, **fields: object) -> None:
-        """The leader holds the whole node for a job of n4."""
+        """Send a hold from the leader that covers the whole node, for a job whose home is n4."""
         values = {"epoch": 1001, "owner": "n4", "attempt": 1, "rank": (0.0, 1.0), "amount": CAPACITY, **fields}
         self.receive("n1", HoldCapacity(sequence=sequence, job=job, shadow_in_s=shadow_in_s, **values))
 
@@ -637,7 +643,7 @@ def test_gang_reservation_expires_quickly():
 
 
 def worker_with_hold() -> Worker:
-    """A node that is held whole for job 1004, from 50 s on."""
+    """Return a node that is held entirely for job 1004, starting in 50 s."""
     worker = Worker()
     worker.hold(1004)
     return worker

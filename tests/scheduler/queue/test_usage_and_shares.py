@@ -1,4 +1,6 @@
-"""Accounting adds up, ranks are bounded, and who used much of late is served later."""
+"""Tests for accounting and fair share: totals are consistent, ranks are bounded, and heavy recent users are served
+later.
+"""
 
 from __future__ import annotations
 
@@ -169,7 +171,7 @@ def test_queue_order_matches_factors_after_incremental_reranking(seed: int, monk
 
 
 def test_reranking_long_queue_does_not_block_scheduling() -> None:
-    """The leader goes on serving meanwhile, and comes to the end of it."""
+    """The leader continues to place jobs during reranking, and the reranking completes."""
     cluster = Cluster(run_mean_s=20.0)
     jobs = [cluster.submit("n2") for _ in range(3 * RERANK_BATCH_SIZE)]
     cluster.run(120)

@@ -1,4 +1,4 @@
-"""When schedules run: as systemd's timers where clocks stand, and as cron(8) says where they change."""
+"""Tests for schedule times, which match systemd's timers in general and cron(8) across daylight saving changes."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ def next_times(times: ScheduleTimes, since: int, count: int) -> list[int]:
 
 
 def local(times: ScheduleTimes, since: str, count: int) -> list[str]:
-    """The next moments on Berlin's clocks, with what these are ahead of UTC."""
+    """Return the next scheduled times in Berlin local time, with their UTC offsets."""
     due = next_times(times, unix(since), count)
     return [datetime.fromtimestamp(each, BERLIN).strftime("%d %H:%M %z") for each in due]
 
 
 def random_field(rng: random.Random, low: int, high: int) -> tuple[str, str]:
-    """A part of an expression, as cron and as systemd write it."""
+    """Return a random field of an expression, in cron syntax and in systemd syntax."""
     first, second = sorted(rng.sample(range(low, high + 1), 2))
     step = rng.choice((2, 3, 5))
     return rng.choice(
@@ -53,7 +53,7 @@ def random_field(rng: random.Random, low: int, high: int) -> tuple[str, str]:
 def test_random_expressions_match_systemd(seed: int):
     rng = random.Random(seed)
     zone, since = rng.choice(ZONES), rng.randrange(unix("2026-01-01"), unix("2030-01-01"))
-    # Where clocks change at night the two differ, as the tests below say.
+    # Avoid the night hours in Berlin. Cron and systemd differ at daylight saving changes, which the tests below cover.
     minute, hour = (
         random_field(rng, 0, 59),
         random_field(rng, 0, 23) if zone != "Europe/Berlin" else random_field(rng, 4, 23),
@@ -62,7 +62,7 @@ def test_random_expressions_match_systemd(seed: int):
         hour = ("5", "5")
     day, month, weekday = random_field(rng, 1, 28), random_field(rng, 1, 12), ("*", "")
     if rng.random() < 0.5:
-        # With both days said, cron runs on either, and systemd where they meet.
+        # If both the day of the month and the weekday are given, cron requires either and systemd requires both.
         number = rng.randrange(7)
         day, weekday = ("*", "*"), (str(number), f"{['Sun', 'Mon', 'Tue', 'Wed', 'Thu', 'Fri', 'Sat'][number]} ")
     times = ScheduleTimes(f"{minute[0]} {hour[0]} {day[0]} {month[0]} {weekday[0]}", zone, 0)

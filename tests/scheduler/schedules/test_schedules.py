@@ -1,4 +1,4 @@
-"""Schedules on whole nodes in virtual time: one run a moment, whatever becomes of nodes and links."""
+"""Tests for schedules in a simulated cluster: at most one run per scheduled time, despite node and network failures."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ KEY = "ana/tick"
 
 
 class ScheduleCluster(Cluster):
-    """A cluster with a schedule of ana's, and all runs that any home ever took."""
+    """A cluster with helpers to manage one schedule owned by ana and to list all of its runs."""
 
     def __init__(self, nodes: int = 3, run_mean_s: float = 0.5, **config: object) -> None:
         self.world = World(replace_plan(plan(nodes, run_mean_s, **config), features=FaultKinds(wrong_clocks=True)))
@@ -48,7 +48,7 @@ class ScheduleCluster(Cluster):
         return self.agent(at).parts.schedule_requests.view(KEY, self.world.hosts[at].unix())
 
     def run_times(self) -> list[int]:
-        """The moments of all runs in the homes' ledgers, also of homes that are away."""
+        """Return the scheduled times of all runs in the homes' ledgers, including those of unreachable homes."""
         homes = (host.name for host in self.world.hosts.values())
         records = [self.world.checks.record(self.world.hosts[home], int(job)) for home in homes
                    for job in self.world.hosts[home].disk["jobs"]]  # fmt: skip

@@ -1,4 +1,6 @@
-"""Services of two projects never replace each other, and what earlier releases deployed is found again."""
+"""Tests that services of different projects never replace each other, and that services deployed by earlier releases
+are recognized.
+"""
 
 from __future__ import annotations
 

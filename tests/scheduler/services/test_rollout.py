@@ -1,4 +1,6 @@
-"""One rule for every change of a service, on made-up nodes: it always gets there, and never misses more than it may."""
+"""Tests for the rollout rule on fake nodes: every rollout converges, and the number of missing instances stays within
+its bound.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,9 @@ START_S, LINGER_S = 2.0, 5.0
 
 @dataclass
 class FakeInstance:
-    """An instance that starts when there is room, is ready a little later, and lingers when it is stopped."""
+    """A fake instance that starts when a slot is free, becomes ready shortly afterwards, and lingers after it is
+    stopped.
+    """
 
     job: int
     version: int
@@ -27,7 +31,7 @@ class FakeInstance:
 
 
 class FakeNodes:
-    """So many places on each node."""
+    """Fake nodes, each with a random number of instance slots."""
 
     def __init__(self, draw: random.Random) -> None:
         self.slots = {f"n{number}": draw.randint(1, 3) for number in range(draw.randint(1, 5))}
@@ -53,7 +57,7 @@ class FakeNodes:
         ]
 
     def step(self, goal: RolloutGoal) -> bool:
-        """Do what the rule says, and let time pass; return whether all is as wanted."""
+        """Apply the next rollout step, advance the time, and return whether the rollout is complete."""
         view = self.view()
         goal = replace(goal, in_place=goal.in_place and are_on_distinct_nodes(view))
         decision = next_step(goal, view)

@@ -1,4 +1,4 @@
-"""Services on whole nodes in virtual time: new versions without a gap, going back, keepers that are lost."""
+"""Tests for services in a simulated cluster: zero-downtime rollouts, rollbacks and controller failover."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def version(number: int):
 
 
 class ServiceCluster(Cluster):
-    """A cluster whose containers answer their checks a moment after their start, unless their version is `bad`."""
+    """A cluster whose containers pass their health checks shortly after starting, unless their version is in `bad`."""
 
     def __init__(self, nodes: int = 3, racks: tuple[str, ...] = (), **config: object) -> None:
         super().__init__(nodes, run_mean_s=1e9, **config)
@@ -80,7 +80,7 @@ class ServiceCluster(Cluster):
         self.run(STEP_S)
 
     def age_s(self, id_: AllocationId) -> float:
-        """How long a container has run."""
+        """Return how long a container has been running, in seconds."""
         return self.world.kernel.now - self._first_seen_s.get(id_, self.world.kernel.now)
 
     def until(self, wanted: Callable[[], object], seconds: float = 120.0) -> None:
@@ -106,7 +106,7 @@ class ServiceCluster(Cluster):
         return response
 
     def handle_directly(self, event: DeployService) -> None:
-        """Raises what the agent refuses with."""
+        """Pass the event directly to n1's agent, so that a refusal is raised in the test."""
         self.agent("n1").handle(self.world.hosts["n1"].clock(), event)
 
     def deploy(
@@ -123,7 +123,7 @@ class ServiceCluster(Cluster):
         return self.agent(at).service(KEY, self.world.hosts[at].clock())
 
     def serving(self, at: str = "n1") -> list[int]:
-        """The versions that requests at a node would meet."""
+        """Return the versions of the instances to which node `at` would route requests."""
         served = self.agent(at).served()
         return sorted(each.version for _, each in served.get(KEY, [])) if served is not None else []
 
@@ -133,7 +133,7 @@ class ServiceCluster(Cluster):
 
 
 def running(cluster: ServiceCluster) -> list[str]:
-    """The versions of the containers that run."""
+    """Return the versions of the running containers."""
     return sorted(
         dict(container.allocation.spec.env)["V"]
         for host in cluster.world.hosts.values()
@@ -167,7 +167,10 @@ def test_unchecked_instance_gets_requests_only_after_delay_while_others_serve():
 
 
 def crash_slowly(cluster: ServiceCluster, seconds: float) -> set[ServiceState]:
-    """Have nodes tell of starts whose commands they never see, and of their ends after 6 s; return the states seen."""
+    """Simulate containers whose command never starts and whose exit is reported after 6 s.
+
+    Return the observed service states.
+    """
     states = set()
     for _ in range(round(seconds / STEP_S)):
         for host in cluster.world.hosts.values():
@@ -196,7 +199,7 @@ def test_crash_loop_is_never_healthy_even_if_exits_are_reported_late():
 def test_one_shot_instance_is_not_restarted_after_success():
     cluster = ServiceCluster()
     spec = replace(version(1), life=Life(), placement=Placement(labels=(completion.LABEL,)))
-    for _ in range(2):  # a new deployment has it run again
+    for _ in range(2):  # a new deployment runs it again
         cluster.request(cluster.deploy_event(spec))
         for code, left in ((1, 1), (0, 0)):
             cluster.until(lambda: running(cluster) == ["1"])
@@ -520,7 +523,7 @@ def test_status_names_failed_node_and_fate_of_its_instance():
 
 
 def test_controller_downgraded_to_first_release_is_replaced():
-    """It is alive, and says nothing of services any more."""
+    """The downgraded node is alive but no longer gossips about services."""
     cluster = ServiceCluster(lost_grace_s=3.0)
     cluster.deploy(1, replicas=2)
     cluster.until(lambda: cluster.healthy(1))
@@ -659,7 +662,7 @@ def test_unplaceable_new_version_leaves_old_version_running(how: str):
 
 
 def apply_random_event(cluster: ServiceCluster, draw: random.Random, down: dict[str, str]) -> None:
-    """Let one thing happen: to a node, or that somebody wants of the service."""
+    """Apply one random event: a node fault, a node's recovery, or a request for the service."""
     hosts = cluster.world.hosts
     alive = [each for each in hosts.values() if each.agent is not None]
     controller_node = cluster.agent(draw.choice(alive).name).service_keeper(KEY)

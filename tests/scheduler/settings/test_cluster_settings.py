@@ -1,4 +1,4 @@
-"""The cluster's settings: merged alike wherever nodes meet, and what they mean for jobs, limits and licences."""
+"""Tests for merging cluster settings between nodes, and for their effect on jobs, limits and licences."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ values = st.one_of(st.none(), st.integers(0, 5))
 
 
 def entry(name: str, version: int, author: int, number: int | None) -> SettingEntry:
-    # One author never writes one version twice: so the value is a function of both.
+    # An author never writes the same version twice, so the version and the author determine the value.
     value: AnySetting | None = None
     if number is not None:
         value = Licence(count=number) if name.startswith("licence") else User(tasks_max=number)
@@ -108,7 +108,7 @@ def test_invalid_setting_is_rejected_with_field_name(name: str, value: AnySettin
     assert refusal.value.field == field
 
 
-# --- in a cluster
+# --- Settings in a simulated cluster
 
 
 def set_setting(cluster: Cluster, node: str, name: str, value: AnySetting | None) -> None:
@@ -363,7 +363,7 @@ def test_node_that_enforces_reservation_early_is_reported_and_skipped() -> None:
     cluster = Cluster(nodes=2, run_mean_s=1e6)
     reserve(cluster, ("n1",), 30 * 86_400, HOUR_S)
     admission = cluster.agent("n1").parts.executor.admission
-    admission._job_policy = copy.copy(admission._job_policy)  # as nodes of earlier releases decide
+    admission._job_policy = copy.copy(admission._job_policy)  # imitate an older release
     admission._job_policy.refusal = lambda *_: "reserved as maint until 2027-01-31 10:00:00 UTC"
     jobs = [cluster.submit("n2", SERVICE) for _ in range(4)]
     cluster.run(10)

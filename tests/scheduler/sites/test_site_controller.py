@@ -1,4 +1,7 @@
-"""A site starts once however many ask, sleeps when nobody does, and is given up when it does not stay up."""
+"""Tests for `SiteController`.
+
+A site starts once for any number of requests, sleeps when it is idle, and is marked broken if it keeps failing.
+"""
 
 from __future__ import annotations
 
@@ -58,13 +61,16 @@ def site(key: str = KEY, owner: str = "shimoo", **changes: object) -> Site:
 
 @dataclass
 class SiteHarness:
-    """A keeper and a home that does what it is told at once; containers start and end when the test says so."""
+    """A site controller with a fake home that submits and cancels jobs immediately.
+
+    The test starts and stops the containers.
+    """
 
     config: SchedulerConfig = field(default_factory=SchedulerConfig)
     members: list[str] = field(default_factory=lambda: ["n1"])
     now: float = 100.0
     none_runs: bool = False
-    """A job that is cancelled has ended, for no container has to end first."""
+    """Whether a cancelled job finishes immediately, as it does when no container is running."""
 
     def __post_init__(self) -> None:
         self.timers = Timers()
@@ -118,14 +124,14 @@ class SiteHarness:
         return view
 
     def start_container(self, job: int, attempt: int = 1, tries: int = 0, node: str = "n2") -> AllocationId:
-        """The container runs; return the attempt, which nobody has seen answer yet."""
+        """Mark the container as running but not yet ready, and return the attempt's ID."""
         self.jobs[job].put(0, TaskRecord(State.RUNNING, attempt, node, admitted=True, tries=tries))
         self.jobs[job].endpoints[0] = Endpoint(("10.77.2.5",))
         self.call("on_job", job)
         return AllocationId(job, 0, attempt)
 
     def make_ready(self, job: int, attempt: int = 1, tries: int = 0, node: str = "n2") -> None:
-        """The container runs and answers."""
+        """Mark the container as running, and report a successful readiness probe."""
         id_ = self.start_container(job, attempt, tries, node)
         (probe,) = self.pop_actions(ProbeSite)
         assert isinstance(probe, ProbeSite)
@@ -182,7 +188,7 @@ def test_unplaceable_spec_is_replaced_by_next_spec() -> None:
     assert harness.jobs[first].finished
     harness.make_ready(fixed)
     assert harness.phase() is SitePhase.AWAKE
-    # Once its container is on its way, a changed wish waits for the next start.
+    # Once the container is placed, a changed spec takes effect only at the next start.
     assert harness.ensure(huge).job == fixed
 
 
@@ -482,7 +488,7 @@ def test_requests_stop_waiting_after_two_exits_before_readiness() -> None:
 
 
 def test_exits_before_last_readiness_do_not_count() -> None:
-    """A site that runs for months may end now and then; each time it is as new."""
+    """A site that runs for months can exit occasionally. Its failure count resets whenever it becomes ready."""
     harness = SiteHarness()
     job = harness.ensure().job
     for attempt in range(1, 21):
@@ -534,7 +540,7 @@ def test_drain_keeps_container_until_successor_is_ready_and_requests_finish() ->
 
 
 def replaced(harness: SiteHarness, use: Callable[[int], SiteUsed]) -> int:
-    """Return the job of a container that was used so when another one took its place."""
+    """Wake a site, report the usage that `use` returns, replace the container, and return the old container's job."""
     old = awake(harness)
     harness.call("on_used", use(old))
     harness.call("on_evict", old)
@@ -743,7 +749,10 @@ def test_exactly_one_of_two_controllers_yields(mine: ControlledSite, theirs: Con
 
 @given(st.permutations(["n1"] * 3 + ["n2"] * 3), st.integers(0, 50))
 def test_exactly_one_of_two_concurrent_claims_wins(order: list[str], number: int) -> None:
-    """Each begins and asks, is heard by the other, hears the answer: in any order of these six steps."""
+    """Each node begins its claim, is received by the other node, and receives the response.
+
+    The six steps interleave in any order.
+    """
     key = f"b:u:user:{number}"
     claims = {name: SiteClaims(name) for name in ("n1", "n2")}
     steps = dict.fromkeys(claims, 0)
@@ -793,7 +802,7 @@ def test_site_request_follows_measured_usage_and_limit_stays() -> None:
     job = awake(harness)
     assert requested_resources(harness, job) == (10, 24, 64), "a part, while nobody knows"
     harness.advance(301)
-    harness.call("on_frozen", KEY, job, True, SiteUse(16 << 20, int(3 * 1e9)))  # 10 thousandths of a core
+    harness.call("on_frozen", KEY, job, True, SiteUse(16 << 20, int(3 * 1e9)))  # 10 millicores
     harness.advance(901)
     harness.stop_container(job)
     again = harness.ensure().job

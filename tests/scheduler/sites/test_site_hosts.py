@@ -1,4 +1,7 @@
-"""A host name leads to one owner's sites: what front ends said last, else what a user declared first."""
+"""Tests that a hostname resolves to the sites of one owner.
+
+The latest claim of a reverse proxy wins, and otherwise the earliest claim of a user.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Sites that sleep keep nobody out: their room is given to others, and they leave when their memory is needed."""
+"""Tests that frozen sites do not block other work.
+
+Their capacity is released, and they are evicted when their memory is needed.
+"""
 
 from __future__ import annotations
 
@@ -94,13 +97,13 @@ def test_memory_pressure_evicts_longest_sleeping_sites_one_at_a_time() -> None:
     assert cluster.agent("n1").guarded() == [AllocationId(jobs[0], 0, 1)]
     for left in ([False, True, True], [False, False, True]):
         host.post(MemoryMeasured(50 * MIB, ()))
-        host.post(MemoryMeasured(50 * MIB, ()))  # while that one is ending
+        host.post(MemoryMeasured(50 * MIB, ()))  # while the first is still stopping
         cluster.run(3)
         assert running(cluster, *jobs, batch) == left
 
 
 def sleepers(count: int) -> tuple[Cluster, list[int]]:
-    """Return a node with sites of 64 MiB that fell asleep in this order."""
+    """Return a one-node cluster and its 64 MiB sites, in the order in which they were frozen."""
     cluster = Cluster(nodes=1, run_mean_s=1e6)
     jobs = [cluster.submit("n1", container(1 / 16)) for _ in range(count)]
     cluster.run(2)
@@ -110,7 +113,7 @@ def sleepers(count: int) -> tuple[Cluster, list[int]]:
 
 
 def apply_measurement(cluster: Cluster, measured: MemoryMeasured) -> tuple[list[int], list[int]]:
-    """Return the jobs that are swapped out for it, and those that are stopped."""
+    """Apply a memory measurement, and return the jobs that are swapped out and the jobs that are stopped."""
     actions = cluster.agent("n1").handle(cluster.world.kernel.now, measured).actions
     swapped = [id_.job for each in actions if isinstance(each, SwapOut) for id_ in each.ids]
     return swapped, [each.id.job for each in actions if isinstance(each, StopContainer)]
@@ -176,7 +179,7 @@ def test_container_limit_evicts_longest_sleeping_site() -> None:
         set_frozen(cluster, job, True)
     assert running(cluster, *jobs) == [True] * 4
     late = cluster.submit("n1", container(0.1))
-    cluster.run(0.3)  # no keeper is here to cancel it, so it is started again, and the next one leaves
+    cluster.run(0.3)  # short: with no controller, it restarts and evicts the next
     assert running(cluster, *jobs, late) == [True, True, True, False, True]
 
 

@@ -1,4 +1,6 @@
-"""Jobs marked single, cut off from their homes while they run for long: no two attempts of a task ever run at once."""
+"""Two attempts of a long-running `single` job never run at once, even when the job is partitioned from its home
+node.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +50,7 @@ def test_two_attempts_overlap_without_waiting_for_lease(monkeypatch: pytest.Monk
 
 
 def test_single_jobs_move_from_nodes_that_stay_unreachable() -> None:
-    """The worlds above are no worlds in which nothing is ever lost."""
+    """This shows that the worlds above really do lose tasks."""
     moved = 0
     for seed in range(10):
         world = World(plan(seed))

@@ -1,4 +1,4 @@
-"""A long run over many fault worlds is kept line by line, and goes on where it stopped."""
+"""A soak run over many fault worlds saves one line per world and resumes where it stopped."""
 
 from __future__ import annotations
 

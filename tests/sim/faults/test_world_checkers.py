@@ -1,4 +1,4 @@
-"""A checker that never fires proves nothing: each promise is broken on purpose here, and a checker has to see it."""
+"""Break each guarantee on purpose and assert that a checker detects it. A checker that never fires proves nothing."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ PARTITIONS = FaultKinds(partitions=True, false_alarms=True, arrays=True)
 
 
 def noop(*_: Any, **__: Any) -> None:
-    """Do nothing: the sabotage of a function."""
+    """A no-op that replaces a function in order to sabotage it."""
 
 
 def is_violated(guarantee: str, features: FaultKinds = CRASHES) -> bool:
-    """Run worlds with these kinds of trouble until one shows a break of this promise."""
+    """Return whether any world with these kinds of faults violates the guarantee."""
     return any(
         violation.promise == guarantee for seed in range(SEEDS_MAX) for violation in _world(seed, features).violations
     )
@@ -217,7 +217,7 @@ def test_detects_home_that_counts_node_fault_as_attempt(monkeypatch: pytest.Monk
 
 
 def test_detects_home_that_trusts_report_of_node_with_same_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The host that its tasks run on is cut off, and another one has its name, which knows of none."""
+    """The host that runs the tasks is partitioned, and another host with the same name reports no tasks."""
     monkeypatch.setattr(RestartPolicy, "may_have_run", lambda *_: False)
     assert is_violated(
         "a single job never runs twice", FaultKinds(namesakes=True, singles=True, agent_crashes=True, arrays=True)
@@ -225,8 +225,8 @@ def test_detects_home_that_trusts_report_of_node_with_same_name(monkeypatch: pyt
 
 
 def is_violated_with_lost_ledgers(guarantee: str) -> bool:
-    """Run worlds in which a home with many jobs loses its ledger, until one shows a break of this promise."""
-    for seed in (6, 26, *range(60)):  # the first two are likely to show it
+    """Return whether any world in which a home node with many jobs loses its ledger violates the guarantee."""
+    for seed in (6, 26, *range(60)):  # the first two seeds are likely to violate it
         plan = draw_plan(seed, 2, 1, 60, FaultKinds(lost_ledgers=True, loss=True, delays=True))
         result = run_world(seed, plan=replace(plan, run_mean_s=3.0, recovery_max_s=60.0))
         if any(violation.promise == guarantee for violation in result.violations):
@@ -250,7 +250,7 @@ def test_detects_home_that_reuses_job_ids(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_detects_node_that_mistakes_new_job_for_old_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As the first release did: a home's name was all that was compared."""
+    """The first release had this bug, because it compared only the home node's name."""
     monkeypatch.setattr(StartEvidence, "new_timeline_reason", lambda _: "")
     monkeypatch.setattr(executor, "_matches_request", lambda allocation, home, _: allocation.home == home)
     monkeypatch.setattr(Orphans, "is_claimed", lambda *_: True)

@@ -1,4 +1,4 @@
-"""Whole nodes' machines under faults: hundreds of worlds, each from its own seed, none of which may break a promise."""
+"""Run complete node state machines under faults in hundreds of seeded worlds. No world may violate a guarantee."""
 
 from __future__ import annotations
 

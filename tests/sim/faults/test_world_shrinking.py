@@ -1,4 +1,4 @@
-"""A world that breaks a promise is cut down to a few steps that break it too."""
+"""A world that violates a guarantee is shrunk to a few steps that still violate it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ FAULTS = FaultKinds(agent_crashes=True, host_crashes=True, loss=True, arrays=Tru
 
 
 def noop(*_: Any, **__: Any) -> None:
-    """Do nothing: the sabotage of a function."""
+    """A no-op that replaces a function in order to sabotage it."""
 
 
 def first_violating_world(guarantee: str) -> WorldResult:

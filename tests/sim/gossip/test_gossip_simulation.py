@@ -1,4 +1,4 @@
-"""Gossip in virtual time: the same seed gives the same run, and the targets hold on small clusters."""
+"""Simulated gossip is deterministic for a given seed and meets its targets on small clusters."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Clusters from TOML, targets, resamples, sizing and sweeps."""
+"""Test cluster descriptions in TOML, targets, resampling, sizing and sweeps."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ def test_sizing_finds_minimum_and_checks_next_smaller_size() -> None:
 
 
 def test_larger_size_that_misses_target_is_reported() -> None:
-    """Ten nodes are enough, and eleven are not: backfilling promises no better."""
+    """Ten nodes meet the target but eleven do not, which can happen with backfilling."""
 
     def judge(fleet: Fleet) -> Sequence[Mapping[str, float]]:
         return figures_of(0 if fleet[0] >= 10 and fleet[0] != 11 else 1)
@@ -141,7 +141,7 @@ def test_larger_size_that_misses_target_is_reported() -> None:
 
 
 def test_cheapest_mix_can_have_two_node_types() -> None:
-    """Eight big nodes' worth of room is needed, but anything big will do: small ones are dearer for the rest."""
+    """At least two big nodes are required, and small nodes are cheaper for the remaining capacity."""
 
     def judge(fleet: Fleet) -> Sequence[Mapping[str, float]]:
         big, small = fleet

@@ -1,4 +1,4 @@
-"""`fofoca sim site`: a slurm.conf and a dump of sacct, and what one change would do to the waits."""
+"""`fofoca sim site` predicts how single changes affect wait times, from a slurm.conf and a sacct dump."""
 
 from __future__ import annotations
 
@@ -24,7 +24,11 @@ SACCT = "JobIDRaw|User|Account|Partition|Submit|Start|ElapsedRaw|TimelimitRaw|Al
 
 
 def dump(directory: Path) -> str:
-    """Four jobs an hour that take a whole node for an hour each, and wait ten minutes; one of chemistry in `gpu`."""
+    """Write a dump with four jobs per hour, and return its path.
+
+    Each job waits ten minutes and uses a whole node for an hour. One job is from the account `chemistry` in the
+    partition `gpu`.
+    """
     lines = [SACCT]
     for number in range(12):
         submit = datetime(2026, 11, 2, 8, tzinfo=UTC) + timedelta(minutes=15 * number)

@@ -1,4 +1,4 @@
-"""The live cluster's nodes become a cluster file that replays read."""
+"""A live cluster's nodes are exported as a cluster file that replays can read."""
 
 from __future__ import annotations
 

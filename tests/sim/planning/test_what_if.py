@@ -1,4 +1,4 @@
-"""A copy of a cluster that lives goes on as it is and as it would be, through the agents' own machines."""
+"""What-if analysis runs a live cluster's snapshot through the agents' state machines, with and without changes."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ UNIX_S = 1_700_000_000.0
 
 
 class Cluster(Machines):
-    """A small cluster that lives for a while, and then a copy is taken of it."""
+    """A small simulated cluster that runs for a while before a snapshot is taken."""
 
     unix_began_s = UNIX_S
 
@@ -73,7 +73,10 @@ def by_name(waits: list[Wait]) -> dict[str, Wait]:
 
 @pytest.fixture
 def full() -> Cluster:
-    """Two nodes: one has a service on each, batch jobs fill the rest until half of 1000 s, two jobs wait."""
+    """Return two nodes, each filled by a service and a batch job that runs for half of its 1000 s limit.
+
+    Three jobs are pending.
+    """
     cluster = Cluster(2)
     for number in range(2):
         cluster.submit(f"web{number}", cores=1, kind=JobKind.SERVICE)
@@ -85,7 +88,7 @@ def full() -> Cluster:
 
 
 def test_both_forecasts_cover_same_period_and_horizon_is_respected(full: Cluster) -> None:
-    """With two more nodes nothing waits after a moment; the means are still taken over the same time as without."""
+    """With two more nodes the queue empties quickly, but the means still cover the same period as without them."""
     live = full.snapshot()
     new = JobSpec(name="new", argv=("x",), request=Resources(1000, GIB))
     more = Changes(add=(Addition(2, parse_node_type("big:cpu=8,memory=16G")),), jobs=(new,))

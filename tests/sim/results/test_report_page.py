@@ -1,4 +1,4 @@
-"""The report is one page that needs nothing else, and takes users' text as text."""
+"""The report is a single self-contained page that escapes user-supplied text."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The measures, on schedules small enough to be worked out by hand."""
+"""Check the result metrics on schedules that are small enough to compute by hand."""
 
 from __future__ import annotations
 

@@ -1,11 +1,19 @@
-"""Control groups, v1, v2 and both at once: one group in every hierarchy for each container, with its limits.
+"""Manage containers' control groups on hosts with cgroup v1, v2 or both.
 
-limits.py has what may be asked, control_files.py what each of it is on v1 and on v2, layouts.py which hierarchies a
-host has,
-groups.py makes, changes, reads and removes the groups, demand.py reads what they want beside what they use, values.py
-writes what concerns several of them, devices.py is v1's device filter, files.py reads and writes.
+Each container has one group in every hierarchy. Start reading at `Cgroups` in `groups.py`, which creates, updates,
+measures and removes the groups.
 
-Nobody here knows LXC's configuration, jobs or trio. Everything is synchronous and takes microseconds.
+- `limits.py` defines the limits that can be requested.
+- `control_files.py` maps each limit to its control files on v1 and v2.
+- `layouts.py` detects the host's hierarchies.
+- `demand.py` measures resource demand, as opposed to usage.
+- `memory_pool.py` limits the total memory of all containers.
+- `values.py` writes values that affect several groups.
+- `devices.py` configures the v1 device controller.
+- `files.py` reads and writes control files.
+
+The package is independent of LXC's configuration, jobs and trio. All calls are synchronous and normally take
+microseconds.
 """
 
 from node.base.host.cgroups.demand import Demand, read_demand

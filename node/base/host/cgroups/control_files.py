@@ -1,8 +1,10 @@
-"""The table of kernel files for each limit, on v1 and v2, and the writes that change one set of limits to another.
+"""Map each limit to its cgroup v1 and v2 control files, and compute the writes that change a group's limits.
 
-A knob has, for each version, the files that carry it, in the order in which the kernel takes them; none where the
-kernel has no such thing. Its name is the ability that a node with those files advertises
-(scheduler/placement/requirements.py). Sources: the kernel's Documentation/admin-guide/cgroup-v1 and cgroup-v2.rst.
+A `CgroupSetting` lists its files for each version in the order in which the kernel accepts them. The list is empty if
+that version lacks the feature. A node that has the files advertises the setting's name as a capability (see
+scheduler/placement/requirements.py).
+
+The sources are the kernel's Documentation/admin-guide/cgroup-v1 and cgroup-v2.rst.
 """
 
 from __future__ import annotations
@@ -15,13 +17,16 @@ import msgspec
 from node.base.host.cgroups.limits import DiskRate, Limits
 
 Values = Mapping[str, str]
-"""What a file is to hold: a text under "", or one under each key of the file's lines; empty: nothing is limited."""
+"""The desired content of a control file.
+
+A single value has the key "". A file with keyed lines has one entry per line. An empty mapping means no limit.
+"""
 MEMORY_V1, MEMSW_V1, MEMORY_V2 = "memory.limit_in_bytes", "memory.memsw.limit_in_bytes", "memory.max"
 QUOTA_V1 = "cpu.cfs_quota_us"
 
 
 class ControlFile(msgspec.Struct, frozen=True):
-    """A file of a controller; of several names the first that the kernel has."""
+    """A control file of a cgroup controller. The first of `names` that exists in the kernel is used."""
 
     controller: str
     names: tuple[str, ...]
@@ -29,25 +34,30 @@ class ControlFile(msgspec.Struct, frozen=True):
     unlimited: str = "max"
     """The value that removes a limit."""
     optional: Callable[[Limits], bool] = lambda _: False
-    """Whether a kernel without the file is fine."""
+    """Returns whether the limits can be applied on a kernel that lacks this file."""
     weight: bool = False
-    """It counts among siblings only, and belongs one group up."""
+    """Whether the value is relative to sibling groups, and therefore belongs in the payload's parent."""
     copy_to_children: bool = False
-    """v1 holds every group only to its own value, so it is written to the groups below as well."""
+    """Whether the value is also written to child groups, because v1 applies only each group's own value."""
     child_value: Callable[[str], str] | None = None
-    """What the groups below say, since programs read their own group's file. It holds by the one above."""
+    """Computes the value for child groups. The parent enforces the limit, but programs read their own group's file."""
     lift_in_children: str = ""
-    """v1 lets no group below pass this file's value, so there it is free (-1) while this one changes."""
+    """The file to set to unlimited (-1) in child groups while this file changes, because v1 does not let a child exceed
+    its parent.
+    """
     is_summed: bool = False
-    """It counts only as far as the groups above have it to give: each has the sum of those below."""
+    """Whether the value is effective only as far as the ancestors provide it.
+
+    Each ancestor then gets the sum of its children.
+    """
     listed: bool = False
-    """A list of numbers that v1 keeps in every group below, each within the one above."""
+    """Whether the value is a list of numbers. v1 stores it in every descendant, as a subset of the parent's list."""
     may_be_ignored: bool = False
-    """Some kernels have the file and ignore what is written."""
+    """Whether some kernels have the file but ignore writes to it."""
 
 
 class CgroupSetting(msgspec.Struct, frozen=True):
-    """A limit, and its files."""
+    """A kind of limit, with its control files on v1 and v2."""
 
     name: str
     v1: tuple[ControlFile, ...]
@@ -55,7 +65,7 @@ class CgroupSetting(msgspec.Struct, frozen=True):
 
 
 class Write(msgspec.Struct, frozen=True):
-    """One value for one file: what `File` says, and the key of its line, if it has lines."""
+    """One value to write to a control file. `key` selects the line in a file that has keyed lines."""
 
     file: ControlFile
     key: str
@@ -68,13 +78,13 @@ class Write(msgspec.Struct, frozen=True):
 
     @property
     def child_text(self) -> str | None:
-        """What is written to the groups below; None: nothing."""
+        """The text to write to child groups, or None if they need no write."""
         if self.file.child_value is not None:
             return self.file.child_value(self.value)
         return self.text if self.file.copy_to_children else None
 
     def is_applied(self, actual: str) -> bool:
-        """Whether what the file says now is what was written. Lines of freed keys may be gone."""
+        """Return whether the file's content `actual` reflects this write. A key without a limit may have no line."""
         if self.file.listed:
             return not self.value or _parse_list(actual) == _parse_list(self.value)
         if not self.key:
@@ -85,7 +95,7 @@ class Write(msgspec.Struct, frozen=True):
 
 
 def diff_writes(files: tuple[ControlFile, ...], old: Limits, new: Limits) -> Iterator[Write]:
-    """Yield what has to be written to these files for `new` where `old` is, in the kernel's order."""
+    """Yield the writes to `files` that change the limits from `old` to `new`, in the order that the kernel requires."""
     for file in files:
         before, after = file.values(old), file.values(new)
         for key in sorted(before.keys() | after.keys()):
@@ -94,17 +104,19 @@ def diff_writes(files: tuple[ControlFile, ...], old: Limits, new: Limits) -> Ite
 
 
 def order_memory_writes(changes: list[Write], memsw_bytes: int) -> list[Write]:
-    """Write v1's limit on memory and swap before the one on memory if memory would exceed the present sum: the kernel
-    refuses a limit on memory above the one on both."""
+    """Move v1's memory-plus-swap write before the memory write if the new memory limit exceeds `memsw_bytes`.
+
+    The kernel rejects a memory limit above the current limit on memory plus swap.
+    """
     names = [write.file.names[0] for write in changes]
     if MEMORY_V1 in names and MEMSW_V1 in names and int(changes[names.index(MEMORY_V1)].value) > memsw_bytes:
-        changes = list(changes)  # the caller's own is asked for again
+        changes = list(changes)  # the caller's list is cached
         changes.insert(names.index(MEMORY_V1), changes.pop(names.index(MEMSW_V1)))
     return changes
 
 
 def _single_value(value: object) -> Values:
-    """A file's only value; nothing for None and 0."""
+    """Return the content of a single-value file. None and 0 mean no limit."""
     return {"": str(value)} if value else {}
 
 
@@ -114,9 +126,13 @@ def _round_to_pages(size_bytes: int) -> int:
 
 
 PAYLOAD_MARGIN_BYTES = 8 * os.sysconf("SC_PAGESIZE")
-"""v1 counts a kill for the group whose limit was met, and for none above it. The supervisor watches the payload, which
-outlives the container; so the payload has this much less than the container's own group below it, which programs read:
-as much as the kernel ever kills for at once (2^3 pages), and less than it errs by on every core."""
+"""The amount by which the payload's v1 memory limit is lower than the limit of the container's own group.
+
+v1 counts an OOM kill only in the group whose limit was reached, not in its ancestors. The supervisor watches the
+payload, which outlives the container, so the payload's limit must be reached first. Programs read the full limit from
+the container's own group. The margin is the largest allocation that can trigger the OOM killer (2^3 pages), and is
+smaller than the kernel's accounting error per core.
+"""
 
 
 def _memory_v1(limits: Limits) -> int:
@@ -132,12 +148,12 @@ def _add_margin(value: str) -> str:
 
 
 def _weight(limits: Limits) -> int:
-    """The CPU weight, from 1 to 10000; 100 stands for one core."""
+    """Return the v2 CPU weight, from 1 to 10000. A weight of 100 corresponds to one core."""
     return limits.cpu_weight or (min(10_000, max(1, limits.cpu_milli // 10)) if limits.cpu_milli else 0)
 
 
 def _shares(limits: Limits) -> int:
-    """v1 counts in 1024ths of a core, and finer."""
+    """Return the v1 CPU shares. 1024 shares correspond to one core, which is finer than v2's weight."""
     if limits.cpu_weight is None:
         return min(262_144, max(2, limits.cpu_milli * 1024 // 1000)) if limits.cpu_milli else 0
     return max(2, limits.cpu_weight * 1024 // 100)
@@ -183,8 +199,11 @@ def _io_max(limits: Limits) -> Values:
 
 
 def _huge_page_file(page: str, suffix: str, unlimited: str) -> ControlFile:
-    """What is reserved, from Linux 5.7 on: past that limit `mmap` fails, where a program that touches a page past the
-    other one is killed (hugetlb.rst)."""
+    """Return the control file that limits huge pages of one size.
+
+    Linux 5.7 and later can limit reservations, which is preferred: exceeding that limit makes `mmap` fail, whereas
+    exceeding the usage limit kills the program when it touches the page (see hugetlb.rst).
+    """
 
     def values(limits: Limits) -> Values:
         requested = next((each.bytes for each in limits.huge_pages if each.page == page), None)
@@ -196,9 +215,12 @@ def _huge_page_file(page: str, suffix: str, unlimited: str) -> ControlFile:
 
 
 _PAGE_BYTES = {"64KB": 1 << 16, "2MB": 1 << 21, "16MB": 1 << 24, "32MB": 1 << 25, "512MB": 1 << 29, "1GB": 1 << 30}
-"""Sizes of huge pages on the machines that have them."""
+"""The huge page sizes that exist on the various architectures."""
 _UNLIMITED_V1 = "9223372036854771712"
-"""v1's largest page-aligned number; what -1 becomes, so that it can be read back."""
+"""The v1 value for "unlimited": the largest page-aligned number.
+
+The kernel converts -1 to it, so writing it directly lets the value be verified.
+"""
 
 CGROUP_SETTINGS = (
     CgroupSetting(

@@ -1,7 +1,7 @@
-"""Measures how much CPU and memory a container wants, which can be more CPU and less memory than it uses.
+"""Measure a container's demand for CPU and memory, which can be more CPU and less memory than it uses.
 
-Reads more and slower files than `Cgroups.usage`, so it is only for samples now and then. Waiting times come from the
-kernel's pressure stall information, which only v2 has. Without a v2 hierarchy they count as 0.
+This reads more and slower files than `Cgroups.usage`, so use it only for occasional samples. Wait times come from the
+kernel's pressure stall information, which requires a v2 hierarchy. Without one they are 0.
 """
 
 from __future__ import annotations
@@ -14,12 +14,14 @@ from node.base.host.cgroups.memory_pool import read_memory_stat, reclaimable_byt
 
 
 class Demand(NamedTuple):
-    """Since the container's start: CPU used, and time in which something in it waited for a core. Memory now, without
-    pages of files that can be taken back at once, and with what was swapped out."""
+    """A sample of a container's resource demand."""
 
     cpu_ns: int
+    """The CPU time used since the container started."""
     waited_ns: int
+    """The time since the start during which some process in the container waited for a core."""
     memory_bytes: int
+    """The current memory use, including swap and excluding immediately reclaimable file pages."""
 
 
 def read_demand(cgroups: Cgroups, name: str) -> Demand:
@@ -28,7 +30,7 @@ def read_demand(cgroups: Cgroups, name: str) -> Demand:
 
 
 def _memory_adjustment_bytes(cgroups: Cgroups, name: str) -> int:
-    """What its memory is more than the counter says: swapped pages less what the kernel can take back."""
+    """Return the amount to add to the memory counter: swapped bytes minus reclaimable bytes."""
     hierarchy, group = cgroups.layout.hierarchy_for("memory"), cgroups.directory("memory", name)
     if hierarchy is None or group is None:
         return 0
@@ -43,6 +45,6 @@ def _waited_ns(cgroups: Cgroups, name: str) -> int:
         return 0
     try:
         text = read(unified.mount / cgroups.root / name / PAYLOAD / "cpu.pressure")
-    except OSError:  # not built in, switched off, or the container has no group there
+    except OSError:  # PSI is unavailable, or the container has no v2 group
         return 0
     return int(text.partition("\n")[0].rpartition("total=")[2] or 0) * 1000

@@ -1,7 +1,8 @@
-"""Restricts devices with v1's device controller: the root group allows a few, and each container some of these.
+"""Restrict containers' access to devices with the cgroup v1 device controller.
 
-On v2 a BPF program does this, which LXC loads; there only the list of rules is taken from here. A v1 group never allows
-what its parent denies, so the root group allows what any container of the node may be granted.
+A v1 group can never allow a device that its parent denies. The root group therefore allows every device that a
+container on the node may be granted, and each container's group allows a subset. On v2, LXC loads a BPF program instead
+and uses only the list of rules from this module.
 """
 
 from __future__ import annotations
@@ -12,12 +13,15 @@ from pathlib import Path
 from node.base.host.cgroups.files import CgroupError, read, write
 
 DEVICES = ("c 1:3", "c 1:5", "c 1:7", "c 1:8", "c 1:9", "c 5:0", "c 5:1", "c 5:2", "c 136:*")
-"""null zero full random urandom tty console ptmx pts/*: all else is denied."""
+"""The default devices: null, zero, full, random, urandom, tty, console, ptmx and pts/*. All others are denied."""
 _ALL = "a *:* rwm"
 
 
 def restrict_root(path: Path, grantable: Sequence[str]) -> None:
-    """v1 takes "all" only before there are groups below; with them it has been done. Rules: "c 10:229 rwm"."""
+    """Restrict the root group to the default devices and the `grantable` rules, such as "c 10:229 rwm".
+
+    v1 accepts "deny all" only while a group has no children. If the root has children, it is already restricted.
+    """
     if _ALL in read(path / "devices.list"):
         write(path / "devices.deny", "a")
         for device in DEVICES:
@@ -27,7 +31,7 @@ def restrict_root(path: Path, grantable: Sequence[str]) -> None:
 
 
 def merge_rules(rules: Iterable[str]) -> set[str]:
-    """Return rules with one for each device, as the kernel keeps them. A grant may repeat one of the usual devices."""
+    """Merge rules into one for each device, as the kernel stores them. A grant may repeat a default device."""
     letters: dict[str, str] = {}
     for device, _, access in (rule.rpartition(" ") for rule in rules):
         letters[device] = letters.get(device, "") + access
@@ -35,7 +39,7 @@ def merge_rules(rules: Iterable[str]) -> set[str]:
 
 
 def restrict(path: Path, granted: Sequence[str]) -> None:
-    """Allow a container's group only the usual devices and those it is granted. Raises CgroupError."""
+    """Restrict a container's group to the default and granted devices. Raises CgroupError on failure."""
     wanted = merge_rules([*(f"{device} rwm" for device in DEVICES), *granted])
     try:
         write(path / "devices.deny", "a")

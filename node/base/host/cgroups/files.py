@@ -1,4 +1,4 @@
-"""Reads and writes files of control groups, and removes groups."""
+"""Read and write cgroup control files, and remove groups."""
 
 from __future__ import annotations
 
@@ -13,11 +13,14 @@ READ_BYTES_MAX = 65_536
 
 
 class CgroupError(Exception):
-    """The host's control groups cannot do what is asked: names the controller or the file, and the value."""
+    """A cgroup operation failed. The message names the controller or file, and the value."""
 
 
 def write(file: Path | str, value: str) -> None:
-    """os.write and not a file object: that one reports the kernel's refusal when nobody listens any more."""
+    """Write a value to a control file.
+
+    This uses `os.write`, because a buffered file object reports the kernel's error too late for the caller to see it.
+    """
     descriptor = os.open(file, os.O_WRONLY | os.O_TRUNC | os.O_CLOEXEC)
     try:
         os.write(descriptor, value.encode())
@@ -34,9 +37,10 @@ def read(file: Path | str, size: int = READ_BYTES_MAX) -> str:
 
 
 def remove_tree(path: Path | str, parent_fd: int | None = None) -> bool:
-    """rmdir from the leaves up; False where something is still in use.
+    """Remove a group and its descendants, leaves first. Return False if a group is still in use.
 
-    By descriptors (`above`: the parent's): the names that a container gave its groups may be too long for one path.
+    The traversal uses file descriptors (`parent_fd` is the parent's), because a container can give its groups names
+    that are too long for a single path.
     """
     if _try_rmdir(path, parent_fd):
         return True
@@ -47,7 +51,10 @@ def remove_tree(path: Path | str, parent_fd: int | None = None) -> bool:
 
 
 def _try_rmdir(path: Path | str, parent_fd: int | None) -> bool:
-    """Most groups have no others below them by now, so that is tried before it is asked."""
+    """Try to remove a group, and return whether it is gone.
+
+    Most groups have no children by now, so `remove_tree` tries this before it lists them.
+    """
     try:
         os.rmdir(path, dir_fd=parent_fd)
     except FileNotFoundError:

@@ -1,9 +1,13 @@
-"""Creates, limits, reads and removes the control groups of one agent's containers, below a root like "fofoca/n1".
+"""Create, limit, measure and remove the cgroups of one agent's containers, below a root such as "fofoca/n1".
 
-Limits are set on `<root>/<name>/payload`, by us, before anything runs in it, and read back at once. LXC then makes
-its own directory below, which inherits them. So a limit can neither be ignored silently (LXC does that with keys of
-the other layout), nor reached from inside, and the final counters outlive LXC's directory. A weight counts among
-siblings only, so that one is set on `<root>/<name>`, whose siblings are the other containers.
+The agent sets limits on `<root>/<name>/payload` before any process runs there, and reads them back immediately. LXC
+then creates the container's own group below the payload, where it inherits the limits. This design has three benefits:
+
+- A limit is never silently ignored, as LXC does with keys for the other cgroup version.
+- The container cannot change its limits.
+- The final counters outlive LXC's group.
+
+Weights are relative to sibling groups, so they are set on `<root>/<name>`, whose siblings are the other containers.
 """
 
 from __future__ import annotations
@@ -42,24 +46,29 @@ from node.base.host.cgroups.values import (
 
 PAYLOAD = "payload"
 PIVOT = "_pivot"
-"""The group in which LXC's monitors wait for their end. All containers share it, and none can have this name."""
+"""The shared group in which LXC's monitor processes wait to exit. No container can have this name."""
 SUPERVISORS = "_supervisors"
 VISIBLE_CONTROLLERS_V1 = ("memory", "cpu", "cpuacct", "cpuset", "pids")
-"""Controllers whose files programs read to learn what they may use. The JVM reads none of them if one is missing."""
+"""The v1 controllers whose files programs read to find their limits. The JVM ignores all of them if one is missing."""
 CONTROLLERS_V2 = ("cpu", "memory", "pids", "cpuset", "io", "hugetlb")
 COUNTER_BYTES = 64
 REMOVE_TIMEOUT_S = 2.0
 GROUP_MODE = 0o755
 WRITES_CACHE_SIZE = 64
-"""The size of the cache of writes by limits. Many containers have the same, and each start needs them several times."""
+"""The size of the cache that maps limits to writes.
+
+Many containers have the same limits, and each start needs the writes several times.
+"""
 PROBE_LIMIT_BYTES = 1 << 60
 NAME_PLACEHOLDER = "\0"
-"""Stands for a container's name in paths that are cached for many containers."""
+"""The placeholder for a container's name in cached paths that many containers share."""
 
 
 class Cgroups:
-    """One root's trees. `ensure` comes first, once for each start of the agent. `devices`: the rules, such as
-    "c 10:229 rwm", that single containers may be granted."""
+    """The cgroup trees below one root. Call `ensure` first, once each time the agent starts.
+
+    `devices` lists the device rules, such as "c 10:229 rwm", that individual containers may be granted.
+    """
 
     def __init__(self, root: str, layout: Layout | None = None, devices: Sequence[str] = ()) -> None:
         self.root = root
@@ -73,19 +82,19 @@ class Cgroups:
         self._sum_lock = threading.Lock()
         self._writes_cache: dict[tuple[Limits, Limits], list[Write]] = {}
 
-    # --- where things are
+    # --- Paths and queries
 
     def directories(self, name: str) -> list[Path]:
-        """The container's directory in every hierarchy; LXC makes those that `create` did not."""
+        """Return the container's directory in every hierarchy. LXC creates the directories that `create` did not."""
         return [Path(f"{root}/{name}") for root in self._roots]
 
     def directory(self, controller: str, name: str) -> Path | None:
-        """Return the directory of the container's payload in the controller's hierarchy; None if the host lacks it."""
+        """Return the container's payload directory for a controller, or None if the host lacks the controller."""
         hierarchy = self._hierarchy_for(controller)
         return None if hierarchy is None else Path(f"{hierarchy.mount}/{self.root}/{name}/{PAYLOAD}")
 
     def supervisor_directives(self, name: str) -> list[tuple[str, str]]:
-        """What a supervisor is told of a container's groups: all, and where its counters are."""
+        """Return the supervisor directives that list a container's groups and the locations of its counters."""
         counters = (("memory", ("memory",)), ("cpu", ("cpuacct", "cpu")))
         counter_controllers = (
             (key, next(filter(self._hierarchy_for, controllers), "")) for key, controllers in counters
@@ -96,20 +105,22 @@ class Cgroups:
         ]
 
     def names(self) -> set[str]:
-        """All containers that have a directory in any hierarchy. What another agent has its own below is none."""
+        """Return the names of all containers that have a group in any hierarchy, excluding other agents' roots."""
         groups = [path for root in self._roots for path in Path(root).glob("*/")]
         nested_roots = {path.name for path in groups if (path / PIVOT).exists()}
         return {path.name for path in groups} - {PIVOT, SUPERVISORS} - nested_roots
 
     def find_missing_controller(self, name: str, limits: Limits, group: str) -> str | None:
-        """Return the controller below whose payload the container has not this group, if there is one: its limits, or
-        its devices, would not hold."""
+        """Return a controller in which the container's own `group` is missing below the payload, or None.
+
+        The container's limits or device rules would not be enforced in that controller.
+        """
         controllers = dict.fromkeys(write.file.controller for write in self._writes(Limits(), limits))
         available = filter(self._hierarchy_for, (*controllers, "devices"))
         return next((each for each in available if not os.path.exists(f"{self._payload(each, name)}/{group}")), None)
 
     def supported_settings(self) -> set[str]:
-        """The names of the knobs whose files this kernel has, after `ensure`."""
+        """Return the names of the settings that this kernel supports. Call `ensure` first."""
         return {
             setting.name for setting in CGROUP_SETTINGS if self._has(setting.v1, False) or self._has(setting.v2, True)
         }
@@ -128,11 +139,14 @@ class Cgroups:
         paths = [hierarchy.mount / self.root / name for name in file.names]
         return any(path.exists() and (not file.may_be_ignored or _retains_writes(path)) for path in paths)
 
-    # --- making and limiting
+    # --- Creating groups and setting limits
 
     def ensure(self) -> None:
-        """Makes the root in every hierarchy, ready to be divided, and on v1 closes it to all but the usual devices and
-        those that may be granted, which no group below can undo. Raises CgroupError."""
+        """Create the root group in every hierarchy and prepare it for child groups.
+
+        On v1, this also restricts the root to the default and grantable devices, which no child group can override.
+        Raises CgroupError on failure.
+        """
         try:
             for hierarchy in self.layout.hierarchies:
                 path = hierarchy.mount
@@ -162,7 +176,7 @@ class Cgroups:
                 raise CgroupError(f"cannot allow devices in the control group {self.root}: {error}") from error
 
     def create(self, name: str, limits: Limits, devices: Sequence[str] = ()) -> None:
-        """The container's payload with its limits, each read back. A tree left by a former life goes first."""
+        """Create the container's payload group, and set and verify its limits. A stale tree is removed first."""
         self.remove_stale(name)
         changes = self._writes(Limits(), limits)
         controllers = {change.file.controller for change in changes}
@@ -179,9 +193,11 @@ class Cgroups:
             self._apply(name, change, is_empty=True)
 
     def plan_writes(self, name: str, limits: Limits, group: str) -> list[tuple[str, str]] | None:
-        """What `create` and `own` would write where all groups are v1's: files and values, in order, for a program that
-        makes the groups in our place. `group`: the container's own, below its payload. None: it takes more than
-        that."""
+        """Return the (file, value) writes of `create` and `inner_writes` in order, without performing them.
+
+        On v1, a helper program uses this plan to create the groups instead of the agent. `group` is the container's own
+        group below the payload. Returns None if a controller is on v2 or the limits need more than plain writes.
+        """
         plan = self._plan(limits, group)
         return None if plan is None else [(file.replace(NAME_PLACEHOLDER, name), text) for file, text in plan]
 
@@ -209,8 +225,11 @@ class Cgroups:
         return any(os.path.exists(f"{root}/{name}") for root in self._roots)
 
     def update(self, name: str, old: Limits, new: Limits) -> None:
-        """Change the limits of a running container: differences are written and read back, and undone at a failure.
-        Raises CgroupError, for memory below what is in use too."""
+        """Change the limits of a running container.
+
+        Only the differences are written and verified. If a write fails, the earlier writes are rolled back. Raises
+        CgroupError on failure, which includes a memory limit below the current usage.
+        """
         done: list[Write] = []
         rollback = {(change.file.names, change.key): change for change in self._writes(new, old)}
         try:
@@ -223,8 +242,11 @@ class Cgroups:
             raise
 
     def inner_writes(self, name: str, limits: Limits) -> list[tuple[bool, str, str]]:
-        """(whether it is v2's, file, value) for the group that the container gets below its payload, before anything
-        runs there: what v1 does not hand down, and what programs look for. After `create`."""
+        """Return the (is v2, file, value) writes for the container's own group below the payload.
+
+        They cover the values that v1 does not inherit and the values that programs read. They must be applied before
+        any process runs in that group. Call `create` first.
+        """
         inner = []
         for change in self._writes(Limits(), limits):
             controller, file = change.file.controller, change.file.names[0]
@@ -234,8 +256,11 @@ class Cgroups:
         return inner
 
     def container_mounts(self, name: str, group: str, *, unified: bool = False) -> list[tuple[str, str]]:
-        """What a container is shown of its control groups: directories, each with where it goes below /sys/fs/cgroup.
-        `group`: its own, below its payload. `unified`: that of version 2 alone, wherever its limits are."""
+        """Return the cgroup directories to mount in a container, as (host directory, path below /sys/fs/cgroup).
+
+        `group` is the container's own group below the payload. If `unified` is true and the host has a v2 hierarchy,
+        only the v2 group is mounted, even if the limits are on v1.
+        """
         if self.layout.unified is not None and (unified or self._is_unified("memory")):
             return [(f"{self.layout.unified.mount}/{self.root}/{name}/{PAYLOAD}/{group}", "")]
         available = [
@@ -246,7 +271,7 @@ class Cgroups:
         return [(f"{self._payload(each, name)}/{group}", each) for each in available]
 
     def find_mismatch(self, name: str, limits: Limits) -> str | None:
-        """Return what of `own` does not hold in the groups below the payload, if anything."""
+        """Describe a value from `inner_writes` that is not in effect below the payload, or return None."""
         for change in self._writes(Limits(), limits):
             for group in (
                 child_groups(Path(self._payload(change.file.controller, name))) if change.file.copy_to_children else ()
@@ -272,7 +297,10 @@ class Cgroups:
         _make_group(f"{path}/{PAYLOAD}")
 
     def _payload(self, controller: str, name: str) -> str:
-        """As text: each start asks for it a dozen times."""
+        """Return the payload directory as a string, which is faster than a `Path`.
+
+        Each start needs it a dozen times.
+        """
         return f"{self._group(controller, name)}/{PAYLOAD}"
 
     def _group(self, controller: str, name: str) -> str:
@@ -281,7 +309,10 @@ class Cgroups:
         return f"{hierarchy.mount}/{self.root}/{name}"
 
     def _writes(self, old: Limits, new: Limits) -> list[Write]:
-        """Each change in the words of the hierarchy that has its controller. Raises CgroupError where none has."""
+        """Return the writes that change `old` to `new`, each for the cgroup version that has its controller.
+
+        Raises CgroupError if no hierarchy has a required controller.
+        """
         cached = self._writes_cache.get((old, new))
         if cached is None:
             if len(self._writes_cache) >= WRITES_CACHE_SIZE:
@@ -306,19 +337,22 @@ class Cgroups:
         return chosen
 
     def _filter_by_version(self, changes: list[Write], unified: bool) -> list[Write]:
-        """The changes, if their controller is there in this version; it is the same for all files of a knob."""
+        """Return `changes` if their controller is in a hierarchy of the given version, and otherwise an empty list.
+
+        All files of a setting have the same controller.
+        """
         hierarchy = self.layout.hierarchy_for(changes[0].file.controller) if changes else None
         return changes if hierarchy is not None and hierarchy.unified == unified else []
 
     def _memsw_limit_bytes(self, name: str) -> int:
-        """v1's limit on memory and swap together as it is now; none is the largest number."""
+        """Return the current v1 limit on memory plus swap, or the largest possible number if there is no limit."""
         payload = self.directory("memory", name)
         with suppress(OSError, ValueError):
             return int(read(f"{payload}/{MEMSW_V1}"))
         return 1 << 63
 
     def _apply(self, name: str, change: Write, *, is_empty: bool = False) -> None:
-        """`alone`: nothing is in it or below it yet."""
+        """Perform one write and verify it. `is_empty` means that the group has no processes or children yet."""
         group = (self._group if change.file.weight else self._payload)(change.file.controller, name)
         names = (f"{group}/{each}" for each in change.file.names)
         file = next(filter(os.path.exists, names), None)
@@ -348,7 +382,7 @@ class Cgroups:
         if change.file.listed and not self._is_unified(change.file.controller):
             write_list(file, change.value)
         elif change.file.listed and not change.value:
-            # v2 would inherit what is empty, but takes no empty list while processes are inside.
+            # On v2 an empty list means "inherit", but the kernel rejects it while the group has processes.
             write(file, read(f"{file.parent.parent}/{file.name}.effective").strip())
         elif change.child_text is None:
             write(file, change.text)
@@ -356,7 +390,7 @@ class Cgroups:
             write_with_children(file, change.text, change.child_text, change.file.lift_in_children)
 
     def _update_ancestor_sums(self, file: ControlFile, group: Path) -> None:
-        """Give this group, and those above up to our first, the sum of what the ones below them have."""
+        """Set the file in `group`, and in each ancestor that Fofoca manages, to the sum of its children's values."""
         hierarchy = self.layout.hierarchy_for(file.controller)
         assert hierarchy is not None, "missing controllers have already been rejected"
         with self._sum_lock:
@@ -365,10 +399,13 @@ class Cgroups:
                 write(group / file.names[0], str(sum(map(read_number, child_files))))
                 group = group.parent
 
-    # --- what runs
+    # --- Usage and processes
 
     def usage(self, name: str) -> tuple[int, int, int]:
-        """(memory_bytes, cpu_ns, pids) now; zeros where the host has no such counter. Raises FileNotFoundError."""
+        """Return the current (memory_bytes, cpu_ns, pids). A counter that the host lacks is 0.
+
+        Raises FileNotFoundError if the container's groups do not exist.
+        """
         files = self._usage_files.get(name)
         if files is None:
             files = self._usage_files[name] = self._counter_files(name)
@@ -378,7 +415,10 @@ class Cgroups:
         return int(memory), int(cpu), int(pids)
 
     def _counter_files(self, name: str) -> tuple[str, str, str]:
-        """Their files, by the layout: a container that is being started may not have them yet."""
+        """Return the paths of the counter files, derived from the layout.
+
+        A starting container may not have them yet.
+        """
 
         def file(controller: str, v1: str, v2: str) -> str:
             hierarchy = self.layout.hierarchy_for(controller)
@@ -393,20 +433,25 @@ class Cgroups:
         )
 
     def processes(self, name: str) -> set[int]:
-        """Everything in the container's tree, LXC's own monitor included."""
+        """Return the pids of all processes in the container's tree, including LXC's monitor."""
         return {pid for directory in self.directories(name) for pid in _processes(directory)}
 
     def payload_processes(self, name: str) -> set[int]:
-        """Everything below the payload: the container itself, without LXC's monitor. All of it is below the payload of
-        every hierarchy that has one, so the first that has one tells all."""
+        """Return the pids of the container's own processes, which excludes LXC's monitor.
+
+        Every hierarchy that has a payload group contains all of these processes, so reading the first is enough.
+        """
         payloads = (f"{root}/{name}/{PAYLOAD}" for root in self._roots)
         first = next(filter(os.path.exists, payloads), None)
         return set() if first is None else set(_processes(first))
 
-    # --- standing still
+    # --- Freezing
 
     def freeze(self, name: str, frozen: bool) -> None:
-        """Only requests it: `stands` tells when it is done. Raises OSError, also for a container that is gone."""
+        """Request that a container be frozen or thawed. Use `is_frozen` to check for completion.
+
+        Raises OSError on failure, including when the container no longer exists.
+        """
         group, unified = self._freezer(name)
         if unified:
             write(group / "cgroup.freeze", "1" if frozen else "0")
@@ -414,7 +459,7 @@ class Cgroups:
             write(group / "freezer.state", "FROZEN" if frozen else "THAWED")
 
     def is_frozen(self, name: str) -> bool:
-        """Whether all processes inside stand still. Raises OSError for one that is gone."""
+        """Return whether all of the container's processes are frozen. Raises OSError if it no longer exists."""
         group, unified = self._freezer(name)
         if unified:
             return "frozen 1" in read(group / "cgroup.events")
@@ -422,7 +467,7 @@ class Cgroups:
 
     @property
     def can_freeze(self) -> bool:
-        """Whether this kernel can have a container stand still; on v2 since 5.2. After `ensure`."""
+        """Whether this kernel can freeze a container. On v2 this requires Linux 5.2. Call `ensure` first."""
         hierarchy = self.layout.hierarchy_for("freezer")
         if hierarchy is not None and not hierarchy.unified:
             return True
@@ -437,10 +482,10 @@ class Cgroups:
             raise CgroupError("this host has no cgroup freezer")
         return self.layout.unified.mount / self.root / name / PAYLOAD, True
 
-    # --- the end
+    # --- Cleanup
 
     def kill(self, name: str) -> None:
-        """SIGKILL to everything in the tree, frozen or not."""
+        """Send SIGKILL to all processes in the container's tree, even if they are frozen."""
         for directory in self.directories(name):
             with suppress(OSError):
                 write(directory / "cgroup.kill", "1")
@@ -452,7 +497,7 @@ class Cgroups:
                 write(directory / PAYLOAD / "freezer.state", "THAWED")
 
     def remove(self, name: str) -> None:
-        """Kills what is left and removes the tree. Raises CgroupError when the kernel keeps something alive."""
+        """Kill the remaining processes and remove the tree. Raises CgroupError if a process does not exit in time."""
         self._usage_files.pop(name, None)
         summed_files = self._summed_files(name)
         deadline = time.monotonic() + REMOVE_TIMEOUT_S
@@ -465,7 +510,7 @@ class Cgroups:
             self._update_ancestor_sums(file, Path(self._group(file.controller, name)).parent)
 
     def _summed_files(self, name: str) -> list[ControlFile]:
-        """What the groups above only have because of this container."""
+        """Return the files in which this container contributes to its ancestors' sums."""
         files = [
             file
             for setting in CGROUP_SETTINGS
@@ -475,7 +520,7 @@ class Cgroups:
         return [file for file in files if read_number(Path(self._group(file.controller, name)) / file.names[0])]
 
     def remove_root(self) -> None:
-        """Removes the root, and its parents as far as nobody else uses them."""
+        """Remove the root group, and any of its ancestors that are otherwise unused."""
         names = (*self.names(), PIVOT, SUPERVISORS)
         for hierarchy in self.layout.hierarchies:
             for name in names:
@@ -485,13 +530,15 @@ class Cgroups:
                     (hierarchy.mount / path).rmdir()
 
     def prewarm_group(self) -> Path:
-        """A group of ours that a process may join on its way out."""
+        """Return one of the agent's groups that a process can join just before it exits."""
         hierarchy = self.layout.hierarchy_for("freezer") or self.layout.hierarchies[0]
         return hierarchy.mount / self.root
 
     def supervisor_group(self) -> Path | None:
-        """The group for supervisors to join, so that a service manager that stops the agent spares them.
-        None where the agent is not in a service's group."""
+        """Return the group that supervisors join, so that the service manager does not stop them with the agent.
+
+        Returns None if the agent is not in a service's group.
+        """
         memberships = groups_by_controller(Path("/proc/self/cgroup").read_text(errors="surrogateescape"))
         for key, hierarchy in (
             ("name=systemd", self.layout.hierarchy_for("name=systemd")),
@@ -505,7 +552,10 @@ class Cgroups:
 
 
 def _make_group(path: Path | str) -> None:
-    """Make a group that a container's root, a nobody here, can pass to reach its own; the agent's umask is stricter."""
+    """Create a group that other users can traverse, despite the agent's stricter umask.
+
+    A container's root user is unprivileged on the host and must be able to reach its own group.
+    """
     with suppress(FileExistsError):
         os.mkdir(path)
     if os.stat(path).st_mode & 0o055 != 0o055:
@@ -513,7 +563,7 @@ def _make_group(path: Path | str) -> None:
 
 
 def _retains_writes(limit: Path) -> bool:
-    """Whether the kernel goes by what is written there."""
+    """Return whether the kernel retains a value that is written to this limit file."""
     with suppress(OSError):
         write(limit, str(PROBE_LIMIT_BYTES))
         return read(limit).strip() == str(PROBE_LIMIT_BYTES)
@@ -521,7 +571,10 @@ def _retains_writes(limit: Path) -> bool:
 
 
 def _try_remove(path: str) -> bool:
-    """Mostly it is gone already; else the payload goes first, for a group that has others below it can't."""
+    """Try to remove a container's tree in one hierarchy, and return whether it is gone.
+
+    Usually it is gone already. Otherwise the payload is removed first, because a group with children cannot be removed.
+    """
     return not os.path.exists(path) or (remove_tree(f"{path}/{PAYLOAD}") and remove_tree(path))
 
 
@@ -535,18 +588,24 @@ def _processes(directory: Path | str) -> Iterable[int]:
 
 
 def _enable_controllers(path: Path, hierarchy: Hierarchy) -> None:
-    """v2: lets children have the controllers. One by one, for the kernel takes a list only as a whole."""
+    """On v2, enable the controllers for child groups.
+
+    They are enabled one at a time, because the kernel rejects a whole list if one entry fails.
+    """
     if not hierarchy.unified:
         return
     enabled = (path / "cgroup.subtree_control").read_text().split()
     for controller in CONTROLLERS_V2:
         if controller in hierarchy.controllers and controller not in enabled:
-            with suppress(OSError):  # a missing one is named when a limit needs it
+            with suppress(OSError):  # reported later if a limit needs it
                 write(path / "cgroup.subtree_control", f"+{controller}")
 
 
 def _inherit_cpuset(path: Path, hierarchy: Hierarchy) -> None:
-    """v1: a new cpuset is empty and takes no process until it is filled; its children copy it."""
+    """On v1, copy the parent's cpuset to a new group, and make the group's children copy it too.
+
+    A new cpuset is empty and accepts no processes until it is filled.
+    """
     if hierarchy.unified or "cpuset" not in hierarchy.controllers:
         return
     for file in ("cpuset.cpus", "cpuset.mems"):

@@ -1,4 +1,4 @@
-"""Detects the host's cgroup hierarchies, and where in them our groups begin."""
+"""Detect the host's cgroup hierarchies and the base directory for Fofoca's groups in each."""
 
 from __future__ import annotations
 
@@ -15,13 +15,16 @@ CONTROLLERS_V1 = frozenset(
 
 class Hierarchy(msgspec.Struct, frozen=True):
     mount: Path
-    """Where LXC starts to count: the mount point, or below it the first process's own group."""
+    """The directory that LXC's paths are relative to: the mount point, or PID 1's group below it."""
     controllers: frozenset[str]
     unified: bool
 
 
 class Layout(msgspec.Struct, frozen=True):
-    """The host's hierarchies. A v1 controller is in at most one of them, the unified one has what v1 left over."""
+    """The host's cgroup hierarchies.
+
+    A controller is in at most one hierarchy. The unified (v2) hierarchy has the controllers that v1 does not use.
+    """
 
     hierarchies: tuple[Hierarchy, ...]
 
@@ -30,7 +33,7 @@ class Layout(msgspec.Struct, frozen=True):
 
     @property
     def has_v1(self) -> bool:
-        """Whether any controller is v1's."""
+        """Whether the host has any v1 hierarchy."""
         return any(not hierarchy.unified for hierarchy in self.hierarchies)
 
     @property
@@ -39,7 +42,7 @@ class Layout(msgspec.Struct, frozen=True):
 
 
 def detect(mounts: str | None = None, init_cgroups: str | None = None) -> Layout:
-    """The layout, from /proc/self/mounts and /proc/1/cgroup (given as texts in tests)."""
+    """Detect the layout from /proc/self/mounts and /proc/1/cgroup. Tests pass the contents as arguments."""
     mounts = Path("/proc/self/mounts").read_text(errors="surrogateescape") if mounts is None else mounts
     init_cgroups = Path("/proc/1/cgroup").read_text(errors="surrogateescape") if init_cgroups is None else init_cgroups
     bases = groups_by_controller(init_cgroups)
@@ -58,7 +61,9 @@ def detect(mounts: str | None = None, init_cgroups: str | None = None) -> Layout
 
 
 def groups_by_controller(text: str) -> dict[str, str]:
-    """Controller (or "unified") to a process's group, without systemd's own scope; `text` is its /proc/PID/cgroup."""
+    """Parse /proc/PID/cgroup into the process's group for each controller (or "unified"), without systemd's
+    init.scope.
+    """
     groups: dict[str, str] = {}
     for line in text.splitlines():
         _, names, path = line.split(":", 2)

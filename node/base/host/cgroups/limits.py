@@ -1,4 +1,4 @@
-"""The limits of a container's control groups, fully resolved: only numbers and names that the kernel knows."""
+"""A container's cgroup limits, fully resolved to the numbers and names that the kernel uses."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ PERIOD_US = 100_000
 
 
 class DiskRate(msgspec.Struct, frozen=True):
-    """Per second, 0: not limited. `device` is the whole disk's MAJOR:MINOR."""
+    """The I/O limits per second for one disk. 0 means unlimited. `device` is MAJOR:MINOR of the whole disk."""
 
     device: str
     read_bytes: int = 0
@@ -20,7 +20,7 @@ class DiskRate(msgspec.Struct, frozen=True):
 
 
 class HugePageLimit(msgspec.Struct, frozen=True):
-    """`page` as the kernel names the size: 2MB."""
+    """The limit for huge pages of one size. `page` is the kernel's name for the size, such as 2MB."""
 
     page: str
     bytes: int
@@ -28,7 +28,7 @@ class HugePageLimit(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExtraLimits:
-    """What few containers ask for. Zero, None or empty: not limited; swap is the exception, of which 0 is none."""
+    """The less common limits. Zero, None or empty means unlimited, except that `swap_bytes=0` means no swap."""
 
     swap_bytes: int = 0
     memory_soft_bytes: int = 0
@@ -36,7 +36,7 @@ class ExtraLimits:
     swappiness: int | None = None
     oom_group: bool = False
     cpu_weight: int | None = None
-    """In place of the weight by the request; 100 is one core's."""
+    """Overrides the weight that is derived from the CPU request. 100 corresponds to one core."""
     cpu_period_us: int = PERIOD_US
     cores: tuple[int, ...] = ()
     memory_nodes: tuple[int, ...] = ()
@@ -44,12 +44,15 @@ class ExtraLimits:
     disks: tuple[DiskRate, ...] = ()
     huge_pages: tuple[HugePageLimit, ...] = ()
     net_class: int = 0
-    """As net_cls counts it: major << 16 | minor."""
+    """The class id in net_cls format: `major << 16 | minor`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits(ExtraLimits):
-    """All of it. `memory_bytes` is without swap; `cpu_milli` is a weight, `cpu_limit_milli` a ceiling."""
+    """All cgroup limits of a container.
+
+    `memory_bytes` excludes swap. `cpu_milli` sets a relative weight, and `cpu_limit_milli` sets a hard cap.
+    """
 
     memory_bytes: int = 0
     cpu_milli: int = 0

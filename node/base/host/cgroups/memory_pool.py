@@ -1,9 +1,11 @@
-"""Bounds the memory of all containers together, and tells how much of it is left.
+"""Limit and measure the total memory of all containers.
 
-The bound is on the root of our tree, so whatever tasks do, the host and the agent keep their reserve. Below it a task
-may be held under its own limit: then only that task is killed when it wants more. The kernel keeps all that without us.
-Files that it could read again count as free memory, also those in use: it takes them back before it kills anybody. v1
-and v2 name the files differently. Raises OSError for a container that is gone.
+The limit is set on the root of the agent's cgroup tree, so tasks cannot use the memory that is reserved for the host
+and the agent. An individual task can also be capped below its own limit. If it exceeds that cap, only that task is
+killed. The kernel enforces both limits without the agent.
+
+The page cache counts as free memory, even when it is active, because the kernel reclaims it before it kills a process.
+v1 and v2 use different file names. Methods raise OSError if the container no longer exists.
 """
 
 from __future__ import annotations
@@ -23,16 +25,19 @@ from node.base.host.swap import read_swap
 PAGE_BYTES = 4096
 RECLAIMABLE_V1 = ("total_inactive_file", "total_active_file")
 RECLAIMABLE_V2 = ("inactive_file", "active_file", "slab_reclaimable")
-"""Of memory.stat, for a group with all below it. Files in memory are not among them: these count as their writer's."""
+"""The memory.stat fields that count reclaimable memory in a group and its descendants.
+
+They exclude in-memory files, which are charged to their writer.
+"""
 RECLAIM_V2, SWAP_V2 = "memory.reclaim", "memory.swap.max"
 THROTTLE_DIVISOR = 4
-"""v2 slows a container down once it has used all but 1/SLOWED of its room to grow, so that it can be given more in
-time.
+"""On v2, a container is throttled when only 1/THROTTLE_DIVISOR of its headroom remains, so that its cap can be raised
+in time.
 """
 
 
 class MemoryPool:
-    """The memory below one root of control groups, in the hierarchy with the memory controller."""
+    """The memory that all containers below one cgroup root share. `hierarchy` has the memory controller."""
 
     def __init__(self, cgroups: Cgroups, hierarchy: Hierarchy) -> None:
         self._cgroups = cgroups
@@ -40,24 +45,25 @@ class MemoryPool:
         self._root = hierarchy.mount / cgroups.root
 
     def set_total_limit(self, size_bytes: int) -> None:
-        """Let all containers together have no more than this."""
+        """Limit the total memory of all containers."""
         write(self._root / (MEMORY_V2 if self._unified else MEMORY_V1), _page_aligned(size_bytes))
 
     def used_bytes(self) -> int:
-        """Return what containers have that can't be taken back at once, with what zram keeps of theirs."""
+        """Return the containers' memory that cannot be reclaimed immediately, including their pages in zram."""
         fields = read_memory_stat(self._root)
         swapped = swapped_bytes(self._root, fields, unified=self._unified)
         return self._needed(self._root, fields) + (round(swapped * read_swap().in_memory) if swapped else 0)
 
     def swap_free_bytes(self) -> int:
-        """Return how much `swap_out` could move; v2 can be asked to from Linux 5.19 on."""
+        """Return how many bytes `swap_out` could move to swap. On v2 this requires Linux 5.19."""
         supported = not self._unified or all((self._root / name).exists() for name in (RECLAIM_V2, SWAP_V2))
         return read_swap().free_bytes if supported else 0
 
     def swap_out(self, name: str) -> None:
-        """Move what a frozen container holds to swap, as far as the kernel can, though it may not swap while it runs.
+        """Move as much of a frozen container's memory to swap as possible, even if it may not swap while running.
 
-        v1 bounds memory and swap together. v2 permits swap for the moment, and leaves there what is above its bound.
+        v1 limits memory and swap together, so no limit needs to change. On v2, the swap limit is raised temporarily.
+        Pages stay in swap after the limit is restored.
         """
         group = self._payload(name)
         if not self._unified:
@@ -69,7 +75,7 @@ class MemoryPool:
         try:
             for file in swap_limits:
                 write(file, read(group / MEMORY_V2))
-            with suppress(BlockingIOError):  # it got less than all, as ever: some is the kernel's own
+            with suppress(BlockingIOError):  # expected: kernel memory cannot be swapped
                 write(group / RECLAIM_V2, read(group / "memory.current"))
         finally:
             for file, value in swap_limits.items():
@@ -80,14 +86,15 @@ class MemoryPool:
         return self._needed(group, read_memory_stat(group))
 
     def cap(self, name: str, limits: Limits, size_bytes: int, *, firm: bool) -> None:
-        """Let a container have no more than this for now; 0: as its own limits say.
+        """Temporarily cap a container's memory at `size_bytes`. Pass 0 to restore the container's own limits.
 
-        Where the kernel can, it slows the container down first, so that one that grows fast can get more before it is
-        killed. `firm`: there is no more to give. No container is killed for the memory that it has already.
+        If the kernel supports it, the container is throttled before it reaches the cap, so that a fast-growing
+        container can get more memory before it is killed. `firm` means that no more memory is available. A container is
+        never killed for memory that it already uses.
         """
         group, size_bytes = self._payload(name), min(size_bytes or limits.memory_bytes, limits.memory_bytes)
         if not self._unified:
-            with suppress(OSError):  # more than this is in use by now, which the next look will see
+            with suppress(OSError):  # usage is already higher, as the next poll will see
                 write(group / MEMORY_V1, str(int(_page_aligned(size_bytes)) - PAYLOAD_MARGIN_BYTES))
             return
         throttle_bytes = limits.memory_high_bytes
@@ -110,18 +117,18 @@ class MemoryPool:
 
 
 def read_memory_stat(group: Path) -> dict[str, int]:
-    """Return a group's memory.stat."""
+    """Parse a group's memory.stat."""
     lines = read(group / "memory.stat").splitlines()
     return {name: int(value) for name, _, value in (line.partition(" ") for line in lines)}
 
 
 def reclaimable_bytes(fields: Mapping[str, int], *, unified: bool) -> int:
-    """Return what the kernel can take back of a group's memory, by its `statistics`."""
+    """Return a group's reclaimable memory, given the result of `read_memory_stat`."""
     return sum(fields.get(name, 0) for name in (RECLAIMABLE_V2 if unified else RECLAIMABLE_V1))
 
 
 def swapped_bytes(group: Path, fields: Mapping[str, int], *, unified: bool) -> int:
-    """Return what a group has in swap, by its `statistics`."""
+    """Return a group's swap usage, given the result of `read_memory_stat`."""
     return read_number(group / "memory.swap.current") if unified else fields.get("total_swap", 0)
 
 

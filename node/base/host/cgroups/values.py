@@ -1,4 +1,4 @@
-"""Writes cgroup values that concern several groups, in the order that the kernel takes: core lists, limits, pids."""
+"""Write cgroup values that affect several groups, in the order that the kernel requires."""
 
 from __future__ import annotations
 
@@ -11,24 +11,30 @@ from node.base.host.cgroups.control_files import MEMORY_V2
 from node.base.host.cgroups.files import CgroupError, read, write
 
 PIDS_RESERVE_DIVISOR = 8
-"""1/PIDS_KEPT of the host's processes and threads are kept from containers: with none left, nobody could even log in.
+"""Containers cannot use 1/PIDS_RESERVE_DIVISOR of the host's pids.
+
+Without this reserve, they could even prevent logins.
 """
 PID_LIMIT_FILES = (Path("/proc/sys/kernel/pid_max"), Path("/proc/sys/kernel/threads-max"))
 
 
 def limit_total_pids(group: Path) -> None:
-    """Bound the processes of all containers together, whatever each of them may have."""
+    """Limit the total number of processes of all containers, regardless of their individual limits."""
     maximum = min(map(read_number, PID_LIMIT_FILES))
     write(group / "pids.max", str(maximum - maximum // PIDS_RESERVE_DIVISOR))
 
 
 def child_groups(group: Path) -> list[Path]:
-    """Return those right below it. Deeper ones are a container's own, with the limits that it gave them."""
+    """Return a group's direct children. Deeper groups belong to the container, which sets their limits itself."""
     return [group / name for _, names, _ in islice(os.walk(group), 1) for name in names]
 
 
 def write_list(file: Path, value: str) -> None:
-    """v1 keeps every group's list within its parent's: first all grow, from above, then all shrink, from below."""
+    """Write a v1 cpuset list to a group and all its descendants.
+
+    v1 requires each group's list to be a subset of its parent's. The lists are therefore first extended from the top
+    down, and then reduced from the bottom up.
+    """
     wanted = value or read(file.parent.parent / file.name).strip()
     groups = [Path(path) for path, _, _ in os.walk(file.parent)]
     for group in groups:
@@ -38,7 +44,10 @@ def write_list(file: Path, value: str) -> None:
 
 
 def write_with_children(file: Path, text: str, child_text: str, lifted_file: str) -> None:
-    """Write it to a group, then to those below; what `frees` names is free there meanwhile."""
+    """Write `text` to a group's file, and then `child_text` to the same file in its children.
+
+    If `lifted_file` is given, that file is set to unlimited in the children during the change.
+    """
     groups = child_groups(file.parent)
     saved = [(group / lifted_file, read(group / lifted_file)) for group in groups if lifted_file]
     try:
@@ -54,11 +63,14 @@ def write_with_children(file: Path, text: str, child_text: str, lifted_file: str
 
 
 def reclaim_to_fit(group: Path, size_bytes: int) -> None:
-    """v2 kills what does not fit a new limit, where v1 refuses: so what can't be reclaimed is refused here."""
+    """Reclaim memory until the group fits in `size_bytes`, and raise CgroupError if that is not possible.
+
+    v1 rejects a limit below the current usage, but v2 would kill processes. This check makes v2 behave like v1.
+    """
     excess = read_number(group / "memory.current") - size_bytes
     if excess <= 0:
         return
-    with suppress(OSError):  # it takes what it can get, and says whether that was all
+    with suppress(OSError):  # fails if only a part was reclaimed
         write(group / "memory.reclaim", str(excess))
     used = read_number(group / "memory.current")
     if used > size_bytes:

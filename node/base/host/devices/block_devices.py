@@ -1,7 +1,7 @@
-"""Finds the disk that a path is on, as MAJOR:MINOR of the whole disk, for the kernel's block I/O controllers.
+"""Find the disk that holds a path, as the MAJOR:MINOR number that the kernel's block I/O controllers use.
 
-Reads /sys/dev/block; writes nothing. Partitions have no limits of their own. A file system without a device (tmpfs,
-overlay, a network's) is on no disk.
+The result is always a whole disk, because partitions have no limits of their own. A file system without a device
+(tmpfs, overlay or a network file system) has no disk. This module only reads /sys/dev/block.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ BLOCK = Path("/sys/dev/block")
 
 
 def whole_disk(path: Path, block: Path = BLOCK) -> str | None:
-    """Return the disk of a block device, or the one that holds a file or directory; None where there is none."""
+    """Return MAJOR:MINOR of the disk that holds a block device, file or directory, or None if there is no disk."""
     try:
         status = path.stat()
     except OSError:
@@ -31,6 +31,6 @@ def whole_disk(path: Path, block: Path = BLOCK) -> str | None:
 
 
 def scheduler(disk: str, block: Path = BLOCK) -> str:
-    """Return the name of the disk's I/O scheduler; "none" where it has none."""
+    """Return the name of the disk's I/O scheduler, or "none" if it has no scheduler."""
     text = read_text_or_empty(block / disk / "queue" / "scheduler")
     return text.partition("[")[2].partition("]")[0] or "none"

@@ -19,7 +19,7 @@ import msgspec
 from node.base import logs
 
 SPEC_DIRECTORIES = (Path("/etc/cdi"), Path("/var/run/cdi"))
-"""The second folder takes precedence, as it is written anew at every start."""
+"""The directories that hold CDI files. The second takes precedence, because it is regenerated at every boot."""
 SUFFIXES = (".json", ".yaml", ".yml")
 FILE_BYTES_MAX = 4 << 20
 KIND = r"[A-Za-z][A-Za-z0-9.-]{0,62}/[A-Za-z][A-Za-z0-9_-]{0,62}"
@@ -34,26 +34,26 @@ log = logs.get("devices")
 
 
 class Device(msgspec.Struct, frozen=True):
-    """A device file of the host that a container may use: `rule` as in "c 10:229 rwm".
-
-    `target`: where it is inside, if not there, too. `open`: to all users inside, whatever its mode on the host.
-    """
+    """A device file of the host that a container may use."""
 
     path: Path
     rule: str
+    """The device cgroup rule, such as "c 10:229 rwm"."""
     target: str = ""
+    """The path in the container, if it differs from the path on the host."""
     open: bool = False
+    """Whether all users in the container can access the device, regardless of its mode on the host."""
 
 
 class HostFile(msgspec.Struct, frozen=True):
-    """A file or folder of the host that is shown inside, to be read."""
+    """A host file or directory that is mounted read-only in the container."""
 
     path: Path
     target: str
 
 
 class Edits(msgspec.Struct, frozen=True):
-    """What a device adds to its container: device files, mounts and variables."""
+    """The device files, mounts and environment variables that a device adds to a container."""
 
     devices: tuple[Device, ...] = ()
     files: tuple[HostFile, ...] = ()
@@ -68,13 +68,16 @@ class Edits(msgspec.Struct, frozen=True):
 
 
 class Kind(msgspec.Struct, frozen=True):
-    """Devices of a maker and a class, such as nvidia.com/gpu; `common` goes with each of them."""
+    """The devices of one vendor and class, such as nvidia.com/gpu. The edits in `common` apply to all of them."""
 
     common: Edits = msgspec.field(default_factory=Edits)
     devices: Mapping[str, Edits] = msgspec.field(default_factory=dict)
 
     def individual_devices(self) -> list[str]:
-        """Return the names of single devices, each once: toolkits name them by number and by UUID, and all together."""
+        """Return one name for each individual device.
+
+        Toolkits list each device both by index and by UUID, and also add an entry for all devices together.
+        """
         by_files: dict[frozenset[str], str] = {}
         for name, edits in self.devices.items():
             files = frozenset(str(each.path) for each in edits.devices)
@@ -88,12 +91,12 @@ class Kind(msgspec.Struct, frozen=True):
 
 
 def _natural_sort_key(name: str) -> list[tuple[int, str]]:
-    """Let 10 come after 9."""
+    """Return a sort key that compares numbers numerically, so that 10 sorts after 9."""
     return [(int(part), "") if part.isdigit() else (-1, part) for part in re.split(r"(\d+)", name)]
 
 
 def read_kinds(directories: Sequence[Path] = SPEC_DIRECTORIES) -> dict[str, Kind]:
-    """Return all that is described on this host; a file that can't be read is logged, and left out."""
+    """Return all device kinds that are specified on this host. Unreadable files are logged and skipped."""
     kinds: dict[str, Kind] = {}
     for path in spec_files(directories):
         skipped: set[str] = set()
@@ -122,7 +125,7 @@ def _load_spec(path: Path) -> Any:
     text = path.read_text()
     if path.suffix == ".json":
         return json.loads(text)
-    import yaml  # few hosts have any
+    import yaml  # rarely needed
 
     try:
         return yaml.safe_load(text)
@@ -190,7 +193,7 @@ def _device(node: Mapping[str, Any]) -> Device | None:
 
 
 def device_file(path: str, target: str = "", access: str = "rw") -> Device | None:
-    """Return a device file of the host; None, and a word in the log, if it isn't there or is none."""
+    """Return the `Device` for a host path. If the path is missing or not a device, log a warning and return None."""
     try:
         status = os.stat(path)
     except OSError as error:
@@ -206,7 +209,7 @@ def device_file(path: str, target: str = "", access: str = "rw") -> Device | Non
 
 
 def _files(mounts: Sequence[Mapping[str, Any]], skipped: set[str]) -> Iterator[HostFile]:
-    """Yield what is mounted, and a library under the other names that it has on the host, by which programs know it."""
+    """Yield the bind mounts. A library is also mounted under the names of its symlinks, which programs load it by."""
     for each in mounts:
         path, target = each["hostPath"], each["containerPath"]
         if (each.get("type") or "bind") not in ("bind", "none"):

@@ -1,8 +1,8 @@
-"""Assigns exclusive cores to containers, and knows the host's cores by memory node.
+"""Assign exclusive CPU cores to containers, taking NUMA nodes into account.
 
-Owns the record of owners, a file of its own, so that a restarted agent gives no core away twice. Picks from as few
-memory nodes as possible, and there from the one that is left the fewest (best fit), so that the next large wish finds
-its node whole. May not know: control groups, containers beyond their names.
+Assignments are stored in a file, so that a restarted agent never assigns a core twice. Cores come from as few NUMA
+nodes as possible. Among the nodes with enough free cores, the one with the fewest is chosen (best fit), which keeps
+whole nodes free for large requests.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ SYSTEM = Path("/sys/devices/system/node")
 
 
 class CoreAssignment(msgspec.Struct, frozen=True):
-    """Cores, and the memory nodes they are nearest to."""
+    """A set of cores and the NUMA nodes that they belong to."""
 
     cores: tuple[int, ...]
     memory_nodes: tuple[int, ...]
 
 
 def cores_by_memory_node(system: Path = SYSTEM, usable: Sequence[int] | None = None) -> dict[int, tuple[int, ...]]:
-    """Return the cores this process may use, by memory node; all under node 0 where the kernel knows of none."""
+    """Return the cores that this process may use, by NUMA node. Without NUMA information, all are on node 0."""
     allowed = set(os.sched_getaffinity(0) if usable is None else usable)
     cores = {}
     for directory in sorted(system.glob("node[0-9]*")):
@@ -43,10 +43,10 @@ def cores_by_memory_node(system: Path = SYSTEM, usable: Sequence[int] | None = N
 
 
 class CorePool:
-    """The cores of one node. At most `count_max` of them are exclusive at a time; all containers share the others."""
+    """The cores of one cluster node. At most `count_max` are exclusive at a time, and containers share the rest."""
 
     def __init__(self, path: Path, by_node: Mapping[int, Sequence[int]], count_max: int) -> None:
-        """Raises HostError for a record that can't be read."""
+        """Load the assignments. Raises HostError if the file cannot be read."""
         self._path = path
         self._by_node = {node: tuple(cores) for node, cores in by_node.items()}
         self._count_max = count_max
@@ -64,15 +64,18 @@ class CorePool:
         return self._owned
 
     def shared(self) -> tuple[int, ...]:
-        """The cores that no container owns. Empty when none is owned, because then nothing has to be restricted."""
+        """Return the cores that are not exclusive. The result is empty if none is exclusive, meaning no restriction."""
         if not self._owned:
             return ()
         owned = {core for cores in self._owned.values() for core in cores}
         return tuple(core for core in self._all() if core not in owned)
 
     def acquire(self, name: str, count: int, avoided: Collection[int] = ()) -> CoreAssignment:
-        """The name's cores, durable when this returns; the same again for a name that has some. `avoided`: cores that
-        others asked for by number. Blocks for a sync. Raises HostError when there are not enough."""
+        """Assign `count` exclusive cores to a container, or return the cores that it already has.
+
+        `avoided` lists cores that other containers requested by number. This call blocks until the assignment is
+        durable. Raises HostError if too few cores are free.
+        """
         if name not in self._owned:
             free = self._free(avoided)
             available = min(sum(map(len, free.values())), self._count_max - sum(map(len, self._owned.values())))
@@ -84,8 +87,10 @@ class CorePool:
         return CoreAssignment(cores, memory_nodes)
 
     def release(self, name: str) -> bool:
-        """Idempotent; True if it had any. Blocks for a sync. Where that can't be written the next agent does it again,
-        for nobody of that name is there."""
+        """Release a container's cores, and return whether it had any. This call is idempotent and blocks for an fsync.
+
+        A write error is ignored. The next agent releases the cores again, because the container no longer exists.
+        """
         if name not in self._owned:
             return False
         owned = {holder: cores for holder, cores in self._owned.items() if holder != name}
@@ -112,7 +117,7 @@ def _pick(free: dict[int, tuple[int, ...]], count: int) -> tuple[int, ...]:
     while len(picked) < count:
         needed = count - len(picked)
         enough = [(len(cores), node) for node, cores in free.items() if len(cores) >= needed]
-        # None has enough: the one with the most, so that the fewest are touched.
+        # If no node has enough cores, use the node with the most, so that the fewest nodes are involved.
         node = min(enough)[1] if enough else max(free, key=lambda each: (len(free[each]), -each))
         picked += free.pop(node)[:needed]
     return tuple(sorted(picked))

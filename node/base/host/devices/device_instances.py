@@ -1,7 +1,7 @@
-"""Finds devices that are given out one by one, such as GPUs, and remembers which container has which.
+"""Discover devices that are assigned individually, such as GPUs, and track which container has each.
 
-Owns the syntax of `resources.extra` for devices, and a file that records which container has which, so that a restarted
-agent gives none away twice. Knows only the names of containers.
+This module parses the device syntax of `resources.extra`. Assignments are stored in a file, so that a restarted agent
+never assigns a device twice.
 """
 
 from __future__ import annotations
@@ -24,38 +24,44 @@ GPU = "gpu"
 TYPE = r"[A-Za-z0-9][A-Za-z0-9._-]{0,30}"
 PATHS = r"/dev/[^\s:+]+(?:\+/dev/[^\s:+]+)*"
 INSTANCE = rf"(?:{TYPE}:)?(?:{PATHS}|{KIND}(?:={DEVICE})?)"
-"""`/dev/fpga0`, `a100:/dev/nvidia0`, `/dev/dri/card0+/dev/dri/renderD128`, `nvidia.com/gpu=0`, `t4:nvidia.com/gpu`."""
+"""Matches one device entry, such as `/dev/fpga0`, `a100:/dev/nvidia0`, `/dev/dri/card0+/dev/dri/renderD128`,
+`nvidia.com/gpu=0` or `t4:nvidia.com/gpu`.
+"""
 COMPANION_DEVICES = {
     "/dev/nvidia": ("/dev/nvidiactl", "/dev/nvidia-uvm", "/dev/nvidia-uvm-tools", "/dev/nvidia-modeset"),
     "/dev/dri/": ("/dev/kfd",),
 }
-"""What goes with each device whose path begins so."""
+"""The additional device files that a device needs, by the prefix of its path."""
 _ENTRY = re.compile(rf"(?:({TYPE}):)?(.+)")
 
 log = logs.get("devices")
 
 
 class DevicesUnavailable(HostError):
-    """Others have the devices that a container is to have."""
+    """The requested devices are assigned to other containers."""
 
 
 class DeviceInstance(msgspec.Struct, frozen=True):
-    """One of a resource; `type`: "" where it has none. `source`: as it was written, which tells its maker."""
+    """One assignable device of a resource."""
 
     source: str
+    """The device's path or CDI name, which also identifies its vendor."""
     type: str
+    """The device's type, such as "a100", or "" if it has none."""
     edits: Edits
 
 
 Instances = Mapping[str, Sequence[DeviceInstance]]
-"""By the resource's name."""
+"""The devices of each resource, by resource name."""
 
 
 def read_instances(
     extra: Mapping[str, str], kinds: Mapping[str, Kind], *, find: bool
 ) -> dict[str, list[DeviceInstance]]:
-    """Return the instances of each resource that has any: those that are named, and with `find` the GPUs that this host
-    describes, where the name is free. What isn't there is left out."""
+    """Return the devices of each resource that has any. Configured devices that do not exist are omitted.
+
+    If `find` is true and `extra` does not configure `gpu`, the GPUs in the host's CDI files are added.
+    """
     by_name = {
         name: [each for entry in text.split() for each in _instances(name, entry, kinds)]
         for name, text in extra.items()
@@ -67,8 +73,11 @@ def read_instances(
 
 
 def _gpus(kinds: Mapping[str, Kind]) -> list[str]:
-    """Return the kinds that are GPUs, without those that describe the same ones again: NVIDIA's operator for Kubernetes
-    has up to four, one of them with all as one. Whichever tells most devices apart counts."""
+    """Return the CDI kinds that are GPUs, without kinds that describe the same devices again.
+
+    NVIDIA's Kubernetes operator writes up to four kinds, one of which treats all GPUs as one device. The kind that
+    distinguishes the most devices is used.
+    """
     singles = {name: kind.individual_devices() for name, kind in kinds.items() if name.endswith(f"/{GPU}")}
     chosen: list[str] = []
     seen: set[str] = set()
@@ -109,7 +118,7 @@ def _instances(name: str, entry: str, kinds: Mapping[str, Kind]) -> Iterable[Dev
 
 
 def amounts(extra: Mapping[str, str], instances: Instances) -> dict[str, int]:
-    """Return how much there is: of a resource, and of each type of it as `gpu/a100`."""
+    """Return the amount of each resource, and of each of its types under a name such as `gpu/a100`."""
     counts = Counter({name: int(text) for name, text in extra.items() if text.isdigit() and int(text)})
     for name, each in instances.items():
         counts.update(name for _ in each)
@@ -122,10 +131,10 @@ def rules(instances: Instances) -> list[str]:
 
 
 class DevicePool:
-    """The instances that each container has, by their places in the resource's list."""
+    """Tracks which devices are assigned to each container."""
 
     def __init__(self, path: Path, instances: Instances) -> None:
-        """Raises HostError for a record that can't be read."""
+        """Load the assignments. Raises HostError if the file cannot be read."""
         self.instances = instances
         self._path = path
         self._owned = self._read()
@@ -140,8 +149,12 @@ class DevicePool:
         return record
 
     def acquire(self, holder: str, requested: Mapping[str, int]) -> dict[str, list[DeviceInstance]]:
-        """Return the holder's instances, durable when this returns; the same again for one that has some. `wanted`: as
-        jobs ask, `gpu` being the number of all. Blocks for a sync. Raises NoneFree, HostError."""
+        """Assign devices to a container, or return the devices that it already has.
+
+        `requested` has the form of a job's request, in which `gpu` is the total over all types. This call blocks until
+        the assignment is durable. Raises DevicesUnavailable if too few devices are free, and HostError if an assigned
+        device is no longer configured.
+        """
         if holder not in self._owned:
             chosen = {name: self._choose(name, requested) for name in self.instances if requested.get(name)}
             self._write(
@@ -150,8 +163,10 @@ class DevicePool:
         return {name: [self._find(name, source) for source in devices] for name, devices in self._owned[holder].items()}
 
     def release(self, holder: str) -> None:
-        """Idempotent. Blocks for a sync if it had any. Where that can't be written the next agent does it again, for
-        nobody of that name is there."""
+        """Release a container's devices. This call is idempotent, and blocks for an fsync if there were any.
+
+        A write error is ignored. The next agent releases the devices again, because the container no longer exists.
+        """
         if holder in self._owned:
             owned = {name: devices for name, devices in self._owned.items() if name != holder}
             with suppress(OSError):
@@ -181,7 +196,7 @@ class DevicePool:
                 chosen += devices
         rest = [each for each in free if each not in chosen]
         free_by_type = Counter(each.type for each in rest)
-        rest.sort(key=lambda each: -free_by_type[each.type])  # without a type, take instances of the most common one
+        rest.sort(key=lambda each: -free_by_type[each.type])  # prefer the type with the most free devices
         chosen += rest[: requested[name] - len(chosen)]
         _require(len(chosen) >= requested[name], name, requested[name])
         return sorted(chosen, key=self.instances[name].index)

@@ -1,7 +1,6 @@
-"""Folders that the file system itself keeps from growing beyond a size: by qgroups on btrfs, by project quotas on ext4
-and XFS, where the host's operator has switched them on.
+"""Limit the size of a directory with file system quotas.
 
-Owns the kernel's calls for that. Knows nothing of whose folders they are.
+This module uses qgroups on btrfs and project quotas on ext4 and XFS. The host's operator must have enabled them.
 """
 
 from __future__ import annotations
@@ -17,22 +16,22 @@ from pathlib import Path
 from node.base.host.durable_file import closing_fd
 
 _SUBVOLUME_CREATE, _QGROUP_LIMIT, _GET_ATTRIBUTES, _SET_ATTRIBUTES = 0x5000940E, 0x8030942B, 0x801C581F, 0x401C5820
-"""ioctls of linux/btrfs.h and linux/fs.h."""
+"""ioctl numbers from linux/btrfs.h and linux/fs.h."""
 _SUBVOLUME_INODE = 256
 _LIMIT_MAX_REFERENCED = 1
 _ATTRIBUTES = struct.Struct("=5I8x")
 _PROJECT_INHERIT = 0x200
-"""Files below a folder with this flag belong to its project."""
+"""The flag that makes new files below a directory inherit its project."""
 _QUOTACTL_FD, _SET_PROJECTS_QUOTA = 443, 0x800008 << 8 | 2
 _BLOCK_BYTES, _BLOCKS_ARE_SET = 1024, 1
 _PROJECT_ID_BASE = 1 << 31
-"""Above the numbers that operators give to projects of their own."""
+"""The first project id that Fofoca uses. It is above the ids that operators assign to their own projects."""
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def create_with_quota(directory: Path, bytes_max: int) -> bool:
-    """Make the folder unless it is there, and return whether no more than this fits below it from now on."""
+    """Create the directory if necessary and limit its size to `bytes_max`. Return whether the quota was set."""
     if not directory.exists():
         _create(directory)
     with _opened(directory) as descriptor:
@@ -71,7 +70,7 @@ def _attributes(descriptor: int) -> tuple[int, ...]:
 
 
 def _create(directory: Path) -> None:
-    """Make a subvolume where there is such a thing: only these have a qgroup."""
+    """Create the directory as a btrfs subvolume if possible, because only subvolumes have a qgroup."""
     with _opened(directory.parent) as parent:
         try:
             fcntl.ioctl(parent, _SUBVOLUME_CREATE, bytearray(struct.pack("=q4088s", 0, os.fsencode(directory.name))))
@@ -81,14 +80,17 @@ def _create(directory: Path) -> None:
 
 
 def _set_qgroup_quota(descriptor: int, inode: int, bytes_max: int) -> bool:
-    if inode == _SUBVOLUME_INODE:  # else it would be the limit of all that is around it
+    if inode == _SUBVOLUME_INODE:  # otherwise the enclosing subvolume would be limited
         fcntl.ioctl(descriptor, _QGROUP_LIMIT, struct.pack("=6Q", 0, _LIMIT_MAX_REFERENCED, bytes_max, 0, 0, 0))
         return True
     raise OSError
 
 
 def _set_project_quota(descriptor: int, inode: int, bytes_max: int) -> bool:
-    """Give the folder a project of its own, called after its inode. What was below it before does not count."""
+    """Assign the directory to its own project, numbered after its inode, and set that project's quota.
+
+    Files that already exist below the directory do not count towards the quota.
+    """
     project = _PROJECT_ID_BASE | inode & (_PROJECT_ID_BASE - 1)
     flags, extent, extents, _, copied = _attributes(descriptor)
     attributes = _ATTRIBUTES.pack(flags | _PROJECT_INHERIT, extent, extents, project, copied)

@@ -1,7 +1,7 @@
-"""Mounts this host's own files into a container, read-only except for the folders that the operator names.
+"""Mount the host's file system for a container, read-only except for the directories that the operator lists.
 
-Decides which of the host's mounts are shown, and how. Not shown are /proc, /sys, /dev, /run and /tmp: containers have
-their own. The kernel checks permissions, so a user sees the same files as on the host itself.
+/proc, /sys, /dev, /run and /tmp are excluded, because each container has its own. The kernel checks permissions as
+usual, so a user can access the same files as on the host.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from pathlib import Path
 from node.base.host.mounts import mount_calls
 from node.base.host.mounts.mount_calls import MountError, list_mount_points
 
-PRIVATE_DIRECTORIES = ("/proc", "/sys", "/dev", "/run", "/tmp")  # noqa: S108 (names, not places to write to)
+PRIVATE_DIRECTORIES = ("/proc", "/sys", "/dev", "/run", "/tmp")  # noqa: S108 (only compared, never written)
 SAFE_NAME = re.compile(r"[A-Za-z0-9_.+-]{1,128}")
-"""Runtimes part mount lines at blanks."""
+"""Matches names that are safe in a mount entry. Runtimes split mount entries at spaces."""
 Attach = Callable[[int, str, Path, int], None]
 
 
 def attach(target: Path, agent: Path, writable: Iterable[str], attach_one: Attach = mount_calls.attach) -> None:
-    """Mount all of it at `place`, without what is below `agent` (the agent's own directory). Raises MountError.
+    """Mount the host's file systems at `target`, except for mounts below the agent's directory `agent`.
 
-    `attach_one`: mounts a single file system that is only read.
+    `attach_one` mounts a single read-only file system. Raises MountError on failure.
     """
     writable_paths = [directory.rstrip("/") or "/" for directory in writable]
     hidden = (*PRIVATE_DIRECTORIES, str(agent), *writable_paths)
@@ -40,7 +40,7 @@ def attach(target: Path, agent: Path, writable: Iterable[str], attach_one: Attac
 
 
 def top_level_entries() -> tuple[list[str], dict[str, str]]:
-    """Return the folders right below the root that are shown, and the links there with what they lead to."""
+    """Return the top-level directories that containers see, and the top-level symlinks with their targets."""
     directories, links = [], {}
     for entry in os.scandir("/"):
         if not SAFE_NAME.fullmatch(entry.name) or f"/{entry.name}" in PRIVATE_DIRECTORIES:
@@ -65,7 +65,7 @@ def _open_path(path: str) -> Iterator[int]:
 
 
 def _mounts(hidden: tuple[str, ...]) -> Iterator[str]:
-    """Yield where the host has something mounted, each place once, what is above first."""
+    """Yield each of the host's mount points that is not hidden, parents before children."""
     seen = set()
     for path in list_mount_points():
         if path not in seen and not any(path == each or path.startswith(f"{each}/") for each in hidden):

@@ -1,8 +1,8 @@
-"""Idmapped mounts: files owned by some ids on disk appear as owned by a range of host ids.
+"""Idmapped mounts, which make files appear to be owned by a range of host ids instead of their ids on disk.
 
-Owns: user namespaces as maps of ids, and the directory of images' read-only mounts, one for each (directory, first id),
-shared by all containers of that range. May not know: containers, LXC. A mount lives in the agent's mount namespace;
-`ensure` makes it anew where it is missing.
+The kernel takes an id mapping in the form of a user namespace, which `IdMaps` creates and caches. `IdmappedMounts`
+keeps one read-only mount for each pair of image directory and id range, shared by all containers of that range. The
+mounts live in the agent's mount namespace, and `ensure` recreates a missing one.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ GAPS_MAX = 64
 
 
 class IdMap(msgspec.Struct, frozen=True):
-    """`count` ids from `on_disk` on appear as those from `on_host` on; all others as nobody's."""
+    """Maps `count` ids starting at `on_disk` to ids starting at `on_host`. Unmapped ids appear as nobody."""
 
     on_disk: int
     on_host: int
@@ -37,26 +37,26 @@ class IdMap(msgspec.Struct, frozen=True):
 
 
 class IdMapping(msgspec.Struct, frozen=True):
-    """Users' and groups' ids inside of a container (or on a disk), and what they are on the host."""
+    """Maps the user and group ids in a container (or on a disk) to host ids."""
 
     users: tuple[IdMap, ...]
     groups: tuple[IdMap, ...]
 
     def host_user(self, id: int) -> int:
-        """Return the host's id of a user; nobody's for one that has none."""
+        """Return the host uid for a uid, or NOBODY if it is not mapped."""
         return _on_host(self.users, id)
 
     def host_group(self, id: int) -> int:
-        """Return the host's id of a group; nobody's for one that has none."""
+        """Return the host gid for a gid, or NOBODY if it is not mapped."""
         return _on_host(self.groups, id)
 
     def on_disk(self, first_id: int, count: int) -> IdMapping:
-        """Return it for a disk on which 0, 1, ... are written as `count` ids from `first_id` on."""
+        """Return the mapping for a disk that stores the ids 0, 1, ... as `count` ids starting at `first_id`."""
         return IdMapping(_shift_on_disk(self.users, first_id, count), _shift_on_disk(self.groups, first_id, count))
 
 
 def range_mapping(first_id: int, width: int, users: Iterable[int] = (), groups: Iterable[int] = ()) -> IdMapping:
-    """Map ids from 0 to `width` to those from `first_id` on, except `own` ids, which are the same on both sides."""
+    """Map the `width` ids from 0 to ids starting at `first_id`. The ids in `users` and `groups` map to themselves."""
     return IdMapping(_maps_with_identity_ids(first_id, width, users), _maps_with_identity_ids(first_id, width, groups))
 
 
@@ -64,7 +64,7 @@ def _maps_with_identity_ids(first_id: int, width: int, identity_ids: Iterable[in
     maps: list[IdMap] = []
     next_id, sorted_ids = 0, sorted(set(identity_ids))
     for each in sorted_ids:
-        # Between very many of them the others stay nobody's: the kernel takes a page of text, and no more.
+        # With many identity ids, leave the gaps between them unmapped. The kernel accepts at most one page of text.
         if next_id < min(each, width) and (not maps or len(sorted_ids) <= GAPS_MAX):
             maps.append(IdMap(next_id, first_id + next_id, min(each, width) - next_id))
         maps.append(IdMap(each, each, 1))
@@ -86,7 +86,7 @@ def _on_host(maps: Iterable[IdMap], id: int) -> int:
 
 
 class IdMaps:
-    """Descriptors of user namespaces, the kernel's form of a map; the ones used last are kept. For any thread."""
+    """A thread-safe LRU cache of user namespace descriptors, one for each id mapping."""
 
     def __init__(self, cache_size: int = CACHE_SIZE_MAX) -> None:
         self._cache_size = cache_size
@@ -94,7 +94,10 @@ class IdMaps:
         self._lock = threading.Lock()
 
     def attach(self, source: int, label: str, target: Path, attributes: int, ids: IdMapping) -> None:
-        """Mount a directory there with its ids mapped. Blocks for milliseconds for a new map. Raises MountError."""
+        """Mount the directory `source` at `target` with its ids mapped.
+
+        This call blocks for a few milliseconds if the mapping is new. Raises MountError on failure.
+        """
         with self._lock:
             try:
                 mount_calls.attach(source, label, target, attributes, self._namespace(ids))
@@ -102,7 +105,7 @@ class IdMaps:
                 self._evict(self._cache_size)
 
     def close(self) -> None:
-        """Forget all maps; mounts keep theirs."""
+        """Close all cached namespaces. Existing mounts keep their mappings."""
         with self._lock:
             self._evict(0)
 
@@ -118,31 +121,33 @@ class IdMaps:
 
 
 class IdmappedMounts:
-    """Mounts below one directory, made when first asked for."""
+    """Idmapped mounts below one directory, created on demand."""
 
     def __init__(self, directory: Path, width: int) -> None:
         self._directory = directory
         self._width = width
-        self._maps = IdMaps(cache_size=0)  # each map is needed once for each image
+        self._maps = IdMaps(cache_size=0)  # each mapping is needed only once per image
 
     def path(self, source: Path, first_id: int) -> Path:
         status = source.stat()
         return self._directory / f"{status.st_dev:x}-{status.st_ino:x}-{first_id}"
 
     def ensure(self, source: Path, first_id: int) -> Path:
-        """The mount of source for ids first_id and up. Blocks for some milliseconds when it has to be made.
-        Raises MountError, FileNotFoundError."""
+        """Return the mount of `source` for the range that starts at `first_id`.
+
+        This call blocks for a few milliseconds if it has to create the mount. Raises MountError or FileNotFoundError.
+        """
         target = self.path(source, first_id)
         if not is_mounted(target, source):
             target.mkdir(parents=True, exist_ok=True)
-            target.parent.chmod(0o711)  # whatever the agent's umask is: mapped roots walk through
+            target.parent.chmod(0o711)  # override the umask: containers' root users must traverse it
             with closing_fd(os.open(source, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)) as descriptor:
                 attributes = mount_calls.RDONLY | mount_calls.NODEV
                 self._maps.attach(descriptor, str(source), target, attributes, range_mapping(first_id, self._width))
         return target
 
     def release(self, source: Path) -> None:
-        """Unmounts the source's mounts; what runs on them keeps its own hold."""
+        """Unmount all mounts of `source`. Running containers keep their own references."""
         status = source.stat()
         for target in self._directory.glob(f"{status.st_dev:x}-{status.st_ino:x}-*"):
             _remove(target)
@@ -169,8 +174,10 @@ def _remove(target: Path) -> None:
 
 
 def _user_namespace(ids: IdMapping) -> int:
-    """A descriptor of a user namespace of this map. Its only process is ended again; a helper program and no fork, for
-    the agent has threads."""
+    """Create a user namespace with this mapping and return a descriptor for it.
+
+    The namespace is created by a short-lived helper program, because the agent has threads and cannot safely fork.
+    """
     with subprocess.Popen(
         ["unshare", "--user", "--", "sh", "-c", "echo; read line"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as helper:
@@ -184,7 +191,7 @@ def _user_namespace(ids: IdMapping) -> int:
 
 
 def write_maps(pid: int, ids: IdMapping) -> None:
-    """Give the user namespace of a process its ids, for good. Raises OSError."""
+    """Set the id mapping of a process's user namespace. It cannot be changed later. Raises OSError on failure."""
     for file, maps in (("uid_map", ids.users), ("gid_map", ids.groups)):
         text = "".join(f"{each.on_disk} {each.on_host} {each.count}\n" for each in maps)
         Path(f"/proc/{pid}/{file}").write_text(text)

@@ -1,8 +1,8 @@
-"""Prepares images as layers of overlayfs, owned by a container's ids through idmapped mounts or copies.
+"""Provide images as overlayfs layers that are owned by a container's ids, using idmapped mounts or copies.
 
-Owns: which of the two this host can have, tried and not guessed from version numbers, since distributions take what
-they need from newer kernels. overlayfs takes idmapped layers from Linux 5.19 on; btrfs can be idmapped from 5.15,
-tmpfs from 6.3, NFS not at all (mount_setattr(2)). May not know: containers, LXC.
+Support for idmapped layers is probed rather than derived from the kernel version, because distributions backport
+features. overlayfs supports idmapped layers since Linux 5.19. btrfs can be idmapped since 5.15, tmpfs since 6.3, and
+NFS not at all (see mount_setattr(2)).
 """
 
 from __future__ import annotations
@@ -37,14 +37,17 @@ then looks modified and cannot be reused. `uuid=null` prevents that. Older kerne
 
 
 def probe_overlay(directory: Path, *, idmapped: bool) -> str | None:
-    """Return what keeps overlayfs from having its layers in this directory; None if nothing does. Leaves nothing there;
-    blocks for some milliseconds. `directory`: there, without the characters that overlayfs parts options at."""
+    """Try an overlay mount in `directory`, and return the reason if it fails or None if it works.
+
+    The directory must exist, and its path must not contain overlayfs option separators. This call blocks for a few
+    milliseconds and leaves no files behind.
+    """
     return _probe_overlay(directory.stat().st_dev, str(directory), idmapped)
 
 
 @cache
 def _probe_overlay(_device: int, directory: str, idmapped: bool) -> str | None:
-    """Cached for each file system while this process lives."""
+    """Run the probe. The result is cached for the life of the process, keyed by device and directory."""
     try:
         with _trial_overlay(directory, idmapped=idmapped):
             return None
@@ -111,8 +114,10 @@ def _mount_idmapped(image: Path, mapped: Path) -> None:
 
 
 class ShiftedCopies:
-    """Copies below one directory, made when first asked for, for hosts whose overlayfs takes no idmapped layers: each
-    owner's containers have one of each of their images. Calls must not be made at once."""
+    """Copies of images with shifted file owners, for hosts whose overlayfs does not support idmapped layers.
+
+    Each owner gets one copy of each image, created on demand. Calls must not be concurrent.
+    """
 
     def __init__(self, directory: Path, width: int) -> None:
         self._directory = directory
@@ -123,7 +128,7 @@ class ShiftedCopies:
         target = self._directory / f"{_key(status)}-{status.st_ctime_ns:x}-{first_id}"
         if not target.exists():
             self._directory.mkdir(mode=0o711, parents=True, exist_ok=True)
-            self._directory.chmod(0o711)  # whatever the agent's umask is: mapped roots walk through
+            self._directory.chmod(0o711)  # override the umask: containers' root users must traverse it
             unfinished = self._directory / f".{target.name}"
             _remove(unfinished)
             _copy(source, unfinished)
@@ -144,7 +149,7 @@ def _key(status: os.stat_result) -> str:
 
 
 def _copy(source: Path, target: Path) -> None:
-    """By cp, which keeps hard links and holes, and shares the content where the file system can."""
+    """Copy a tree with `cp`, which preserves hard links and holes and uses reflinks where possible."""
     result = subprocess.run(
         ["cp", "-aT", "--reflink=auto", "--", str(source), str(target)], capture_output=True, text=True, check=False
     )
@@ -153,7 +158,10 @@ def _copy(source: Path, target: Path) -> None:
 
 
 def _shift(top: Path, first_id: int, width: int) -> None:
-    """Give every file to the same id of the range; no link is followed. A change of owner takes set-id bits away."""
+    """Shift the owner of every file into the id range, without following symlinks.
+
+    Changing the owner clears the setuid and setgid bits, so they are restored afterwards.
+    """
     seen: set[int] = set()
     pending = [str(top)]
     while pending:

@@ -1,8 +1,8 @@
-"""System calls for mounts by descriptor: openat2(2), open_tree(2), mount_setattr(2), move_mount(2), umount2(2), and the
-table of mounts.
+"""Wrappers for descriptor-based mount system calls, and a reader for the mount table.
 
-Owns their numbers and flags (the same on every architecture), and the texts of their errors. Raw calls, because Python
-has none of them, and util-linux only in newer versions. They need Linux 5.12.
+The calls are openat2(2), open_tree(2), mount_setattr(2), move_mount(2) and umount2(2). They are made directly, because
+Python has no bindings and only recent versions of util-linux support them. They require Linux 5.12. Their numbers and
+flags are the same on every architecture.
 """
 
 from __future__ import annotations
@@ -24,29 +24,32 @@ _MOVE_MOUNT_F_EMPTY_PATH, _MNT_DETACH, _UMOUNT_NOFOLLOW = 4, 2, 8
 _RESOLVE_NO_MAGICLINKS, _RESOLVE_NO_SYMLINKS, _RESOLVE_BENEATH = 0x02, 0x04, 0x08
 
 RDONLY, NOSUID, NODEV, IDMAP = 0x1, 0x2, 0x4, 0x100000
-"""Attributes of a mount."""
+"""Mount attributes for mount_setattr(2)."""
 
 _ESCAPED = re.compile(rb"\\([0-7]{3})")
-"""What the kernel writes for blanks in names."""
+"""Matches the octal escapes that the kernel uses for whitespace in paths."""
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.syscall.restype = ctypes.c_long
 
 
 class MountError(Exception):
-    """The kernel refused: names the directory, the step and the kernel's reason."""
+    """A mount operation failed. The message names the directory, the step and the kernel's error."""
 
 
 def open_beneath(directory: int, path: str, *, follow: bool = True) -> int:
-    """A descriptor (O_PATH) of a directory at `path` below the directory, wherever its links lead as long as they stay
-    below; of none with a link in it unless `follow`. Raises OSError: EXDEV or ELOOP for one that leads out."""
+    """Open the directory at `path` below `directory`, and return an O_PATH descriptor.
+
+    Symlinks are followed only if `follow` is true, and only while they stay below `directory`. Raises OSError on
+    failure, with EXDEV or ELOOP for a forbidden symlink.
+    """
     resolve = _RESOLVE_BENEATH | _RESOLVE_NO_MAGICLINKS | (0 if follow else _RESOLVE_NO_SYMLINKS)
     how = ctypes.create_string_buffer(struct.pack("QQQ", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC, 0, resolve), 24)
     while True:
         descriptor = _syscall(_OPENAT2, directory, os.fsencode(path), how, 24)
         if descriptor >= 0:
             return descriptor
-        # EAGAIN: something was renamed meanwhile, and the kernel can't vouch for the way.
+        # EAGAIN means that a concurrent rename prevented the kernel from verifying the path.
         if (number := ctypes.get_errno()) != errno.EAGAIN:
             raise OSError(number, os.strerror(number), path)
 
@@ -54,9 +57,11 @@ def open_beneath(directory: int, path: str, *, follow: bool = True) -> int:
 def attach(
     source: int, label: str, target: Path, attributes: int, namespace: int = 0, *, recursive: bool = False
 ) -> None:
-    """Mount the directory behind a descriptor at `target`, idmapped by a user namespace's descriptor if there is one.
-    Whatever happens to its path meanwhile: it is this directory and no other. `recursive`: with what is mounted below
-    it. Raises MountError."""
+    """Mount the directory that the descriptor `source` refers to at `target`.
+
+    The same directory is mounted even if its path changes meanwhile. `label` names it in error messages. If `namespace`
+    is a user namespace descriptor, the mount is idmapped. `recursive` includes submounts. Raises MountError on failure.
+    """
     depth = _AT_EMPTY_PATH | (_AT_RECURSIVE if recursive else 0)
     with closing_fd(
         _checked("open", label, _OPEN_TREE, source, b"", depth | _OPEN_TREE_CLONE | _OPEN_TREE_CLOEXEC)
@@ -69,21 +74,21 @@ def attach(
 
 @cache
 def has_mount_setattr() -> bool:
-    """Whether this kernel has mount_setattr (Linux 5.12)."""
+    """Return whether this kernel has mount_setattr(2), which was added in Linux 5.12."""
     packed = ctypes.create_string_buffer(32)
     return _syscall(_MOUNT_SETATTR, -1, b"", _AT_EMPTY_PATH, packed, 32) >= 0 or ctypes.get_errno() != errno.ENOSYS
 
 
 def detach(target: Path) -> None:
-    """Unmount what is mounted there, if anything is; what runs on it keeps its own hold. Raises MountError."""
+    """Lazily unmount `target` if it is mounted. Processes that use the mount keep it. Raises MountError on failure."""
     if _libc.umount2(os.fsencode(target), _MNT_DETACH | _UMOUNT_NOFOLLOW) != 0:
         number = ctypes.get_errno()
-        if number not in (errno.EINVAL, errno.ENOENT):  # no mount there
+        if number not in (errno.EINVAL, errno.ENOENT):  # not mounted
             raise MountError(f"cannot unmount {target}: {os.strerror(number)}")
 
 
 def mount(kind: str, target: Path, options: str = "") -> None:
-    """Mount a new file system without a device. Raises MountError."""
+    """Mount a new file system that has no device. Raises MountError on failure."""
     arguments = [os.fsencode(argument) for argument in (kind, target, kind)]
     if _libc.mount(*arguments, ctypes.c_ulong(NOSUID | NODEV), os.fsencode(options)) != 0:
         raise MountError(f"cannot mount {kind} at {target}: {os.strerror(ctypes.get_errno())}")
@@ -102,7 +107,7 @@ def _syscall(number: int, *arguments: object) -> int:
 
 
 def list_mount_points(table: bytes | None = None) -> list[str]:
-    """Return the paths, in the kernel's order, as the system takes them back; `table` is /proc/self/mountinfo."""
+    """Return the unescaped mount points in the kernel's order. `table` is the content of /proc/self/mountinfo."""
     lines = (Path("/proc/self/mountinfo").read_bytes() if table is None else table).split(b"\n")
     return [os.fsdecode(_ESCAPED.sub(_byte, line.split(b" ")[4])) for line in lines if line]
 

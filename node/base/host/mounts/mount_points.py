@@ -1,7 +1,8 @@
-"""Makes the empty directories that a runtime mounts on, in a container's own layer above its image.
+"""Create the mount points for a container in its writable layer above the image.
 
-Owns: that no link of an image is ever followed on the host. A runtime that makes a missing mount point itself would
-follow the image's links with the host's eyes. What is made here looks like what it lies over: same owner, same mode.
+A symlink in an image must never be followed on the host. A runtime that created a missing mount point itself would
+resolve the image's symlinks against the host's file system. Directories created here copy the owner and mode of the
+image directory that they cover.
 """
 
 from __future__ import annotations
@@ -18,13 +19,14 @@ WORLD_WRITABLE = 0o1777
 
 
 class MountPointError(HostError):
-    """An image in which something else is where a mount should go."""
+    """A mount point cannot be created, because its path already has a different type of file."""
 
 
 def make_mount_points(layer: Path, images: Sequence[Path], targets: Iterable[str], owner: int) -> None:
-    """Make every target (absolute inside the container) in the layer, unless an image has it as a directory.
+    """Create each target directory in `layer`, unless an image already has it.
 
-    `images`: uppermost first, as the host sees them, ids mapped. Raises MountPointError, OSError.
+    Targets are absolute paths in the container. `images` lists the id-mapped image directories on the host, topmost
+    first. Raises MountPointError or OSError.
     """
     for target in targets:
         _make_directory(layer, images, target, owner)
@@ -43,8 +45,11 @@ def make_world_writable(layer: Path, images: Sequence[Path], target: str, owner:
 
 
 def make_file_points(layer: Path, images: Sequence[Path], mounts: Iterable[tuple[Path, str]], owner: int) -> None:
-    """Make an empty file at each target that nothing is at, a folder where the path on the host is one. Raises
-    MountPointError, OSError."""
+    """Create a missing mount point for each (host path, target) pair.
+
+    The mount point is a directory if the host path is a directory, and otherwise an empty file. Raises MountPointError
+    or OSError.
+    """
     for path, target in mounts:
         if path.is_dir():
             make_mount_points(layer, images, [target], owner)
@@ -62,7 +67,10 @@ def make_file_points(layer: Path, images: Sequence[Path], mounts: Iterable[tuple
 
 
 def _make_directory(layer: Path, images: Sequence[Path], target: str, owner: int, *, force: bool = False) -> None:
-    """`beside_images`: also where an image has it. What the image has in it is seen in it all the same."""
+    """Create a directory and its parents in `layer`.
+
+    If `force` is true, it is created even if an image has it. The image's files in it remain visible.
+    """
     parts = target.strip("/").split("/")
     chain = ["/".join(parts[:depth]) for depth in range(1, len(parts) + 1)]
     in_images = [_lstat_in_images(images, path) for path in chain]
@@ -82,7 +90,7 @@ def _make(layer: Path, chain: Sequence[str], in_images: Sequence[os.stat_result 
         if directory.exists():
             continue
         directory.mkdir()
-        directory.chmod(stat.S_IMODE(status.st_mode) if status else MODE)  # whatever the agent's umask is
+        directory.chmod(stat.S_IMODE(status.st_mode) if status else MODE)  # override the umask
         os.chown(directory, *((status.st_uid, status.st_gid) if status else (owner, owner)))
 
 

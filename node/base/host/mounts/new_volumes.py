@@ -1,7 +1,7 @@
-"""Begins a user's own volume with what the image has at its place, owners included, as Docker does.
+"""Initialize a new user volume with the image's files at the mount path, as Docker does.
 
-So a program that runs as its image's user finds the files that it expects, and may write there. Also makes the
-places in such a volume where other mounts go.
+File owners are preserved, so a program that runs as the image's user finds the files that it expects and can write
+there. This module also creates the mount points for other mounts inside such a volume.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ MODE = 0o755
 
 
 def is_missing(root: VolumeRoot, owner: str, directory: str) -> bool:
-    """Whether it is a user's own volume as a whole, and is not there yet."""
+    """Return whether the path names a whole user volume that does not exist yet."""
     return (
         root.name == PERSONAL_VOLUMES_ROOT
         and directory != ""
@@ -34,16 +34,17 @@ def is_missing(root: VolumeRoot, owner: str, directory: str) -> bool:
 def initialize_volume(
     root: VolumeRoot, owner: str, directory: str, image: Sequence[Path], owner_ids: tuple[int, int]
 ) -> None:
-    """Make a volume that is not there yet. `image`: the directories that are one at its place, topmost first; without
-    any it belongs to this user and group. Callers see to it that nobody else makes it meanwhile. OSError."""
+    """Create a user volume if it does not exist yet.
+
+    `image` lists the image layers' directories at the mount path, topmost first. If there are none, the volume belongs
+    to `owner_ids` (uid, gid). The caller must prevent concurrent creation. Raises OSError on failure.
+    """
     if not is_missing(root, owner, directory):
         return
     destination = root.path / owner / directory
     destination.parent.mkdir(mode=0o700, exist_ok=True)
-    temporary = destination.with_name(
-        f".new-{directory}"
-    )  # beside it, for its owner's room may have a bound of its own
-    shutil.rmtree(temporary, ignore_errors=True)  # of an agent that ended midway
+    temporary = destination.with_name(f".new-{directory}")  # same directory, because the owner may have a quota
+    shutil.rmtree(temporary, ignore_errors=True)  # left by an interrupted agent
     temporary.mkdir()
     os.chown(temporary, *(root.first_id + each for each in owner_ids))
     temporary.chmod(MODE)
@@ -53,9 +54,10 @@ def initialize_volume(
 
 
 def make_points(root: VolumeRoot, owner: str, directory: str, points: Mapping[str, bool]) -> None:
-    """Make what is missing of these paths in a user's own volume, each a folder (True) or an empty file.
+    """Create the missing mount points in a user volume. `points` maps each path to True (directory) or False (file).
 
-    Tasks write there meanwhile, so each step begins at a descriptor, and none follows a link. Raises HostError.
+    Tasks can write to the volume concurrently, so each step starts from a descriptor and never follows a symlink.
+    Raises HostError on failure.
     """
     for path, is_directory in points.items() if root.name == PERSONAL_VOLUMES_ROOT else ():
         names = path.strip("/").split("/")
@@ -73,7 +75,7 @@ def make_points(root: VolumeRoot, owner: str, directory: str, points: Mapping[st
 
 
 def _ensure_mount_point(parent: int, name: str, is_directory: bool) -> int:
-    """Return a descriptor of what is there, or is made now for the owner of what it lies in."""
+    """Return a descriptor for a mount point. If it is missing, create it with the same owner as its parent."""
     kind, created = stat.S_IFDIR if is_directory else stat.S_IFREG, False
     with suppress(FileExistsError):
         os.mkdir(name, dir_fd=parent) if is_directory else os.mknod(name, kind | 0o600, dir_fd=parent)
@@ -82,14 +84,14 @@ def _ensure_mount_point(parent: int, name: str, is_directory: bool) -> int:
         status, parent_status = os.fstat(point), os.fstat(parent)
         if stat.S_IFMT(status.st_mode) != kind:
             raise OSError(0, f"{name} is not a {'directory' if is_directory else 'regular file'}")
-        if created and status.st_uid == os.geteuid():  # something else may have been renamed to this place
+        if created and status.st_uid == os.geteuid():  # another file may have been renamed to this path
             os.chmod(f"/proc/self/fd/{point}", MODE if is_directory else 0o644)
             os.chown(f"/proc/self/fd/{point}", parent_status.st_uid, parent_status.st_gid)
         return os.dup(point)
 
 
 def _copy(top: Path, destination: Path, first_id: int) -> None:
-    """Copy a directory of an image, whose links stay links. However deep it is: not by calling itself."""
+    """Copy an image directory, preserving symlinks. The copy is iterative, so it handles any depth."""
     pending = [(top, destination)]
     while pending:
         source, target = pending.pop()

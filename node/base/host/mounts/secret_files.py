@@ -1,7 +1,7 @@
-"""Files in memory for containers: never on a disk or in swap, and readable by one container only.
+"""Store containers' secret files in memory, never on disk or in swap.
 
-Owns: a ramfs (which, unlike tmpfs, is never swapped out) below the agent's directory, one folder a container. Bounded
-by what a job's spec may hold. May not know: where the contents come from.
+The files are on a ramfs below the agent's directory, because tmpfs can be swapped out. Each container has its own
+directory, which only that container can read. The size limits of a job specification bound the memory use.
 """
 
 from __future__ import annotations
@@ -19,19 +19,22 @@ _NO_MODES: Mapping[str, int] = {}
 
 
 class SecretFiles:
-    """Folders below one directory. Blocking, for a few files; the mount is made when first needed."""
+    """The secret directories of all containers. Methods block briefly. The ramfs is mounted on first use."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
 
     def write(self, container: str, contents: Mapping[str, bytes], owners: Mapping[str, int], first_id: int,
               modes: Mapping[str, int] = _NO_MODES) -> Path:  # fmt: skip
-        """Return the folder with these files; each belongs to its owner, a host id, and only the owner can read it
-        unless `modes` says more. Raises MountError, OSError."""
+        """Write a container's files and return their directory.
+
+        `owners` gives the host id that owns each file. Only the owner can read a file, unless `modes` sets another
+        mode. Raises MountError or OSError.
+        """
         self._ensure_mounted()
         directory = self._directory / container
         directory.mkdir(mode=0o755)
-        directory.chmod(0o755)  # whatever the agent's umask is
+        directory.chmod(0o755)  # override the umask
         os.chown(directory, first_id, first_id)
         for name, content in contents.items():
             with closing_fd(
@@ -47,7 +50,7 @@ class SecretFiles:
             shutil.rmtree(self._directory / container, ignore_errors=True)
 
     def keep_only(self, containers: Iterable[str]) -> None:
-        """After a restart: forget the files of all others."""
+        """Delete the files of all other containers. Call this method after a restart."""
         retained = set(containers)
         for directory in self._directory.glob("*"):
             if directory.name not in retained:

@@ -1,10 +1,10 @@
-"""Prepares containers' mounts at paths that nobody else can touch, so that a runtime only has to bind them.
+"""Stage containers' mounts at private paths, so that a runtime only has to bind-mount them.
 
-Owns: a directory below the agent's, one folder a container and one place in it a mount; loop files of scratch space.
-May not know: LXC, jobs. The mounts live in the agent's mount namespace; containers keep their own hold on them.
+The staging area is below the agent's directory. It has one directory per container, with one mount point per mount. The
+mounts live in the agent's mount namespace, and containers hold their own references to them.
 
-Scratch is a file with an ext4 of its own: its size is a hard bound on every host file system, with or without quotas,
-and mke2fs writes it sparse, so that only what is used takes room.
+Scratch space is an ext4 file system in a loop file. Its size is therefore a hard limit on any host file system, with or
+without quotas. The file is sparse, so only the used part takes disk space.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ SCRATCH_OPTIONS = "loop,nosuid,nodev,noatime,noinit_itable"
 
 
 class StagedMounts:
-    """Places below one directory. Blocking; for any thread, calls for one container not at once."""
+    """The staging area for mounts.
+
+    Methods block and can be called from any thread, but not concurrently for the same container.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -43,14 +46,14 @@ class StagedMounts:
         ids: IdMapping,
         owner_ids: tuple[int, int] = (0, 0),
     ) -> Path:
-        """Mount a folder of a root with its ids mapped to the container's. Raises VolumeError, MountError."""
+        """Mount a volume directory with its ids mapped to the container's. Raises VolumeError or MountError."""
         with closing_fd(open_directory(root, owner, directory, owner_ids)) as descriptor:
             return self._attach_volume(descriptor, root, self._new_mount_point(container), writable, ids)
 
     def volume_file(
         self, container: str, root: VolumeRoot, owner: str, path: str, writable: bool, ids: IdMapping
     ) -> Path:
-        """Likewise one file of a root."""
+        """Mount a single file of a volume with its ids mapped to the container's. Raises VolumeError or MountError."""
         with closing_fd(open_file(root, owner, path)) as descriptor:
             return self._attach_volume(descriptor, root, self._new_mount_point(container, is_file=True), writable, ids)
 
@@ -65,8 +68,10 @@ class StagedMounts:
     def memory(
         self, container: str, size_bytes: int, lower: Sequence[Path], owner: int, directories: Sequence[str]
     ) -> Path:
-        """Mount a new file system in memory over directories, topmost first, that stay as they are; everybody may write
-        in it. `folders` are made in it. Raises MountError, OSError."""
+        """Mount a world-writable tmpfs, overlaid on the read-only `lower` directories (topmost first).
+
+        `directories` are created in it. Raises MountError or OSError.
+        """
         mount_point = self._new_mount_point(container)
         mount_calls.mount("tmpfs", mount_point, f"size={size_bytes},mode=755")
         upper, work = mount_point / "upper", mount_point / "work"
@@ -83,12 +88,12 @@ class StagedMounts:
         return merged
 
     def scratch(self, container: str, image: Path, size_bytes: int, owner: tuple[int, int]) -> Path:
-        """Mount a new file system of this size, kept in a new file `image`. Raises MountError, OSError."""
+        """Create and mount a file system of `size_bytes` in the new file `image`. Raises MountError or OSError."""
         mount_point = self._new_mount_point(container)
         with image.open("xb") as file:
             _resize(file, size_bytes)
         options = f"root_owner={owner[0]}:{owner[1]},nodiscard,lazy_itable_init=1"
-        # Checksums of metadata are what lets the tables of inodes stay unwritten: 1.6 GiB of 100.
+        # Metadata checksums allow the inode tables to stay unwritten, which saves 1.6 GiB per 100 GiB.
         features = "metadata_csum,^has_journal,^resize_inode"
         _run("mkfs.ext4", "-q", "-F", "-m", "0", "-O", features, "-E", options, str(image))
         _run("mount", "-t", "ext4", "-o", SCRATCH_OPTIONS, str(image), str(mount_point))
@@ -97,7 +102,7 @@ class StagedMounts:
         return mount_point
 
     def read_only(self, container: str, directory: Path) -> Path:
-        """Mount a folder of the agent's own so that the container, even as its owner, only reads it; MountError."""
+        """Mount one of the agent's directories read-only, even for its owner. Raises MountError on failure."""
         mount_point = self._new_mount_point(container)
         with closing_fd(os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)) as descriptor:
             attributes = mount_calls.RDONLY | mount_calls.NOSUID | mount_calls.NODEV
@@ -105,8 +110,10 @@ class StagedMounts:
             return mount_point
 
     def host_files(self, container: str, agent: Path, writable: Sequence[str], ids: IdMapping | None) -> Path:
-        """Mount this host's own files, those in the folders `writable` to be written to; `ids`: of all others, where
-        their file system can have any. Raises MountError."""
+        """Mount the host's file system, read-only except for the `writable` directories.
+
+        `ids` is applied to the read-only mounts whose file system supports id mapping. Raises MountError on failure.
+        """
         mount_point = self._new_mount_point(container)
         host_files.attach(mount_point, agent, writable, lambda *source: self._attach_as(ids, *source))
         return mount_point
@@ -116,12 +123,12 @@ class StagedMounts:
             if ids is not None:
                 self._maps.attach(source, label, target, attributes, ids)
                 return
-        except MountError:  # NFS has none, nor have many others: theirs are nobody's
+        except MountError:  # no idmap support (as on NFS): files belong to nobody
             pass
         mount_calls.attach(source, label, target, attributes)
 
     def release(self, container: str) -> None:
-        """Unmount everything of a container; idempotent. Raises MountError."""
+        """Unmount all of a container's mounts. This call is idempotent. Raises MountError on failure."""
         directory = self._directory / container
         if not os.path.exists(directory):
             return
@@ -145,14 +152,14 @@ class StagedMounts:
         directory = self._directory / container
         directory.mkdir(mode=0o711, parents=True, exist_ok=True)
         for each in (self._directory, directory):
-            each.chmod(0o711)  # whatever the agent's umask is: mapped roots walk through
+            each.chmod(0o711)  # override the umask: containers' root users must traverse it
         mount_point = directory / str(len(list(directory.iterdir())))
         mount_point.touch(0o600, exist_ok=False) if is_file else mount_point.mkdir(mode=0o700)
         return mount_point
 
 
 def scratch_unavailable_reason() -> str | None:
-    """What keeps this host from giving scratch space; None if nothing does."""
+    """Return the reason why this host cannot provide scratch space, or None if it can."""
     if shutil.which("mkfs.ext4") is None:
         return "mkfs.ext4 is not installed (install the e2fsprogs package)"
     if not Path("/dev/loop-control").exists():

@@ -1,8 +1,8 @@
-"""The directories of this node that the operator lets containers mount, and safe access to folders below them.
+"""Volume roots, the host directories that the operator lets containers mount, and safe access to paths below them.
 
-Owns the syntax of a volume root, which owners may use it, and the opening of folders below it. No link or rename can
-lead outside: openat2(2) with RESOLVE_BENEATH opens a folder, and afterwards only the descriptor is used, never the
-path. Knows no containers, mounts or jobs.
+This module parses the configuration of a root, checks which owners may use it, and opens paths below it. No symlink or
+rename can escape a root: paths are opened with openat2(2) and RESOLVE_BENEATH, and only the resulting descriptor is
+used afterwards.
 """
 
 from __future__ import annotations
@@ -28,9 +28,12 @@ ID_MAX = (1 << 32) - 2
 IDS_MAX = 65_536
 PARTS_MAX = 16
 HOMES = "homes"
-"""The name of the root below which sites' users have their homes."""
+"""The name of the root that holds the home directories of sites' users."""
 SHARED_HOMES = f"{HOMES}:shared"
-"""Said beside the names of a node's volumes where HOMES is not parted by owner; no volume is called so."""
+"""A marker that a node advertises with its volume names if HOMES is not partitioned by owner.
+
+No volume can have this name.
+"""
 EXPECTED = (
     "Use PATH[:OPTION,...] with an absolute path. The options are rw, create, by-owner, owner-at=PART, "
     "owners=NAME+NAME and ids=FIRST[-LAST]."
@@ -38,11 +41,11 @@ EXPECTED = (
 
 
 class VolumeError(HostError):
-    """A volume that a container can't have: names it and why."""
+    """A container cannot use a volume. The message names the volume and the reason."""
 
 
 class VolumeRoot(msgspec.Struct, frozen=True):
-    """One directory and what may be done below it."""
+    """A host directory that provides volumes, with its access rules."""
 
     name: str
     path: Path
@@ -50,25 +53,30 @@ class VolumeRoot(msgspec.Struct, frozen=True):
     create: bool = False
     by_owner: bool = False
     owners: frozenset[str] | None = None
-    """None: everybody."""
+    """The owners who may use this root. None allows everyone."""
     first_id: int = 0
     last_id: int = IDS_MAX - 1
-    """The ids on disk that are 0, 1, ... inside containers."""
+    """The ids from `first_id` to `last_id` on disk appear as 0, 1, ... in containers."""
     owner_at: int = 0
-    """Which part of a folder's path names whose it is, from 1 on; 0: none."""
+    """The position (starting at 1) of the path component that names a directory's owner, or 0 if there is none."""
 
     @property
     def is_per_owner(self) -> bool:
-        """Whether everybody has only folders of their own."""
+        """Whether each owner can access only their own directories."""
         return self.by_owner or bool(self.owner_at)
 
     @property
     def shares_homes(self) -> bool:
-        """Whether it has everybody's homes, and only a folder's path can say whose it is."""
+        """Whether this root holds all users' home directories without access rules, so that only a path indicates its
+        owner.
+        """
         return self.name == HOMES and not self.is_per_owner and self.owners is None
 
     def split_owner_directory(self, owner: str, directory: str) -> tuple[str, str]:
-        """Return an owner's own folder below it ("": the root is everybody's), and the rest of the way to this one."""
+        """Split a path into the owner's directory and the remainder. The first part is "" if the root is shared.
+
+        Raises VolumeError if the path belongs to another owner.
+        """
         if self.by_owner:
             return owner, directory
         parts = directory.split("/")
@@ -80,7 +88,7 @@ class VolumeRoot(msgspec.Struct, frozen=True):
         return "/".join(parts[: self.owner_at]), "/".join(parts[self.owner_at :])
 
     def unavailable_reason(self) -> str | None:
-        """Why this root can't be offered, in an operator's words; None if it can."""
+        """Return the reason why this root cannot be offered, worded for an operator, or None if it can."""
         try:
             status = os.stat(self.path)
         except OSError as error:
@@ -96,7 +104,7 @@ class VolumeRoot(msgspec.Struct, frozen=True):
 
 
 def read_roots(table: Mapping[str, str]) -> dict[str, VolumeRoot]:
-    """Return the roots of a configuration's table, by name; InvalidConfig."""
+    """Parse the `files.volumes` table into roots by name. Raises InvalidConfig if an entry is malformed."""
     return {name: _read_root(name, text) for name, text in table.items()}
 
 
@@ -137,7 +145,7 @@ def _read_ids(field: str, text: str) -> tuple[int, int]:
 
 
 def _is_private(path: Path) -> bool:
-    """Whether other users of the host can't pass this directory or one above it."""
+    """Return whether this directory or one of its ancestors is not traversable by other users of the host."""
     real = path.resolve()
     return any(not each.stat().st_mode & stat.S_IXOTH for each in (real, *real.parents))
 
@@ -147,10 +155,10 @@ def _nosuid(path: Path) -> bool:
 
 
 def open_directory(root: VolumeRoot, owner: str, directory: str, owner_ids: tuple[int, int] = (0, 0)) -> int:
-    """A descriptor (O_PATH) of a folder below a root, made if it is missing and the root allows that; what is made
-    belongs to this user and group inside.
+    """Open a directory below a root and return an O_PATH descriptor, which the caller must close.
 
-    Raises VolumeError. The caller closes it.
+    If the root allows it, missing directories are created with the container-side (uid, gid) in `owner_ids`. Raises
+    VolumeError on failure.
     """
     owner_directory, rest = root.split_owner_directory(owner, directory)
     try:
@@ -159,7 +167,7 @@ def open_directory(root: VolumeRoot, owner: str, directory: str, owner_ids: tupl
                 return _open_below(root, base_fd, rest, owner_ids)
             if root.create:
                 _make_all(root, base_fd, owner_directory, owner_ids)
-            # From here on the owner's folder is what no link leads out of.
+            # From here on, symlinks cannot escape the owner's directory.
             with closing_fd(open_beneath(base_fd, owner_directory, follow=False)) as owner_fd:
                 return _open_below(root, owner_fd, rest, owner_ids)
     except OSError as error:
@@ -169,7 +177,10 @@ def open_directory(root: VolumeRoot, owner: str, directory: str, owner_ids: tupl
 
 
 def open_file(root: VolumeRoot, owner: str, path: str) -> int:
-    """A descriptor (O_PATH) of a plain file below a root, and never of a link. Raises VolumeError."""
+    """Open a regular file below a root and return an O_PATH descriptor.
+
+    Raises VolumeError on failure, including when the file is a symlink.
+    """
     directory, _, name = path.rpartition("/")
     with closing_fd(open_directory(root, owner, directory)) as parent:
         try:
@@ -195,12 +206,12 @@ def _make_all(root: VolumeRoot, base_fd: int, path: str, owner_ids: tuple[int, i
 
 
 def _make(root: VolumeRoot, base_fd: int, path: str, owner_ids: tuple[int, int]) -> None:
-    """Make one directory if it is missing."""
+    """Create one directory if it is missing."""
     parent_path, _, name = path.rpartition("/")
     with closing_fd(open_beneath(base_fd, parent_path or ".")) as parent, suppress(FileExistsError):
         os.mkdir(name, 0o700, dir_fd=parent)
         with closing_fd(open_beneath(parent, name, follow=False)) as created:
-            # Only what is fresh from mkdir: something else may have been renamed to this place.
+            # Change the owner only of the directory just created. Another one may have been renamed to this path.
             if os.fstat(created).st_uid == os.geteuid():
                 os.chown(f"/proc/self/fd/{created}", *(root.first_id + each for each in owner_ids))
 

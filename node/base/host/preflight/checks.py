@@ -1,7 +1,8 @@
-"""Checks what a host lacks to run containers well: how bad it is, what it means, and what fixes it.
+"""The host checks of `fofoca node check`.
 
-Owns the words of `fofoca node check`. Looks, and changes nothing. Kernel settings are a table of their own
-(node/base/host/preflight/sysctls.py).
+Each check reports whether the host meets a requirement for running containers. A failed check has a severity, a
+consequence and a fix. The checks change nothing. Kernel settings are checked separately in
+node/base/host/preflight/sysctls.py.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ KERNEL_OLDEST = (5, 12)
 DISK_FREE_BYTES_MIN = 2 << 30
 FREE_FILES_MIN = 200_000
 CONTAINER_IDS = 1_000 * 65_536
-"""Host ids of containers from runtime.first_user_id on: a range for each of the first 1,000 owners."""
+"""The number of host ids for containers, starting at runtime.first_user_id: one range for each of the first 1,000
+owners.
+"""
 CONTROLLERS = ("memory", "cpu", "pids")
 MORE_CONTROLLERS = ("cpuset", "io", "hugetlb")
 PROGRAMS = {
@@ -29,7 +32,7 @@ PROGRAMS = {
 
 
 class Severity(enum.StrEnum):
-    """How bad it is: an error keeps containers from running here."""
+    """The severity of a finding. An error prevents containers from running on this host."""
 
     OK = "ok"
     NOTE = "note"
@@ -39,7 +42,7 @@ class Severity(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The result of one check. `fix` is a command, or says what to do; "" where nothing is to do."""
+    """The result of one check. `fix` is a command or an instruction, or "" if no action is needed."""
 
     name: str
     severity: Severity
@@ -53,7 +56,7 @@ def finding(name: str, state: str, passed: object, severity: Severity, meaning: 
 
 
 def check_host(host: HostView) -> Iterator[Finding]:
-    """Check everything except kernel settings, the most important things for containers first."""
+    """Run all checks except those of kernel settings, starting with the most important for containers."""
     yield from _programs(host)
     yield from _kernel(host)
     yield from _control_groups(host)
@@ -127,7 +130,7 @@ def _directory_changes(host: HostView) -> Finding:
 
 
 def _layers(host: HostView) -> Finding:
-    """Whether images can be shown to containers where the agent keeps them."""
+    """Check that image layers in the data directory can be mounted in containers."""
     name, data_directory = "image layers", host.data_directory
     if error := host.overlay_error(idmapped=False):
         meaning = f"containers cannot start with their files in {data_directory}"
@@ -164,7 +167,8 @@ def _controller_fix(host: HostView, name: str, layout: str) -> str:
         return f"remove cgroup_disable={name} from the kernel command line, or use a kernel that has this controller"
     mounted_separately = ":cpu:" in (host.text("/proc/self/cgroup") or "")
     if name == "cpu" and mounted_separately and host.exists("/sys/fs/cgroup/cpu,cpuacct"):
-        # A container's systemd could not mount the two together, and has left links that LXC does not follow.
+        # systemd in a container could not mount the two controllers together, and left symlinks that LXC does not
+        # follow.
         return (
             "(cd /sys/fs/cgroup && mount -o remount,rw . && rm cpu cpuacct && mkdir cpu cpuacct"
             " && mount -t cgroup -o cpu none cpu && mount -t cgroup -o cpuacct none cpuacct)"
@@ -211,7 +215,10 @@ def _confinement(host: HostView) -> Iterator[Finding]:
 
 
 def _sub_ids(host: HostView) -> Finding:
-    """Not whether root has some: the agent writes maps by itself. But whether a local user has containers' ids."""
+    """Check that no local user's subordinate ids overlap the ids of containers.
+
+    Root needs no subordinate ids, because the agent writes the id maps itself.
+    """
     overlapping = [
         fields[0]
         for path in ("/etc/subuid", "/etc/subgid")

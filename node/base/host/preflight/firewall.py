@@ -1,6 +1,7 @@
-"""Checks whether this host's firewall lets containers' packets through, which any table of nftables can drop.
+"""Check whether the host's firewall allows the traffic of containers and of other nodes.
 
-Rules of iptables are tables of nftables, too, except those of iptables-legacy: the kernel asks both.
+Any nftables table can drop a packet, and iptables rules are nftables tables too. The exception is iptables-legacy,
+whose rules the kernel applies in addition.
 """
 
 from __future__ import annotations
@@ -25,13 +26,13 @@ _HOOK = re.compile(r"type filter hook (input|forward) [^\n]*policy (\w+);")
 _COUNTER = r"counter packets \d+ bytes \d+"
 _ACCEPTS = r"(?:accept|goto|jump|-[jg] )"
 _DROP_ALL = re.compile(rf"(?:{_COUNTER} )?(?:drop|reject\b.*)")
-"""A rule that lets nothing pass that came so far."""
+"""Matches a catch-all rule that drops or rejects every remaining packet."""
 _JUMP = re.compile(r"\b(?:jump|goto) (\S+)")
 _AGENT_TABLE_PREFIX = "fofoca_"
 _LEGACY = "iptables-legacy"
 _FILTER = re.compile(r"^\*filter\n(.*?)^COMMIT$", re.MULTILINE | re.DOTALL)
 _DOCKER_CHAIN = "DOCKER-USER"
-"""There the agent adds its own rules (node/containers/network/docker.py)."""
+"""The Docker chain to which the agent adds its own rules (see node/containers/network/docker.py)."""
 _HOOKS = {
     "input": "containers cannot send DNS queries to this host",
     "forward": "containers cannot connect beyond their bridge, and their published ports are unreachable",
@@ -46,7 +47,7 @@ _NODES_BLOCKED = "other nodes and remote users cannot reach this node's agent"
 
 
 class _DenyChain(NamedTuple):
-    """A chain that drops what no rule of its own, or of those that it leads to, lets through. `rules`: all these."""
+    """A chain that drops packets by default. `rules` holds its rules and those of all chains that it can jump to."""
 
     chain: str
     hook: str
@@ -102,15 +103,17 @@ def _nodes_finding(host: HostView, chains: list[str]) -> Finding:
 
 
 def _fix(host: HostView, traffic: str, chains: list[str]) -> str:
-    """Return commands of the firewall's own program, which last; else rules that belong into its files, too."""
+    """Return the shell commands that open the given chains.
+
+    Commands for firewalld and ufw are persistent. Other rules must also be added to the firewall's configuration files.
+    """
     return " && ".join(dict.fromkeys(line for chain in chains for line in _allow_commands(host, chain, traffic)))
 
 
 def _allow_commands(host: HostView, chain: str, traffic: str) -> Iterator[str]:
-    """Yield what lets a chain accept what comes from containers and goes to them, or what comes from other nodes.
+    """Yield the commands that make a chain accept container traffic, or traffic from other nodes.
 
-    To the host itself containers' packets come no further than the agent's rules let them
-    (node/containers/network/rules.py).
+    The agent's own rules still restrict what containers can reach on the host (see node/containers/network/rules.py).
     """
     bridge, nodes = host.bridge, traffic == "nodes"
     if chain.startswith("inet firewalld "):
@@ -134,7 +137,7 @@ def _allow_commands(host: HostView, chain: str, traffic: str) -> Iterator[str]:
 
 
 def _firewalld_zone_command(bridge: str) -> str:
-    """Write what gives containers' bridge a zone of its own in firewalld, open both ways."""
+    """Return the command that puts the containers' bridge in its own firewalld zone, open in both directions."""
     directory, zones = "/etc/firewalld", '<ingress-zone name="ANY"/><egress-zone name="fofoca"/>'
     zone = f'<zone target="ACCEPT"><interface name="{bridge}"/></zone>'
     policy = f'<policy target="ACCEPT">{zones}</policy>'
@@ -157,7 +160,7 @@ def _deny_chains(ruleset: str) -> Iterator[_DenyChain]:
 
 
 def _all_rules(name: str, chains: Mapping[str, str]) -> str:
-    """Return the rules of a chain and of all that it may lead to."""
+    """Return the rules of a chain and of all chains that are reachable from it."""
     reached, pending = dict[str, str](), [name]
     while pending:
         if (chain := pending.pop()) not in reached and chain in chains:
@@ -167,7 +170,7 @@ def _all_rules(name: str, chains: Mapping[str, str]) -> str:
 
 
 def _legacy_deny_chains(ruleset: str) -> Iterator[_DenyChain]:
-    """Yield those of the chains that `iptables-legacy-save` prints."""
+    """Yield the default-deny chains in the output of `iptables-legacy-save`."""
     for rules in _FILTER.findall(ruleset):
         for hook in ("input", "forward"):
             if f":{hook.upper()} DROP " in rules:
@@ -175,9 +178,9 @@ def _legacy_deny_chains(ruleset: str) -> Iterator[_DenyChain]:
 
 
 def _allows_bridge(bridge: str, closed: _DenyChain) -> bool:
-    """Whether a rule lets containers of the bridge through."""
+    """Return whether a rule allows the traffic of containers on the bridge."""
     if closed.chain.startswith(_LEGACY):
-        # A rule for the bridge may be in a chain of its own that this one leads to.
+        # The rule for the bridge may be in a separate chain that this chain jumps to.
         to_host = rf"^-A INPUT .*-i {bridge} |-i {bridge} .*--dport 53 "
         return re.search(to_host if closed.hook == "input" else f"-o {bridge} ", closed.rules, re.MULTILINE) is not None
     if closed.hook == "forward" and "firewalld" not in closed.chain:
@@ -186,7 +189,7 @@ def _allows_bridge(bridge: str, closed: _DenyChain) -> bool:
 
 
 def _allows_nodes(host: HostView, closed: _DenyChain) -> bool:
-    """Whether a rule lets in what comes from other nodes: by their network, the link to it, or the port."""
+    """Return whether a rule allows traffic from other nodes, by source network, interface or port."""
     if re.search(rf"dport [^\n]*\b{host.nodes_port}\b[^\n]*{_ACCEPTS}", closed.rules):
         return True
     if re.search(rf'(?:iifname "|-i ){host.nodes_link}"?(?: {_COUNTER})? {_ACCEPTS}', closed.rules):

@@ -1,6 +1,6 @@
-"""What the checks of a host may look at: files, programs in the PATH, this process's user. Changes nothing.
+"""A read-only view of the host for the host checks: its files, its programs and the current user.
 
-With another root it shows a host that only exists in a test's directory.
+Tests pass a different root directory to simulate a host.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from node.base.host.preflight import lxc_release
 
 USER_XATTR_SINCE = (5, 11)
 IDMAPPED_LAYERS = (5, 19)
-"""The first Linux whose overlayfs takes them."""
+"""The first Linux version whose overlayfs supports idmapped layers."""
 READ_BYTES_MAX = 1 << 20
 KERNEL_PATH_PREFIXES = ("/proc/", "/sys/devices/", "/sys/firmware")
 HELPERS_DIRECTORY = Path(__file__).parents[3] / "containers" / "runtime"
@@ -28,26 +28,29 @@ HELPERS_DIRECTORY = Path(__file__).parents[3] / "containers" / "runtime"
 
 @dataclass(frozen=True, slots=True)
 class HostView:
-    """This host, or one below `root`. `programs`: those that there are; None: those in this process's PATH."""
+    """The real host, or a simulated host below `root`.
+
+    `programs` lists the installed programs. If it is None, they are looked up in the PATH.
+    """
 
     root: Path = Path("/")
     programs: frozenset[str] | None = None
     is_root: bool = os.geteuid() == 0
     release: str = platform.release()
     lxc: str | None = None
-    """LXC's version; None: as it says itself."""
+    """The LXC version. If it is None, LXC is queried."""
     data_directory: str = "/var/lib/fofoca"
     first_user_id: int = 100_000
     bridge: str = "fofoca0"
-    """Where containers are."""
+    """The bridge that containers are attached to."""
     nodes_network: str = ""
-    """Where other nodes are; "": there are none."""
+    """The network of the other nodes, or "" if there are none."""
     nodes_link: str = ""
     nodes_port: int = 7946
-    """At which they reach this one."""
+    """The port on which other nodes connect to this node."""
 
     def text(self, path: str) -> str | None:
-        """A file's content without blanks around it; None where there is none to read."""
+        """Return a file's content without surrounding whitespace, or None if it is missing or unreadable."""
         try:
             with (self.root / path.lstrip("/")).open(errors="replace") as file:
                 return file.read(READ_BYTES_MAX).strip()
@@ -62,8 +65,10 @@ class HostView:
         return any(line.split(" ")[1:2] == [path] for line in mounts.splitlines())
 
     def masked_kernel_path(self) -> str:
-        """One of the files that another mount hides in /proc or /sys, if there is one: Linux lets a user namespace
-        mount these only while they are to be seen whole somewhere."""
+        """Return a path in /proc or /sys that is hidden by another mount, or "" if there is none.
+
+        Linux lets a user namespace mount these file systems only if they are fully visible somewhere.
+        """
         mount_points = (
             line.split(" ")[1] for line in (self.text("/proc/self/mounts") or "").splitlines() if " " in line
         )
@@ -72,32 +77,34 @@ class HostView:
         )
 
     def has_program(self, program: str) -> bool:
-        """System administrators' folders count, whether or not they are in the PATH."""
+        """Return whether a program is installed. /usr/sbin and /sbin are searched even if they are not in the PATH."""
         if self.programs is not None:
             return program in self.programs
         return shutil.which(program, path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin") is not None
 
     def can_compile(self) -> bool:
-        """Whether there is a compiler, or a package brought our programs compiled, beside their sources."""
+        """Return whether the host has a C compiler, or a package installed prebuilt helper programs."""
         return self.has_program("cc") or (self.programs is None and any(HELPERS_DIRECTORY.glob("supervise-*")))
 
     @property
     def kernel(self) -> tuple[int, ...]:
-        """Its version's first two numbers."""
+        """The kernel's major and minor version."""
         return tuple(int(part) for part in self.release.split("-")[0].split(".")[:2] if part.isdigit())
 
     def lxc_version(self) -> str:
-        """Such as 5.0.2; "" where it is not known."""
+        """Return the LXC version, such as 5.0.2, or "" if it is unknown."""
         return lxc_release.installed_version() if self.lxc is None else self.lxc
 
     def has_module(self, name: str) -> bool:
-        """Whether the kernel has it, loads it when it is asked for, or was built with it."""
+        """Return whether a kernel module is built in or can be loaded on demand."""
         lists = [self.text(f"/lib/modules/{self.release}/modules.{kind}") or "" for kind in ("dep", "builtin")]
         return any(f"/{name}.ko" in text for text in lists)
 
     def overlay_error(self, *, idmapped: bool) -> str | None:
-        """What keeps overlayfs from having layers in the data directory; tried where that can be, else by the kernel's
-        version."""
+        """Return the reason why overlayfs cannot use layers in the data directory, or None if it can.
+
+        As root on the real host this tries a mount. Otherwise it checks only the kernel version.
+        """
         if self.root != Path("/") or not self.is_root:
             too_old = idmapped and self.kernel < IDMAPPED_LAYERS
             return f"Linux {self.release} does not support idmapped layers" if too_old else None
@@ -119,7 +126,7 @@ class HostView:
             return str(error)
 
     def untraversable_parent(self, path: str) -> str | None:
-        """The directory on the way there that others than its owner may not pass, if there is one."""
+        """Return the topmost directory on the way to `path` that other users cannot traverse, or None."""
         nearest_existing = self.nearest_existing(path)
         parents = [
             each
@@ -130,11 +137,13 @@ class HostView:
         return f"/{closed[-1].relative_to(self.root)}" if closed else None
 
     def ruleset(self) -> str:
-        """All rules of nftables as `nft` prints them; "" where it can't, or in a test's directory."""
+        """Return the output of `nft list ruleset`, or "" if it is unavailable or the host is simulated."""
         return self._output("nft", "list", "ruleset")
 
     def legacy_ruleset(self) -> str:
-        """All rules of iptables-legacy, which the kernel applies beside those of nftables; "" where there are none."""
+        """Return the iptables-legacy rules, which the kernel applies in addition to nftables, or "" if there are
+        none.
+        """
         return self._output("iptables-legacy-save") if self.text("/proc/net/ip_tables_names") else ""
 
     def _output(self, program: str, *arguments: str) -> str:
@@ -148,7 +157,7 @@ class HostView:
         return shutil.disk_usage(self.nearest_existing(path)).free
 
     def free_inodes(self, path: str) -> int | None:
-        """How many files and folders can still be made there; None where the file system does not count them."""
+        """Return the number of free inodes, or None if the file system does not count inodes."""
         status = os.statvfs(self.nearest_existing(path))
         return status.f_favail if status.f_files else None
 
@@ -158,7 +167,7 @@ class HostView:
         return frozenset(max(above, default=(0, ""))[1].split(","))
 
     def nearest_existing(self, path: str) -> Path:
-        """The path, or the longest part of it that exists."""
+        """Return the path if it exists, and otherwise its nearest existing ancestor."""
         candidate = self.root / path.lstrip("/")
         while not candidate.exists():
             candidate = candidate.parent

@@ -1,6 +1,6 @@
-"""Which releases of LXC can run this project's containers on which control groups.
+"""Check whether an LXC release can run Fofoca's containers on the host's cgroup version.
 
-Sources: LXC's doc/api-extensions.md and the release notes of 5.0 and 7.0.
+The sources are LXC's doc/api-extensions.md and the release notes of 5.0 and 7.0.
 """
 
 from __future__ import annotations
@@ -9,13 +9,13 @@ import re
 import subprocess
 
 OLDEST = (5, 0)
-"""The first with lxc.cgroup.dir.container and lxc.cgroup.dir.monitor."""
+"""The first release with lxc.cgroup.dir.container and lxc.cgroup.dir.monitor."""
 WITHOUT_V1 = (7, 0)
 TIMEOUT_S = 10
 
 
 def installed_version(program: str = "lxc-execute") -> str:
-    """Return what it says of itself, such as 5.0.2; "" where it says nothing."""
+    """Return the version that LXC reports, such as 5.0.2, or "" if it cannot be determined."""
     try:
         result = subprocess.run([program, "--version"], capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     except (OSError, subprocess.TimeoutExpired):
@@ -24,8 +24,10 @@ def installed_version(program: str = "lxc-execute") -> str:
 
 
 def incompatibility(version: str, *, v1: bool) -> str | None:
-    """Return what keeps this release from running containers; None if nothing does, or it is not known. `v1`: whether
-    the host has controllers of cgroup v1."""
+    """Return "PROBLEM; FIX" if this LXC version cannot run containers, or None if it can or is unknown.
+
+    `v1` is whether the host has cgroup v1 controllers.
+    """
     match = re.match(r"(\d+)\.(\d+)", version)
     numbers = tuple(map(int, match.groups())) if match else OLDEST
     if numbers < OLDEST:

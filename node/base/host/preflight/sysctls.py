@@ -1,6 +1,6 @@
-"""Checks the kernel settings that matter on a host with many containers, and says what an unsound value means.
+"""Check the kernel settings that matter on a host with many containers.
 
-A table. Each row says what a user or operator would see go wrong with another value.
+Each row of `SETTINGS` describes what a user or operator would see go wrong with an unsuitable value.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ FILE = "/etc/sysctl.d/90-fofoca.conf"
 
 
 class SysctlCheck(msgspec.Struct, frozen=True):
-    """`good` is asked with the value's first word; a setting the kernel lacks is passed over."""
+    """The check for one sysctl. `is_ok` receives the value's first word. Sysctls that the kernel lacks are skipped."""
 
     name: str
     is_ok: Callable[[str], bool]

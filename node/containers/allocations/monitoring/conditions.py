@@ -1,7 +1,7 @@
-"""The conditions of this node's containers, such as frozen or unhealthy, collected from the parts that know them.
+"""Collect the conditions of this node's containers, such as frozen or unhealthy.
 
-The image exchange reports what is fetched, the health watch a task's health, and the freezer what is frozen. The
-scheduler only hears of changes.
+The image exchange reports fetches, the health checker reports health, and the freezer reports frozen containers. Only
+changes are posted to the scheduler.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from scheduler.model.task import AllocationId
 
 
 class Conditions:
-    """The conditions of the `live` containers, which have not ended."""
+    """The conditions of the containers for which `live` returns true."""
 
     def __init__(self, post: Callable[[ContainerEvent], None], live: Callable[[AllocationId], bool]) -> None:
         self._post = post
@@ -24,7 +24,7 @@ class Conditions:
         self._conditions: dict[AllocationId, Condition] = {}
 
     def set(self, id: AllocationId, **changes: object) -> None:
-        """Change parts of a container's condition, by the names of Condition."""
+        """Update some fields of a container's `Condition`, and post an event if it changed."""
         before = self._conditions.get(id, NO_CONDITION)
         after = msgspec.structs.replace(before, **changes)
         if after != before and self._live(id):
@@ -35,5 +35,5 @@ class Conditions:
         self.set(AllocationId.parse(container), frozen=frozen)
 
     def forget(self, id: AllocationId) -> None:
-        """It has ended."""
+        """Drop the condition of a container that has exited."""
         self._conditions.pop(id, None)

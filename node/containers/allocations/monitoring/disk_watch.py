@@ -1,7 +1,7 @@
-"""Watches the disk that containers write to, and measures what each has there while little is free.
+"""Monitor the disk that containers write to, and measure their disk usage when free space is low.
 
-Asking how much is free takes microseconds, and is done more often the less there is; containers are measured only then.
-`scheduler/executor/disk_guard.py` decides who has to go.
+Checking the free space takes microseconds, and is done more often as the disk fills. `scheduler/executor/disk_guard.py`
+decides which task to stop.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ from scheduler.model.task import AllocationId
 
 POLL_INTERVAL_S, IDLE_S = 0.05, 1.0
 FASTEST_BYTES, FASTEST_FILES = 4 << 30, 200_000
-"""What a task may write in a second."""
+"""The assumed maximum number of bytes and files that a task can write per second."""
 PAUSE_FACTOR = 10
-"""How many times longer than the last measurement the pause after it is."""
+"""The pause after a measurement, as a multiple of the measurement's duration."""
 LOW_FILES = 1 << 16
-"""So many more files should be possible."""
+"""The number of inodes that should remain free."""
 THRESHOLD_DIVISOR = 4
-"""Of a small disk no more than 1/PART has to be free."""
+"""The thresholds are capped at 1/THRESHOLD_DIVISOR of the disk's capacity."""
 
 log = logs.get("disk")
 
 
 class DiskWatch:
-    """Watches the disk of `folder`. `low_bytes`: what should be free there."""
+    """Monitors the disk that holds `directory`. `low_bytes` is the amount that should remain free."""
 
     def __init__(
         self,
@@ -47,7 +47,7 @@ class DiskWatch:
         self._statvfs = statvfs
 
     async def run(self, post: Callable[[Event], None]) -> None:
-        """Until cancelled."""
+        """Poll the disk until cancelled."""
         while True:
             started_s = trio.current_time()
             try:
@@ -61,13 +61,16 @@ class DiskWatch:
                 await trio.sleep(max(POLL_INTERVAL_S, pause_s, PAUSE_FACTOR * (trio.current_time() - started_s)))
 
     async def _poll(self, post: Callable[[Event], None]) -> float:
-        """Measure containers if little is free; return after how many seconds that might be so."""
+        """Measure the containers if free space is low.
+
+        Return the earliest time, in seconds, at which it could become low.
+        """
         disk = self._statvfs(self._directory)
         free, low = (
             disk.f_bavail * disk.f_frsize,
             min(self._low_bytes, disk.f_blocks * disk.f_frsize // THRESHOLD_DIVISOR),
         )
-        low_files = min(LOW_FILES, disk.f_files // THRESHOLD_DIVISOR)  # some file systems don't count them
+        low_files = min(LOW_FILES, disk.f_files // THRESHOLD_DIVISOR)  # some file systems do not count inodes
         if free < low:
             post(DiskMeasured(free, low, _by_id(await self._runtime.disk_usage())))
         elif disk.f_favail < low_files:
@@ -78,7 +81,7 @@ class DiskWatch:
 
 
 def _by_id(written: Mapping[str, int]) -> tuple[tuple[AllocationId, int], ...]:
-    """Leave out what is no task's, such as containers that wait for one."""
+    """Key the amounts by allocation id, omitting entries that are not tasks, such as warm containers."""
     tasks = []
     for name, amount in written.items():
         try:

@@ -1,9 +1,8 @@
-"""Runs the health checks of this node's containers when they are due, and reports changes.
+"""Run the health checks of this node's containers when they are due, and report changes.
 
-A thin shell around scheduler/executor/task_health.py: time, the checks themselves
-(node/containers/allocations/monitoring/probes.py) and
-their bound are here. At most CHECKS_AT_ONCE_MAX run at once on a node; the others wait for a moment, which is not
-counted as their own time. Frozen containers are left alone.
+scheduler/executor/task_health.py holds the health logic, and node/containers/allocations/monitoring/probes.py performs
+the checks. This module provides the timing. At most CHECKS_AT_ONCE_MAX checks run concurrently on a node, and the wait
+for a slot does not count towards a check's time. Frozen containers are not checked.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ CHECKS_AT_ONCE_MAX = 8
 FROZEN_POLL_S = 1.0
 COMMAND_POLL_S = 0.1
 LOOPBACK = "127.0.0.1"
-"""Where containers are that share the network of their host."""
+"""The address of containers that share the host's network."""
 
 Probe = Callable[[Runtime, str, str, Health], Awaitable[str]]
 
@@ -35,7 +34,10 @@ log = logs.get("health")
 
 
 def supported_checks(features: frozenset[Feature], *, addressed: bool) -> str:
-    """Return which checks a node can make, as it advertises them. `addressed`: its containers have addresses."""
+    """Return the label that lists the kinds of checks a node supports.
+
+    `addressed` is whether containers have addresses.
+    """
     kinds = ["command", "image"] if "enter" in features else []
     return ",".join([*kinds, *(["tcp"] if addressed or "network" not in features else [])])
 
@@ -59,13 +61,13 @@ class HealthChecker:
             async with self._limiter:
                 started_s = trio.current_time()
                 failure = await self._run_probe(self._runtime, str(id), address, health)
-            if self._runtime.is_frozen(str(id)):  # in the middle of the check, which says nothing then
+            if self._runtime.is_frozen(str(id)):  # frozen during the check, so discard the result
                 continue
             if task.on_result(started_s, trio.current_time(), failure):
                 self._report(id, task)
 
     async def watch_start(self, id: AllocationId) -> None:
-        """Have an instance without a check be starting until its command has been seen to last for a moment."""
+        """Keep an instance without a health check in the starting state until its command has run for STEADY_S."""
         seen: set[int] = set()
         while not seen & (pids := self._runtime.command_processes(str(id))):
             seen = pids

@@ -1,8 +1,8 @@
-"""Watches memory while tasks could take what others need, and holds them down as the scheduler says.
+"""Monitor memory while tasks could use memory that others need, and throttle them as the scheduler directs.
 
-One file is read several times a second; each task's memory only where that has changed by as much as matters to one of
-them, or little is left. The bound on all containers together keeps the host's and the agent's reserve.
-`scheduler/executor/memory_guard.py` decides.
+The total usage is read several times per second. Individual tasks are measured only if the total has changed
+significantly or little memory is free. A limit on all containers together protects the reserve of the host and the
+agent. `scheduler/executor/memory_guard.py` makes the decisions.
 """
 
 from __future__ import annotations
@@ -24,24 +24,29 @@ from scheduler.model.events import Event, MemoryMeasured
 from scheduler.model.task import AllocationId
 
 POLL_INTERVAL_S, IDLE_S = 0.05, 1.0
-"""v1 can't slow a task down: a task that grows fast has to get more in time, or it is killed while memory is left."""
-PAUSE_FACTOR = 30
-"""How many times longer than the last look the pause after it is, because with hundreds of tasks a look takes a while.
+"""Polling is frequent because v1 cannot throttle a task.
+
+A fast-growing task must get a higher cap in time, or it is killed although memory is free.
 """
+PAUSE_FACTOR = 30
+"""The pause after a poll, as a multiple of its duration. A poll takes a while with hundreds of tasks."""
 TASKS_PER_CHECKPOINT = 8
-"""After so many tasks a look lets the agent do other work: visitors wait at its door."""
+"""A poll yields to the event loop after this many tasks, so that requests at the gateway are not delayed."""
 REPORT_INTERVAL_S = 10.0
-"""The interval of reports to the scheduler when nothing has changed."""
+"""The interval between reports to the scheduler when nothing has changed."""
 CHANGE_DIVISOR = 8
-"""The scheduler is told at once when free memory has changed by 1/CHANGE of a task's share, or none is to spare."""
+"""A report is sent immediately if free memory changes by 1/CHANGE_DIVISOR of one task's share of it, or is low."""
 PRESSURE = Path("/proc/pressure/memory")
 
 log = logs.get("memory")
 
 
 class MemoryWatch:
-    """Watches one node's memory. `total_bytes`: what tasks may have together; `available_bytes`: what the host has
-    left; `spec`: a running container as it is."""
+    """Monitors one node's memory.
+
+    `total_bytes` is the limit for all tasks together. `available_bytes` returns the host's available memory. `spec`
+    returns a running container's current spec.
+    """
 
     def __init__(
         self,
@@ -60,16 +65,18 @@ class MemoryWatch:
         self._capping: set[AllocationId] = set()
         self._swapping = 0
         self._poll_started_s = 0.0
-        """This thread's time when the look began, later by what others did in its pauses."""
+        """The thread's CPU time at the start of the poll, adjusted to exclude the work of other tasks during its
+        pauses.
+        """
 
     async def run(self, guarded: Callable[[], Sequence[AllocationId]], post: Callable[[Event], None]) -> None:
-        """Until cancelled. `guarded`: whose memory has to be watched, if anybody's."""
+        """Poll until cancelled. `guarded` returns the allocations whose memory must be monitored."""
         try:
             self._throttler.set_total_limit(self._total_bytes)
         except OSError as error:
             log.warning("cannot limit the total memory of tasks", why=error.strerror)
         async with trio.open_nursery() as self._nursery:
-            for id_ in self._caps:  # from before
+            for id_ in self._caps:  # requested before `run` started
                 self._start_capping(id_)
             while True:
                 self._poll_started_s, ids = time.thread_time(), guarded()
@@ -84,7 +91,7 @@ class MemoryWatch:
                     await aligned_sleep(IDLE_S)
 
     def perform(self, action: CapMemory | SwapOut | SetCpuWeight) -> None:
-        """Hold a container down, or let go; one that has just ended needs neither."""
+        """Apply or lift a restriction on a container. Containers that have just exited are ignored."""
         if isinstance(action, SetCpuWeight):
             self._apply(action)
         elif isinstance(action, SwapOut):
@@ -101,7 +108,9 @@ class MemoryWatch:
             self._nursery.start_soon(self._cap, id_)
 
     async def _cap(self, id_: AllocationId) -> None:
-        """In a thread: the kernel may have gigabytes of cached files to take back."""
+        """Apply a container's pending caps in a thread, because the kernel may have to reclaim gigabytes of page
+        cache.
+        """
         while (action := self._caps.pop(id_, None)) is not None:
             await trio.to_thread.run_sync(self._apply, action)
         self._capping.discard(id_)
@@ -146,7 +155,7 @@ class MemoryWatch:
             try:
                 tasks.append((id_, self._throttler.needed_bytes(str(id_))))
             except (OSError, ValueError):
-                continue  # it has just ended
+                continue  # it has just exited
         swap_free = self._throttler.swap_free_bytes()
         return MemoryMeasured(max(0, free), tuple(tasks), _stall_fraction(), swap_free, self._swapping > 0)
 
@@ -157,7 +166,7 @@ class MemoryWatch:
 
 
 def _stall_fraction() -> float:
-    """The share of the last ten seconds in which everything waited for memory; 0 where the kernel does not say."""
+    """Return the fraction of the last ten seconds in which all tasks stalled on memory, or 0 if PSI is unavailable."""
     try:
         line = next(line for line in PRESSURE.read_text().splitlines() if line.startswith("full"))
     except (OSError, StopIteration):

@@ -1,8 +1,8 @@
-"""Makes one health check of a task: a command inside it, a TCP connection or an HTTP request to it.
+"""Perform one health check on a task: run a command in it, open a TCP connection, or send an HTTP request.
 
-Owns the processes and connections of one check, its time-out and the bound of what is kept of its output. Nothing of a
-check outlives its time-out: a command is killed with all it started, as far as that is still below it. Knows neither
-when to look nor what an outcome means (scheduler/executor/task_health.py).
+Nothing outlives a check's timeout. A command is killed together with all processes that are still its descendants. The
+captured output is limited in size. scheduler/executor/task_health.py decides when to check and how to interpret the
+result.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from scheduler.model.spec.health import Health, HttpCheck
 HEAD_BYTES_MAX = 8192
 """The first line of an HTTP response must end within this many bytes."""
 OUTPUT_BYTES = 4 * TEXT_MAX
-"""Kept of a command's output, its end; a character may have four bytes."""
+"""The number of trailing bytes to keep of a command's output. A character can take four bytes."""
 QUIET_S = 0.1
-"""How long to wait for more output after a command has ended, because processes that it started may keep it open."""
+"""How long to wait for more output after a command has exited, because its descendants may keep the pipe open."""
 
 
 async def probe(runtime: Runtime, container: str, address: str, health: Health) -> str:
-    """Return what is wrong with a task that runs; "" when nothing is. Takes no longer than its time-out."""
+    """Check a running task within the check's timeout. Return a description of the failure, or "" on success."""
     with trio.move_on_after(health.timeout_s):
         return await _dispatch(runtime, container, address, health)
     return f"no response within {health.timeout_s:g} s"
@@ -52,13 +52,16 @@ def _dispatch(runtime: Runtime, container: str, address: str, health: Health) ->
 async def _probe_port(
     address: str, port: int, check: Callable[[trio.SocketStream], Awaitable[str]] | None, init_pid: int | None
 ) -> str:
-    """`first`: a process of the task's, whose network shows where it listens."""
+    """Connect to a port and run `check` on the stream, if given.
+
+    If the connection is refused, the network of the process `init_pid` is inspected to find where the task listens.
+    """
     try:
         async with await trio.open_tcp_stream(address, port) as stream:
             return await check(stream) if check is not None else ""
     except (OSError, trio.BrokenResourceError) as error:
         reason: BaseException = error.__cause__ or error
-        while isinstance(reason, BaseExceptionGroup):  # an address may have been tried in several ways
+        while isinstance(reason, BaseExceptionGroup):  # several connection attempts may have failed
             reason = reason.exceptions[0]
         number = getattr(reason, "errno", None)
         hint = (
@@ -82,9 +85,10 @@ async def _probe_http(stream: trio.SocketStream, address: str, health: HttpCheck
 
 
 async def request_status(stream: trio.SocketStream, request: bytes) -> tuple[int | None, str]:
-    """Send a request; return the answer's status with its text, or None with the first line of what is no HTTP.
+    """Send a request, and return the response's status code and status text.
 
-    Not by node/base/http/heads.py: whether an application is well does not depend on how strictly it writes its fields.
+    If the response is not HTTP, return None and its first line. The strict parser in node/base/http/heads.py is not
+    used, because an application's health does not depend on well-formed headers.
     """
     await stream.send_all(request)
     head = bytearray()

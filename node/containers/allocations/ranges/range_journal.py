@@ -1,6 +1,6 @@
-"""Turns what a range's workers wrote down into what the scheduler is told, and takes over what their tasks left.
+"""Convert a range's journal into progress reports for the scheduler, and collect the output of its tasks.
 
-Owns which tasks are accounted for: each is told of once. May not know how workers are started.
+Each task is reported exactly once: as finished, long-running, never started, or with an unknown outcome.
 """
 
 from __future__ import annotations
@@ -28,7 +28,10 @@ log = logs.get("allocations")
 
 
 class RangeJournal:
-    """Of one range; its tasks are known by their places in it. `lasting`: the specs of those that have left it."""
+    """Tracks the tasks of one range by their position in it.
+
+    `long_running` holds the specs of the tasks that have left the range to run as ordinary containers.
+    """
 
     def __init__(self, work: TaskRange, workers: Workers, output: OutputStore, host: HostGrants) -> None:
         self.work, self.indices = work, work.indices()
@@ -37,14 +40,14 @@ class RangeJournal:
         self._workers, self._output, self._host = workers, output, host
         self._unstarted = set(range(len(self.indices)))
         self._running: dict[int, int] = {}
-        """The worker of each task that has begun, and not ended."""
+        """The worker of each task that has started and not finished."""
         self._progress = RangeProgress(work.id, 0)
 
     def name(self, position: int) -> str:
         return str(AllocationId(self.work.id.job, self.indices[position], FIRST_ATTEMPT))
 
     def store_output(self, entries: Iterable[JournalEntry]) -> None:
-        """Before `take`: move what ended tasks wrote to where it is kept. In a thread."""
+        """Move the output of finished tasks to the output store. Run this method in a thread, before `apply`."""
         for name in (self.name(each.place) for each in entries if each.step is JournalStep.WROTE):
             try:
                 self._output.move_in(name, self.directory.path / name)
@@ -55,7 +58,7 @@ class RangeJournal:
         ended, long_running = [], []
         for entry in entries:
             if entry.step is JournalStep.LEFT:
-                self.worker_exited(entry.worker)  # in the middle of a task if the disk had no room for its end
+                self.worker_exited(entry.worker)  # mid-task if the disk was too full to record the exit
                 continue
             self._unstarted.discard(entry.place)
             self._running[entry.place] = entry.worker
@@ -74,7 +77,7 @@ class RangeJournal:
         )
 
     def worker_exited(self, worker: int) -> None:
-        """Nothing more comes of a worker: the task that it was in the middle of went with it."""
+        """Record that a worker has exited. The outcome of the task that it was running is unknown."""
         for position in [position for position, owner in self._running.items() if owner == worker]:
             del self._running[position]
             self._progress = msgspec.structs.replace(
@@ -82,7 +85,10 @@ class RangeJournal:
             )
 
     def return_unstarted(self, first: int = 0, *, certain: bool = True) -> None:
-        """No task from this place on is begun any more. Not `surely`: the journal may lack some that were."""
+        """Report the unstarted tasks from position `first` on, which will no longer be started.
+
+        If `certain` is false, the journal may be missing some starts, so these tasks are reported as unknown.
+        """
         positions = sorted(position for position in self._unstarted if position >= first)
         self._unstarted.difference_update(positions)
         field = "untouched" if certain else "unknown"
@@ -90,13 +96,13 @@ class RangeJournal:
         self._progress = msgspec.structs.replace(self._progress, **{field: indices})
 
     def close(self, *, certain: bool = True) -> None:
-        """Account for all that is left."""
+        """Account for all remaining tasks."""
         for worker in set(self._running.values()):
             self.worker_exited(worker)
         self.return_unstarted(certain=certain)
 
     def take_progress(self, slots: int, cause: str = "") -> RangeProgress:
-        """Return what became of tasks since the last call."""
+        """Return the progress since the last call."""
         take_progress, self._progress = self._progress, RangeProgress(self.work.id, 0)
         return msgspec.structs.replace(take_progress, slots=slots, cause=cause[:1000])
 
@@ -113,7 +119,10 @@ class RangeJournal:
         return msgspec.structs.replace(ended, last_lines=last_lines(self._output.from_metadata, name))
 
     def _write_spec(self, entry: JournalEntry, common: ContainerSpec) -> None:
-        """Its worker could only lock an empty one. One that has a spec was a former agent's, and may be gone."""
+        """Write the spec of a long-running task, whose worker could only lock an empty spec file.
+
+        If a spec exists or the directory is gone, a previous agent has already handled the task.
+        """
         directory = ContainerDirectory(self._workers.containers / self.name(entry.place))
         spec = full_spec(common, self.work.allocation(self.indices[entry.place]), self._host, entry.details)
         self.long_running[entry.place] = spec

@@ -1,8 +1,10 @@
-"""Works off ranges: starts their workers, follows their journals, and tells the scheduler by the piece.
+"""Run ranges: start their workers, follow their journals, and report progress to the scheduler in batches.
 
-Carries out StartRange, ShortenRange and RemoveRange, and posts RangeProgressed. Tasks that last are `runner.py`'s from
-then on. Whatever goes wrong with a range before its tasks begin only gives them back, with the cause: alone, each is
-told its own error.
+This module executes StartRange, ShortenRange and RemoveRange, and posts RangeProgressed. Long-running tasks are handed
+over to `runner.py`.
+
+If a range fails before its tasks start, the tasks are returned to the scheduler with the cause. Each task then gets its
+own error when it is started individually.
 """
 
 from __future__ import annotations
@@ -33,34 +35,38 @@ from scheduler.model.task_range import LONG_RUNNING_S, RANGE_S, RangeId, TaskRan
 log = logs.get("allocations")
 
 POLL_S = 0.1
-"""How often a journal is read, and for how long free slots wait for the others: parted, they would stay so."""
+"""The interval between journal reads.
+
+Free slots also wait this long for the range's other slots, because slots that are released separately would stay
+fragmented.
+"""
 PREVIOUS_WORKERS_TIMEOUT_S = 2 * LONG_RUNNING_S + 2.0
-"""How long a new agent waits for the workers of the former one to end their tasks, or to leave with them."""
+"""How long a new agent waits for the previous agent's workers to finish their tasks or to leave the range with them."""
 
 
 @dataclass(slots=True, eq=False)
 class _Run:
-    """A range between its start and its removal. Its workers are known by their numbers.
-
-    `until_s`: when the last task may begin, on trio's clock. `slots`: as last told. `gone`: workers that have ended
-    since the last look. `images`: what it holds.
-    """
+    """The state of a range between its start and its removal. Workers are identified by number."""
 
     journal: RangeJournal
     keep: int
     slots: int
+    """The number of slots that was last reported to the scheduler."""
     until_s: float = inf
+    """The deadline for starting a task, on trio's clock."""
     active: set[int] = field(default_factory=set)
     waiting: set[int] = field(default_factory=set)
     exited: list[int] = field(default_factory=list)
+    """The workers that have exited since the last poll."""
     cause: str = ""
     images: tuple[str, ...] = ()
+    """The images that the range holds."""
     setting_up: trio.CancelScope = field(default_factory=trio.CancelScope)
     changed: trio.Event = field(default_factory=trio.Event)
 
     @property
     def is_expired(self) -> bool:
-        """Whether no more workers are needed."""
+        """Whether the deadline has passed, so that no more workers are needed."""
         return trio.current_time() >= self.until_s
 
     def expire(self) -> None:
@@ -71,8 +77,11 @@ class _Run:
 
 
 class RangeRunner:
-    """`spec_of`: the container of an allocation with these images. `lasts`: told of a task that has a container's
-    directory now, before the scheduler is."""
+    """Runs the ranges of one node.
+
+    `spec_of` returns the container spec for an allocation and its images. `on_long_running` is called when a task gets
+    its own container directory, before the scheduler is notified.
+    """
 
     def __init__(
         self,
@@ -97,9 +106,9 @@ class RangeRunner:
         return RangeJournal(work, self._workers, self._services.output, self._services.host)
 
     async def recover(self, *, restarted: bool) -> list[RangeProgressed]:
-        """After a restart, before containers are looked for: end the former agent's ranges; return what became of them.
+        """Stop the previous agent's ranges and return their progress. Call this before recovering containers.
 
-        `restarted`: the host was, too.
+        `restarted` is whether the host has also rebooted.
         """
         directories = [each for each in self._workers.directories() if _stop_range(each)]
         with trio.move_on_after(PREVIOUS_WORKERS_TIMEOUT_S):
@@ -139,7 +148,7 @@ class RangeRunner:
         except OSError as error:
             log.warning("cannot remove a range's directory until the agent restarts", range=str(id_), why=str(error))
 
-    # --- one range
+    # --- Running one range
 
     async def _run(self, run: _Run) -> None:
         certain = True
@@ -171,7 +180,7 @@ class RangeRunner:
             run.images = await images.acquire(split_stack(work.spec.image_digest), str(work.id))
         first = work.allocation(run.journal.indices[0])
         spec = await self._spec_of(first, images.stack(run.images) if run.images else None)
-        self._services.grants.forget(spec.name)  # with secrets it shares no container, and is given back
+        self._services.grants.forget(spec.name)  # a task with secrets cannot share a container and is returned
         if missing := missing_features(spec, runtime.features):
             raise UnsupportedError(runtime.name, missing)
         return common_spec(spec, work, first)
@@ -200,7 +209,7 @@ class RangeRunner:
                 run.changed = trio.Event()
 
     async def _start_workers(self, run: _Run, common: ContainerSpec, workers: range) -> None:
-        """Start these workers once they have a place, unless the others have done all by then."""
+        """Start these workers once they have an environment, unless the range is finished by then."""
         name = run.name(workers.start)
         try:
             directives = await self._workers.enter(replace(common, name=name))
@@ -245,7 +254,7 @@ class RangeRunner:
         self._report(run, run.slots - handed_over if is_batching else needed)
 
     def _follow_workers(self, run: _Run, entries: list[JournalEntry]) -> int:
-        """Tell the runtime what its workers did; return how many left with their tasks, and so with their slots."""
+        """Report the workers' activity to the runtime. Return how many left with a long-running task and its slot."""
         long_running = 0
         for entry in entries:
             name = run.name(entry.worker)
@@ -271,7 +280,7 @@ class RangeRunner:
 
 
 def _stop_range(directory: RangeDirectory) -> bool:
-    """Let no worker begin another task. False for a directory that is not whole: it is removed."""
+    """Prevent workers from starting more tasks. If the directory is incomplete, remove it and return False."""
     try:
         directory.shorten(0)
         if directory.spec() is not None and (directory.path / "journal").exists():

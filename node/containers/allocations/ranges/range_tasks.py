@@ -1,7 +1,7 @@
-"""Parts the containers of a range's tasks into what all have in common, and the little that each has of its own.
+"""Split the container specs of a range's tasks into a common spec and a few per-task fields.
 
-A whole spec for each would cost more than its command. Pure translation; a test holds the sum against the spec that a
-task has alone.
+Building a full spec for each task would cost more than running its command. The functions are pure. A test verifies
+that both parts together equal the spec of a task that runs individually.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ RANGE, INDEX = "range", "FOFOCA_TASK_INDEX"
 
 
 def common_spec(first: ContainerSpec, work: TaskRange, allocation: Allocation) -> ContainerSpec:
-    """Return what all tasks have in common, from the spec of one of them. It knows its range, for the next agent."""
+    """Return the spec that all tasks share, derived from one task's spec.
+
+    A label stores the range for the next agent.
+    """
     task_variables = _task_variables(allocation)
     env = tuple((name, value) for name, value in first.env if name not in task_variables)
     label = b64encode(msgspec.msgpack.encode(work)).decode("ascii")
@@ -35,7 +38,7 @@ def range_of(common: ContainerSpec) -> TaskRange:
 
 
 def task_fields(allocation: Allocation, host: HostGrants) -> Iterator[str]:
-    """Yield what a worker has to know of a task (node/containers/runtime/range_directory.py)."""
+    """Yield the per-task fields that a worker needs (see node/containers/runtime/range_directory.py)."""
     yield f"n{allocation.id}"
     for name, value in _task_variables(allocation).items():
         yield f"V{name}={value}"
@@ -44,7 +47,7 @@ def task_fields(allocation: Allocation, host: HostGrants) -> Iterator[str]:
 
 
 def full_spec(common: ContainerSpec, allocation: Allocation, host: HostGrants, within: str) -> ContainerSpec:
-    """Return the spec of a task that lasts."""
+    """Return the full spec of a long-running task."""
     env = (*common.env, *_task_variables(allocation).items())
     session, labels = host.session(allocation), labels_of(allocation)
     return replace(common, name=str(allocation.id), env=env, session=session, labels=labels, within=within)

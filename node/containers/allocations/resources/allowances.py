@@ -1,7 +1,7 @@
-"""What this node's operator allows containers: volumes, system call filters, capabilities, an SELinux context.
+"""The volumes, seccomp filters, capabilities and SELinux context that this node's operator allows for containers.
 
-Owns the step from a job's words to what a runtime is given, and the labels by which other nodes know of it. What a job
-asks beyond is refused by name; placement knows the labels, so this is rarely needed. May not know: runtimes.
+This module translates a job's requests into runtime settings, and generates the labels that advertise them to other
+nodes. A request that is not allowed is rejected. This is rare, because placement takes the labels into account.
 """
 
 from __future__ import annotations
@@ -35,25 +35,25 @@ log = logs.get("allowances")
 
 
 class NotAllowed(NodeError):
-    """The job asks for more than the operator allows. The text names both."""
+    """A job requests something that the operator does not allow on this node."""
 
 
 class Allowances(msgspec.Struct, frozen=True):
-    """Fixed while the agent runs."""
+    """The operator's allowances, which are constant while the agent runs."""
 
     volumes: Mapping[str, VolumeRoot] = msgspec.field(default_factory=dict)
     seccomp: Mapping[str, Path] = msgspec.field(default_factory=dict)
     capabilities: frozenset[str] = CAPABILITIES_DEFAULT
     selinux_context: str | None = None
     root_bytes: int = 0
-    """The size of a container's root if its job names none."""
+    """The default size limit for a container's root file system."""
     disk: Path = Path("/")
-    """A folder on the disk that containers write to."""
+    """A directory on the disk that containers write to."""
     own_by_settings: bool = False
-    """Whether users' own volumes are only offered where the cluster's settings give them room."""
+    """Whether user volumes are offered only if the cluster's settings give them a quota."""
 
     def files(self, allocation: Allocation, secrets: Path | None) -> FileMounts:
-        """Return the container's mounts besides its root file system; NotAllowed."""
+        """Return a container's mounts other than its root file system. Raises NotAllowed for a forbidden volume."""
         requested, owner = allocation.spec.files, allocation.owner
         return FileMounts(
             volumes=tuple(
@@ -76,7 +76,7 @@ class Allowances(msgspec.Struct, frozen=True):
         )
 
     def check_free(self, requested_bytes: int) -> None:
-        """Raise DiskFull unless this much is free where containers write, as far as can be told at their start."""
+        """Raise DiskFull unless the containers' disk currently has this many bytes free."""
         disk = os.statvfs(self.disk)
         if (free := disk.f_bavail * disk.f_frsize) < requested_bytes:
             raise DiskFull(
@@ -84,7 +84,7 @@ class Allowances(msgspec.Struct, frozen=True):
             )
 
     def privileges(self, allocation: Allocation) -> Privileges:
-        """Return what the container's processes may do at most; NotAllowed."""
+        """Return the maximum privileges of a container's processes. Raises NotAllowed for a forbidden request."""
         requested = allocation.spec.security
         if requested.seccomp and requested.seccomp not in self.seccomp:
             raise NotAllowed(f"this node has no seccomp filter named {requested.seccomp} (security.seccomp_directory)")
@@ -98,7 +98,7 @@ class Allowances(msgspec.Struct, frozen=True):
         )
 
     def labels(self, features: frozenset[Feature], *, has_user_volume_quota: bool = False) -> dict[str, str]:
-        """Return what to advertise, lists parted by commas; a label with nothing in it is left out."""
+        """Return the labels to advertise, each a comma-separated list. Empty labels are omitted."""
         hidden = PERSONAL_VOLUMES_ROOT if self.own_by_settings and not has_user_volume_quota else ""
         roots = {name: root for name, root in self.volumes.items() if name != hidden and "volumes" in features}
         supported: dict[str, Iterator[str]] = {
@@ -124,12 +124,15 @@ class Allowances(msgspec.Struct, frozen=True):
 def read_allowances(
     files: FilesSettings, security: SecuritySettings, disk: Path = Path("/"), user_volumes: Path | None = None
 ) -> Allowances:
-    """Return what the configuration allows and the host has; a root that can't be offered now is left out and logged.
-    Raises InvalidConfig for what an operator can't have meant. `own`: where users' own volumes lie."""
+    """Return the allowances that are configured and available on this host.
+
+    A volume root that cannot be offered is logged and omitted. `user_volumes` is the directory for user volumes. Raises
+    InvalidConfig for invalid settings.
+    """
     roots = read_roots(files.volumes)
     unconfigured = (
         PERSONAL_VOLUMES_ROOT not in roots and not files.own_volumes_bytes
-    )  # `fofoca settings` may give them room at any time
+    )  # `fofoca settings` can add a quota at any time
     if user_volumes is not None:
         user_volumes.mkdir(mode=0o700, exist_ok=True)
         roots = {
@@ -162,7 +165,10 @@ def read_allowances(
 
 
 def _profiles(directory: str | None) -> dict[str, Path]:
-    """Return the profiles of a directory by name: its files NAME.seccomp that nobody but root can change."""
+    """Return a directory's NAME.seccomp files by name.
+
+    Raises InvalidConfig if one is group- or world-writable or too large.
+    """
     if directory is None:
         return {}
     profiles = {}

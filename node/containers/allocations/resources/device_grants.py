@@ -1,7 +1,7 @@
-"""Gives containers the devices that their jobs asked for, and the variables that tell programs which.
+"""Give containers the devices that their jobs requested, and the environment variables that identify them.
 
-Owns the step from amounts to device files, libraries and variables, from before a container's start to its end. May not
-know: how a runtime carries anything out, which resource is placed where.
+This module turns requested amounts into device files, libraries and variables. Devices stay assigned from before a
+container starts until it exits.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ VENDOR_VARIABLES = {
     "intel": ("ZE_AFFINITY_MASK",),
     "": ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "ZE_AFFINITY_MASK"),
 }
-"""By which programs know their GPUs, by a word in what names the device; "": of any other."""
+"""The variables through which programs find their GPUs, by the vendor name in the device's source. "" covers unknown
+vendors.
+"""
 LIBRARY_PATH = "LD_LIBRARY_PATH"
 
 
@@ -31,13 +33,14 @@ class DeviceGrants:
     def __init__(self, pool: DevicePool, features: frozenset[Feature]) -> None:
         self._pool = pool
         self._isolated = "devices" in features
-        """Whether containers only see their own devices. Otherwise they see all of the host's, and variables name their
-        own.
+        """Whether containers see only their own devices.
+
+        Otherwise they see all of the host's, and only the variables identify their own.
         """
         self._lock = trio.Lock()
 
     async def add(self, spec: ContainerSpec, request: Resources, *, all_gpus: bool = False) -> ContainerSpec:
-        """Return the spec with its own devices, which nobody else has until they are given back. Raises HostError."""
+        """Assign exclusive devices to a container, and return the spec with them added. Raises HostError on failure."""
         requested = dict(request.extra) | ({GPU: len(self._pool.instances.get(GPU, ()))} if all_gpus else {})
         if not any(requested.get(name) for name in self._pool.instances):
             return spec
@@ -53,7 +56,8 @@ class DeviceGrants:
             return replace(spec, env=tuple(env.items()))
         files = edits.files
         if spec.host_folders is not None and spec.host_folders.system:
-            files = tuple(each for each in files if each.target.startswith("/run/"))  # it has all others
+            # the host's file system has the others
+            files = tuple(each for each in files if each.target.startswith("/run/"))
         elif directories := dict.fromkeys(str(Path(each.target).parent) for each in files if ".so" in each.target):
             env[LIBRARY_PATH] = ":".join(filter(None, (env.get(LIBRARY_PATH), *directories)))
         named = {each.path for each in spec.limits.devices}
@@ -87,7 +91,7 @@ class DeviceGrants:
                 await trio.to_thread.run_sync(self._pool.release, name)
 
     async def keep_only(self, names: Iterable[str]) -> None:
-        """After a restart: devices of containers that are gone are given back."""
+        """Release the devices of all other containers. Call this method after a restart."""
         for name in set(self._pool.holders()) - set(names):
             await self.release(name)
 

@@ -1,6 +1,6 @@
-"""Grants a container what its job asked for beyond resources: mounts, files in memory, privileges.
+"""Add the mounts, secrets, configs and privileges that a job requested to its container spec.
 
-Owns the secrets' files from before a container's start to its end. May not know: how a runtime carries anything out.
+The secret files exist from before a container starts until it exits.
 """
 
 from __future__ import annotations
@@ -22,28 +22,31 @@ from scheduler.model.spec.files import Config
 from scheduler.model.task import Allocation
 
 CONFIGS_SUFFIX = "+configs"
-"""The suffix, after a container's name, of the folder for files that are mounted at paths of their own."""
+"""The suffix added to a container's name for the directory of its config files, which are mounted individually."""
 
 
 async def no_user_volumes(owner: str, spec: JobSpec) -> None:
-    """For nodes without own volumes of users."""
+    """Do nothing. This is the `use_volumes` hook for nodes without user volumes."""
 
 
 class Grants(msgspec.Struct, frozen=True):
-    """One node's allowances, keys and secrets' files."""
+    """One node's allowances, keys and secret files."""
 
     allowances: Allowances
     secrets: JobSecrets
     files: SecretFiles
     use_volumes: Callable[[str, JobSpec], Awaitable[None]] = no_user_volumes
-    """Called for an owner's task that uses volumes; raises NodeError where it must not start here."""
+    """Called for each task that uses volumes. It raises NodeError if the task must not start on this node."""
     volumes_mounted: Callable[[str, JobSpec], Awaitable[None]] = no_user_volumes
     """Called once such a task has started."""
 
     async def add(
         self, spec: ContainerSpec, allocation: Allocation, runtime: str, features: frozenset[Feature]
     ) -> ContainerSpec:
-        """Return the spec with all that its job asked for. Raises NodeError, MountError, UnsupportedError, OSError."""
+        """Return the spec with the job's mounts and privileges added.
+
+        Raises NodeError, MountError, UnsupportedError or OSError.
+        """
         if free_bytes := allocation.spec.files.free_bytes:
             await trio.to_thread.run_sync(self.allowances.check_free, free_bytes)
         if allocation.spec.files.volumes:
@@ -56,7 +59,7 @@ class Grants(msgspec.Struct, frozen=True):
             contents = {each.name: self.secrets.decrypt(allocation.owner, each) for each in secrets}
             readers = {each.name: spec.command_ids[0] if each.user_id is None else each.user_id for each in secrets}
             owners = {name: spec.ids.host_user(user) for name, user in readers.items()}
-            self.files.discard(spec.name)  # of a former agent that ended in the middle of this set-up
+            self.files.discard(spec.name)  # left by an agent that exited during this setup
             directory = await trio.to_thread.run_sync(self.files.write, spec.name, contents, owners, spec.user_base)
         files, privileges = self.allowances.files(allocation, directory), self.allowances.privileges(allocation)
         if configs:
@@ -68,7 +71,7 @@ class Grants(msgspec.Struct, frozen=True):
     async def _write_configs(
         self, spec: ContainerSpec, owner: str, configs: tuple[Config, ...]
     ) -> tuple[HostFile, ...]:
-        """Have them in a folder of their own, by their places in the list."""
+        """Write the configs to their own directory, each named by its index in the list."""
         contents = {str(index): self.secrets.decrypt(owner, each) for index, each in enumerate(configs)}
         modes = {str(index): 0o555 if each.executable else 0o444 for index, each in enumerate(configs)}
         owners = dict.fromkeys(contents, spec.ids.host_user(0))
@@ -78,10 +81,10 @@ class Grants(msgspec.Struct, frozen=True):
         return tuple(HostFile(directory / str(index), each.target) for index, each in enumerate(configs))
 
     def forget(self, name: str) -> None:
-        """The container has ended, or will never start: its secrets go."""
+        """Delete the secrets of a container that has exited or will never start."""
         self.files.discard(name)
         self.files.discard(f"{name}{CONFIGS_SUFFIX}")
 
     def keep_only(self, names: Iterable[str]) -> None:
-        """After a restart: the secrets of containers that are gone go too."""
+        """Delete the secrets of all other containers. Call this method after a restart."""
         self.files.keep_only([each for name in names for each in (name, f"{name}{CONFIGS_SUFFIX}")])

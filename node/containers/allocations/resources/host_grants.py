@@ -1,7 +1,7 @@
-"""Grants jobs of this host's own users their ids, their files and the folders that the operator names.
+"""Give the jobs of host users their ids, the host's files, and the directories that the operator allows.
 
-Owns the step from a job's words (`script`, `user`, the image `host`) to a container's. Accounts that differ from those
-of the job's home are refused here, by name. May not know: runtimes.
+This module translates a job's `script`, `user` and the image `host` into container settings. It rejects a job whose
+account on this host differs from the account on the job's home node.
 """
 
 from __future__ import annotations
@@ -28,23 +28,29 @@ from scheduler.model.spec.user import HOST, HOST_IMAGE
 from scheduler.model.task import Allocation
 
 UNLIMITED_S = 365 * 86_400
-"""The end time that a job without a time limit is given, as Slurm does."""
+"""The time limit that is reported to a job without one, as in Slurm."""
 SCRIPT_CALL = "job.script"
-"""Asks a job's home for its script, by the job's id."""
+"""The RPC that fetches a job's script from its home node, by job id."""
 
 
 class HostGrants(msgspec.Struct, frozen=True):
-    """The grants of one node. `agent`: the folder of the agent's socket for users of this host; "": there is none."""
+    """One node's settings for host users.
+
+    `agent` is the directory of the agent's socket for them, or "" if there is none.
+    """
 
     node: str
     settings: HostSection
     accounts: Accounts
     fetch: Callable[[str, int], Awaitable[str]]
-    """Returns the text of a job's script from its home; PeerError."""
+    """Returns the text of a job's script from its home node. Raises PeerError on failure."""
     agent: str = ""
 
     async def add(self, spec: ContainerSpec, allocation: Allocation) -> ContainerSpec:
-        """Return the spec with what the job has of this host; NotAllowed, OtherAccount."""
+        """Return the spec with the job's script, host user and host access added.
+
+        Raises NotAllowed or AccountMismatch.
+        """
         user, script = allocation.spec.user, allocation.spec.script or Script()
         system = allocation.spec.image == HOST_IMAGE
         text = await self.fetch(allocation.home, allocation.id.job) if script.text_at_home else script.text
@@ -62,7 +68,7 @@ class HostGrants(msgspec.Struct, frozen=True):
         return replace(
             spec,
             env=self._environment(spec, allocation),
-            user=(0, 0),  # whatever user the image names: this is the session's user
+            user=(0, 0),  # the session's user replaces the image's
             groups=(),
             hostname=allocation.spec.networking.hostname or (self.node if system else spec.hostname),
             host_network=network,
@@ -74,8 +80,11 @@ class HostGrants(msgspec.Struct, frozen=True):
         )
 
     def _environment(self, spec: ContainerSpec, allocation: Allocation) -> tuple[tuple[str, str], ...]:
-        """Add what all jobs have here, below what they bring, and when it starts and has to end. Let the job's own
-        commands find this node's agent, and the programs to ask it with."""
+        """Return the job's environment with this node's additions.
+
+        These are the configured defaults, a script's start and end times, and the locations of the agent's socket and
+        Fofoca's commands.
+        """
         variables = {**dict(each.split("=", 1) for each in self.settings.environment), **dict(spec.env)}
         if allocation.spec.script is not None:
             start_s, limit_s = int(time.time()), allocation.spec.time_limit_s or UNLIMITED_S
@@ -86,7 +95,7 @@ class HostGrants(msgspec.Struct, frozen=True):
         return tuple({**variables, "PATH": path, "FOFOCA_API": f"unix://{AGENT_DIRECTORY}/api.sock"}.items())
 
     def session(self, allocation: Allocation) -> Session | None:
-        """Return a task's user of this host with its files; None for one without."""
+        """Return the `Session` for a task's host user, or None if the task has no host user."""
         user, script = allocation.spec.user, allocation.spec.script or Script()
         if user is None:
             return None
@@ -111,7 +120,7 @@ class HostGrants(msgspec.Struct, frozen=True):
         )
 
     def labels(self, features: frozenset[Feature]) -> dict[str, str]:
-        """Return what to advertise, a list parted by commas."""
+        """Return the label that advertises this node's host access, as a comma-separated list."""
         users = "session" in features and self.settings.users != ()
         supported = {
             "files": users and self.settings.files,

@@ -1,8 +1,8 @@
-"""Translates a job's limits for this node: disks and devices by number, rlimits, and the operator's maxima.
+"""Translate a job's limits into runtime limits for this node, applying the operator's defaults and maxima.
 
-Owns the translation from a spec's limits to those of a runtime, and the labels that tell placement what the node
-offers. Placement follows the labels, so a refusal here means that something has changed since. Does not know control
-groups.
+Disk and device names are resolved to device numbers. This module also generates the labels that advertise the node's
+supported limits. Placement follows those labels, so a rejection here means that something changed after the task was
+placed.
 """
 
 from __future__ import annotations
@@ -42,11 +42,14 @@ log = logs.get("limits")
 
 
 class NotOffered(NodeError):
-    """The node does not have what a job names."""
+    """This node does not have a disk, device or other resource that a job requires."""
 
 
 class LimitPolicy(msgspec.Struct, frozen=True):
-    """Fixed while the agent runs. `disks` has the node's own under ""."""
+    """A node's limit settings, which are constant while the agent runs.
+
+    In `disks`, the key "" is the data directory's disk.
+    """
 
     disks: Mapping[str, str] = msgspec.field(default_factory=dict)
     devices: Mapping[str, Device] = msgspec.field(default_factory=dict)
@@ -55,8 +58,11 @@ class LimitPolicy(msgspec.Struct, frozen=True):
     maxima: Mapping[str, int] = msgspec.field(default_factory=dict)
 
     def limits(self, requested: Limits, features: frozenset[Feature]) -> AdditionalLimits:
-        """Return what the container gets; cores that it is to own are not picked here. The operator's defaults go to
-        runtimes that can hold them. Raises NotOffered."""
+        """Return a container's additional limits. Exclusive cores are not chosen here.
+
+        The operator's defaults apply only if the runtime can enforce them. Raises NotOffered for an unknown disk or
+        device.
+        """
         named = {each.name for each in requested.rlimits}
         defaults = self.rlimits if "rlimits" in features else ()
         return AdditionalLimits(
@@ -98,11 +104,14 @@ class LimitPolicy(msgspec.Struct, frozen=True):
         return self.devices[name]
 
     def labels(self, abilities: frozenset[str]) -> dict[str, str]:
-        """Return what to advertise beside what a runtime is able to; a label with nothing in it is left out."""
+        """Return the labels that advertise the supported limits, given the runtime's `abilities`.
+
+        Empty labels are omitted.
+        """
         supported = set(abilities)
         if "" not in self.disks:
             supported.discard("disk")
-        if scheduler(self.disks.get("", "")) != "bfq":  # the file is there all the same, and does nothing
+        if scheduler(self.disks.get("", "")) != "bfq":  # with other schedulers the file has no effect
             supported.discard("disk-weight")
         named = {LIMITS: supported & ADVERTISED | {each for each in supported if each.startswith("hugetlb-")}}
         if "disk" in abilities:
@@ -116,12 +125,14 @@ class LimitPolicy(msgspec.Struct, frozen=True):
 ADVERTISED = frozenset(
     ("swap", "soft", "high", "swappiness", "oom-group", "cpu-period", "cpuset", "disk", "disk-weight", "net-class")
 ) | {"rlimits", FREEZE, GUARANTEED, TIME}
-"""What every node has, memory, CPU and process count, goes without saying."""
+"""The abilities to advertise. Memory, CPU and process count are omitted, because every node supports them."""
 
 
 def read_policy(settings: Settings, data_directory: Path) -> LimitPolicy:
-    """Return what the configuration says and the host has; a device that is not there is left out and logged. Raises
-    InvalidConfig for what an operator can't have meant."""
+    """Return the policy from the configuration and the host. A missing device is logged and omitted.
+
+    Raises InvalidConfig for invalid settings.
+    """
     cores = cores_by_memory_node()
     maxima = {"swap": settings.swap_bytes_max, CORE: max(map(max, cores.values())), MEMORY_NODE: max(cores)}
     space = os.statvfs(data_directory)

@@ -1,7 +1,7 @@
-"""Sets the limits of this node's containers, changes them while they run, and assigns exclusive cores.
+"""Set and change the limits of this node's containers, and assign exclusive cores.
 
-Owns which cores each container may run on: those that one owns are taken from all others before it starts, and given
-back when it is gone for good. Changes of one container are made one after the other. May not know: jobs, admission.
+A container's exclusive cores are removed from all other containers before it starts, and returned to them after it has
+exited. Changes are serialized by a lock.
 """
 
 from __future__ import annotations
@@ -24,15 +24,18 @@ log = logs.get("limits")
 
 
 class _Running(msgspec.Struct):
-    """A container as it is, and what its job asked for."""
+    """A running container's current spec, and the limits that its job requested."""
 
     spec: ContainerSpec
     requested: Limits
 
 
 class Limiter:
-    """One node's. `update` is the runtime's; `pool` None: the host has no cpuset controller. `swaps`: as much of a
-    container may be swapped out as it may have, for the node promises memory that swap is to catch."""
+    """Manages the limits of one node's containers.
+
+    `update` is the runtime's update method. `pool` is None if the host has no cpuset controller. If `swaps` is true,
+    each container may swap as much as its memory limit, because the node relies on swap to overcommit memory.
+    """
 
     def __init__(
         self,
@@ -52,8 +55,10 @@ class Limiter:
         self._lock = trio.Lock()
 
     async def add(self, spec: ContainerSpec, requested: Limits) -> ContainerSpec:
-        """Return the spec with its job's limits; cores that it owns are its own from now on. Raises NodeError,
-        HostError."""
+        """Return the spec with its job's limits added, and assign its exclusive cores.
+
+        Raises NodeError or HostError.
+        """
         if self._pool is None and not requested.exclusive_cores:
             limits = self._limits(spec, requested)
             return spec if limits == spec.limits else replace(spec, limits=limits)
@@ -66,7 +71,7 @@ class Limiter:
             return spec if limits == spec.limits else replace(spec, limits=limits)
 
     async def started(self, spec: ContainerSpec, requested: Limits) -> None:
-        """It runs (or was found running): whatever changes among the cores concerns it too."""
+        """Register a started or recovered container, so that later changes to the shared cores apply to it."""
         if self._pool is None:
             self._running[spec.name] = _Running(spec, requested)
             return
@@ -75,7 +80,7 @@ class Limiter:
             await self._update_shared_cores((spec.name,))
 
     async def ended(self, name: str) -> None:
-        """Nothing of it runs any more: its cores are everybody's again. Idempotent."""
+        """Unregister an exited container, and return its exclusive cores to the shared set. This call is idempotent."""
         self._running.pop(name, None)
         if self._pool is not None and name in self._pool.holders():
             async with self._lock:
@@ -83,14 +88,16 @@ class Limiter:
                 await self._update_shared_cores(tuple(self._running))
 
     async def keep_only(self, names: Iterable[str]) -> None:
-        """After a restart: cores of containers that are gone are given back."""
+        """Release the cores of all other containers. Call this method after a restart."""
         held = set() if self._pool is None else set(self._pool.holders())
         for name in held - set(names):
             await self.ended(name)
 
     async def change(self, spec: ContainerSpec, requested: Limits) -> None:
-        """Give a running container the limits of this spec and of what its job asks for now. Raises NodeError,
-        ContainerError, with nothing changed."""
+        """Apply the limits of `spec` and `requested` to a running container.
+
+        Raises NodeError or ContainerError, in which case nothing was changed.
+        """
         async with self._lock:
             running = self._running.get(spec.name)
             if running is None:
@@ -109,7 +116,7 @@ class Limiter:
         running = self._running.get(name)
         return None if running is None else running.spec
 
-    # --- inside; with the lock held
+    # --- Helpers, called with the lock held
 
     def _limits(self, spec: ContainerSpec, requested: Limits) -> AdditionalLimits:
         limits = self._policy.limits(requested, self._features)
@@ -128,7 +135,7 @@ class Limiter:
         return replace(limits, groups=replace(limits.groups, cores=pinned.cores, memory_nodes=nodes))
 
     def _with_shared_cores(self, limits: AdditionalLimits, requested: Limits) -> AdditionalLimits:
-        """Leave out the cores that other containers own. Raises NotOffered if none is left."""
+        """Return the limits without other containers' exclusive cores. Raises NotOffered if no core remains."""
         shared = self._pool.shared() if self._pool is not None else ()
         requested_cores = parse_cpu_list(requested.cores)
         if not shared and requested_cores == limits.groups.cores:
@@ -141,7 +148,7 @@ class Limiter:
         return replace(limits, groups=replace(limits.groups, cores=cores))
 
     async def _update_shared_cores(self, names: tuple[str, ...]) -> None:
-        """Spread the containers without cores of their own over the cores that none owns."""
+        """Update the containers without exclusive cores to use the current set of shared cores."""
         for name in names:
             running = self._running.get(name)
             if running is None or running.requested.exclusive_cores or self._pool is None:
@@ -151,7 +158,7 @@ class Limiter:
                 continue
             try:
                 await self._apply(running, replace(running.spec, limits=limits))
-            except ContainerError as error:  # it has just ended, mostly
+            except ContainerError as error:  # usually it has just exited
                 log.warning("cannot change a container's cores", container=name, why=str(error))
 
     async def _apply(self, running: _Running, spec: ContainerSpec) -> None:

@@ -1,4 +1,4 @@
-"""Starts a command inside a task, in a process that holds its session (node/containers/runtime/session_holder.py)."""
+"""Start and communicate with the holder processes of exec sessions (see node/containers/runtime/session_holder.py)."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ HOLDER_BOOTSTRAP = (
     "import sys; sys.argv = sys.argv[1:]; sys.path.append(sys.argv[0].rpartition('/')[0]); "
     "import session_holder; session_holder.main()"
 )
-"""As a module it is compiled once, as a script each time."""
+"""Imports the holder as a module, which is compiled only once. A script would be compiled on every start."""
 
 
 class ExecRequest(msgspec.Struct, frozen=True, array_like=True):
-    """What to run inside: a command, or a copy ("get" or "put") of the files at `path`. Sizes in characters.
+    """A request to run a command in a container, or to copy ("get" or "put") the files at `path`.
 
-    `idle_s`: how long its client may be silent.
+    `rows` and `columns` are the terminal's size in characters. `idle_s` is how long the client may be inactive.
     """
 
     argv: tuple[str, ...] = ()
@@ -40,7 +40,7 @@ class ExecRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ExecSession(msgspec.Struct):
-    """A held command, and whose it is."""
+    """An exec session and the user who owns it."""
 
     user: str
     container: str
@@ -49,7 +49,7 @@ class ExecSession(msgspec.Struct):
 
     @property
     def about(self) -> str:
-        """What its holder keeps for the next agent."""
+        """The text that the holder stores, from which the next agent restores the session."""
         return f"{self.idle_s} {self.container} {self.user}"
 
     @classmethod
@@ -59,7 +59,7 @@ class ExecSession(msgspec.Struct):
 
 
 class SessionHolders:
-    """The processes that hold commands: one socket each, in a folder of this agent."""
+    """The holder processes of one agent. Each has a socket in `directory`."""
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -67,15 +67,18 @@ class SessionHolders:
         self._directory_fd = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
 
     def close(self) -> None:
-        """Give the folder back; the processes go on."""
+        """Close the directory. The holder processes keep running."""
         os.close(self._directory_fd)
 
     def tokens(self) -> list[str]:
-        """Return all that there are, dead ones too."""
+        """Return the tokens of all holders, including dead ones."""
         return [each.name for each in self._path.iterdir()]
 
     async def start(self, token: str, command: Sequence[str], session: ExecSession, request: ExecRequest) -> None:
-        """Start a command with nothing of ours: no variable, and no descriptor but its pipes or its terminal. Busy."""
+        """Start a holder for a command. Raises Busy on failure.
+
+        The command inherits no variables from the agent, and no descriptors except its pipes or terminal.
+        """
         size = (request.rows, request.columns) if request.tty and not request.copy else (0, 0)
         holder = [sys.executable, "-I", "-S", "-c", HOLDER_BOOTSTRAP, session_holder.__file__, str(self._path), token]
         try:
@@ -93,7 +96,10 @@ class SessionHolders:
     async def request(
         self, token: str, kind: bytes, first: int = 0, second: int = 0, wait_s: float = 0.0, data: bytes = b""
     ) -> tuple[int, bytes, bytes]:
-        """Return a holder's answer: a number, and two texts. NotFound where there is none any more."""
+        """Send a request to a holder, and return its response: a number and two byte strings.
+
+        Raises NotFound if the holder no longer exists.
+        """
         try:
             async with await trio.open_unix_socket(SOCKET_PATH.format(self._directory_fd, token)) as stream:
                 await stream.send_all(REQUEST.pack(kind, first, second, wait_s, len(data)) + data)
@@ -104,7 +110,7 @@ class SessionHolders:
         return number, texts[0], texts[1]
 
     def remove_socket(self, token: str) -> None:
-        """Remove what a dead one left."""
+        """Delete the socket that a dead holder left behind."""
         (self._path / token).unlink(missing_ok=True)
 
 

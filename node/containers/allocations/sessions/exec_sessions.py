@@ -1,8 +1,10 @@
-"""Sessions for commands and file copies inside running containers, which clients read and write piece by piece.
+"""Manage the sessions that run commands and copy files in running containers. Clients read and write them in chunks.
 
-Owns the sessions, their users and their bounds: their number is limited, and a session whose client is silent for a
-while is ended. Their commands, pipes and buffers are those of processes of their own, which the next agent finds. Does
-not know jobs, HTTP or permissions: only the user who opened a session can use it.
+The number of sessions is limited, and a session is closed when its client has been inactive for too long. Each
+session's command, pipes and buffers live in a holder process, which the next agent recovers after a restart.
+
+The only access rule here is that a session can be used only by the user who opened it. Callers check all other
+permissions.
 """
 
 from __future__ import annotations
@@ -28,7 +30,9 @@ from node.containers.runtime.runtime import Runtime
 from node.containers.runtime.session_holder import CONTROL, END, METADATA, READ, RUNNING, WRITE
 
 ACCESS_LENGTH = 2 * ID_BYTES
-"""A session's id begins with that of the access token that opened it, so that the next agent knows it too."""
+"""A session id starts with the id of the access token that opened it, so that the next agent can check for revocation
+too.
+"""
 NO_ACCESS_TOKEN = "0" * ACCESS_LENGTH
 SESSIONS_MAX = 256
 PER_USER_MAX = 64
@@ -42,7 +46,7 @@ log = logs.get("sessions")
 
 
 class ExecOutput(msgspec.Struct, frozen=True, array_like=True):
-    """What came since the offsets asked for. `exit_code`: None while the command runs or more follows."""
+    """The output after the requested offsets. `exit_code` is None while the command runs or more output follows."""
 
     stdout: bytes = b""
     stderr: bytes = b""
@@ -50,7 +54,7 @@ class ExecOutput(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ExecControl(msgspec.Struct, frozen=True, array_like=True):
-    """A terminal's new size (0: as it was), and a signal by its name without SIG ("": none)."""
+    """A new terminal size (0 leaves it unchanged) and a signal name without SIG ("" sends none)."""
 
     rows: int = 0
     columns: int = 0
@@ -61,7 +65,7 @@ class ExecSessions:
     def __init__(
         self, runtime: Runtime, directory: Path, freezer: Freezer, revoked: Callable[[str], bool] = lambda access: False
     ) -> None:
-        """`folder`: for this agent's sessions, and those of the one before; `revoked`: whether an access token is."""
+        """`directory` holds the sessions of this agent and its predecessor. `revoked` checks an access token's id."""
         self._runtime = runtime
         self._revoked = revoked
         self._holders = SessionHolders(directory)
@@ -71,7 +75,7 @@ class ExecSessions:
         self._signals = KeyedLocks()
 
     async def run(self) -> None:
-        """Keep ending sessions whose clients have gone, or may not use them any more."""
+        """Recover sessions, and then periodically close those whose client is inactive or whose token is revoked."""
         try:
             await self._recover()
             self._recovered.set()
@@ -82,7 +86,7 @@ class ExecSessions:
                     if inactive_s > session.idle_s or self._revoked(token[:ACCESS_LENGTH]):
                         await self._terminate(token, session)
         finally:
-            self._holders.close()  # a stand-in's agent ends, and its process goes on
+            self._holders.close()  # a failover agent stops while its process keeps running
 
     async def _recover(self) -> None:
         for token in self._holders.tokens():
@@ -95,7 +99,10 @@ class ExecSessions:
                 self._holders.remove_socket(token)
 
     async def open(self, user: str, container: str, request: ExecRequest, access: str = "") -> str:
-        """Run something inside; return the session's id. InvalidValue, Busy, NotFound. `access`: see ACCESS_LENGTH."""
+        """Start a session in a container and return its id. `access` is the id of the caller's access token.
+
+        Raises InvalidValue, Busy or NotFound.
+        """
         check(request)
         self._check_limits(user)
         try:
@@ -129,19 +136,19 @@ class ExecSessions:
             )
 
     async def write(self, user: str, token: str, offset: int, data: bytes, ended: bool) -> int:
-        """Pass input on; return how much of the input has been taken in all. `ended`: nothing follows this piece."""
+        """Send input, and return the total number of input bytes accepted. `ended` marks the last chunk."""
         accepted, _, _ = await self._request(user, token, WRITE, offset, int(ended), data=data)
         return accepted
 
     async def from_metadata(self, user: str, token: str, stdout: int, stderr: int, wait_s: float) -> ExecOutput:
-        """Return what came after these offsets, as soon as there is something, or nothing after `wait_s`."""
+        """Return the output after these offsets as soon as there is any, or no output after `wait_s` seconds."""
         code, out, err = await self._request(user, token, READ, stdout, stderr, wait_s)
         if code != RUNNING and token in self._sessions:
             self._sessions[token].idle_s = min(IDLE_S, self._sessions[token].idle_s)
         return ExecOutput(out, err, code if code != RUNNING else None)
 
     async def control(self, user: str, token: str, control: ExecControl) -> None:
-        """Resize the terminal, send a signal to the command; InvalidValue."""
+        """Resize the terminal or send a signal to the command. Raises InvalidValue for a bad size or signal."""
         if control.rows and control.columns:
             _check_size(control.rows, control.columns)
         if control.signal and control.signal not in SIGNALS:
@@ -149,7 +156,7 @@ class ExecSessions:
         await self._request(user, token, CONTROL, control.rows, control.columns, data=control.signal.encode())
 
     async def close(self, user: str, token: str) -> None:
-        """End a session, and the command with it."""
+        """Close a session and kill its command."""
         await self._terminate(token, await self._session(user, token))
 
     async def _terminate(self, token: str, session: ExecSession) -> None:
@@ -171,7 +178,7 @@ class ExecSessions:
             session.last_active_s = trio.current_time()
 
     async def signal(self, containers: Sequence[str], name: str, target: SignalTarget) -> int:
-        """Send a signal into containers; return how many got it. Raises CallerError if none did."""
+        """Send a signal to containers, and return how many received it. Raises CallerError if none did."""
         reached, reason = 0, ""
         for container in containers:
             async with self._signals.acquire(container):
@@ -194,7 +201,7 @@ class ExecSessions:
 
 
 def check(request: ExecRequest) -> None:
-    """Raise InvalidValue for what no container could run."""
+    """Raise InvalidValue if no container could run the request."""
     arguments = (*request.argv, request.path)
     if (
         any("\0" in argument for argument in arguments)

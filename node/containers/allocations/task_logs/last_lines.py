@@ -1,4 +1,4 @@
-"""The last lines that a container wrote, which often say why it ended. Text, without control sequences."""
+"""Extract a container's last lines of output, which often explain its exit. Control sequences are removed."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ ReadLog = Callable[[str, Stream, int, int], LogChunk]
 
 
 def last_lines(read: ReadLog, name: str) -> str:
-    """Return the last lines of an ended container's errors, after those of its output where there is room left."""
+    """Return the last lines of an exited container's stderr.
+
+    If there are few, the last lines of stdout precede them.
+    """
     errors = _tail(read, name, "stderr", LINES_MAX)
     remaining = LINES_MAX - len(errors)
     return "\n".join([*(_tail(read, name, "stdout", remaining) if remaining else ()), *errors])

@@ -1,8 +1,8 @@
-"""Reads and follows the output of this node's containers, running or ended.
+"""Read and follow the output of this node's running and exited containers.
 
-Decides how long a command waits for its readers. While a reader that wants the whole output keeps asking, nothing that
-it has not read yet is dropped, and a full pipe slows the command down. The reader that submitted the job with `run`
-gets more time than other readers. Services never wait for readers.
+A reader can request lossless output. While such a reader keeps polling, unread output is never dropped, and a full pipe
+slows the command down instead. The command waits longer for the client that submitted the job with `run` than for other
+readers. Services do not wait for readers.
 """
 
 from __future__ import annotations
@@ -29,12 +29,15 @@ log = logs.get("allocations")
 
 POLL_S = 0.1
 OWNER_WAIT_S, OTHER_READER_WAIT_S = 60.0, 10.0
-"""How long a command waits for a reader that has stopped asking."""
+"""How long a command waits for a reader that has stopped polling."""
 READERS_MAX = 16
 
 
 class _Reader(msgspec.Struct):
-    """It has everything before `confirmed`, was sent the output before `sent`, and is waited for until `until_s`."""
+    """A lossless reader. It has acknowledged the output before `confirmed`, and was sent the output before `sent`.
+
+    The command waits for it until `until_s`.
+    """
 
     confirmed: int
     sent: int
@@ -42,15 +45,16 @@ class _Reader(msgspec.Struct):
 
 
 class _Readers:
-    """The readers of one stream. They have no names: a request that goes on where an answer ended is from the same
-    reader.
+    """The lossless readers of one stream.
+
+    Readers are anonymous. A request that continues where a response ended is assumed to come from the same reader.
     """
 
     def __init__(self) -> None:
         self._readers: list[_Reader] = []
 
     def register(self, offset: int, now_s: float, wait_s: float) -> _Reader:
-        """One asks from this offset on."""
+        """Register a read request at `offset`, and return its reader."""
         others = [each for each in self._readers if each.until_s > now_s and offset not in (each.confirmed, each.sent)]
         reader = _Reader(offset, offset, now_s + wait_s)
         self._readers = [*others[1 - READERS_MAX :], reader]
@@ -58,12 +62,12 @@ class _Readers:
 
     @property
     def min_confirmed(self) -> int:
-        """The offset up to which all readers have the output."""
+        """The offset up to which all readers have received the output."""
         return min(each.confirmed for each in self._readers)
 
     @property
     def until_s(self) -> float:
-        """Until when any of them is waited for."""
+        """The latest deadline of any reader."""
         return max(each.until_s for each in self._readers)
 
 
@@ -71,7 +75,7 @@ class LogReader:
     def __init__(
         self, runtime: Runtime, output: OutputStore, running: Callable[[AllocationId], JobSpec | None]
     ) -> None:
-        """`running`: the job of a container that has not ended."""
+        """`running` returns the job spec of a container that has not exited, and otherwise None."""
         self._runtime = runtime
         self._output = output
         self._running = running
@@ -80,9 +84,10 @@ class LogReader:
     async def from_metadata(
         self, id: AllocationId, stream: Stream, offset: int, limit: int, wait_s: float = 0.0, whole: bool = False
     ) -> tuple[LogChunk, bool]:
-        """Return a piece and whether the container has ended and nothing follows; waits for new bytes if asked.
+        """Return a chunk of output, and whether the container has exited and no more output follows.
 
-        `whole`: this reader wants everything, so the command has to wait for it.
+        If there is no new output, wait for up to `wait_s` seconds. `whole` requests lossless output, so that the
+        command waits for this reader.
         """
         deadline = trio.current_time() + wait_s
         reader = self._register(id, stream, offset) if whole else None
@@ -96,7 +101,7 @@ class LogReader:
             await trio.sleep(POLL_S)
 
     def start_offset(self, id: AllocationId, stream: Stream, since_ms: int, lines: int | None) -> int:
-        """Return the offset to read from: that of a time, or a later one for the last `lines` lines."""
+        """Return the offset of the output since `since_ms`, or of the last `lines` lines if that is later."""
         directory = self._log_directory(id)
         if not directory.is_dir():  # it never ran
             return 0
@@ -109,7 +114,7 @@ class LogReader:
         return log_times.time_marks_between(self._log_directory(id), stream, start, end)
 
     def steps(self, ids: Sequence[AllocationId]) -> list[TaskSteps]:
-        """Return the steps of containers, running or ended. Blocks."""
+        """Return the steps of running or exited containers. This call blocks."""
         usage = self._runtime.usage() if any(self._running(id) for id in ids) else {}
         return [self._steps(str(id), usage.get(str(id))) for id in ids]
 
@@ -121,7 +126,7 @@ class LogReader:
         return TaskSteps(recorded, usage.cpu_ns / 1e9, usage.memory_bytes) if usage is not None else TaskSteps(recorded)
 
     def await_owner(self, id: AllocationId) -> None:
-        """Called before a command starts whose whole output its submitter will read."""
+        """Register the submitter as a lossless reader. Call this method before the command starts."""
         for stream in STREAMS:
             self._register(id, stream, 0)
 
@@ -151,7 +156,7 @@ class LogReader:
         )
 
     def _read(self, name: str, stream: Stream, offset: int, limit: int) -> LogChunk:
-        if not self._output.has(name):  # what is kept is whole, while the runtime's files go one by one
+        if not self._output.has(name):  # prefer the complete stored copy to files being deleted
             with suppress(UnknownContainerError, FileNotFoundError):
                 return self._runtime.read_log(name, stream, offset, limit)
         return self._output.from_metadata(name, stream, offset, limit)

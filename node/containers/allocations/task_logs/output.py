@@ -1,13 +1,15 @@
-"""Keeps the output of containers after they are gone.
+"""Store the output of containers after they have been removed.
 
-    DIRECTORY/ID/       the files of ID's streams, as the supervisor wrote them (node/containers/runtime/logs.py)
-    DIRECTORY/ID/steps  what `srun` started in it
-    DIRECTORY/ID.stdout what the first release kept of a stream: a line with the offset of its first byte and the
-                        stream's size, then the bytes
+    DIRECTORY/ID/        The stream files, as the supervisor wrote them (node/containers/runtime/logs.py).
+    DIRECTORY/ID/steps   The steps that `srun` started.
+    DIRECTORY/ID.stdout  The format of the first release: a line with the offset of the first
+                         byte and the stream's size, followed by the bytes.
 
-Bounded by count and bytes, the oldest outputs are forgotten first, and by attempts of a task, so that a service that
-crashes over and over takes no other's place. `adopt` works in a thread, one at a time, beside `read` in the loop: an
-output appears whole and under its name in one step, and a reader finds it, or nothing.
+The store is limited by count and total size, and evicts the oldest outputs first. It also keeps only the last few
+attempts of each task, so that a crash-looping service does not evict other outputs.
+
+`adopt` runs in a thread, one call at a time, while `read` runs on the event loop. An output appears under its name
+atomically, so a reader finds either all of it or nothing.
 """
 
 from __future__ import annotations
@@ -35,7 +37,10 @@ _decode_steps = msgspec.msgpack.Decoder(tuple[Step, ...]).decode
 
 
 class OutputStore:
-    """The kept output of this node's ended containers. Not durable on purpose: a lost output costs no job."""
+    """The stored output of this node's exited containers.
+
+    It is deliberately not durable, because losing it loses no job.
+    """
 
     def __init__(self, directory: Path, count_max: int, bytes_max: int) -> None:
         self._directory = directory
@@ -51,7 +56,7 @@ class OutputStore:
 
     @staticmethod
     def has_output(runtime: Runtime, name: str) -> bool:
-        """Whether an ended container has written anything. Most have not, and need no thread."""
+        """Return whether an exited container has any output or steps. Most have none, which saves a thread call."""
         try:
             wrote = any(runtime.read_log(name, stream, 0, 0).size for stream in STREAMS)
             return wrote or runtime.steps_path(name) is not None
@@ -59,7 +64,7 @@ class OutputStore:
             return False
 
     def adopt(self, runtime: Runtime, name: str) -> None:
-        """Keep what an ended container wrote, which the runtime is about to forget; OSError."""
+        """Store an exited container's output before the runtime removes it. Raises OSError on failure."""
         with self._adopting:
             if name in self._sizes:
                 return
@@ -75,7 +80,10 @@ class OutputStore:
             self._add_entry(name, size)
 
     def move_in(self, name: str, directory_of: Path) -> None:
-        """Keep a folder with nothing but the output of a task of a range, unless it was taken before; OSError."""
+        """Move the output directory of a range's task into the store, unless it is already gone.
+
+        Raises OSError on failure.
+        """
         if not directory_of.exists():
             return
         self.forget(name)
@@ -104,7 +112,10 @@ class OutputStore:
             return ()
 
     def forget(self, name: str) -> None:
-        """Another container of this name begins: its home's ledger is older than what the former one wrote."""
+        """Delete the output stored under a name that a new container is about to use.
+
+        A name can recur if the home node's ledger is older than the stored output.
+        """
         for entry_name in (name, *(f"{name}.{stream}" for stream in STREAMS)):
             if entry_name in self._sizes:
                 with self._adopting:
@@ -118,7 +129,7 @@ class OutputStore:
         return self._directory / name
 
     def from_metadata(self, name: str, stream: Stream, offset: int, bytes_max: int) -> LogChunk:
-        """Return a piece of a kept stream; an empty one where nothing was written or it is forgotten."""
+        """Return a chunk of a stored stream. The chunk is empty if nothing was written or the output was evicted."""
         try:
             return read_log(self._directory / name, stream, offset, bytes_max)
         except FileNotFoundError:

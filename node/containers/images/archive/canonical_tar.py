@@ -1,12 +1,18 @@
-"""Writes the canonical tar of a root file system: same content, same bytes. Its SHA-256 is the image's digest.
+"""Write the canonical tar of a root file system. Its SHA-256 hash is the image's digest.
 
-The form (version 1, which must never change, or digests would): entries sorted by path as bytes; no entry for the root;
-directories end in "/"; ustar headers with empty user and group names and device numbers; a pax header before an entry
-exactly for what ustar cannot hold: a path or target over 100 bytes, a number over 7 or 11 octal digits or negative, a
-capability; pax records sorted by key; two zero blocks at the end, no padding beyond. An image that says how to run it
-(`image_config`) begins with a global pax header of that one record; other tools pass over it.
+The same content always produces the same bytes. The format (version 1) must never change, because digests would change
+with it:
 
-Pure, except `CanonicalTar.stream`, which reads the files' content.
+- Entries are sorted by path, compared as bytes. The root has no entry, and directory paths end in "/".
+- Headers are ustar headers with empty user names, group names and device numbers.
+- A pax header precedes an entry only if ustar cannot represent the entry: a path or link target over 100 bytes, a
+  number that is negative or exceeds 7 or 11 octal digits, or a capability.
+- Pax records are sorted by key.
+- The archive ends with two zero blocks and has no further padding.
+- An image with a run configuration (`image_config.py`) begins with a global pax header that contains only that record.
+  Other tools ignore it.
+
+Only `CanonicalTar.stream` performs I/O, to read the content of files.
 """
 
 from __future__ import annotations
@@ -29,7 +35,7 @@ _PAX_HEADER_ENTRY = Entry(b"pax", Kind.FILE, 0o644, 0, 0, 0)
 
 
 class CanonicalTar:
-    """The canonical tar of one root file system on disk; it exists only while it is read."""
+    """The canonical tar of a root file system on disk. It is generated on demand and never stored."""
 
     def __init__(self, entries: Sequence[Entry], rootfs: Path, config: bytes = b"") -> None:
         self._entries = entries
@@ -42,9 +48,9 @@ class CanonicalTar:
         return self._starts[-1] + len(END_MARK)
 
     def stream(self, offset: int = 0) -> Iterator[bytes]:
-        """Yield the bytes from an offset on, in pieces of at most 256 KiB. Blocking.
+        """Yield the archive's bytes from `offset` onward, in chunks of at most 256 KiB.
 
-        Raises ImageError if a file is not what its entry says.
+        This call blocks. Raises ImageError if a file does not match its entry.
         """
         yield self._head[offset:]
         first = max(0, bisect.bisect_right(self._starts, offset) - 1)
@@ -142,7 +148,7 @@ def _ustar(path: bytes, entry: Entry, type_flag: bytes, size_bytes: int) -> byte
 
 
 def _octal(number: int, digits: int) -> bytes:
-    # What does not fit stands in the pax header; readers take it from there.
+    # A number that does not fit is stored in the pax header, which takes precedence.
     return b"%0*o\0" % (digits, number if _fits(number, digits) else 0)
 
 

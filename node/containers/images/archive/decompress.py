@@ -1,7 +1,7 @@
-"""Decompresses archives of any known format, with bounds on how much comes out.
+"""Decompress archives, with limits that protect against decompression bombs.
 
-Owns the choice by magic number, the bound on the ratio and on the memory of a decoder; knows nothing of tar.
-zstd comes from the interpreter (3.14 and later) or from the `zstd` program.
+The format is detected by its magic number. Both the compression ratio and the decoder's memory are limited. zstd
+support comes from the standard library (Python 3.14 and later) or from the `zstd` program.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from node.containers.images.errors import ArchiveError
 
 XZ_MEMORY_BYTES_MAX = 256 * 2**20
 ZSTD = re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")
-"""A frame, or one that is passed over, with which pzstd begins."""
+"""Matches a zstd frame or a skippable frame. The output of pzstd begins with a skippable frame."""
 _INPUT_CHUNK_BYTES = 64 * 1024
 _CORRUPTION_ERRORS = (EOFError, zlib.error, lzma.LZMAError, gzip.BadGzipFile)
 
@@ -42,7 +42,7 @@ class _Decompressor(Protocol):
 
 
 class _ConcatenatedStreams:
-    """Reads one or more compressed streams that follow each other, as xz and bzip2 allow."""
+    """Reads one or more concatenated compressed streams, which xz and bzip2 allow."""
 
     def __init__(self, compressed: IO[bytes], make: Callable[[], _Decompressor]) -> None:
         self._compressed = compressed
@@ -77,7 +77,7 @@ class _ConcatenatedStreams:
 
 
 class _LimitedReader:
-    """Passes bytes on, and stops when far too many come out of far too few."""
+    """Passes decompressed bytes through, and raises ArchiveError when their number exceeds the limit."""
 
     def __init__(
         self, inner: ByteSource, compressed_bytes: int, bounds: ArchiveLimits, on_read: Callable[[], None]
@@ -86,7 +86,7 @@ class _LimitedReader:
         self._read_bytes = 0
         self._on_read = on_read
         allowed = max(bounds.ratio_free_bytes, bounds.ratio_max * compressed_bytes)
-        # Headers and padding come on top of the content; a million entries need 2 GiB of them.
+        # Allow for headers and padding on top of the content. A million entries need 2 GiB of them.
         self._bytes_max = min(allowed, 2 * bounds.total_bytes_max + 4 * 2**30)
         self._compressed_bytes = compressed_bytes
 
@@ -112,7 +112,10 @@ class _LimitedReader:
 def open_decompressed(
     archive: Path, bounds: ArchiveLimits, on_read: Callable[[], None] = lambda: None
 ) -> Iterator[ByteSource]:
-    """Open an archive and give its content without compression; `pulse` is called before each read. Blocking."""
+    """Open an archive and provide its decompressed content.
+
+    `on_read` is called before each read. This call blocks.
+    """
     compressed_bytes = archive.stat().st_size
     with archive.open("rb") as compressed:
         magic = compressed.read(8)
@@ -158,7 +161,7 @@ def _zstd(compressed: IO[bytes]) -> Iterator[ByteSource]:
 
 
 class _StdlibZstdReader:
-    """The interpreter's, which tells of damage by an error that older ones don't know."""
+    """Wraps the standard library's zstd reader and converts `ZstdError`, which older Pythons lack, to EOFError."""
 
     def __init__(self, inner: ByteSource, error_type: type[Exception]) -> None:
         self._inner = inner
@@ -172,7 +175,7 @@ class _StdlibZstdReader:
 
 
 class _ProgramOutput:
-    """The output of a decompressing program; its failure shows at the end of it."""
+    """The output of a decompression program. A failure of the program raises EOFError at the end of the output."""
 
     def __init__(self, program: subprocess.Popen[bytes]) -> None:
         self._program = program
@@ -187,7 +190,7 @@ class _ProgramOutput:
 
 @contextmanager
 def _zstd_program(path: str, compressed: IO[bytes]) -> Iterator[ByteSource]:
-    os.lseek(compressed.fileno(), 0, os.SEEK_SET)  # the program does not see what our buffer has read already
+    os.lseek(compressed.fileno(), 0, os.SEEK_SET)  # undo the read-ahead of Python's buffer
     command = [path, "--decompress", "--stdout", "--quiet", "--memory=256MB"]
     program = subprocess.Popen(command, stdin=compressed, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
     try:

@@ -1,6 +1,6 @@
-"""The basic types of root file systems: Member (read from a source), Entry (stored), and the bounds on both.
+"""The basic types of root file systems: `Member` (read from a source), `Entry` (stored) and `ArchiveLimits`.
 
-Pure values. Names are bytes throughout: a file name need not be text.
+Names are bytes throughout, because a file name need not be valid text.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from node.containers.images.errors import ArchiveError
 
 CAPABILITY_BYTES_MAX = 64
 MTIME_S_MAX = 2**40
-ID_MAX = 2**32 - 2  # the last one means "leave it" to chown
+ID_MAX = 2**32 - 2  # chown treats 2**32 - 1 as "unchanged"
 CONTAINER_ID_MAX = 65_535
-"""The last id of a container's user namespace."""
+"""The highest user or group ID in a container's user namespace."""
 NOBODY = 65_534
 
 
 class Kind(enum.IntEnum):
-    """What an entry is, by its number in a tar. The last two are never stored."""
+    """The type of an entry, numbered by its tar type flag. Devices are never stored."""
 
     FILE = 0
     HARD_LINK = 1
@@ -40,19 +40,19 @@ class Kind(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class ArchiveLimits:
-    """How large a root file system may be: what keeps a bomb from filling disk or memory."""
+    """Size limits for a root file system, which prevent an archive bomb from filling the disk or memory."""
 
     entries_max: int = 500_000
     total_bytes_max: int = 64 * 2**30
     path_bytes_max: int = 1024
     depth_max: int = 100
     ratio_max: int = 200
-    """Unpacked bytes for each packed one, enforced from `ratio_free_bytes` on."""
+    """The maximum compression ratio. It applies only to output beyond `ratio_free_bytes`."""
     ratio_free_bytes: int = 256 * 2**20
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
-    """One stored entry; `path` is relative, without "." or "..", and unique."""
+    """A stored entry of a root file system. `path` is relative and unique, and has no "." or ".." components."""
 
     path: bytes
     kind: Kind
@@ -62,13 +62,13 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
     mtime_s: int
     size_bytes: int = 0
     target: bytes = b""
-    """A symlink's text, or the path of the entry that a hard link shares its content with."""
+    """The target of a symlink, or the path of the entry with which a hard link shares its content."""
     capability: bytes = b""
-    """The extended attribute security.capability; no other attribute is kept."""
+    """The extended attribute security.capability. No other extended attribute is stored."""
 
 
 class Member(msgspec.Struct):
-    """One entry as its source tells it: nothing in it is checked yet."""
+    """An entry as read from its source, before any validation."""
 
     name: bytes
     kind: Kind
@@ -80,22 +80,23 @@ class Member(msgspec.Struct):
     target: bytes = b""
     capability: bytes = b""
     has_dropped_attributes: bool = False
-    """Whether it has attributes that images don't keep."""
+    """Whether the member has attributes that images do not store."""
     device: tuple[int, int] = (0, 0)
     content: Iterator[bytes] = msgspec.field(default_factory=lambda: iter(()))
 
 
 def format_name(name: bytes) -> str:
-    """Return a name as it may stand in a message: on one line, whatever it holds, and not endless."""
+    """Format a file name for a message: quoted, printable, on one line and of limited length."""
     text = printable(name.decode("utf-8", "backslashreplace"))
     return f"'{text}'" if len(text) <= 120 else f"'{text[:100]}...'"
 
 
 def normalize_path(name: bytes, bounds: ArchiveLimits) -> bytes:
-    """Return the path that a name means, b"" for the root itself.
+    """Validate and normalize a member's name. Return b"" for the root.
 
-    Slashes at the ends, doubled ones and "./" are dropped: ko and nix write absolute paths, which mean the image's
-    root. ".." is refused: no tool that writes a root file system produces it, so somebody means harm.
+    Leading, trailing and repeated slashes and "./" are dropped, because ko and nix write absolute paths that refer to
+    the image's root. Raises ArchiveError for "..", which no legitimate tool writes into a root file system, for a NUL
+    byte, and for a path that is too long.
     """
     parts = [part for part in name.split(b"/") if part not in (b"", b".")]
     if b".." in parts:
@@ -115,7 +116,9 @@ def normalize_path(name: bytes, bounds: ArchiveLimits) -> bytes:
 
 
 def rebase_member(directory: bytes, member: Member, bounds: ArchiveLimits) -> bool:
-    """Have a member's names begin in a folder; return whether it lies there."""
+    """Make the member's name and hard link target relative to `directory`, and return whether the member is inside
+    it.
+    """
     path = normalize_path(member.name, bounds)
     member.name = path[len(directory) + 1 :]
     if member.kind is Kind.HARD_LINK:
@@ -124,7 +127,7 @@ def rebase_member(directory: bytes, member: Member, bounds: ArchiveLimits) -> bo
 
 
 def check_attributes(member: Member) -> None:
-    """Raise ArchiveError for numbers that no file can have."""
+    """Raise ArchiveError if the member's owner, modification time or capability is out of range."""
     if not (0 <= member.uid <= ID_MAX and 0 <= member.gid <= ID_MAX):
         raise ArchiveError(f"The owner {member.uid}:{member.gid} of {format_name(member.name)} is out of range.")
     if abs(member.mtime_s) > MTIME_S_MAX:

@@ -1,7 +1,7 @@
-"""Recognises archives that hold a packed image (an OCI layout, or from `docker save`), and copies their files to disk.
+"""Detect image archives (an OCI layout or the output of `docker save`) and copy their files to disk.
 
-Owns what the names in an archive tell about its kind, and the copy of the packed files on disk, each with its digest.
-Knows nothing of what the files say (`oci`). Tools name the files as they like: only the manifest tells which is which.
+Detection uses only file names, and each copy is recorded with its digest. `oci.py` interprets the content. Tools name
+the files freely, so only the manifest determines the role of each file.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ OCI_MARK, OCI_INDEX, DOCKER_MANIFEST = "oci-layout", "index.json", "manifest.jso
 ROOTFS_DIRECTORY = re.compile(
     "bin|boot|dev|etc|home|lib|lib32|lib64|libx32|media|mnt|nix|opt|proc|root|run|sbin|srv|sys|tmp|usr|var"
 )
-"""What a root file system has, and no packed image."""
+"""Top-level directories that occur in a root file system but never in an image archive."""
 
 _BLOB = re.compile(r"(blobs/)?(sha256[:/])?[0-9a-f]{64}(\.[a-z.]+|/layer\.tar)?")
 _METADATA_FILES = frozenset((OCI_MARK, OCI_INDEX, DOCKER_MANIFEST, "repositories", "version"))
 
 
 class ArchiveFile(msgspec.Struct, frozen=True):
-    """One file of the archive, copied to disk."""
+    """A file from the archive, copied to disk."""
 
     name: str
     path: Path
@@ -39,7 +39,7 @@ class ArchiveFile(msgspec.Struct, frozen=True):
     size_bytes: int
 
     def text(self) -> bytes:
-        """Return the content of a small file; raises ArchiveError for a large one."""
+        """Return the content of a metadata file. Raises ArchiveError if it exceeds `TEXT_BYTES_MAX`."""
         if self.size_bytes > TEXT_BYTES_MAX:
             raise ArchiveError(
                 f"{self.name} is too large ({self.size_bytes} bytes). "
@@ -49,7 +49,10 @@ class ArchiveFile(msgspec.Struct, frozen=True):
 
 
 class ArchiveFiles:
-    """What an archive packs, by name. A link has two texts: seen from its own folder, and from the archive's root."""
+    """The files of an image archive, by name.
+
+    Each link has two candidate targets: one relative to the link's directory, and one relative to the archive's root.
+    """
 
     def __init__(self, files: dict[str, ArchiveFile], links: dict[str, tuple[str, str]]) -> None:
         self._files = files
@@ -60,7 +63,7 @@ class ArchiveFiles:
 
     @property
     def has_blobs(self) -> bool:
-        """Whether files are called by their digests, as those of images are."""
+        """Whether any file is named after a digest, as image blobs are."""
         return any(_BLOB.fullmatch(name) for name in self._files)
 
     @property
@@ -68,7 +71,7 @@ class ArchiveFiles:
         return not all(name in _METADATA_FILES or _BLOB.fullmatch(name) for name in self._files)
 
     def get(self, *names: str) -> ArchiveFile:
-        """Return a file that has one of these names, found through the archive's own links; ArchiveError."""
+        """Return the first file that has one of `names`, following links. Raises ArchiveError if there is none."""
         for name in names:
             if (file := self._find(name)) is not None:
                 return file
@@ -84,9 +87,10 @@ class ArchiveFiles:
 
 
 def collect(members: Iterable[Member], directory: Path, bounds: ArchiveLimits) -> ArchiveFiles | None:
-    """Copy an archive's files into a new folder; None as soon as something in it belongs to a root file system.
+    """Copy an archive's files into a new directory.
 
-    Raises ArchiveError. Names of the archive never become names on disk.
+    Returns None as soon as a member shows that the archive is a root file system. Names from the archive are never used
+    as names on disk. Raises ArchiveError if the archive exceeds a limit.
     """
     directory.mkdir(mode=0o700)
     files: dict[str, ArchiveFile] = {}
@@ -97,7 +101,7 @@ def collect(members: Iterable[Member], directory: Path, bounds: ArchiveLimits) -
         name = path.decode("utf-8", "replace")
         if ROOTFS_DIRECTORY.fullmatch(name.partition("/")[0]):
             return None
-        if member.kind is Kind.FILE:  # a second one of the same name counts: Jib writes a layer as often as it is used
+        if member.kind is Kind.FILE:  # the last duplicate wins: Jib writes a layer once per use
             files[name] = _copy_member(member, name, directory / str(count), remaining_bytes)
             remaining_bytes -= files[name].size_bytes
         elif member.kind in (Kind.SYMLINK, Kind.HARD_LINK):
@@ -114,7 +118,7 @@ def collect(members: Iterable[Member], directory: Path, bounds: ArchiveLimits) -
 def _strip_top_directory(
     files: dict[str, ArchiveFile], links: dict[str, tuple[str, str]]
 ) -> tuple[dict[str, ArchiveFile], dict[str, tuple[str, str]]]:
-    """Leave out the one folder that all is in, if somebody packed a layout's folder instead of what is in it."""
+    """Strip the common top-level directory, in case the user archived a layout's directory instead of its contents."""
     top = next(iter(files), "").partition("/")[0] + "/"
     inner = {name.removeprefix(top): file for name, file in files.items() if name.startswith(top)}
     if len(inner) < len(files) or links or not {OCI_INDEX, DOCKER_MANIFEST} & set(inner):

@@ -1,9 +1,11 @@
-"""Builds a root file system from layers: each adds to, replaces and removes what those below it left.
+"""Build a root file system from layers, each of which can add, replace and remove entries of lower layers.
 
-The rules of OCI's "Image Layer Filesystem Changeset": `.wh.NAME` removes NAME of lower layers, `.wh..wh..opq` all that
-lower layers have in its directory; neither touches what its own layer brings, wherever it stands in the archive. All
-else is as in `rootfs_builder`; what lies below a lower layer's link goes where that leads in the image. aufs's own
-records (`.wh..wh.plnk` and the like), which old tools left in layers, are passed over.
+This module follows OCI's "Image Layer Filesystem Changeset". The whiteout `.wh.NAME` removes NAME from lower layers.
+The opaque whiteout `.wh..wh..opq` removes all entries that lower layers have in its directory. Neither affects entries
+of its own layer, regardless of their order in the archive.
+
+The rules of `rootfs_builder.py` apply otherwise. An entry below a lower layer's symlink is created where that symlink
+leads within the image. aufs metadata that old tools left in layers, such as `.wh..wh.plnk`, is ignored.
 """
 
 from __future__ import annotations
@@ -18,17 +20,17 @@ AUFS = b".wh..wh."
 
 
 class LayeredBuilder(RootfsBuilder):
-    """Takes the members of one layer after `begin_layer`, lowest layer first."""
+    """A builder that applies layers, lowest first. Call `begin_layer` before adding each layer's members."""
 
     _layer_paths: set[bytes]
-    """What the present layer has brought."""
+    """The paths that the current layer has added."""
 
     def begin_layer(self) -> None:
-        """All that is there belongs to lower layers now."""
+        """Start a new layer. All existing entries now belong to lower layers."""
         self._layer_paths = set()
 
     def add(self, member: Member) -> None:
-        """Create one entry, or remove what a whiteout names; raises ArchiveError."""
+        """Create an entry or apply a whiteout. Raises ArchiveError if the member is invalid."""
         path = normalize_path(member.name, self._bounds) if WHITEOUT in member.name else b""
         if any(part.startswith(WHITEOUT) for part in path.split(b"/")):
             self._count_entry(member.name)
@@ -40,7 +42,7 @@ class LayeredBuilder(RootfsBuilder):
     def _apply_whiteout(self, path: bytes) -> None:
         directory, _, name = path.rpartition(b"/")
         if name == OPAQUE:
-            # A link in the directory's place has nothing below it: the layer brings a directory of its own instead.
+            # Do not follow a symlink at the directory's own path. The layer replaces it with a directory.
             directory = self._resolve_parents(directory)
             for child in list(self._children.get(directory, ())):
                 self._remove(join_path(directory, child), self._layer_paths)

@@ -1,17 +1,18 @@
-"""Follows links within a root file system as its container's kernel would: never above the root. Pure."""
+"""Resolve symlinks within a root file system as the kernel does in a container, never above the root."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
 LINKS_MAX = 40
-"""The kernel's own bound on links in one path."""
+"""The kernel's limit on the number of symlinks in one path."""
 
 
 def resolve_symlinks(path: bytes, target_at: Callable[[bytes], bytes | None]) -> bytes | None:
-    """Return what a path means once every link in it is followed, b"" for the root; None for links without an end.
+    """Resolve all symlinks in `path`. Return b"" for the root, and None for a symlink loop.
 
-    `target_at` returns the text of the link at a path that has no other link in it, None where there is no link.
+    `target_at` receives a path whose parents are already resolved. It returns the target of the symlink at that path,
+    or None if the path is not a symlink.
     """
     resolved: list[bytes] = []
     remaining = path.split(b"/")[::-1]

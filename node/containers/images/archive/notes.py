@@ -1,4 +1,4 @@
-"""Collects notes for users about what an import changed or left out, counted by kind, with the first examples."""
+"""Collect notes for the user about entries that an import changed or skipped."""
 
 from __future__ import annotations
 
@@ -8,14 +8,17 @@ EXAMPLES_MAX = 3
 
 
 class ImportNotes:
-    """Counts by kind; bounded, however much there is to tell."""
+    """A count and the first few example paths for each kind of note.
+
+    Memory use does not grow with the number of entries.
+    """
 
     def __init__(self) -> None:
         self._counts: dict[str, int] = {}
         self._examples: dict[str, list[str]] = {}
 
     def add(self, kind: str, name: bytes) -> None:
-        """Count one entry of a kind, which is a sentence without its end."""
+        """Count an entry under `kind`, a phrase that the example paths follow in the note."""
         self._counts[kind] = self._counts.get(kind, 0) + 1
         examples = self._examples.setdefault(kind, [])
         if len(examples) < EXAMPLES_MAX:

@@ -1,8 +1,9 @@
-"""Reads the metadata of packed images, in OCI's and Docker's formats: their layers and how to run them.
+"""Read the layer list and run configuration of image archives in OCI and Docker formats.
 
-Reads an OCI image layout ("OCI Image Layout", "Image Manifest", "Image Configuration" of the image specification), the
-manifest.json of `docker save` and that of skopeo's `dir:`. Every file is checked against the digest and size in the
-file that names it. The content of layers is checked against the configuration's `diff_ids` when they are unpacked.
+Three formats are supported: an OCI image layout (see "OCI Image Layout", "Image Manifest" and "Image Configuration" in
+the image specification), the manifest.json of `docker save`, and the manifest.json of skopeo's `dir:`. Each file is
+verified against the digest and size in the file that references it. The content of layers is verified against the
+configuration's `diff_ids` during unpacking.
 """
 
 from __future__ import annotations
@@ -33,11 +34,11 @@ _NAMES = ("io.containerd.image.name", "org.opencontainers.image.ref.name")
 
 T = TypeVar("T")
 _Files = tuple[ArchiveFile, Sequence[ArchiveFile]]
-"""An image's configuration and its layers, lowest first."""
+"""An image's configuration file and its layer files, lowest layer first."""
 
 
 class Descriptor(msgspec.Struct, frozen=True, rename="camel"):
-    """Names a blob by its digest."""
+    """An OCI content descriptor, which references a blob by its digest."""
 
     digest: str
     size: int
@@ -47,7 +48,7 @@ class Descriptor(msgspec.Struct, frozen=True, rename="camel"):
 
     @property
     def image_name(self) -> str:
-        """The image's name, where the archive gives one."""
+        """The image's name from the annotations, or "" if there is none."""
         return next((self.annotations[key] for key in _NAMES if self.annotations and key in self.annotations), "")
 
 
@@ -61,7 +62,7 @@ class _Manifest(msgspec.Struct, frozen=True):
 
 
 class ManifestOrIndex(msgspec.Struct, frozen=True):
-    """What a registry and skopeo have for an image: its parts, or with all platforms an index."""
+    """A document from a registry or skopeo: either an image manifest or a multi-platform index."""
 
     config: Descriptor | None = None
     layers: list[Descriptor] | None = None
@@ -69,11 +70,11 @@ class ManifestOrIndex(msgspec.Struct, frozen=True):
 
 
 DOCKER_HEALTH_DEFAULTS = Health(interval_s=30.0, timeout_s=30.0, start_period_s=0.0, unhealthy=OnUnhealthy.REPORT)
-"""A check, where its image says nothing."""
+"""Docker's defaults for health check settings that an image omits."""
 
 
 class _Healthcheck(msgspec.Struct, frozen=True, rename="pascal"):
-    """Times are nanoseconds; 0 stands for Docker's own."""
+    """Docker's health check configuration. Durations are in nanoseconds, and 0 selects Docker's default."""
 
     test: list[str] | None = None
     interval: int = 0
@@ -116,30 +117,30 @@ class _DockerImage(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class Layer(msgspec.Struct, frozen=True):
-    """A tar, compressed or not, and the digest of what is in it once it is not."""
+    """A layer's tar file, which may be compressed, and the digest of its uncompressed content."""
 
     file: ArchiveFile
     content_digest: str
 
 
 class ImagePlan(msgspec.Struct, frozen=True):
-    """What is to be unpacked, lowest layer first."""
+    """The layers to unpack, lowest first, and the image's run configuration."""
 
     layers: tuple[Layer, ...]
     config: ImageConfig
     stop_signal: str = ""
-    """As the image spells it."""
+    """The stop signal as written in the image's configuration."""
 
 
 class _ArchivedImage(msgspec.Struct, frozen=True):
-    """An image of the archive for one platform."""
+    """An image in the archive, for one platform."""
 
     image: str
-    """The same for all platforms of one image."""
+    """An identifier that all platforms of the same image share."""
     name: str
     platform: Platform
     files: Callable[[], _Files]
-    """Raises ArchiveError where the archive does not hold them."""
+    """Returns the image's files. Raises ArchiveError if the archive lacks them."""
 
 
 def read_manifest(file: ArchiveFile) -> ManifestOrIndex:
@@ -147,9 +148,9 @@ def read_manifest(file: ArchiveFile) -> ManifestOrIndex:
 
 
 def select_manifest(manifests: Sequence[Descriptor]) -> Descriptor:
-    """Return the manifest of an index whose image runs here best, of several as good the first; ArchiveError.
+    """Return the manifest of an index that best matches this host. The first one wins a tie.
 
-    One that names no platform may be anything: it is taken where no other will do.
+    A manifest without a platform is used only if no other one matches. Raises ArchiveError if none matches.
     """
     ranked = [
         ((each.platform is None, rank), each)
@@ -165,7 +166,10 @@ def select_manifest(manifests: Sequence[Descriptor]) -> Descriptor:
 
 
 def read_image_plan(archive: ArchiveFiles) -> ImagePlan | None:
-    """Return the one image of this host's architecture, None for files that are no packed image; ArchiveError."""
+    """Return the plan for the archive's only image for this host's platform.
+
+    Returns None if the files are not an image archive. Raises ArchiveError if the archive is invalid.
+    """
     if OCI_INDEX in archive and (OCI_MARK in archive or archive.has_blobs):
         return make_plan(
             *_select_image(list(_images_in_layout(archive, _decode(archive.get(OCI_INDEX), _Index)))).files()
@@ -183,7 +187,7 @@ def read_image_plan(archive: ArchiveFiles) -> ImagePlan | None:
 
 
 def _select_image(images: Sequence[_ArchivedImage]) -> _ArchivedImage:
-    """Return the image that runs here best, of several as good the first."""
+    """Return the image that best matches this host. The first one wins a tie."""
     ranked = [(rank, each) for each in images if (rank := platforms.rank(each.platform)) is not None]
     count = len({each.image for _, each in ranked})
     if count != 1:
@@ -198,14 +202,14 @@ def _select_image(images: Sequence[_ArchivedImage]) -> _ArchivedImage:
 
 
 def _images_in_layout(archive: ArchiveFiles, index: _Index) -> Iterator[_ArchivedImage]:
-    """Yield the images of a layout. It need not hold anything for other platforms."""
+    """Yield the images of an OCI layout. The blobs for other platforms may be missing."""
     for top, each in _flatten_index(archive, index):
         platform = each.platform
         if platform is None:
             manifest = _decode(_blob(archive, each), _Manifest)
             kind = manifest.config.media_type
             if kind and not kind.endswith(_CONFIGURATION_TYPES):
-                continue  # a signature, or a list of what is in an image
+                continue  # a signature or a bill of materials
             platform = _decode(_blob(archive, manifest.config), _Configuration).platform
         yield _ArchivedImage(
             image=top.image_name or ("" if top.platform else top.digest),
@@ -216,7 +220,7 @@ def _images_in_layout(archive: ArchiveFiles, index: _Index) -> Iterator[_Archive
 
 
 def _flatten_index(archive: ArchiveFiles, index: _Index) -> list[tuple[Descriptor, Descriptor]]:
-    """Return the manifests that an index lists, itself or through others, each with that index's own entry."""
+    """Return the manifests that an index lists directly or through nested indexes, each with its top-level entry."""
     manifests: list[tuple[Descriptor, Descriptor]] = []
     seen: set[str] = set()
     level = [(each, each) for each in index.manifests or ()]
@@ -237,7 +241,7 @@ def _flatten_index(archive: ArchiveFiles, index: _Index) -> list[tuple[Descripto
 
 
 def _is_index(archive: ArchiveFiles, descriptor: Descriptor) -> bool:
-    """By its type, or where that is missing by what it is."""
+    """Return whether a descriptor references an index, judging by its media type or else by the content."""
     if descriptor.media_type or descriptor.platform is not None:
         return descriptor.media_type.endswith(_INDEX_TYPES)
     return read_manifest(_blob(archive, descriptor)).manifests is not None
@@ -271,7 +275,7 @@ def _verify_digest(file: ArchiveFile, digest: str) -> None:
 
 
 def _has_image_manifest(archive: ArchiveFiles) -> bool:
-    """Whether a manifest.json is that of an image: many other things have a file of that name."""
+    """Return whether manifest.json describes an image. Many unrelated archives contain a file of that name."""
     try:
         listed = _manifest(archive)
     except ArchiveError:
@@ -286,12 +290,12 @@ def _manifest(archive: ArchiveFiles) -> list[_DockerImage] | ManifestOrIndex:
 
 
 def _images_in_manifest(archive: ArchiveFiles) -> Iterator[_ArchivedImage]:
-    """Yield the images that a manifest.json names: docker's, or that of skopeo's `dir:`."""
+    """Yield the images listed in the manifest.json of `docker save` or of skopeo's `dir:`."""
     listed = _manifest(archive)
     if isinstance(listed, list):
         for image in listed:
             config, *layers = (archive.get(name) for name in (image.config, *(image.layers or ())))
-            if named := _NAMED_BY_DIGEST.fullmatch(config.name):  # the layers' content is checked in any case
+            if named := _NAMED_BY_DIGEST.fullmatch(config.name):  # layers are verified during unpacking
                 _verify_digest(config, f"sha256:{named[1]}")
             yield _docker_image(config.digest, next(iter(image.repo_tags or ()), ""), (config, layers))
     elif listed.config:
@@ -336,7 +340,10 @@ def _config(run: _RunConfig) -> ImageConfig:
 
 
 def _health(healthcheck: _Healthcheck, shell: list[str]) -> Health | None:
-    """Like Docker, check nothing by a kind of test that is not known. Times beyond our bounds are at the bound."""
+    """Convert a Docker health check.
+
+    As in Docker, an unknown test type disables it. Durations are clamped to the limits.
+    """
     kind, *words = healthcheck.test or ["NONE"]
     if kind not in ("CMD", "CMD-SHELL") or not words:
         return None
@@ -357,7 +364,7 @@ def _seconds(nanoseconds: int, default_s: float) -> float:
 
 
 def _user(text: str) -> str:
-    """Take what docker takes: either side of the colon may be empty."""
+    """Normalize a user specification. As in Docker, either side of the colon may be empty."""
     user, _, group = text.strip().partition(":")
     return f"{user or 0}:{group}" if group else user
 
@@ -367,7 +374,7 @@ def _workdir(text: str) -> str:
 
 
 def _as_arguments(command: list[str] | str | None) -> tuple[str, ...]:
-    """Old tools write a command of one word without a list."""
+    """Return a command as a tuple. Old tools write a one-word command as a string instead of a list."""
     return (command,) if isinstance(command, str) and command else tuple(command or ())
 
 

@@ -1,7 +1,7 @@
-"""Chooses the platform of an image that runs best on this machine. Pure, except for asking the machine's kind.
+"""Rank image platforms by how well they match this host.
 
-Names are Go's, as the image specification has them. An image serves the whole cluster, so of several variants that
-would do the least demanding one is best; an ARM machine runs nothing above its own version.
+Platforms use Go's names, as in the OCI image specification. An image serves the whole cluster, so the least demanding
+compatible variant is preferred. An ARM host cannot run variants above its own version.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import os
 
 import msgspec
 
-# By the names that kernels and distributions have, which some tools write into images.
+# Maps the names used by kernels and distributions, which some tools write into images, to Go's names.
 ARCHITECTURES = {
     "x86_64": "amd64",
     "aarch64": "arm64",
@@ -30,7 +30,7 @@ VARIANT_PREFERENCE = ("", "v1", "v8", "v2", "v3", "v4")
 
 
 class Platform(msgspec.Struct, frozen=True):
-    """What an image says it is for; empty where it says nothing."""
+    """The platform that an image declares. Undeclared fields are empty."""
 
     architecture: str = ""
     os: str = ""
@@ -46,7 +46,7 @@ def host_platform() -> Platform:
 
 
 def rank(platform: Platform) -> int | None:
-    """Return how well an image for a platform runs here, 0 for best, None for not at all."""
+    """Return how well a platform matches this host: 0 for the best match, None if it is incompatible."""
     host, machine = host_platform(), os.uname().machine
     wanted = platform.architecture.lower()
     if platform.os.lower() not in ("", host.os) or ARCHITECTURES.get(wanted, wanted) not in ("", host.architecture):

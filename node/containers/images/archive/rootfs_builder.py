@@ -1,17 +1,19 @@
-"""Builds a root file system on disk from unchecked members of an archive, and lists what it holds.
+"""Build a root file system on disk from the untrusted members of an archive, and list its entries.
 
-The rules, all of them here or in `entries`:
-- where a link leads is worked out in the list, as the container's kernel would; on disk, an entry's parents are
-  directories made here, so nothing is ever written through a link;
-- a hard link shares the content of an entry that came earlier;
-- of two entries of one path the later counts, as where an archive was appended to; two directories are one;
-- devices are left out: a container gets a /dev of its own;
-- owners beyond a container's ids are nobody on disk, where they could not be mapped, and themselves in the list;
-- setuid and setgid bits are kept: the programs run in a user namespace, and the store is closed to other users;
-- a symlink's text is stored as it is, wherever it points: it is followed inside the container only.
+This module and `entries.py` enforce the following rules:
 
-The folder must be private to this process: the checks are made on the list in memory, which is only as good as the
-promise that nobody else changes the folder meanwhile.
+- Symlinks are resolved in the in-memory list, as the kernel would resolve them in the container. On disk, an entry's
+  parents are always directories that the builder created, so nothing is written through a symlink.
+- A hard link must refer to an earlier entry.
+- If two entries have the same path, the later one wins, as in an archive that was appended to. Two directories are
+  merged.
+- Devices are skipped, because each container gets its own /dev.
+- Owners outside a container's ID range cannot be mapped. They become `nobody` on disk and are preserved in the list.
+- Setuid and setgid bits are preserved. The programs run in a user namespace, and other users cannot access the store.
+- A symlink's target is stored unchanged, wherever it points. It is only followed inside the container.
+
+The directory must be private to this process. All checks use the in-memory list, so they hold only if no other process
+modifies the directory.
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ STANDARD_DEVICES = {
     b"dev/console": (5, 1),
     b"dev/ptmx": (5, 2),
 }
-# What a container gets mounted must exist already: the image is read-only. Part of the image, so of its digest.
+# Mount points must exist in advance because the image is read-only. They are part of the image and its digest.
 MOUNT_DIRECTORIES = {
     b"dev": 0o755,
     b"proc": 0o555,
@@ -62,7 +64,7 @@ MOUNT_DIRECTORIES = {
 }
 MOUNT_FILES = (b"etc/hosts", b"etc/resolv.conf")
 REQUIRED_DIRECTORIES = (b"dev", b"proc", b"sys", b"tmp")
-"""Mounted in every container, so that they must be directories; the others may be links to some."""
+"""Mount points that every container uses and that must be directories. The other mount points may be symlinks."""
 SKIPPED_KINDS = (Kind.CHARACTER_DEVICE, Kind.BLOCK_DEVICE)
 DEVICES_NOTE = "skipped because containers have their own devices"
 TYPICAL_ROOT_NAMES = frozenset((b"bin", b"etc", b"lib", b"sbin", b"usr", b"var"))
@@ -76,7 +78,7 @@ OWNERS_NOTE = f"owned by nobody in containers, which have no IDs above {CONTAINE
 
 
 class Inode(msgspec.Struct):
-    """What one or, with hard links, several paths name."""
+    """A file system object. Hard links make several paths refer to the same inode."""
 
     kind: Kind
     mode: int
@@ -88,7 +90,7 @@ class Inode(msgspec.Struct):
     capability: bytes = b""
 
     def entry(self, path: bytes, first_path: bytes) -> Entry:
-        """Return what is stored for a path; the first path of a hard-linked group carries the content."""
+        """Return the entry to store for `path`. The first path in a group of hard links carries the content."""
         if path != first_path:
             return Entry(path, Kind.HARD_LINK, self.mode, self.uid, self.gid, self.mtime_s, target=first_path)
         return Entry(
@@ -97,7 +99,7 @@ class Inode(msgspec.Struct):
 
 
 def _node_of(member: Member) -> Inode:
-    # A symlink's mode means nothing and differs between tools.
+    # A symlink's mode is meaningless and differs between tools.
     mode = 0o777 if member.kind is Kind.SYMLINK else member.mode & 0o7777
     target = member.target if member.kind is Kind.SYMLINK else b""
     capability = member.capability if member.kind is Kind.FILE else b""
@@ -105,16 +107,16 @@ def _node_of(member: Member) -> Inode:
 
 
 class RootfsBuilder:
-    """Takes members one by one; `finish` returns the entries sorted by path. Blocking: call it from a thread."""
+    """Builds a root file system one member at a time. The methods block, so call them from a thread."""
 
     def __init__(self, directory: Path, bounds: ArchiveLimits | None = None, *, privileged: bool | None = None) -> None:
         self._root = os.fsencode(directory)
         self._bounds = bounds or ArchiveLimits()
-        # Without root, files belong to the user and only the list remembers their owners and special bits.
+        # Without root, the current user owns the files, and only the list records their owners and special mode bits.
         self._privileged = os.geteuid() == 0 if privileged is None else privileged
         self._nodes: dict[bytes, Inode] = {}
         self._children: dict[bytes, dict[bytes, None]] = {}
-        """What is in each directory."""
+        """The names of the children of each directory."""
         self._skipped: set[bytes] = set()
         self.notes = ImportNotes()
         self._total_bytes = 0
@@ -122,7 +124,7 @@ class RootfsBuilder:
         os.mkdir(self._root, 0o700)
 
     def add(self, member: Member) -> None:
-        """Create one entry; raises ArchiveError, after which the whole folder is to be thrown away."""
+        """Create one entry. After an ArchiveError, the caller must discard the whole directory."""
         self._count_entry(member.name)
         path = normalize_path(member.name, self._bounds)
         check_attributes(member)
@@ -152,7 +154,7 @@ class RootfsBuilder:
             self.notes.add(ATTRIBUTES_NOTE, path)
 
     def finish(self) -> list[Entry]:
-        """Add the mount points that are missing, set the directories' attributes and return what is there."""
+        """Add missing mount points, set the attributes of directories, and return the entries sorted by path."""
         if not self._nodes:
             raise ArchiveError("The archive contains no files.")
         if directory := self.find_nested_root():
@@ -163,12 +165,14 @@ class RootfsBuilder:
             if node.kind is Kind.DIRECTORY:
                 with wrap_os_errors(path):
                     self._set_attributes(path, node, node.mode & 0o1777 | 0o700)
-        os.chmod(self._root, 0o755)  # noqa: S103 - the root of a container's file system; the store around it is closed
+        os.chmod(self._root, 0o755)  # noqa: S103 - container root, inside a private store
         os.utime(self._root, (0, 0))
         return self._entries()
 
     def find_nested_root(self) -> bytes:
-        """Return the folder that looks like a root while the root does not, b"" where there is none."""
+        """Return the top-level directory that looks like a root file system if the root itself does not, or else
+        b"".
+        """
         top = self._children.get(b"", {})
         if TYPICAL_ROOT_NAMES & top.keys():
             return b""
@@ -182,9 +186,9 @@ class RootfsBuilder:
         )
 
     def _resolve_parents(self, path: bytes) -> bytes:
-        """Return where an entry is to be: its own name, in the directory that the links above it lead to."""
+        """Resolve the symlinks in the parents of `path`, but not in its last component."""
         directory, _, name = path.rpartition(b"/")
-        if not directory or self._is_directory(directory):  # no link is in the path of what is there
+        if not directory or self._is_directory(directory):  # paths of existing entries contain no symlinks
             return path
         real = resolve_symlinks(directory, self._target_at)
         if real is None:
@@ -243,7 +247,7 @@ class RootfsBuilder:
         self._children.setdefault(directory, {})[name] = None
 
     def _remove(self, path: bytes, spared: Container[bytes] = ()) -> bool:
-        """Remove everything at and below a path, except some paths; return whether nothing is left there."""
+        """Recursively remove `path`, except for the paths in `spared`. Return whether everything was removed."""
         inside = [join_path(path, name) for name in self._children.get(path, ())]
         left = [each for each in inside if not self._remove(each, spared)]
         node = self._nodes.get(path)
@@ -326,7 +330,7 @@ class RootfsBuilder:
         self._record(path, node)
 
     def _set_attributes(self, path: bytes, node: Inode, unprivileged_mode: int) -> None:
-        """Of what is no link and can't be opened."""
+        """Set a directory's or FIFO's attributes by path. The path must not be a symlink."""
         on_disk = self._on_disk(path)
         if self._privileged:
             os.chown(on_disk, *_owners_on_disk(node), follow_symlinks=False)
@@ -349,7 +353,7 @@ class RootfsBuilder:
             path = self._resolve_parents(name)
             node = self._nodes.get(path)
             if node is not None and node.kind is Kind.SYMLINK:
-                # Usual for resolv.conf, and nothing could be mounted there.
+                # resolv.conf is often a symlink, which cannot serve as a mount point.
                 self._remove(path)
                 node = None
             if node is None:
@@ -371,7 +375,7 @@ class RootfsBuilder:
 
 
 def join_path(directory: bytes, name: bytes) -> bytes:
-    """Return the path of what is called so in a directory, b"" for the root."""
+    """Join a directory and a name. The root directory is b""."""
     return directory + b"/" + name if directory else name
 
 
@@ -391,7 +395,7 @@ def _owners_on_disk(node: Inode) -> tuple[int, int]:
 
 
 def _write_all(file_fd: int, chunk: bytes) -> None:
-    if chunk.startswith(b"\0") and not chunk.strip(b"\0"):  # a hole, as in logs of logins by user id
+    if chunk.startswith(b"\0") and not chunk.strip(b"\0"):  # a hole, as in lastlog
         os.lseek(file_fd, len(chunk), os.SEEK_CUR)
         return
     view = memoryview(chunk)
@@ -401,7 +405,7 @@ def _write_all(file_fd: int, chunk: bytes) -> None:
 
 @contextmanager
 def wrap_os_errors(name: bytes) -> Iterator[None]:
-    """Turn the operating system's refusal into one that names the entry."""
+    """Convert an OSError into an error that includes the entry's name."""
     try:
         yield
     except OSError as error:

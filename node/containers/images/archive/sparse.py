@@ -1,7 +1,7 @@
-"""Reads sparse files in tars: the map of where their data belongs, in all of GNU's formats.
+"""Read sparse files from tar archives, in all formats that GNU tar has used.
 
-GNU's formats, all that GNU tar writes or wrote ("Storing Sparse Files" in its manual): the map of a file's data is in
-the header and the blocks after it (type S), in pax records (0.0 and 0.1), or before the data (1.0).
+A sparse map lists the offsets of a file's data. It is stored in the header and the following blocks (type S), in pax
+records (formats 0.0 and 0.1), or before the data (format 1.0). See "Storing Sparse Files" in the GNU tar manual.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ SEGMENTS_MAX = 100_000
 _ZEROS = bytes(256 * 1024)
 
 Segment = tuple[int, int]
-"""An offset in the file, and how many bytes of data begin there."""
+"""The offset and length of a data region in the file, in bytes."""
 NextBlock = Callable[[], bytes]
 
 
 def is_sparse(type_flag: bytes, attributes: dict[bytes, bytes]) -> bool:
-    """Whether a file's size is not that of its data in the tar."""
+    """Return whether a header describes a sparse file, whose size differs from the size of its data in the tar."""
     return type_flag == b"S" or SPARSE_MAP in attributes or SPARSE_MAJOR in attributes
 
 
@@ -38,7 +38,7 @@ def size_of(block: bytes, attributes: dict[bytes, bytes], name: bytes) -> int:
 
 
 def read_old_map(block: bytes, next_block: NextBlock, name: bytes) -> list[Segment]:
-    """Read the map of a header of type S, and of the blocks that continue it."""
+    """Read the sparse map from a type S header and its continuation blocks."""
     fields, more = block[386:482], block[482]
     numbers = list(_fields(fields, name))
     while more:
@@ -51,13 +51,13 @@ def read_old_map(block: bytes, next_block: NextBlock, name: bytes) -> list[Segme
 
 def _fields(text: bytes, name: bytes) -> Iterator[int]:
     for start in range(0, len(text), 24):
-        if text[start]:  # unused ones are empty
+        if text[start]:  # unused slots are empty
             yield parse_number(text[start : start + 12], "sparse map", name)
             yield parse_number(text[start + 12 : start + 24], "sparse map", name)
 
 
 def read_pax_map(attributes: dict[bytes, bytes], next_block: NextBlock, name: bytes) -> list[Segment]:
-    """Read the map from the records, or from the beginning of the data."""
+    """Read the sparse map from the pax records or from the beginning of the data."""
     if SPARSE_MAP in attributes:
         words = attributes[SPARSE_MAP].split(b",")
         _check_count(len(words) // 2, name)
@@ -93,7 +93,7 @@ def _pairs(numbers: Sequence[int]) -> list[Segment]:
 def expand(
     segments: Sequence[Segment], size_bytes: int, data: Callable[[int], Iterator[bytes]], name: bytes
 ) -> Iterator[bytes]:
-    """Yield a file's content, with zeros for its holes; `data` gives the next so many bytes of the tar."""
+    """Yield a sparse file's content, with zeros for its holes. `data(n)` yields the next n bytes of the tar."""
     position = 0
     for offset, length in (*segments, (size_bytes, 0)):
         if offset < position or offset + length > size_bytes:

@@ -1,6 +1,7 @@
-"""Parses the header fields of tars from sources that are not trusted. Pure.
+"""Parse the header fields of untrusted tar archives.
 
-The format is POSIX.1-2008, pax, "ustar Interchange Format" and "pax Extended Header"; base-256 numbers are GNU's.
+The format is specified in POSIX.1-2008 under pax, "ustar Interchange Format" and "pax Extended Header". Base-256
+numbers are a GNU extension.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ SPARSE_MAP, SPARSE_MAJOR = b"GNU.sparse.map", b"GNU.sparse.major"
 SPARSE_SIZES = (b"GNU.sparse.realsize", b"GNU.sparse.size")
 SPARSE_NAME = b"GNU.sparse.name"
 DROPPED_PREFIXES = (b"SCHILY.acl.", b"SCHILY.xattr.user.", b"SCHILY.xattr.system.")
-"""How the names of attributes begin that mean something to people, and that images don't keep."""
+"""Prefixes of attributes that matter to users but that images do not store."""
 
-# All else is dropped while reading, so that headers cannot pile up in memory.
+# All other records are dropped while reading, so that headers cannot accumulate in memory.
 _RECORDS = frozenset(
     (
         *(b"path", b"linkpath", b"uid", b"gid", b"mtime", b"size", CAPABILITY, CONFIG_RECORD),
@@ -31,7 +32,7 @@ _PAX_NUMBER = re.compile(rb"(-?[0-9]{1,20})(?:\.([0-9]*))?")
 
 
 def checksum_matches(block: bytes) -> bool:
-    """Whether a block is a header."""
+    """Return whether a block has a valid header checksum."""
     try:
         expected = parse_number(block[148:156], "checksum")
     except ArchiveError:
@@ -42,7 +43,7 @@ def checksum_matches(block: bytes) -> bool:
 
 
 def parse_number(text: bytes, field: str, name: bytes = b"") -> int:
-    """Read a number in octal digits or base 256."""
+    """Parse a number in octal or base-256 notation."""
     if text[0] in (0x80, 0xFF):
         return int.from_bytes(bytes([text[0] & 0x7F if text[0] == 0x80 else 0xFF]) + text[1:], "big", signed=True)
     digits = text.strip(b" \0").partition(b"\0")[0]
@@ -54,7 +55,7 @@ def parse_number(text: bytes, field: str, name: bytes = b"") -> int:
 
 
 def numeric_attribute(attributes: dict[bytes, bytes], key: bytes, text: bytes, name: bytes) -> int:
-    """Read a number from the extended header's record, or where there is none from the header's own field."""
+    """Parse a number from the pax record `key`, or from the header field `text` if there is no such record."""
     value = attributes.get(key)
     if not value:
         return parse_number(text, key.decode(), name)
@@ -63,19 +64,19 @@ def numeric_attribute(attributes: dict[bytes, bytes], key: bytes, text: bytes, n
         raise ArchiveError(
             f"The {key.decode()} record in the extended header of {format_name(name)} is not a number: {value[:40]!r}."
         )
-    # Downwards, as the whole seconds of a file's time are counted.
+    # Round down, as the whole seconds of a file timestamp do.
     return int(match[1]) - (value.startswith(b"-") and bool((match[2] or b"").strip(b"0")))
 
 
 def name_of(block: bytes) -> bytes:
     name = block[:100].partition(b"\0")[0]
     prefix = block[345:500].partition(b"\0")[0]
-    # GNU's own format keeps times where POSIX has the prefix.
+    # The GNU format stores timestamps where POSIX stores the prefix.
     return prefix + b"/" + name if prefix and block[257:263] == b"ustar\0" else name
 
 
 def pax_records(text: bytes) -> dict[bytes, bytes]:
-    """Return those records that say something about a root file system."""
+    """Parse a pax header and return the records that are relevant to a root file system."""
     records: dict[bytes, bytes] = {}
     pieces = []
     start = 0

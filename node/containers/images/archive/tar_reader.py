@@ -1,7 +1,8 @@
-"""Reads a tar stream front to back: ustar, pax and GNU long names, in memory that the archive cannot influence.
+"""Read a tar stream sequentially, in bounded memory. Supports ustar, pax and GNU long names.
 
-Yields members unchecked; knows no file system. Python's tarfile is not used, because it reads extended headers of any
-length into memory, keeps every member, and older versions loop on negative sizes. Types L, K, S, V and D are GNU's.
+The reader yields unvalidated members and does not access the file system. Python's `tarfile` is unsuitable because it
+reads extended headers of any length into memory and retains every member, and older versions loop on negative sizes.
+The type flags L, K, S, V and D are GNU extensions.
 """
 
 from __future__ import annotations
@@ -30,7 +31,9 @@ EXTENDED_HEADER_BYTES_MAX = 1024 * 1024
 EXTENDED_HEADERS_IN_A_ROW_MAX = 16
 
 VOLUME_LABEL, LISTED_DIRECTORY = b"V", b"D"
-"""What `tar --label` begins with; a directory of `tar --listed-incremental`, with the names that are in it as data."""
+"""The type flags of a `tar --label` header and of a `tar --listed-incremental` directory, whose data lists its
+children.
+"""
 
 _KINDS = {
     b"0": Kind.FILE,
@@ -48,7 +51,7 @@ _KINDS = {
 
 
 class ByteSource(Protocol):
-    """What a tar is read from: fewer bytes than asked only at the end."""
+    """A source of bytes that returns a short read only at the end of its data."""
 
     def from_metadata(self, size: int, /) -> bytes:
         """Return the next `size` bytes."""
@@ -56,22 +59,28 @@ class ByteSource(Protocol):
 
 
 class TarReader:
-    """One pass over one archive. Without an end mark it may be truncated, which only its digest can rule out."""
+    """Reads one archive in a single pass.
+
+    An archive without an end marker may be truncated. Only its digest can rule that out.
+    """
 
     def __init__(self, source: ByteSource, *, needs_end_mark: bool = True) -> None:
         self._source = source
         self._needs_end_mark = needs_end_mark
-        self._unread_bytes = 0  # of the present member, padding included
+        self._unread_bytes = 0  # of the current member, including padding
         self._first = True
         self._global: dict[bytes, bytes] = {}
 
     @property
     def config(self) -> bytes:
-        """The image configuration of a canonical tar, b"" if there is none; complete once all members are read."""
+        """The image configuration of a canonical tar, or b"" if there is none.
+
+        Valid once all members have been read.
+        """
         return self._global.get(CONFIG_RECORD, b"")
 
     def members(self) -> Iterator[Member]:
-        """Yield every member; its content must be read, if at all, before the next one is asked for."""
+        """Yield each member. A member's content can only be read before advancing to the next member."""
         while (block := self._next_header()) is not None:
             attributes: dict[bytes, bytes] = {}
             for _ in range(EXTENDED_HEADERS_IN_A_ROW_MAX):
@@ -133,7 +142,7 @@ class TarReader:
         if kind is None:
             raise ArchiveError(f"{format_name(name)} has the unsupported tar type {block[156:157]!r}.")
         if kind is Kind.FILE and name.endswith(b"/"):
-            kind = Kind.DIRECTORY  # how tar said it before there was a type for it
+            kind = Kind.DIRECTORY  # old tar formats had no directory type
         member = Member(
             name=name,
             kind=kind,
@@ -190,7 +199,7 @@ class TarReader:
             size_bytes -= len(self._read_exactly(min(size_bytes, CHUNK_BYTES)))
 
     def _read_to_end(self) -> None:
-        # A compressed archive carries its checksum behind what the tar needs.
+        # Read to the end so that the decompressor verifies its checksum, which follows the tar data.
         while self._source.from_metadata(CHUNK_BYTES):
             pass
 

@@ -1,7 +1,7 @@
-"""The registries that images may be pulled from, with the cluster's logins, the same on every node.
+"""The replicated allowlist of image registries, with the cluster's credentials for them.
 
-A map like that of images' names (shared_map.py). Passwords are sealed, so the file alone does not reveal them. A
-registry that is not listed is never called.
+The list is replicated like the image names (see `shared_map.py`). Passwords are encrypted, so the file alone does not
+reveal them. A registry that is not listed is never contacted.
 """
 
 from __future__ import annotations
@@ -32,43 +32,43 @@ HUB_REDIRECT_HOSTS = (
     "production.cloudfront.docker.com",
     "docker-images-prod.6aa30f8b08e16409b46e0173d6de2f56.r2.cloudflarestorage.com",
 )
-"""Where Docker Hub has its tokens and layers, as its own list for firewalls says."""
+"""The hosts that serve Docker Hub's tokens and layers, from Docker's firewall allowlist."""
 
 
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\s]+-----END CERTIFICATE-----", re.ASCII)
-"""What stands between them is for people, in any language."""
+"""Matches one PEM certificate. Text between certificates is a comment and need not be ASCII."""
 
 
 class Registry(msgspec.Struct, frozen=True, array_like=True):
-    """One registry, by the host that its images' names begin with. One that is not `allowed` was removed."""
+    """A registry, identified by the host at the start of its image names. `allowed=False` marks a removed registry."""
 
     host: str
     version: int = 0
     allowed: bool = True
     beside: tuple[str, ...] = ()
-    """Hosts that it may send us to for tokens and layers; `*.` stands for any below."""
+    """Hosts to which the registry may redirect for tokens and layers. A `*.` prefix matches any subdomain."""
     mirrors: tuple[str, ...] = ()
-    """HOST[/PATH], asked before it."""
+    """Mirrors, as HOST[/PATH], that are tried before the registry."""
     plain_http: bool = False
     authorities: str = ""
-    """Certificates in PEM that vouch for it, beside the system's."""
+    """CA certificates in PEM format that are trusted in addition to the system's."""
     user: str = ""
     sealed: bytes = b""
-    """The user's password."""
+    """The user's password, encrypted."""
 
     @property
     def certificates(self) -> str:
-        """The authorities without what people wrote beside them."""
+        """The CA certificates without any surrounding comments."""
         return "\n".join(_CERTIFICATE.findall(self.authorities))
 
     def may_redirect_to(self, address: str) -> bool:
-        """Whether it may send us to this host, with its port where that is not the usual one."""
+        """Return whether the registry may redirect to `address`, which includes the port if it is not the default."""
         known = (*self.beside, *(HUB_REDIRECT_HOSTS if self.host == HUB else ()))
         return any(address == each or (each[0] == "*" and address.endswith(each[1:])) for each in known)
 
 
 def check(registry: Registry) -> None:
-    """Raise InvalidValue for the first thing that can't be meant."""
+    """Raise InvalidValue for the first invalid field."""
     _require(
         HOST.fullmatch(registry.host), "host", registry.host, "Use HOST or HOST:PORT, as at the start of an image name."
     )
@@ -117,7 +117,7 @@ _decode = msgspec.msgpack.Decoder(list[Registry]).decode
 
 
 def decode(data: bytes) -> list[Registry]:
-    """Read what `encode` wrote, less what no node would say; ValueError for anything else."""
+    """Decode the output of `encode`, dropping invalid entries. Raises ValueError if the data is malformed."""
     return [each for each in _decode(data) if _is_valid(each)]
 
 
@@ -139,12 +139,16 @@ class AllowedRegistries(SharedMap[Registry]):
         return registry if registry is not None and registry.allowed else None
 
     def password(self, registry: Registry) -> str | None:
-        """Return its user's password; None where it has none, or the key that it was sealed under is gone."""
+        """Return the decrypted password, or None if there is none or its encryption key is no longer available."""
         content = self._box.decrypt(registry.sealed, _encryption_context(registry)) if registry.sealed else None
         return None if content is None else content.decode()
 
     def prepare(self, registry: Registry, password: str | None) -> Registry:
-        """Return the entry that `give` takes; without a password that of the same user stays. InvalidValue."""
+        """Validate a registry and return the entry to store, with the password encrypted.
+
+        If `password` is None, the stored password of the same user is retained. Raises InvalidValue if the entry is
+        invalid.
+        """
         registry = msgspec.structs.replace(registry, authorities=registry.certificates or registry.authorities)
         check(registry)
         if len(self._entries) >= REGISTRIES_MAX and registry.host not in self._entries:
@@ -164,13 +168,17 @@ class AllowedRegistries(SharedMap[Registry]):
         return msgspec.structs.replace(registry, allowed=True, sealed=sealed)
 
     async def forbid(self, host: str) -> Registry:
-        """Have a registry never be called again; NotFound. OSError with nothing changed."""
+        """Remove a registry from the allowlist.
+
+        Raises NotFound if it is not allowed, and OSError if the change cannot be stored. Nothing changes in either
+        case.
+        """
         if self.find(host) is None:
             raise NotFound(f"Registry {host} is not in the list of allowed registries.")
         return await self.put(Registry(host, allowed=False))
 
     def reencrypt(self) -> bool:
-        """Have all passwords sealed under the key that seals now, before a former one goes; return whether any was."""
+        """Re-encrypt all passwords with the current key before an old key is retired. Return whether any changed."""
         reencrypted = []
         for entry in self._entries.values():
             if (password := self.password(entry)) is not None:

@@ -1,4 +1,4 @@
-"""Parses a registry's authentication challenges and answers them (RFC 9110, 11; Docker's token method). Pure."""
+"""Parse and respond to a registry's authentication challenges (RFC 9110, section 11, and Docker's token scheme)."""
 
 from __future__ import annotations
 
@@ -11,20 +11,20 @@ from datetime import UTC
 import msgspec
 
 _PART = re.compile(r"""([A-Za-z0-9_-]+)(?:\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,"]*)))?""", re.ASCII)
-"""A parameter, or without a value the scheme that the parameters behind it belong to."""
+"""Matches a parameter or, if there is no value, the scheme to which the following parameters belong."""
 
 
 class Challenge(msgspec.Struct, frozen=True):
-    """One way of authentication that a registry accepts."""
+    """An authentication scheme that a registry accepts, with its parameters."""
 
     scheme: str
     parameters: Mapping[str, str]
 
 
 def best_challenge(headers: Iterable[str]) -> Challenge | None:
-    """Return what WWW-Authenticate headers ask for, Bearer before Basic; None for what we can't do.
+    """Return the preferred challenge in WWW-Authenticate headers: Bearer, then Basic, or else None.
 
-    One header may have several challenges: proxies join what a registry sends in two.
+    A header may contain several challenges, because proxies merge repeated headers.
     """
     challenges: dict[str, dict[str, str]] = {}
     parameters: dict[str, str] = {}
@@ -42,9 +42,10 @@ def basic(user: str, password: str) -> str:
 
 
 def retry_after_s(value: str, date: str = "") -> float | None:
-    """Return the seconds that a Retry-After header names, as a number or a date; None for neither.
+    """Parse a Retry-After header, which is a number or a date, into seconds. Return None if it is neither.
 
-    `date`: the answer's Date header, for a registry's clock may not be ours.
+    `date` is the response's Date header. It is the reference time, because the registry's clock may differ from the
+    local one.
     """
     if value.isdigit() and value.isascii():
         return float(value[:9])
@@ -53,9 +54,9 @@ def retry_after_s(value: str, date: str = "") -> float | None:
 
 
 def _unix_s(date: str) -> float | None:
-    """Read a date, which is in UTC in each of HTTP's three forms, though one does not say so; None for none."""
+    """Parse an HTTP date, or return None. All three formats are in UTC, although one omits the time zone."""
     try:
-        from email.utils import parsedate_to_datetime  # it loads half of `email`, and is rarely needed
+        from email.utils import parsedate_to_datetime  # slow to import and rarely needed
 
         timestamp = parsedate_to_datetime(date)
         return timestamp.replace(tzinfo=timestamp.tzinfo or UTC).timestamp()

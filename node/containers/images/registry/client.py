@@ -1,7 +1,7 @@
-"""A client for registries, by the OCI distribution protocol ("Pulling manifests", "Pulling blobs").
+"""A registry client for the OCI distribution protocol ("Pulling manifests" and "Pulling blobs").
 
-Owns the connections, logins, redirects and time limits. Never calls a host that no operator allowed. Does not know what
-is in an image.
+The client handles connections, authentication, redirects and timeouts. It never contacts a host that an operator has
+not allowed, and it does not interpret the content of images.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ MANIFEST_TYPES = (
 MANIFEST_BYTES_MAX = 4 << 20
 ERROR_BYTES_MAX = 16 << 10
 STEPS_MAX = 12
-"""The most intermediate answers to one request: logins, redirects, pauses."""
+"""The maximum number of round trips for one request, including authentication, redirects and retries."""
 PAUSE_S, TOKEN_LIFE_S = 1.0, 60.0
 TIMEOUT_S, READ_TIMEOUT_S = 10.0, 60.0
 TOO_MANY_REQUESTS, RETRYABLE_STATUSES = 429, (408, 429, 500, 502, 503, 504)
@@ -45,7 +45,7 @@ log = logs.get("registries")
 
 
 class _RegistryEndpoint(msgspec.Struct, frozen=True):
-    """Where a repository can be read: the registry itself or a mirror of it."""
+    """An endpoint that serves a repository: the registry itself or one of its mirrors."""
 
     registry: Registry
     address: str
@@ -58,7 +58,7 @@ class _RegistryEndpoint(msgspec.Struct, frozen=True):
 
 class RegistryClient:
     def __init__(self, allowed: AllowedRegistries, node: str = "") -> None:
-        """`node`: this node's name, for errors about registries that other nodes may still reach."""
+        """`node` is this node's name. Errors include it because other nodes may still be able to reach the registry."""
         self._allowed = allowed
         self.node_suffix = f" (from node {node})" if node else ""
         self._clients: dict[str, tuple[Registry, httpx.AsyncClient]] = {}
@@ -73,7 +73,7 @@ class RegistryClient:
         return self._allowed.find(origin.host) is not None
 
     async def check(self, registry: Registry) -> None:
-        """Check that a registry accepts our login; RegistryRefused, RegistryUnavailable."""
+        """Verify that a registry accepts the credentials. Raises RegistryRefused or RegistryUnavailable."""
         response = await self._request(
             _RegistryEndpoint(registry, _address(registry), ""), "GET", "", {}, retry_for_s=10.0
         )
@@ -87,13 +87,13 @@ class RegistryClient:
         return "sha256:" + hashlib.sha256(await self.manifest(origin, tag, retry_for_s)).hexdigest()
 
     async def manifest(self, origin: Origin, reference: str, retry_for_s: float) -> bytes:
-        """Return a manifest by tag or digest, not checked yet."""
+        """Return a manifest by tag or digest, unverified."""
         headers = {"accept": MANIFEST_TYPES}
         async with self._open(origin, f"manifests/{reference}", headers, "GET", retry_for_s) as response:
             return await _read(response, MANIFEST_BYTES_MAX)
 
     async def blob(self, origin: Origin, digest: str, offset: int, retry_for_s: float) -> AsyncIterator[bytes]:
-        """Yield a blob from an offset on, not checked yet."""
+        """Yield a blob from `offset` onward, unverified."""
         headers = {"accept-encoding": "identity"} | ({"range": f"bytes={offset}-"} if offset else {})
         async with self._open(origin, f"blobs/{digest}", headers, "GET", retry_for_s) as response:
             skipped = 0 if response.status_code == httpx.codes.PARTIAL_CONTENT else offset
@@ -107,13 +107,13 @@ class RegistryClient:
                     f"The download from registry {origin.host} failed: {_error_message(error)}."
                 ) from error
 
-    # --- one question
+    # --- requests
 
     @asynccontextmanager
     async def _open(
         self, origin: Origin, path: str, headers: Mapping[str, str], method: str, retry_for_s: float
     ) -> AsyncIterator[httpx.Response]:
-        """Ask the mirrors, then the registry itself, whose word is the last."""
+        """Send a request to each mirror in turn, and then to the registry. Only the registry's error is raised."""
         *mirrors, last = self._endpoints(origin)
         response = None
         for endpoint in mirrors:
@@ -143,7 +143,7 @@ class RegistryClient:
     async def _request(
         self, endpoint: _RegistryEndpoint, method: str, path: str, headers: Mapping[str, str], retry_for_s: float
     ) -> httpx.Response:
-        """Return the answer, its body not read yet: after a login, behind redirects, and as soon as it has time."""
+        """Send a request with authentication, redirects and retries. Return the response with its body unread."""
         url, until_s = endpoint.url(path), trio.current_time() + retry_for_s
         authorization = self._token(endpoint)
         has_authenticated = False
@@ -221,10 +221,10 @@ class RegistryClient:
         return login
 
     async def _bearer(self, endpoint: _RegistryEndpoint, challenge: Challenge, login: str) -> tuple[str, float]:
-        """Get a token from where the registry says, if it may say so."""
+        """Request a token from the challenge's realm, which must be an allowed host."""
         realm = httpx.URL(challenge.parameters.get("realm", ""))
         _require_allowed(endpoint, realm)
-        # Some registries have a word of their own for what may be done, and want it back.
+        # Some registries use their own scope names and require them in the token request.
         scopes = [
             challenge.parameters.get("scope", ""),
             endpoint.repository and f"repository:{endpoint.repository}:pull",
@@ -276,7 +276,7 @@ def _redirect_target(endpoint: _RegistryEndpoint, url: httpx.URL, response: http
 
 
 def _require_allowed(endpoint: _RegistryEndpoint, target: httpx.URL) -> None:
-    """Raise RegistryRefused unless the registry may send us there."""
+    """Raise RegistryRefused unless the registry may redirect to `target`."""
     address = target.netloc.decode("ascii", "replace")
     base_url = endpoint.url("")
     secure = target.scheme == "https" or (endpoint.registry.plain_http and target.scheme == "http")
@@ -290,7 +290,7 @@ def _require_allowed(endpoint: _RegistryEndpoint, target: httpx.URL) -> None:
 
 
 async def _pause(endpoint: _RegistryEndpoint, response: httpx.Response, step: int, until_s: float) -> None:
-    """Wait as long as the registry says; RegistryUnavailable where that is longer than we would."""
+    """Wait for Retry-After, or back off exponentially. Raises RegistryUnavailable if the wait would pass `until_s`."""
     requested_s = retry_after_s(response.headers.get("retry-after", ""), response.headers.get("date", ""))
     pause_s = PAUSE_S * 2**step if requested_s is None else requested_s
     reason = "too many requests" if response.status_code == TOO_MANY_REQUESTS else f"status {response.status_code}"
@@ -303,7 +303,7 @@ async def _pause(endpoint: _RegistryEndpoint, response: httpx.Response, step: in
 
 
 async def _refusal(endpoint: _RegistryEndpoint, path: str, response: httpx.Response) -> RegistryRefused:
-    """Return the registry's own words, if it has any."""
+    """Build the error for a rejected request, including the registry's own message if it has one."""
     host, status = endpoint.registry.host, response.status_code
     try:
         errors = msgspec.json.decode(await _read(response, ERROR_BYTES_MAX), type=_Errors).errors
@@ -337,7 +337,7 @@ async def _read(response: httpx.Response, bytes_max: int) -> bytes:
 
 
 def _error_message(error: BaseException) -> str:
-    """Return the first message in a chain of errors, because errors of TLS hide their causes."""
+    """Return the first non-empty message in an exception chain. TLS errors often have one only in their cause."""
     cause: BaseException | None = error
     while cause is not None and not str(cause):
         cause = cause.__cause__ or cause.__context__

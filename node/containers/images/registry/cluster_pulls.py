@@ -1,9 +1,9 @@
-"""Pulls an image from its registry once for the whole cluster: one node pulls, the others copy from it.
+"""Pull an image from its registry once for the whole cluster. One node pulls it, and the others copy it from that node.
 
-A job's image is `NAME[:TAG]@sha256:DIGEST`, the registry's digest, from the moment that the job is taken. A node that
-needs it asks the node that ranks highest for that digest (rendezvous hashing), so that many nodes at once share one
-pull. If that node can't pull it, the next one is asked. The pull goes on in the background, and the image is named in
-the cluster once it is stored.
+When a job is accepted, its image is pinned to the registry's digest as `NAME[:TAG]@sha256:DIGEST`. A node that needs
+the image sends its request to the node that ranks highest for the digest under rendezvous hashing, so concurrent
+requests share one pull. If that node cannot pull the image, the next one is tried. The pull runs in the background, and
+the image's name is replicated once it is stored.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ RESOLVE_TIMEOUT_S = 5.0
 RESOLVED_TTL_S = 5.0
 """How long a resolved tag is cached, as jobs are often submitted many at a time."""
 UNREACHABLE_CACHE_S = 15.0
-"""So long a registry that did not answer is not asked for tags."""
+"""How long tag lookups skip a registry after it was unreachable."""
 
 log = logs.get("registries")
 
 PublishName = Callable[[Image, str, str], Awaitable[None]]
-"""Tells the cluster an image's NAME:TAG, and the digest that its registry has for it."""
+"""Publishes an image's NAME:TAG and its registry digest to the cluster."""
 
 
 class _PullRequest(msgspec.Struct, frozen=True, array_like=True):
@@ -47,7 +47,10 @@ class _PullRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PullState(msgspec.Struct, frozen=True, array_like=True):
-    """How a pull stands: `digest` is the stored content's; `refused`: no other node would fare better."""
+    """The state of a pull.
+
+    `digest` is set once the content is stored. `refused` means that the pull would fail on other nodes too.
+    """
 
     digest: str = ""
     size_bytes: int = 0
@@ -62,7 +65,7 @@ _decode_state = msgspec.msgpack.Decoder(PullState).decode
 
 
 class _Pull:
-    """One pull on this node, and the callers that wait for it."""
+    """A pull in progress on this node."""
 
     def __init__(self, download: ImageDownload) -> None:
         self.download = download
@@ -71,7 +74,7 @@ class _Pull:
 
 
 class ClusterPulls:
-    """What one node pulls, and has others pull. `run` must be running for anything to come."""
+    """Runs this node's pulls and requests pulls from other nodes. Pulls progress only while `run` is running."""
 
     def __init__(
         self,
@@ -107,7 +110,7 @@ class ClusterPulls:
         return self._client.is_allowed(origin_of(name))
 
     async def pin(self, name: str, tag: str) -> str:
-        """Return NAME:TAG@DIGEST with what the tag means at the registry now; RegistryRefused, RegistryUnavailable."""
+        """Resolve a tag at its registry and return NAME:TAG@DIGEST. Raises RegistryRefused or RegistryUnavailable."""
         key = f"{name}:{tag}"
         digest, until_s = self._resolved.get(key, ("", 0.0))
         if until_s < trio.current_time():
@@ -118,8 +121,9 @@ class ClusterPulls:
         return f"{key}@{digest}"
 
     async def _resolve(self, origin: Origin, tag: str) -> str:
-        """Ask with a short time limit, and not at all for a while after a failure: a registry that is away must not
-        hold up submissions.
+        """Resolve a tag with a short timeout.
+
+        A failure is cached for `UNREACHABLE_CACHE_S`, so that an unreachable registry does not delay submissions.
         """
         failure, until_s = self._unreachable.get(origin.host, ("", 0.0))
         if until_s > trio.current_time():
@@ -137,7 +141,7 @@ class ClusterPulls:
         return self._progress.get(reference, "")
 
     async def wait_for(self, reference: str) -> PullState:
-        """Have an image pulled, unless it was; return what it is. Raises ImageError."""
+        """Wait until some node has pulled the image, and return the final state. Raises ImageError on failure."""
         failure: Exception = ImageError(f"No node can pull image {reference}.")
         candidates = [self._peers.name, *self._alive()]
         try:
@@ -174,7 +178,7 @@ class ClusterPulls:
         return msgspec.msgpack.encode(await self._poll(request.reference))
 
     async def _poll(self, reference: str) -> PullState:
-        """Return how a pull on this node stands after a moment at most; one that is needed is begun."""
+        """Start a local pull if necessary, wait up to `POLL_S`, and return its state."""
         key = pull_key(reference)
         if (local_image := self._store.pulled(key)) is not None:
             await trio.lowlevel.checkpoint()
@@ -222,5 +226,5 @@ class ClusterPulls:
 
 
 def pull_key(reference: str) -> str:
-    """Return by what a store knows an image that was pulled: one digest may stand for several platforms."""
+    """Return the store's key for a pulled image. It includes the platform because one digest may cover several."""
     return f"{reference.rpartition('@')[2]} {platforms.host_platform()}"

@@ -1,7 +1,7 @@
-"""Downloads one image from a registry: manifest, configuration and layers, each checked by its digest.
+"""Download an image's manifest, configuration and layers from a registry, and verify their digests.
 
-The parts are kept in a folder for each image, under their digests, so that a broken download can be resumed, also after
-a restart. Does not know the store.
+The blobs are saved under their digests in one directory per image, so an interrupted download can be resumed even after
+a restart.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from node.containers.images.registry.client import RegistryClient
 
 CONCURRENT_BLOBS_MAX = 3
 RETRY_FOR_S = 900.0
-"""How long a pause a registry may ask for."""
+"""How long a request may wait for a registry that is throttling or temporarily unavailable."""
 _CHUNK_BYTES = 1 << 20
 
 
 class ImageDownload:
-    """`run` it once; `progress` tells how far it is."""
+    """The download of one image. Call `run` once, and read `progress` while it runs."""
 
     def __init__(self, client: RegistryClient, origin: Origin, digest: str, directory: Path, bytes_max: int) -> None:
         self._client = client
@@ -41,7 +41,7 @@ class ImageDownload:
 
     @property
     def progress(self) -> tuple[int, int]:
-        """How many bytes are here, and how many there are in all (0: not known yet)."""
+        """The bytes downloaded and the total bytes (0 if not yet known)."""
         received_bytes = sum(
             _size_bytes(self._directory / f"{_hex(digest)}{suffix}")
             for digest in self._parts
@@ -50,9 +50,10 @@ class ImageDownload:
         return received_bytes, sum(part.size for part in self._parts.values())
 
     async def run(self, reserve: Callable[[int], Awaitable[None]]) -> tuple[ArchiveFile, Sequence[ArchiveFile]]:
-        """Return the image's configuration and its layers, lowest first. `reserve` makes room for a number of bytes.
+        """Download the image and return its configuration and layers, lowest layer first.
 
-        Raises RegistryRefused, ArchiveError for what is no image or not what it should be, FetchInterrupted.
+        `reserve` is called to free the required number of bytes. Raises RegistryRefused, FetchInterrupted, or
+        ArchiveError if the content is not an image or fails verification.
         """
         await trio.to_thread.run_sync(partial(self._directory.mkdir, mode=0o700, parents=True, exist_ok=True))
         manifest = await self._manifest()
@@ -93,7 +94,7 @@ class ImageDownload:
         return _archive_file(path, digest)
 
     async def _download_blobs(self) -> dict[str, ArchiveFile]:
-        """Download what is missing, some at once; of several failures the first is told."""
+        """Download the missing blobs concurrently. If several fail, the first error is raised."""
         files: dict[str, ArchiveFile] = {}
         failed: list[Exception] = []
         limiter = trio.CapacityLimiter(CONCURRENT_BLOBS_MAX)

@@ -1,4 +1,4 @@
-"""Errors between a node and a registry. Every text names the registry."""
+"""Errors in communication with a registry. Every message names the registry."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from node.containers.images.errors import FetchInterrupted, ImageError
 
 
 class RegistryRefused(ImageError):
-    """The registry has no such image, or not for us: trying again changes nothing."""
+    """A permanent failure: the image does not exist or access is denied. A retry will not help."""
 
 
 class RegistryUnavailable(FetchInterrupted):
-    """No answer, or one that may be another later."""
+    """A temporary failure: the registry did not respond, or a retry may succeed."""

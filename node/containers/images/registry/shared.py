@@ -1,4 +1,4 @@
-"""The operations on allowed registries, which are the same on all nodes."""
+"""Operations on the allowlist of registries that replicate each change to all nodes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class SharedRegistries:
         self._client = client
         self._exchange = MapExchange(allowed, METHOD, peers, alive)
         self.sync_with = self._exchange.sync_with
-        """Exchanges all with a node that appeared."""
+        """Synchronizes the allowlist with a node that has joined."""
 
     def entries(self) -> Sequence[Registry]:
         return sorted((each for each in self._allowed.entries() if each.allowed), key=lambda each: each.host)
@@ -32,9 +32,9 @@ class SharedRegistries:
         return self._allowed.find(host) or Registry(host)
 
     async def allow(self, registry: Registry, password: str | None) -> Registry:
-        """Set a registry on every node. With a password it is asked first whether that opens it.
+        """Allow a registry on every node. If a password is given, it is first verified with the registry.
 
-        Raises InvalidValue, RegistryRefused or RegistryUnavailable with nothing changed.
+        Raises InvalidValue, RegistryRefused or RegistryUnavailable without changing anything.
         """
         entry = self._allowed.prepare(registry, password)
         if password is not None:
@@ -47,7 +47,10 @@ class SharedRegistries:
         await self._exchange.broadcast(await self._allowed.forbid(host))
 
     async def reencrypt(self) -> None:
-        """The cluster's keys changed. Every node does this by itself, and all copies can be read by all."""
+        """Re-encrypt the passwords after the cluster's keys changed.
+
+        Each node does this independently, and every node can decrypt the resulting copies.
+        """
         if self._allowed.reencrypt():
             try:
                 await self._allowed.persist()

@@ -1,7 +1,8 @@
-"""Shares a fixed number of places fairly: when all are taken, the owner with most gives one up to an owner with fewer.
+"""Share a fixed number of slots fairly between owners.
 
-So no owner can keep others out, with one container or with a hundred. Owners are compared first, then the containers of
-one owner. Pure: the caller decides what giving up a place means.
+When all slots are taken, the owner with the most slots loses one to an owner with fewer. No owner can therefore starve
+others, whether it has one container or a hundred. Owners are compared first, and then the containers of one owner. The
+caller defines what happens when a slot is preempted.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, eq=False)
 class FairSlot:
-    """A place held by an owner's container; `give_way` is called when it is taken away, and must not raise."""
+    """A slot held by an owner's container. `on_preempt` is called when the slot is preempted and must not raise."""
 
     owner: str
     container: str
@@ -20,18 +21,21 @@ class FairSlot:
 
 
 class FairSlots:
-    """`most`: the number of places; `most_each`: how many one container may have."""
+    """A pool of `capacity` slots, of which one container may hold at most `per_container_max`."""
 
     def __init__(self, capacity: int, per_container_max: int) -> None:
         self._capacity, self._per_container_max = capacity, per_container_max
         self._held: dict[str, dict[str, dict[FairSlot, None]]] = {}
-        """Places by owner and container, the oldest first."""
+        """Slots by owner and container, oldest first."""
         self._owners: dict[str, int] = {}
-        """How many places each owner has."""
+        """The number of slots that each owner holds."""
         self._count = 0
 
     def acquire(self, owner: str, container: str, on_preempt: Callable[[], object]) -> FairSlot | None:
-        """Return a place, taken from another container if necessary; None if this container has its share already."""
+        """Acquire a slot, preempting another container if necessary.
+
+        Return None if this container already has its share.
+        """
         held_count = len(self._held.get(owner, {}).get(container, ()))
         if held_count >= self._per_container_max or (
             self._count >= self._capacity and not self._preempt(owner, held_count)
@@ -44,7 +48,7 @@ class FairSlots:
         return slot
 
     def release(self, slot: FairSlot) -> None:
-        """Free a place. Idempotent, because it may have been taken away before."""
+        """Release a slot. Idempotent, because the slot may already have been preempted."""
         containers = self._held.get(slot.owner, {})
         slots = containers.get(slot.container, {})
         if slot not in slots:
@@ -58,8 +62,10 @@ class FairSlots:
             del self._held[slot.owner], self._owners[slot.owner]
 
     def _preempt(self, owner: str, held_count: int) -> bool:
-        """Take the oldest place from the owner with most if that is fair, else from the newcomer's; False for
-        neither."""
+        """Preempt the oldest slot of the largest holder, and return whether a slot was freed.
+
+        The slot comes from the owner with the most slots if that is fair, or else from another container of `owner`.
+        """
         richest = max(self._owners, key=self._owners.__getitem__)
         if self._owners[richest] <= self._owners.get(owner, 0) + 1:
             richest = owner

@@ -1,18 +1,16 @@
-"""The DNS names of tasks and services: their syntax, who may look them up, and which addresses they have. Pure.
+"""The syntax, visibility and addresses of the DNS names of tasks and services.
 
-    task-INDEX.job-ID.fofoca    a task; rank-INDEX is the same, as gangs say it
-    jobID-INDEX.fofoca          the same by the host name that it has unless its job says otherwise (FOFOCA_PEERS)
+    task-INDEX.job-ID.fofoca    a task (rank-INDEX is an alias for use in gangs)
+    jobID-INDEX.fofoca          a task by its default host name (FOFOCA_PEERS)
     job-ID.fofoca               all running tasks of a job
-    NAME.fofoca                 the ready instances of a service of the asker's, inside a project first of its own
-    NAME.OWNER.fofoca           the same, of any owner's whose instances are open to others
-    job-ID.NAME.OWNER.fofoca    one of them, as answers of type SRV name it
-    _http._tcp.NAME.fofoca      for questions of type SRV: one of its published ports (RFC 2782)
+    NAME.fofoca                 the ready instances of the requester's service (its own project first)
+    NAME.OWNER.fofoca           the same for any owner whose instances are open to others
+    job-ID.NAME.OWNER.fofoca    one instance, as named in SRV responses
+    _http._tcp.NAME.fofoca      one published port of a service, for SRV queries (RFC 2782)
+    NODE.job-ID.fofoca          a gang's first member on that node, so that node names work as host names
 
-    NODE.job-ID.fofoca          in a gang: its first member on that node, so that a node's name is as good as a member's
-
-In a job's own containers `.job-ID.fofoca` is added by their resolv.conf, so there the first word will do.
-
-Containers see only the names of their owner's tasks and services. Those of others look like names that don't exist.
+A job's containers have `job-ID.fofoca` as a search domain in resolv.conf, so the first label is sufficient there.
+Containers can resolve only their owner's tasks and services. Other owners' names appear not to exist.
 """
 
 from __future__ import annotations
@@ -31,16 +29,17 @@ _HOST_NAME = re.compile(rf"job(\d{{1,18}})-(\d{{1,10}})(?:\.job-\1)?\.{DOMAIN}")
 
 
 class NameQuery(msgspec.Struct, frozen=True):
-    """What a name means; index None: all tasks of the job."""
+    """A parsed task name. An `index` of None means all tasks of the job."""
 
     job: int
     index: int | None
 
 
 class Requester(msgspec.Struct, frozen=True):
-    """The task that asks for a name. `gang_size` 0: it is in no gang; else the gang runs on `gang_nodes`.
+    """The task that sent a DNS query.
 
-    `container`: its name on this node.
+    `gang_size` is 0 if the task is not in a gang. Otherwise the gang runs on `gang_nodes`. `container` is the task's
+    container name on this node.
     """
 
     owner: str
@@ -50,7 +49,7 @@ class Requester(msgspec.Struct, frozen=True):
     container: str = ""
 
     def member_on(self, name: str) -> NameQuery | None:
-        """Return the name of the member of this task's gang that runs on a node; names are in small letters."""
+        """Resolve a lowercase NODE.job-ID name to the first member of this task's gang on that node."""
         node, _, rest = name.partition(".")
         if rest != f"job-{self.job}.{DOMAIN}":
             return None
@@ -62,18 +61,20 @@ class Requester(msgspec.Struct, frozen=True):
         )
 
     def is_gang_member(self, query: NameQuery) -> bool:
-        """Whether the name is that of a member of the task's own gang, which runs, is about to, or has ended."""
+        """Return whether the query names a member of this task's gang, whether it is starting, running or finished."""
         return query.job == self.job and query.index is not None and query.index < self.gang_size
 
     def may_exist_soon(self, query: NameQuery) -> bool:
-        """Whether the name may exist in a moment: it is of the same job or gang."""
+        """Return whether the name may exist soon, because it belongs to the same job or gang."""
         return self.is_gang_member(query) or (query.job == self.job and not self.gang_size)
 
 
 class ServiceQuery(msgspec.Struct, frozen=True):
-    """A service by its name. `owner`: as it was written; None: the asker. `job`: only this instance; 0: all.
+    """A parsed service name.
 
-    `port`: a number or a name of /etc/services, with its `protocol`.
+    - `owner`: the owner as written, or None for the requester's owner.
+    - `job`: one instance, or 0 for all instances.
+    - `port`: a number or a name from /etc/services, used with `protocol`.
     """
 
     name: str
@@ -93,7 +94,7 @@ class TaskAddresses(msgspec.Struct, frozen=True, order=True, array_like=True):
 
 
 def is_cluster_name(name: str) -> bool:
-    """Whether the name is in Fofoca's domain, so that no other server is asked for it."""
+    """Return whether the name is in Fofoca's domain, in which case the query is never forwarded."""
     return name == DOMAIN or name.endswith(f".{DOMAIN}")
 
 
@@ -105,7 +106,7 @@ def parse(name: str) -> NameQuery | None:
 
 
 def parse_service(name: str) -> ServiceQuery | None:
-    """Read the name of a service, in small letters; a Compose file's `my_db` is called `my-db` here."""
+    """Parse a lowercase service name. Underscores become hyphens, so a Compose file's `my_db` resolves to `my-db`."""
     match = _SERVICE.fullmatch(name)
     if match is None:
         return None
@@ -114,7 +115,7 @@ def parse_service(name: str) -> ServiceQuery | None:
 
 
 def find(query: NameQuery, owner: str, tasks: Iterable[TaskAddresses]) -> list[str]:
-    """Return the addresses of the owner's tasks that the name means, in order of index, without duplicates."""
+    """Return the addresses of the owner's tasks that match the query, ordered by index and without duplicates."""
     matches = [
         each for each in tasks if (each.owner, each.job) == (owner, query.job) and query.index in (None, each.index)
     ]

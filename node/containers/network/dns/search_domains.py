@@ -1,7 +1,4 @@
-"""The domains in which a container looks for names without one: its job's, the cluster's, then its host's.
-
-Owns their order and bound. May not know: who answers (server.py).
-"""
+"""Build a container's DNS search list: the job's domain, the cluster's domain, and then the host's domains."""
 
 from __future__ import annotations
 
@@ -12,7 +9,7 @@ from node.base.host.durable_file import read_text_or_empty
 RESOLV_CONF = Path("/etc/resolv.conf")
 DOMAINS_MAX = 6
 BYTES_MAX = 250
-"""As many as C libraries take: glibc six until 2.26, musl a line of 256 bytes."""
+"""The limits of C libraries: glibc before 2.26 accepts six domains, and musl accepts a line of 256 bytes."""
 
 
 def search_domains(cluster_domains: tuple[str, ...], path: Path = RESOLV_CONF) -> str:
@@ -24,6 +21,6 @@ def search_domains(cluster_domains: tuple[str, ...], path: Path = RESOLV_CONF) -
 
 
 def _host_domains(text: str) -> list[str]:
-    """Return what the last `search` or `domain` of a resolv.conf says, which is the one that counts."""
+    """Return the domains of the last `search` or `domain` line in a resolv.conf, which overrides earlier ones."""
     directives = [words for words in map(str.split, text.splitlines()) if words[:1] in (["search"], ["domain"])]
     return [domain for domain in directives[-1][1:] if domain != "."] if directives else []

@@ -1,15 +1,13 @@
-"""The containers' DNS resolver: answers for names of tasks and services, and forwards other questions.
+"""The containers' DNS resolver. It resolves the names of tasks and services and forwards all other queries.
 
-It listens on the bridges and knows the asker by the address, which no container can forge (rules.py). The number of
-questions and connections is bounded for each container and in all, and one owner's can't keep another's out
-(fair_slots.py). Forwarded questions are bounded by time.
+The resolver listens on the bridges and identifies the requester by its source address, which containers cannot forge
+(see `rules.py`). Concurrent queries and connections are limited per container and in total, and one owner cannot starve
+another (see `fair_slots.py`). Forwarded queries have a timeout. While the agent restarts, queries go unanswered for a
+second or two and stub resolvers retry.
 
-While the agent restarts, there is no answer for a second or two, and stub resolvers ask again.
-
-The ranks of a gang start together and look each other up at once. So the resolver waits a little for a name of the
-asker's own job that does not exist yet. If the member is still missing then, perhaps because its image is being
-fetched, the answer is "server failed": stub resolvers repeat the question after that, but accept "no such name" as
-final.
+The ranks of a gang start together and look each other up immediately, so the resolver waits briefly for a missing name
+in the requester's own job. If the member is still missing, perhaps because its image is being fetched, the response is
+SERVFAIL. Stub resolvers retry after SERVFAIL but treat NXDOMAIN as final.
 """
 
 from __future__ import annotations
@@ -38,13 +36,16 @@ from node.containers.network.dns.search_domains import RESOLV_CONF
 from node.containers.network.dns.service_names import ServiceNames
 
 FALLBACK_PORTS = range(61_053, 61_063)
-"""Where a program of the host has PORT at all addresses: above those that are published, or that the kernel gives."""
+"""Fallback ports for when a host program has bound `PORT` on all addresses.
+
+They lie above the published and ephemeral ports.
+"""
 SERVICE_TTL_S = 1
-"""Short, because instances come and go."""
+"""The TTL is short because instances start and stop frequently."""
 QUERIES_MAX, QUERIES_PER_CONTAINER_MAX = 512, 64
 STREAMS_MAX, STREAMS_PER_CONTAINER_MAX = 256, 32
 WAIT_S = 2.5
-"""Shorter than the time after which a container's stub resolver asks again (node/containers/runtime/lxc/network.py)."""
+"""Must be shorter than the retry timeout of a container's stub resolver (node/containers/runtime/lxc/network.py)."""
 POLL_S = 0.1
 STREAM_TIMEOUT_S = 10.0
 """A TCP connection is closed when no query has arrived for this long."""
@@ -56,8 +57,11 @@ _Opened = list[tuple[trio.socket.SocketType, trio.SocketListener]]
 
 
 class Resolver:
-    """`requester_at` returns the container that has an address here; `tasks_of` yields running tasks, at least those
-    that a name means."""
+    """The DNS server for this node's containers.
+
+    `requester_at` returns the local container with a given address. `tasks_of` yields running tasks, including at least
+    those that match a query.
+    """
 
     def __init__(
         self,
@@ -75,8 +79,10 @@ class Resolver:
         self._forwarder = Forwarder()
 
     async def listen(self, addresses: Sequence[str], nursery: trio.Nursery) -> int:
-        """Answer on these addresses from now on, by UDP and TCP, and return at which port: at another than PORT where a
-        program of the host has that. Raises OSError for an address that can't be had."""
+        """Start serving on `addresses` over UDP and TCP, and return the port.
+
+        A fallback port is used if a host program has bound `PORT`. Raises OSError if an address cannot be bound.
+        """
         port, opened = await _open_free(addresses)
         for datagrams, listener in opened:
             nursery.start_soon(self._serve_datagrams, datagrams, nursery)
@@ -84,7 +90,9 @@ class Resolver:
         return port
 
     async def resolve(self, message: bytes, source: str, bytes_max: int) -> bytes | None:
-        """Return the answer to a query; None if it is malformed, comes from an unknown address, or is one too many."""
+        """Return the response to a query, or None if the query is malformed, has an unknown source or exceeds the
+        limits.
+        """
         requester, question = self._requester_at(source), messages.parse(message)
         if requester is None or question is None:
             return None
@@ -97,7 +105,7 @@ class Resolver:
                 if is_cluster_name(question.name):
                     return await self._resolve_local(question, requester, bytes_max)
                 return await self._forward(question, message, bytes_max)
-            return None  # it had to give way to another's
+            return None  # preempted by another query
         finally:
             self._queries.release(slot)
 
@@ -153,13 +161,14 @@ class Resolver:
                 try:
                     message, source = await socket.recvfrom(4096)
                 except OSError:
-                    continue  # an answer that could not be delivered
+                    continue  # an earlier response was undeliverable
                 nursery.start_soon(reply, message, source)
 
     async def _serve_streams(self, listener: trio.SocketListener, nursery: trio.Nursery) -> None:
         async def handle(stream: trio.SocketStream) -> None:
             async with stream:
-                with suppress(OSError, trio.BrokenResourceError, trio.ClosedResourceError):  # it may be gone already
+                # the client may have disconnected
+                with suppress(OSError, trio.BrokenResourceError, trio.ClosedResourceError):
                     await self._handle_stream(stream, stream.socket.getpeername()[0])
 
         await trio.serve_listeners(handle, [listener], handler_nursery=nursery)
@@ -215,7 +224,7 @@ async def _open_free(addresses: Sequence[str]) -> tuple[int, _Opened]:
 
 
 async def _open(addresses: Iterable[str], port: int) -> _Opened:
-    """Open a port at all of these addresses, by UDP and TCP, or at none. Raises OSError."""
+    """Bind `port` for UDP and TCP on all `addresses`, or on none of them. Raises OSError on failure."""
     opened = []
     with ExitStack() as undo:
         for address in addresses:
@@ -230,7 +239,10 @@ async def _open(addresses: Iterable[str], port: int) -> _Opened:
 
 
 class HostNameservers:
-    """The DNS servers in the host's resolv.conf, read again when it changes, as after a change of network or VPN."""
+    """The DNS servers in the host's resolv.conf.
+
+    The file is reread when it changes, for example after a VPN connects.
+    """
 
     def __init__(self, local_addresses: Iterable[str]) -> None:
         self._local_addresses = frozenset(local_addresses)
@@ -238,7 +250,7 @@ class HostNameservers:
         self._servers: list[str] = []
 
     def __call__(self) -> list[str]:
-        """Return them; none where the host has none."""
+        """Return the host's DNS servers, which may be none."""
         try:
             changed_at = RESOLV_CONF.stat().st_mtime_ns
             if changed_at != self._read_at:
@@ -250,7 +262,7 @@ class HostNameservers:
 
 
 def upstream_of(text: str, local_addresses: Iterable[str]) -> list[str]:
-    """Return the servers in a resolv.conf, without this resolver itself."""
+    """Return the servers in a resolv.conf, excluding this resolver's own addresses."""
     servers = []
     for line in text.splitlines():
         words = line.split()

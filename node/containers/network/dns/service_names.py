@@ -1,6 +1,7 @@
-"""Resolves names for containers: a service's to its own address, an instance's to those that can be reached.
+"""Resolve service names for containers.
 
-Answers with several instances are shuffled, because programs mostly take the first one.
+A service name resolves to the service's virtual address, and an instance name to the instance's reachable addresses.
+Responses with several instances are shuffled, because most programs use the first one.
 """
 
 from __future__ import annotations
@@ -20,21 +21,27 @@ from node.containers.network.services.service_ports import backends_of
 from scheduler.model.service import Instance, service_key
 
 TARGETS_MAX = 12
-"""So many instances with their addresses fit into a datagram."""
+"""The number of instances that fit in a datagram together with their addresses."""
 
 Served = Sequence[tuple[str, Instance]]
 ServicesNamed = Callable[[str], Iterable[tuple[str, Served]] | None]
-"""Returns all services of a name: the owner, and the ready instances with their nodes. None until these are known."""
+"""Returns the owner and the ready instances, with their nodes, of each service with a name.
+
+Returns None until services are known.
+"""
 
 
 AddressOf = Callable[[str], str]
-"""Returns the address of a service by its key."""
+"""Returns a service's address, given its key."""
 ExpandName = Callable[[str, str], str]
-"""Returns the whole name of the service that a container here means by a name, "" for none."""
+"""Returns the full name of the service to which a local container refers by a name, or "" if there is none."""
 
 
 class ServiceNames:
-    """The service names of one node, `me`. `routed`: its containers reach others' at their own addresses."""
+    """Resolves service names on the node `me`.
+
+    `routed` means that remote containers are reachable at their own addresses.
+    """
 
     def __init__(
         self,
@@ -53,11 +60,11 @@ class ServiceNames:
 
     @property
     def is_ready(self) -> bool:
-        """Whether the agent has run long enough to know the services."""
+        """Whether the agent has received the list of services since it started."""
         return self._services_named("") is not None
 
     def qualify(self, query: ServiceQuery, requester: Requester) -> ServiceQuery:
-        """Return the question with the service's whole name: inside a project its services have short names."""
+        """Return the query with the full service name. Within a project, services can be addressed by short names."""
         if query.owner not in (None, requester.owner.lower()):
             return query
         return replace(query, name=self._expand_name(requester.container, query.name))
@@ -66,7 +73,7 @@ class ServiceNames:
         return any(True for _ in self._matching(query, requester_owner))
 
     def addresses(self, query: ServiceQuery, requester_owner: str) -> list[str]:
-        """Return the service's own address, or those of one instance if the question is for that."""
+        """Return the service's virtual address, or an instance's addresses if the query names one instance."""
         matches = list(self._matching(query, requester_owner))
         if not query.job:
             return [self._address_of(service_key(owner, query.name)) for owner, _ in matches]
@@ -78,7 +85,7 @@ class ServiceNames:
         ]
 
     def targets(self, query: ServiceQuery, requester_owner: str) -> list[Target]:
-        """Return where each instance takes connections for the published ports that are asked for."""
+        """Return the SRV targets of the instances for the published ports that the query selects."""
         instances = [(owner, *each) for owner, served in self._matching(query, requester_owner) for each in served]
         random.shuffle(instances)
         return [
@@ -87,18 +94,20 @@ class ServiceNames:
             for port, addresses in self._addresses_by_port(query, node, each).items()
         ]
 
-    # --- inside
+    # --- internals
 
     def _matching(self, query: ServiceQuery, requester_owner: str) -> Iterator[tuple[str, Served]]:
         for owner, served in self._services_named(query.name) or ():
-            # DNS names come in small letters, users' names may have others.
+            # DNS names arrive in lowercase, but user names may contain capitals.
             if owner.lower() == query.owner or (query.owner is None and owner == requester_owner):
                 seen = [(node, each) for node, each in served if owner == requester_owner or each.open]
                 if seen or owner == requester_owner:
                     yield owner, [each for each in seen if query.job in (0, each[1].id.job)]
 
     def _reachable_addresses(self, node: str, instance: Instance) -> Iterator[str]:
-        """Yield one address of each version of IP, of the first interface: the asker may not be in other networks."""
+        """Yield one address per IP version from the first interface, since the requester may not be in other
+        networks.
+        """
         is_remote = node != self._me
         addresses = [each.address for each in instance.ports] if is_remote and not self._routed else instance.addresses
         for six in (False, True):
@@ -119,7 +128,11 @@ class ServiceNames:
 
 
 def _ports(query: ServiceQuery, instance: Instance) -> list[tuple[str, int]]:
-    """Return the published ports that a question means: one by its number or usual name, else the first; or all."""
+    """Return the published ports that a query selects.
+
+    A port is selected by number or by well-known name. An unmatched name selects the first port, and a query without a
+    port selects all.
+    """
     ports = [each for each in instance.ports if query.protocol in ("", each.protocol)]
     if query.port:
         number = int(query.port) if query.port.isdecimal() else 0

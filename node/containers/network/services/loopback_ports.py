@@ -1,7 +1,7 @@
-"""Services' published ports on loopback: `localhost:8088` on a node leads to the instances, too.
+"""Proxy the published ports of services on loopback, so that `localhost:8088` on a node reaches the instances.
 
-The kernel's rules redirect every other address, but let no loopback packet leave the host. So the agent accepts these
-connections and copies their bytes. Only TCP; while the agent restarts nothing answers on loopback.
+The kernel's rules redirect all other addresses, but loopback packets cannot leave the host. The agent therefore accepts
+these connections and copies their bytes. Only TCP is supported, and the ports are unavailable while the agent restarts.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from node.containers.network.services.service_ports import Backend, Routes
 
 ADDRESSES = ("127.0.0.1", "::1")
 CONNECTIONS_MAX = 256
-"""Connections to one port at one address."""
+"""The limit on concurrent connections per port and address."""
 CONNECT_S = 3.0
 READ_BYTES = 1 << 16
 
@@ -31,7 +31,7 @@ class LoopbackPorts:
         self._turn = count()
 
     def update_routes(self, routes: Routes) -> None:
-        """Take connections for the ports of these routes, and for no others any more."""
+        """Listen on exactly the TCP ports in `routes`."""
         self._backends = {
             port: (*route.four, *route.six) for (protocol, port), route in routes.items() if protocol == "tcp"
         }
@@ -56,7 +56,7 @@ class LoopbackPorts:
 
         try:
             await trio.serve_tcp(handle, port, host=address)
-        except OSError as error:  # a program of the host has it, or there is no IPv6
+        except OSError as error:  # the port is in use, or there is no IPv6
             log.info("cannot serve a service's port on loopback", address=address, port=port, why=str(error))
 
     async def _proxy(self, client: trio.SocketStream, port: int) -> None:
@@ -74,7 +74,7 @@ class LoopbackPorts:
 
 
 async def _copy(source: trio.SocketStream, target: trio.SocketStream, both: trio.CancelScope) -> None:
-    """Copy bytes until one side ends; the other may still answer. An error on one side ends both."""
+    """Copy bytes in one direction until EOF, leaving the other direction open. An error cancels both directions."""
     try:
         while data := await source.receive_some(READ_BYTES):
             await target.send_all(data)

@@ -1,8 +1,8 @@
-"""The address that each service has for its life, and where it leads on this node.
+"""The permanent virtual address of each service, and its backends on this node.
 
-Every node makes the same address of a service's owner and name, without asking. It belongs to no container: this node
-translates it, for its own containers, to the service's ready instances in turn. The kernel keeps a connection with the
-instance that it began with. Pure.
+Every node derives the same address from the service's owner and name, without coordination. No container has this
+address. Each node translates it for its own containers to the service's ready instances in round-robin order. The
+kernel pins each connection to its first instance.
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ from node.containers.network.services.service_ports import Backend, round_robin,
 from scheduler.model.service import Instance
 
 POOL, POOL6 = "240.0.0.0/4", "fdf0:f0ca::/64"
-"""By default for nodes whose own addresses are IPv4, or IPv6. No network uses the first one."""
+"""The default pools for nodes with IPv4 and IPv6 addresses. The IPv4 range is reserved and unused by real networks."""
 POOL_SIZE_MIN = 1 << 16
-"""Many more than there can be services."""
+"""Far more addresses than there can be services."""
 ADDRESS_CACHE_SIZE = 8192
 
 
 class AddressRoute(msgspec.Struct, frozen=True):
-    """Where a service's address leads: `ports` to these places, all other ports to `instances`."""
+    """The backends of a service address. Ports in `ports` have their own backends, and all others go to `instances`."""
 
     instances: tuple[str, ...] = ()
     ports: tuple[tuple[PortKey, tuple[Backend, ...]], ...] = ()
 
     @property
     def backends(self) -> Iterator[Backend]:
-        """Yield all that it leads to; port 0: every port."""
+        """All backends. Port 0 stands for every port."""
         yield from ((each, 0) for each in self.instances)
         yield from (each for _, targets in self.ports for each in targets)
 
@@ -80,10 +80,10 @@ def _address(pool: IPv4Network | IPv6Network, key: str, step: int) -> str:
 
 
 def address_route(address: str, served: Sequence[tuple[str, Instance]], me: str, *, routed: bool) -> AddressRoute:
-    """Return where a service's address leads on the node `me`.
+    """Return the backends of a service address on the node `me`.
 
-    Where containers of other nodes can't be reached at their own addresses (not `routed`), those take only published
-    ports, by the number that they have in the container or at the nodes.
+    Without `routed`, instances on other nodes are reachable only on published ports. Such a port can be addressed by
+    its container port number or by its published port number.
     """
     six = ":" in address
     instances = [
@@ -108,7 +108,7 @@ def address_route(address: str, served: Sequence[tuple[str, Instance]], me: str,
 
 
 def address_rules(address: str, route: AddressRoute, *, has_syn_timeout: bool) -> Iterator[str]:
-    """Yield the rules of the chain that packets to a service's address pass."""
+    """Yield the rules of the chain that handles packets to a service address."""
     family = "ip6" if ":" in address else "ip"
     if has_syn_timeout:
         yield syn_timeout_rule(family)

@@ -1,12 +1,11 @@
-"""Published ports of services: routes connections at any node's port to ready instances.
+"""Route connections to a service's published port on any node to its ready instances.
 
-Pure: turns instances into routes, and routes into nftables text. Each port has a chain that picks the next instance for
-each connection: of this node's own, if it has any. Chains change as a whole, so no connection meets half a list. A
-connection that passes this node on its way to another one gets this node's address, so that the answer comes back the
-same way.
+This module converts instances to routes, and routes to nftables text. Each port has a chain that selects instances in
+round-robin order, using only local instances if there are any. Chains are replaced atomically, so no connection sees a
+partial list. A connection that is forwarded to another node is masqueraded, so that replies take the same path back.
 
-The kernel forgets within a second where an unanswered connection leads. Clients try again after a second, and then get
-another instance, even before anybody knows that the first one's host is lost.
+The conntrack entry of an unanswered connection expires within a second. A client that retransmits after a second
+therefore reaches another instance, even before the failure of the first instance's host is detected.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ V = TypeVar("V")
 
 
 class ServiceRoute(msgspec.Struct, frozen=True):
-    """Where connections to a port go, by version of IP. `remote`: those of them that are on other nodes."""
+    """The backends of a published port, by IP version. `remote` lists the backends on other nodes."""
 
     four: tuple[Backend, ...] = ()
     six: tuple[Backend, ...] = ()
@@ -42,11 +41,11 @@ SYN_TIMEOUTS = """
   ct timeout hurry6 {
     protocol tcp; l3proto ip6; policy = { syn_sent : 1 };
   }"""
-"""An additional part of the table, if the kernel supports it."""
+"""Short conntrack timeouts for unanswered connections. They are added to the table if the kernel supports them."""
 
 
 def routes_of(served: Mapping[str, Sequence[tuple[str, Instance]]], me: str) -> Routes:
-    """Return the routes to the ready instances, by node. A port that two services publish is the older one's."""
+    """Return the routes to the ready instances. If two services publish the same port, the older service gets it."""
     by_port: dict[PortKey, list[tuple[str, Backend]]] = {}
     ordered = sorted((each for each in served.values() if each), key=lambda each: each[0][1].born)
     for instances in ordered:
@@ -65,7 +64,10 @@ def udp_backends(routes: Routes) -> dict[int, set[Backend]]:
 
 
 def backends_of(instance: Instance, *, is_local: bool) -> Iterator[tuple[PortKey, Backend]]:
-    """Yield the addresses of an instance's ports, one for each IP version. On other nodes these are published ports."""
+    """Yield the backends of an instance's ports, one per IP version.
+
+    Remote instances are reached on published ports.
+    """
     seen = set()
     for port in instance.ports:
         targets = (
@@ -81,7 +83,7 @@ def backends_of(instance: Instance, *, is_local: bool) -> Iterator[tuple[PortKey
 
 
 def _route(pairs: Iterable[tuple[str, Backend]], me: str) -> ServiceRoute:
-    """Lead to this node's own instances where it has some: they see the client's address."""
+    """Prefer local instances, because they see the client's real address."""
     backends = sorted({(backend, node) for node, backend in pairs})
     backends = [each for each in backends if each[1] == me] or backends
     return ServiceRoute(
@@ -92,9 +94,9 @@ def _route(pairs: Iterable[tuple[str, Backend]], me: str) -> ServiceRoute:
 
 
 def routes_changed(table: str, before: Routes, after: Routes, *, has_syn_timeout: bool = False) -> str:
-    """Return a text that updates the routes in the kernel. A port without instances looks unpublished.
+    """Return a script that updates the routes. A port without instances behaves as if it were not published.
 
-    `hurries`: the table has HURRY.
+    `has_syn_timeout` means that the table contains `SYN_TIMEOUTS`.
     """
 
     def rules(key: PortKey, route: ServiceRoute) -> Iterator[str]:
@@ -115,7 +117,10 @@ def routes_changed(table: str, before: Routes, after: Routes, *, has_syn_timeout
 def chains_changed(
     table: str, map_name: str, before: Mapping[K, V], after: Mapping[K, V], rules: Callable[[K, V], Iterable[str]]
 ) -> Iterator[str]:
-    """Yield what updates the chains that the map `choice` leads to, one for each key; each changes as a whole."""
+    """Yield the commands that update a verdict map and its chains.
+
+    There is one chain per key, and it is replaced as a whole.
+    """
     for key in before.keys() - after.keys():
         element, chain = _names(map_name, key)
         yield f"delete element inet {table} {map_name} {{ {element} }}"
@@ -136,13 +141,13 @@ def _names(map_name: str, key: PortKey | str) -> tuple[str, str]:
 
 
 def round_robin(targets: Iterable[str]) -> str:
-    """Return the expression that chooses the next of some places for each connection."""
+    """Return an expression that selects the next of `targets` for each connection."""
     numbered = [f"{number} : {target}" for number, target in enumerate(targets)]
     return f"numgen inc mod {len(numbered)} map {{ {', '.join(numbered)} }}"
 
 
 def syn_timeout_rule(family: str) -> str:
-    """Return the rule that has the kernel forget soon where an unanswered connection leads."""
+    """Return the rule that makes unanswered connections expire quickly."""
     version = "6" if family == "ip6" else "4"
     return f'meta nfproto ipv{version} meta l4proto tcp ct timeout set "hurry{version}"'
 

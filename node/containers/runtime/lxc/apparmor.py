@@ -1,10 +1,10 @@
-"""Generates and loads an AppArmor profile for containers, if the kernel has AppArmor.
+"""Generate and load the AppArmor profiles for containers, if the kernel has AppArmor.
 
-It is a second line of defence: user namespace, seccomp and capabilities together forbid all of this already.
+AppArmor is a second line of defence. The user namespace, seccomp and capabilities already forbid everything that the
+profiles deny.
 
-Owns the text (apparmor.d(5)) and its loading by apparmor_parser. The profile includes no files, because hosts have
-different ones. LXC changes to the profile in the last step before a container's init, so it does not hinder LXC's own
-mounts.
+The profiles (see apparmor.d(5)) include no other files, because those differ between hosts. LXC switches to the profile
+just before it runs a container's init, so the profile does not block LXC's own mounts.
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ DENIED_PATHS = (
     "/sys/kernel/security/**",
     "/sys/kernel/tracing/**",
 )
-"""Paths that may be neither read nor written."""
+"""Paths that containers can neither read nor write."""
 
 READ_ONLY_PATHS = ("/proc/acpi/**", "/proc/bus/**", "/proc/fs/**", "/proc/irq/**", "/proc/sys/**")
 SYS_EXCEPT_CGROUP = ("/sys/[^f]**", "/sys/f[^s]**", "/sys/fs/[^c]**", "/sys/fs/c[^g]**")
-"""All of /sys but /sys/fs/cgroup: what is denied no other rule can allow."""
+"""Patterns for all of /sys except /sys/fs/cgroup. They are needed because no rule can override a deny rule."""
 
 
 def select_profile(loaded: str, *, systemd: bool) -> str:
-    """Return a container's profile, by what `ensure` returned."""
+    """Return the profile name for a container. `loaded` is the result of `ensure`."""
     return SYSTEMD_PROFILE if systemd and loaded == NAME else loaded
 
 
@@ -50,7 +50,7 @@ def profiles() -> str:
 
 
 def profile(name: str = NAME, read_only_sys: tuple[str, ...] = ("/sys/**",)) -> str:
-    """`of_sys`: what of /sys may only be read."""
+    """Return the text of a profile. `read_only_sys` lists the parts of /sys that are read-only."""
     rules = [
         "file,",
         "network,",
@@ -77,10 +77,10 @@ def profile(name: str = NAME, read_only_sys: tuple[str, ...] = ("/sys/**",)) -> 
 
 
 def ensure(file: Path) -> str | None:
-    """Load the profiles, written to `file`, and return the usual one's name.
+    """Write the profiles to `file`, load them, and return the name of the default profile.
 
-    If that fails: LXC's own profile if it is loaded, else `unconfined`. None: the kernel has no AppArmor. Blocks for up
-    to a second.
+    If loading fails, return LXC's own profile if it is loaded, and otherwise `unconfined`. Return None if the kernel
+    has no AppArmor. This call blocks for up to a second.
     """
     try:
         if ENABLED.read_text().strip() != "Y":

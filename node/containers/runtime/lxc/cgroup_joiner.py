@@ -1,7 +1,7 @@
-"""Joins containers to their control groups in place of LXC, which is slow with many hierarchies (cgroup v1).
+"""Move containers into their cgroups instead of letting LXC do it, which is slow with the many hierarchies of v1.
 
-join.c explains how. Owns which processes join which groups, and the supervisor's orders to make them. May not know
-processes.
+The mechanism is the preloaded library join.c, which has the details. This module decides which processes join which
+groups, and generates the supervisor's directives to create those groups.
 """
 
 from __future__ import annotations
@@ -22,17 +22,18 @@ SOURCE = Path(__file__).parents[1] / "join.c"
 COMPILERS = ("cc", "gcc", "clang")
 FLAGS = (("-Os", "-shared", "-fPIC", "-s"), ("-shared", "-fPIC"))
 SHARED_CONTROLLERS = ("memory", "pids")
-"""Controllers for which LXC's own processes share one group, so that they count neither for a container nor for the
-agent."""
+"""The controllers in which LXC's own processes share one group, so that they count towards neither a container nor the
+agent.
+"""
 TIMEOUT_S = 10
 Directives = list[tuple[str, object]]
 
 
 def build(cache: Path, lxc_execute: str) -> Path | None:
-    """Return the library; None if it can't be compiled or LXC does not load it. Blocks for a moment."""
+    """Return the library's path, or None if it cannot be compiled or LXC does not load it. This call blocks briefly."""
 
     def works(library: Path) -> bool:
-        """Test the library: with it, LXC's program ends with a special exit code."""
+        """Return whether LXC loads the library, which then makes it exit with a special code."""
         if not library.exists():
             return False
         env = {"LD_PRELOAD": str(library), "FOFOCA_GROUPS": "?"}
@@ -46,7 +47,7 @@ def build(cache: Path, lxc_execute: str) -> Path | None:
 
 
 class CgroupJoiner:
-    """The joining for one agent's containers; without the library it is used for none."""
+    """Applies join.c to one agent's containers. Without the library, LXC handles all cgroups itself."""
 
     def __init__(self, library: Path | None, cgroups: Cgroups) -> None:
         self._built = library
@@ -60,27 +61,32 @@ class CgroupJoiner:
         return self._built is not None
 
     def variables(self, spec: ContainerSpec) -> dict[str, str]:
-        """Return those that load the library into lxc-execute, and say whether the command is to be process 1."""
+        """Return the variables that preload the library into lxc-execute and set whether the command runs as PID 1."""
         if self._built is None:
             return {}
         return {"LD_PRELOAD": str(self._built), **({"FOFOCA_FIRST": "1"} if self.runs_as_init(spec) else {})}
 
     def runs_as_init(self, spec: ContainerSpec) -> bool:
-        """Whether the command is process 1 inside; without a library LXC's init is."""
+        """Return whether the command runs as PID 1 in the container. Without the library, LXC's init does."""
         return self._built is not None and spec.first and not spec.within
 
     def applies_to(self, spec: ContainerSpec) -> bool:
-        """Whether it is used for a container. Not if it shares a network: on Linux 5.15 and older, LXC's first process
-        then joins as a user who may not."""
+        """Return whether the library moves this container into its cgroups.
+
+        It does not for a container that shares a network. On Linux 5.15 and older, LXC's first process would then lack
+        the permission to join.
+        """
         shares_network = spec.host_network or (spec.network is not None and spec.network.group)
         return self._library is not None and not (spec.within or shares_network)
 
     def creates_groups(self, spec: ContainerSpec) -> bool:
-        """Whether the supervisor can make all groups. Groups with limits must exist before."""
+        """Return whether the supervisor can create all cgroups. Otherwise the groups with limits must already exist."""
         return self.applies_to(spec) and self._planned_writes(spec) is not None
 
     def directives(self, spec: ContainerSpec) -> Directives:
-        """Return the supervisor's orders: the groups to make before it starts LXC, and to remove afterwards."""
+        """Return the supervisor's directives for the cgroups to create before it starts LXC and to remove
+        afterwards.
+        """
         if not self.applies_to(spec):
             return []
         layout = self._cgroups.layout
@@ -98,7 +104,7 @@ class CgroupJoiner:
         )
 
     def _inner_writes(self, spec: ContainerSpec) -> Iterator[tuple[str, str]]:
-        """Of the group that the container itself gets."""
+        """Yield the (file, value) writes for the container's own group."""
         for unified, file, value in self._cgroups.inner_writes(spec.name, group_limits(spec)):
             group = self._cgroups.directory(file.partition(".")[0], spec.name)
             if group is not None and not unified:
@@ -128,5 +134,8 @@ class CgroupJoiner:
 
 
 def _join_file(hierarchy: Hierarchy) -> str:
-    """Where a process joins that has no threads; on v1 without waiting for all that fork just now."""
+    """Return the file through which a single-threaded process joins a group.
+
+    On v1, `tasks` avoids waiting for all concurrent forks.
+    """
     return "cgroup.procs" if hierarchy.unified else "tasks"

@@ -1,11 +1,10 @@
-"""Writes the text of a container's LXC configuration.
+"""Generate a container's LXC configuration from its spec and the paths that the runtime prepared.
 
-Owns the choice of LXC keys. Pure: it turns a spec and the paths made by the runtime into text, and looks nothing up.
-May not know processes, nor files of control groups (only the names of the directories that LXC is to use).
+The functions are pure and use the key names of LXC 5 to 7.
 
-Limits are not here: LXC silently ignores keys of the other cgroup version. So the runtime sets them on the control
-group above LXC's own and reads them back. Only the device filter of cgroup v2 is loaded by LXC. Key names are those of
-LXC 5 to 7.
+The configuration does not set the cgroup limits, because LXC silently ignores keys for the other cgroup version. The
+runtime instead sets them on the parent of LXC's group and verifies them. Only the cgroup v2 device filter is loaded by
+LXC.
 """
 
 from __future__ import annotations
@@ -23,7 +22,10 @@ from node.containers.runtime.lxc.warm_containers import PREFIX
 from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec
 
 SAFE_PATH = re.compile(r"/[A-Za-z0-9_./+-]*")
-"""LXC splits overlay paths at colons and mount entries at blanks, and has no quoting."""
+"""Matches paths that are safe in the configuration.
+
+LXC splits overlay paths at colons and mount entries at spaces, and has no quoting.
+"""
 
 
 def text(spec: ContainerSpec, paths: LxcPaths, host: HostFacts) -> str:
@@ -43,7 +45,7 @@ def text(spec: ContainerSpec, paths: LxcPaths, host: HostFacts) -> str:
 
 
 def oom_score_line(spec: ContainerSpec) -> str:
-    """Return the only line that may change while the container runs."""
+    """Return the only configuration line that can change while the container runs."""
     return _format_line(("lxc.proc.oom_score_adj", spec.oom_score))
 
 
@@ -55,9 +57,10 @@ def _format_line(line: Line) -> str:
 
 
 def arguments(spec: ContainerSpec) -> list[str]:
-    """What the configuration file cannot express: options for lxc-execute, before the command.
+    """Return the final arguments for lxc-execute: options that the configuration file cannot express, and the command.
 
-    A user of the host gets his environment from the launcher: nothing of his may reach what runs as another.
+    A host user's environment is set by the launcher instead, so that it never reaches a process that runs as another
+    user.
     """
     if spec.session is not None and not spec.name.startswith(PREFIX):
         return ["--", launcher.PROGRAM, "run", launcher.SESSION_FILE]
@@ -74,7 +77,7 @@ def _identity(spec: ContainerSpec, host: HostFacts) -> Iterator[Line]:
         yield from _id_maps(spec)
     if host.apparmor_profile is not None:
         yield "lxc.apparmor.profile", apparmor.select_profile(host.apparmor_profile, systemd=spec.systemd)
-        yield "lxc.apparmor.allow_incomplete", 1  # kernels differ in what of AppArmor they have
+        yield "lxc.apparmor.allow_incomplete", 1  # AppArmor features differ between kernels
     yield "lxc.init.cwd", spec.workdir if spec.session is None else "/"
     yield "lxc.proc.oom_score_adj", spec.oom_score
     if spec.user != (0, 0):
@@ -88,8 +91,12 @@ def _id_maps(spec: ContainerSpec) -> Iterator[Line]:
 
 
 def _sysctls(spec: ContainerSpec) -> Iterator[Line]:
-    """The hook runs as the container's root, so the kernel refuses what is not its network's own. Not by `lxc.sysctl`:
-    /proc/sys is read-only by then. Its exit code tells which one failed (exec_failure.py)."""
+    """Yield a mount hook that sets the container's sysctls.
+
+    The hook runs as the container's root, so the kernel allows only settings of the container's own network.
+    `lxc.sysctl` cannot be used, because /proc/sys is read-only by then. The hook's exit code identifies the sysctl that
+    failed (see exec_failure.py).
+    """
     settings = (each.partition("=") for each in spec.sysctls)
     steps = [
         f"echo '{value}' >/proc/sys/{name.replace('.', '/')} || exit {code}"
@@ -100,7 +107,7 @@ def _sysctls(spec: ContainerSpec) -> Iterator[Line]:
 
 
 def _cgroups(paths: LxcPaths) -> Iterator[Line]:
-    """Return the keys for control groups, also for existing ones, which LXC without join.c refuses to use."""
+    """Yield the cgroup keys. They are also set for existing groups, which LXC accepts only with join.c."""
     yield "lxc.cgroup.dir.container", f"{paths.cgroup}/{PAYLOAD}/{CONTAINER_GROUP}"
     yield "lxc.cgroup.dir.monitor", f"{paths.cgroup}/monitor"
     yield "lxc.cgroup.dir.monitor.pivot", paths.cgroup_pivot
@@ -121,7 +128,7 @@ def _reuse_lines(spec: ContainerSpec) -> Iterator[Line]:
 
 
 def _environment(spec: ContainerSpec) -> Iterator[Line]:
-    """Quote variables, because LXC removes the outermost pair of quotes: blanks at the ends stay then."""
+    """Yield the environment. LXC strips the outermost quotes, so quoting preserves leading and trailing spaces."""
     variables = dict(spec.env) if spec.session is None else {}
     for key, value in {"PATH": DEFAULT_PATH, **variables}.items():
         if "\n" not in key + value:

@@ -1,7 +1,8 @@
-"""Finds out why a container could not be started, from LXC's log, or its command not be executed: LXC's init only exits
-with 255 then.
+"""Diagnose why a container did not start or its command could not be executed.
 
-Only reads, and follows links only within the image. Knows the layout of ELF programs ("Program Header", PT_INTERP).
+Start errors come from LXC's log. If the command cannot be executed, LXC's init only exits with 255, so this module
+inspects the image, including the ELF program header (PT_INTERP). It only reads, and follows symlinks only within the
+image.
 """
 
 from __future__ import annotations
@@ -19,14 +20,16 @@ from node.containers.runtime.protocol import Exit
 from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec
 
 NOT_EXECUTED, NOT_EXECUTABLE, NOT_FOUND = 255, 126, 127
-"""What LXC's init returns when it can't execute the command (a command may return it, too), and what a shell
-returns."""
+"""LXC's init exits with NOT_EXECUTED if it cannot execute the command, although a command can also exit with that code.
+
+The other two are a shell's exit codes.
+"""
 FIRST_SYSCTL = 70
-"""The exit code of the hook that could not set the first of a container's sysctls; those of the others follow."""
+"""The hook's exit code if it cannot set the container's first sysctl. Later sysctls use the following codes."""
 HEAD_BYTES = 4_096
 INTERPRETER_BYTES_MAX = 256
 _MACHINES = {3: "386", 21: "ppc64le", 22: "s390x", 40: "arm", 62: "amd64", 183: "arm64", 243: "riscv64", 258: "loong64"}
-"""ELF's e_machine, with the names that images use."""
+"""Maps ELF e_machine values to the architecture names that images use."""
 _ALSO_RUNS = {"amd64": "386", "arm64": "arm"}
 REASON_LINES = 2
 LOG_BYTES_MAX = 65_536
@@ -43,7 +46,7 @@ _ELF64, _PT_INTERP = b"\x7fELF\x02\x01", 3
 
 
 def start_error(log: Path, sysctls: tuple[str, ...] = ()) -> str:
-    """Return the first errors in LXC's log, because the later ones only follow from them."""
+    """Return the first errors in LXC's log. Later errors are only consequences of them."""
     try:
         with log.open(errors="replace") as file:
             lines = file.read(LOG_BYTES_MAX).splitlines()
@@ -61,7 +64,10 @@ def start_error(log: Path, sysctls: tuple[str, ...] = ()) -> str:
 
 
 def explain_exec_failure(spec: ContainerSpec | None, exit_: Exit) -> Exit:
-    """Return the exit as a shell would report it, with the reason, if the image shows one; else unchanged."""
+    """Return the exit with a shell's exit code and a reason, if the image shows why the command could not run.
+
+    Otherwise the exit is returned unchanged.
+    """
     if spec is None or spec.rootfs is None or exit_.exit_code != NOT_EXECUTED:
         return exit_
     command = spec.argv[0]
@@ -80,7 +86,7 @@ def explain_exec_failure(spec: ContainerSpec | None, exit_: Exit) -> Exit:
 
 
 def _not_executable_reason(roots: tuple[Path, ...], file: Path) -> str:
-    """Return why the kernel would not execute a file of the image; "" if it would try."""
+    """Return the reason why the kernel cannot execute a file of the image, or "" if there is no evident reason."""
     status = file.lstat()
     if not stat.S_ISREG(status.st_mode):
         return "it is a directory" if stat.S_ISDIR(status.st_mode) else "it is not a regular file"
@@ -99,7 +105,7 @@ def _not_executable_reason(roots: tuple[Path, ...], file: Path) -> str:
 
 
 def _foreign_architecture(head: bytes) -> str:
-    """Return the kind of machine that a program is for, "" if this host can run it."""
+    """Return a program's architecture if this host cannot run it, and otherwise ""."""
     if not head.startswith(b"\x7fELF") or len(head) < 20:
         return ""
     name = _MACHINES.get(struct.unpack_from("<H" if head[5] == 1 else ">H", head, 18)[0], "another architecture")
@@ -113,7 +119,7 @@ def _script_interpreter(head: bytes) -> str:
 
 
 def elf_loader(head: bytes) -> str:
-    """Return the program that loads a dynamically linked one; "" if there is none in its first bytes."""
+    """Return an ELF program's dynamic loader, or "" if `head` does not name one."""
     if not head.startswith(_ELF64) or len(head) < 64:
         return ""
     table, size, count = struct.unpack_from("<Q", head, 32)[0], *struct.unpack_from("<HH", head, 54)

@@ -1,6 +1,6 @@
-"""Writes the LXC keys for a container's root file system and its mounts.
+"""Generate the LXC keys for a container's root file system and mounts.
 
-All mount points exist before LXC looks (node/base/host/mounts/mount_points.py), so LXC has to make only those below
+The mount points are created beforehand (see node/base/host/mounts/mount_points.py), so LXC creates only those below
 /dev.
 """
 
@@ -17,7 +17,7 @@ _TMPFS = "rw,nosuid,nodev,mode=1777"
 
 
 def staged_targets(spec: ContainerSpec) -> list[str]:
-    """Where the directories go that are made ready on the host, in the order of `Places.mounts`."""
+    """Return the targets of the directories that are staged on the host, in staging order."""
     files = spec.files
     targets = [each.target for each in files.volume_directories]
     targets += [files.scratch.target] if files.scratch else []
@@ -31,7 +31,8 @@ def lines(spec: ContainerSpec, paths: LxcPaths) -> Iterator[Line]:
     yield "lxc.hook.version", 1
     if not paths.joins:
         yield "lxc.hook.start-host", f">{paths.ready}"
-    # The kernel refuses to mount /sys for another owner's network: then it is one of the host folders.
+    # The kernel refuses to mount /sys for a network that another user namespace owns. With the host's network, /sys is
+    # therefore bind-mounted as a host directory.
     yield "lxc.mount.auto", "proc:mixed" if spec.host_network else "proc:mixed sys:ro"
     for source, target in paths.host_folders:
         yield _entry(source, target, "none", "rbind")
@@ -42,15 +43,17 @@ def lines(spec: ContainerSpec, paths: LxcPaths) -> Iterator[Line]:
     for source, target in paths.mounts:
         yield _entry(source, target, "none", "bind")
     for path, target in paths.files:
-        yield _entry(path, target, "none", "bind,ro,nosuid,nodev,optional")  # one that others can't read is left out
+        yield _entry(path, target, "none", "bind,ro,nosuid,nodev,optional")  # skipped if other users cannot read it
     if paths.program is not None:
         yield "lxc.mount.entry", f"{paths.program} {PROGRAM[1:]} none bind,ro,create=file 0 0"
     yield "lxc.pty.max", 16
 
 
 def _control_groups(paths: LxcPaths, *, writable: bool) -> Iterator[Line]:
-    """Where the JVM, Go, Node and others look for what they may use. Not by LXC's `cgroup` of lxc.mount.auto: that
-    takes twice as many mounts on v1."""
+    """Yield the cgroup mounts in which the JVM, Go, Node and other programs look up their limits.
+
+    The `cgroup` option of lxc.mount.auto is not used, because it needs twice as many mounts on v1.
+    """
     options = f"bind,{'rw' if writable else 'ro'},nosuid,nodev,noexec"
     if any(name for _, name in paths.own_groups):
         yield _entry(paths.group_points, "/sys/fs/cgroup", "none", options)

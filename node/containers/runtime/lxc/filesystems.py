@@ -1,7 +1,6 @@
-"""Prepares a container's files before it starts: its images, its own layer, and what is mounted in it.
+"""Prepare a container's images, writable layer and mounts before it starts, and remove them afterwards.
 
-Owns the order in which these are made, and their removal. May not know processes, nor LXC's configuration (config.py).
-All calls block; thread-safe.
+All calls block and are thread-safe. The resulting paths go into the LXC configuration (see config.py).
 """
 
 from __future__ import annotations
@@ -35,11 +34,14 @@ from node.containers.runtime.spec import ContainerSpec, VolumeMount
 PLANS_MAX = 64
 
 WORLD_WRITABLE = ("/tmp", "/var/tmp")  # noqa: S108 (in the container)
-"""Folders in which every user of a container may write."""
+"""The directories that every user of a container can write to."""
 
 
 class ContainerFilesystems:
-    """The files of all containers of one agent. `root`: its runtime's directory; `containers`: one directory each."""
+    """Manages the file systems of one agent's containers.
+
+    `root` is the runtime's directory, and `containers` holds one directory per container.
+    """
 
     def __init__(self, root: Path, containers: Path, cgroups: Cgroups, shared: SharedFiles) -> None:
         self.images = image_layers(root)
@@ -48,16 +50,16 @@ class ContainerFilesystems:
         self._mounting = threading.Lock()
         self._masked = MaskedPaths()
         self._plans: dict[object, MountPlan] = {}
-        """The plans for images that have all mount points, by what each plan depends on."""
+        """Cached mount plans for images that already have all mount points, keyed by the plan's inputs."""
         self._sized_layers: dict[str, Path] = {}
         self._root = containers
         self._cgroups = cgroups
         self._shared = shared
 
     def make(self, spec: ContainerSpec, *, joins: bool) -> LxcPaths:
-        """Make all files that are missing, and return their paths. The control groups must exist.
+        """Create a container's missing files and mounts, and return their paths. Its cgroups must already exist.
 
-        Raises StartError, MountError, HostError, OSError.
+        Raises StartError, MountError, HostError or OSError.
         """
         cached_plan = self._plans.get(_plan_key(spec))
         lowers = self._lowers(spec, is_known=cached_plan is not None)
@@ -78,7 +80,7 @@ class ContainerFilesystems:
         return replace(paths, network_up=self._write_rate_script(spec))
 
     def _plan(self, spec: ContainerSpec, paths: LxcPaths) -> MountPlan:
-        """Return where its mounts go, having made what is missing there; an image is looked at once for all alike."""
+        """Plan the container's mounts and create missing mount points. The plan is cached if none was missing."""
         plan = mounts.plan(spec)
         make_mount_points(paths.delta, paths.lowers, plan.points, spec.user_base)
         if plan.tmp_in_root:
@@ -91,7 +93,7 @@ class ContainerFilesystems:
         return plan
 
     def is_lightweight(self, spec: ContainerSpec) -> bool:
-        """Whether one like it was made before, and there is nothing to make but a handful of small files."""
+        """Return whether the container's plan is cached and its setup only writes a few small files."""
         plan = self._plans.get(_plan_key(spec))
         needs_extra_setup = spec.files.root_bytes or spec.session is not None or spec.script
         return plan is not None and not (
@@ -99,11 +101,11 @@ class ContainerFilesystems:
         )
 
     def started(self, name: str) -> None:
-        """Release what was needed only to start the container."""
+        """Release the mounts that were needed only to start the container."""
         self.staging.release(_host_tree(name))
 
     def clear(self, name: str) -> None:
-        """Unmount everything of a container. Idempotent. The caller removes its directory."""
+        """Unmount all of a container's mounts. This call is idempotent. The caller removes the directory."""
         self._sized_layers.pop(name, None)
         self.staging.release(name)
         self.staging.release(_host_tree(name))
@@ -112,7 +114,7 @@ class ContainerFilesystems:
         return self.staging.names()
 
     def forget_image(self, rootfs: Path) -> None:
-        """Release an image that is about to be removed, and that no container uses."""
+        """Release an unused image that is about to be removed."""
         with self._mounting:
             self.images.release(rootfs)
             self._plans.clear()
@@ -131,7 +133,7 @@ class ContainerFilesystems:
         return path
 
     def _delta(self, spec: ContainerSpec) -> Path:
-        """Where it writes over its image: a folder, or one in a file system of the size asked for."""
+        """Return the container's writable layer. If its size is limited, create a file system of that size for it."""
         if not spec.files.root_bytes:
             return self._root.joinpath(spec.name, "fs", "delta")
         image = self._root / spec.name / "layer"
@@ -140,15 +142,18 @@ class ContainerFilesystems:
         return layer
 
     def has_free_space(self, name: str) -> bool:
-        """Whether another task may follow in the same container; checked before each one if there is a limit."""
+        """Return whether a size-limited container has enough space for another task.
+
+        This is checked before each task.
+        """
         return name not in self._sized_layers or not layer_usage.is_used_up(self._sized_layers[name])
 
     def is_littered(self, name: str) -> bool:
-        """Whether tasks have left too many files over the container's image on the host's disk. Blocks."""
+        """Return whether tasks have left too many files in a container's layer on the host's disk. This call blocks."""
         return name not in self._sized_layers and layer_usage.is_littered(self._root / name / "fs" / "delta")
 
     def _stage_host_directories(self, spec: ContainerSpec, paths: LxcPaths) -> LxcPaths:
-        """Make its layer, and ready what it has of this host's own files."""
+        """Create the container's layer, and stage the host directories that it uses."""
         requested = spec.host_folders
         if (
             spec.session is not None
@@ -179,7 +184,10 @@ class ContainerFilesystems:
     def _stage(
         self, spec: ContainerSpec, lowers: tuple[Path, ...], plan: MountPlan, file_mounts: Sequence[tuple[Path, str]]
     ) -> Iterator[tuple[Path, str]]:
-        """Yield directories made ready on the host, each with where it goes; `shown`: files, and where they will go."""
+        """Yield (source, target) for each mount that is staged on the host.
+
+        `file_mounts` lists the single-file mounts.
+        """
         requested, base, name, stage = spec.files, spec.user_base, spec.name, self.staging
 
         def make_file_points_in(source: Path, target: str) -> None:
@@ -245,7 +253,7 @@ class ContainerFilesystems:
         return tuple(self._lower(spec, root, is_known) for root in (spec.rootfs, *spec.bases))
 
     def _lower(self, spec: ContainerSpec, root: Path, is_known: bool) -> Path:
-        """`is_known`: it is there, and need not wait for others that are being made."""
+        """Return an image as a lower layer. If `is_known` is true, it is already prepared and needs no lock."""
         if not root.is_dir():
             raise StartError(spec.name, f"image directory {root} does not exist")
         if not spec.user_base:
@@ -276,7 +284,7 @@ class ContainerFilesystems:
 
 
 def _plan_key(spec: ContainerSpec) -> object:
-    """All that the plan of a container's mounts follows from, but for one with files of the host, which has its own."""
+    """Return the cache key for a container's mount plan, or None for a container with host directories."""
     image = (spec.rootfs, spec.bases, spec.user_base)
     requested = (spec.files, spec.host_files, spec.tmpfs_bytes, spec.memory_bytes, spec.workdir, spec.systemd)
     kind = (spec.session is None, spec.script == "", spec.reuse == "")
@@ -284,5 +292,5 @@ def _plan_key(spec: ContainerSpec) -> object:
 
 
 def _host_tree(container: str) -> str:
-    """Return the name of a mount that is needed only at the start."""
+    """Return the staging name for a container's host mounts, which are needed only at its start."""
     return f"{container}.host"

@@ -28,7 +28,10 @@ def host_facts(cgroups: Cgroups, apparmor_profile: str | None) -> HostFacts:
 
 
 def lxcfs_files(mount_point: Path = LXCFS) -> tuple[Path, ...]:
-    """What a running lxcfs offers; its folders for control groups are not for containers with mapped roots."""
+    """Return the files that a running lxcfs provides.
+
+    Its cgroup directories are excluded, because they are not meant for containers with a mapped root user.
+    """
     if not os.path.ismount(mount_point):
         return ()
     return tuple(path for path in (mount_point / name for name in LXCFS_NAMES) if path.exists())

@@ -1,7 +1,7 @@
-"""Prepares containers that run as a host's user or on the host's own files.
+"""Prepare the layer of a container that runs as a host user or on the host's file system.
 
-Their layer has the launcher, the job's script, mount points for the host's folders, and the files in /etc that differ
-from the host's. May not know processes, nor control groups.
+The layer holds the launcher, the job's script, mount points for the host's directories, and the files in /etc that
+differ from the host's.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from node.containers.runtime.spec import ContainerSpec
 
 
 def make_root_skeleton(delta: Path, owner: int) -> tuple[str, ...]:
-    """Make an empty root file system; return the host's folders to mount in it."""
+    """Create an empty root file system, and return the host directories to mount in it."""
     directories, links = host_files.top_level_entries()
     for path, target in links.items():
         os.symlink(target, delta / path[1:])
@@ -31,7 +31,7 @@ def make_root_skeleton(delta: Path, owner: int) -> tuple[str, ...]:
 
 
 def write_job_files(delta: Path, spec: ContainerSpec, program: Path | None) -> None:
-    """Write the script and the launcher's files into an existing folder."""
+    """Write the job's script and the launcher's files to the job directory, which must exist."""
     directory, owner = delta / launcher.JOB_DIRECTORY[1:], spec.user_base
     if spec.script:
         _write(directory / Path(launcher.SCRIPT).name, spec.script.encode(), 0o555, owner)
@@ -44,14 +44,14 @@ def write_job_files(delta: Path, spec: ContainerSpec, program: Path | None) -> N
     target = directory / Path(launcher.PROGRAM).name
     try:
         os.link(program, target)
-    except OSError:  # its layer has its own file system
+    except OSError:  # the layer is on a separate file system
         shutil.copy(program, target)
 
 
 def etc_mounts(directory: Path, delta: Path, spec: ContainerSpec) -> list[tuple[Path, str]]:
-    """Write the files in /etc that are this container's own; return what is to be mounted over the host's.
+    """Write the container's own /etc files, and return the (source, target) mounts that cover the host's.
 
-    Where the host's is a link into /run, which is the container's own, the file goes there.
+    If the host's file is a symlink into /run, which is private to the container, the file is written there instead.
     """
     directory.mkdir(mode=0o755)
     directory.chmod(0o755)
@@ -74,13 +74,13 @@ def etc_mounts(directory: Path, delta: Path, spec: ContainerSpec) -> list[tuple[
 
 
 def _profile() -> dict[str, str]:
-    """Return the host's profile with the job's own commands added to PATH, which login shells set anew."""
+    """Return the host's /etc/profile with Fofoca's commands added to PATH, because login shells reset PATH."""
     text = read_text_or_empty(Path("/etc/profile"), "surrogateescape")
     return {"profile": f"{text}\nPATH={launcher.AGENT_DIRECTORY}/{PROGRAMS_DIRECTORY}:$PATH\n"} if text else {}
 
 
 def _files_linked_into_run() -> dict[str, str]:
-    """Return the content of the host's resolv.conf if that is a link into /run, which containers don't see."""
+    """Return the host's resolv.conf if it is a symlink into /run, which containers cannot see."""
     path = Path("/etc/resolv.conf")
     try:
         return {path.name: path.read_text(errors="replace")} if str(path.resolve()).startswith("/run/") else {}
@@ -89,10 +89,10 @@ def _files_linked_into_run() -> dict[str, str]:
 
 
 def _other_hosts(spec: ContainerSpec) -> str:
-    """Return the other hosts in this host's own file, which often has the cluster's nodes.
+    """Return the other entries of the host's /etc/hosts, which often lists the cluster's nodes.
 
-    Nodes of the job's own gang are left out, because their names mean the gang's members there
-    (node/containers/network/dns/names.py).
+    The nodes of the job's gang are omitted, because inside the job their names refer to the gang's members (see
+    node/containers/network/dns/names.py).
     """
     lines = read_text_or_empty(Path("/etc/hosts")).splitlines()
     excluded = {"localhost", spec.hostname, *filter(None, dict(spec.env).get("FOFOCA_NODES", "").split(","))}
@@ -107,7 +107,7 @@ def _make_parents(delta: Path, target: str, owner: int) -> None:
 
 def _make_directory(path: Path, mode: int, owner: int) -> None:
     path.mkdir(exist_ok=True)
-    path.chmod(mode)  # whatever the agent's umask is
+    path.chmod(mode)  # override the umask
     os.chown(path, owner, owner)
 
 

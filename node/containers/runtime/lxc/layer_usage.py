@@ -1,7 +1,4 @@
-"""Checks whether the tasks that shared a container left enough disk space in it for the next one.
-
-Owns the limits. May not know which task comes next, nor what becomes of a full container.
-"""
+"""Check whether earlier tasks have left enough disk space in a warm container for the next task."""
 
 from __future__ import annotations
 
@@ -10,22 +7,25 @@ from contextlib import suppress
 from pathlib import Path
 
 USED_MAX = 1 / 8
-"""Of a layer's own file system: the next task has nearly all of its space."""
+"""The maximum used fraction of a layer with its own file system, so that the next task gets nearly all of it."""
 LEFTOVER_BYTES_MAX = 256 << 20
 LEFTOVER_FILES_MAX = 10_000
-"""On the host's file system, where leftovers would add up for as long as an array runs."""
+"""Limits the leftovers on the host's file system, where they would otherwise accumulate while an array runs."""
 
 
 def is_used_up(layer: Path) -> bool:
-    """Whether a layer is nearly full. It has a file system of its own, whose size is the most that a task may write."""
+    """Return whether too much of a layer's own file system is used. Its size is the limit on what a task may write."""
     stats = os.statvfs(layer)
     return min(stats.f_bfree / stats.f_blocks, stats.f_ffree / stats.f_files) < 1 - USED_MAX
 
 
 def is_littered(layer: Path) -> bool:
-    """Whether a layer on the host's file system has too many files or bytes. Blocks while it counts them."""
+    """Return whether a layer on the host's file system has too many files or bytes.
+
+    This call blocks while it counts.
+    """
     files = size_bytes = 0
-    # Uses descriptors, because a process inside may replace a folder by a link.
+    # Walk by descriptor, because a process in the container may replace a directory with a symlink.
     for _, directories, names, directory_fd in os.fwalk(layer):
         files += len(directories) + len(names)
         for name in names:

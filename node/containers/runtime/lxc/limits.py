@@ -1,6 +1,6 @@
-"""Writes the LXC keys for rlimits and devices, and collects a container's limits for its control groups.
+"""Generate the LXC keys for rlimits and devices, and collect a container's cgroup limits.
 
-node/base/host/cgroups writes the limits of control groups, above LXC's own group.
+The cgroup limits are applied by node/base/host/cgroups, on the parent of LXC's group.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def group_limits(spec: ContainerSpec) -> Limits:
 def _limits(
     extra: ExtraLimits, memory_bytes: int, cpu_milli: int, cpu_limit_milli: int | None, pids_max: int
 ) -> Limits:
-    """Many containers have the same."""
+    """Build the cgroup limits. The result is cached, because many containers have the same limits."""
     return Limits(
         memory_bytes=memory_bytes,
         cpu_milli=cpu_milli,
@@ -39,7 +39,7 @@ def _limits(
 
 
 def rlimits(spec: ContainerSpec, open_files_max: int) -> tuple[Rlimit, ...]:
-    """Return the rlimits asked for, with defaults for the others: no core dumps, and a bound on open files."""
+    """Return the requested rlimits plus the defaults: no core dumps and a limit on open files."""
     hard = min(OPEN_FILES_HARD, open_files_max)
     defaults = (Rlimit(name="core", soft=0), Rlimit(name="nofile", soft=min(OPEN_FILES_SOFT, hard), hard=hard))
     requested = {each.name for each in spec.limits.rlimits}
@@ -47,7 +47,7 @@ def rlimits(spec: ContainerSpec, open_files_max: int) -> tuple[Rlimit, ...]:
 
 
 def lines(spec: ContainerSpec, nodes: Path, host: HostFacts) -> Iterator[Line]:
-    """`nodes`: the directory of `make_nodes`."""
+    """Yield the keys for rlimits and devices. `nodes` is the directory that `make_nodes` created."""
     for each in rlimits(spec, host.open_files_max):
         yield f"lxc.prlimit.{each.name}", f"{_format_rlimit(each.soft)}:{_format_rlimit(each.ceiling)}"
     for device in spec.limits.devices:
@@ -59,7 +59,10 @@ def lines(spec: ContainerSpec, nodes: Path, host: HostFacts) -> Iterator[Line]:
 
 
 def make_nodes(name: str, devices: Sequence[Device], directory: Path, user_base: int) -> None:
-    """Make the container's device files, with the host's modes, owned by its root. Raises StartError, OSError."""
+    """Create the container's device files with the host's modes, owned by its root user.
+
+    Raises StartError or OSError.
+    """
     if devices:
         directory.mkdir(mode=0o711)
         directory.chmod(0o711)
@@ -79,7 +82,7 @@ def _name(device: Device) -> str:
 
 
 def _target(device: Device) -> str:
-    """Return the device's path inside: the same as on the host if that is below /dev, else only its name."""
+    """Return a device's path in the container. A path outside /dev is placed in /dev under its base name."""
     path = Path(device.target or device.path)
     return f"dev/{path.relative_to('/dev') if path.is_relative_to('/dev') else path.name}"
 

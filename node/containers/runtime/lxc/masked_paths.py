@@ -1,4 +1,4 @@
-"""Lists the paths of /proc and /sys that containers see as empty, as far as this host's kernel has them."""
+"""List the paths in /proc and /sys that are masked, so that they appear empty in containers."""
 
 from __future__ import annotations
 
@@ -33,22 +33,25 @@ MASKED = (
     "/sys/kernel/security",
     "/sys/kernel/tracing",
 )
-"""Paths that proc:mixed leaves open. Most kernels protect most of them from mapped roots, but not all versions do, and
-none protects /proc/keys, which lists what others keep in the kernel. The folders have firmware tables, devices, and
-energy counters, from which secrets of neighbours have been measured."""
+"""The paths that `proc:mixed` leaves exposed.
+
+Most kernels protect most of them from a mapped root user, but not every version does. None protects /proc/keys, which
+lists other users' kernel keys. The directories contain firmware tables, devices, and energy counters that have been
+used in side-channel attacks.
+"""
 
 
 CACHE_TTL_S = 1.0
 
 
 class MaskError(HostError):
-    """A path that can't be masked."""
+    """A path cannot be masked."""
 
 
 class MaskedPaths:
-    """The paths to mask, looked up at most once a second.
+    """A cache of the paths to mask, refreshed at most once per second.
 
-    A path that appears in between is visible, as it is to containers that already run.
+    A path that appears between refreshes is visible, as it is to containers that are already running.
     """
 
     def __init__(self) -> None:
@@ -65,7 +68,10 @@ class MaskedPaths:
 
 
 def files_and_directories(extra: Iterable[str], root: Path = Path("/")) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return what to mask, files and folders: LXC tells a job's output what is not there. Raises MaskError."""
+    """Return the files and the directories to mask.
+
+    Missing paths are omitted, because LXC would report them in the job's output. Raises MaskError for a symlink.
+    """
     top = str(root).rstrip("/")
     files: list[str] = []
     directories: list[str] = []

@@ -1,7 +1,8 @@
-"""Plans where a container's mounts go in its image, and which files of the image they would hide.
+"""Plan where a container's mounts go in its image, and which of the image's files they would hide.
 
-Links are followed within the image, as the container's kernel would. If the image has files where a container gets a
-file system in memory, that is laid over them. A missing working directory is made. Only reads the image.
+Symlinks are resolved within the image, as they would be in the container. If the image has files at the target of a
+tmpfs, the tmpfs is overlaid on them. A missing working directory is added to the paths to create. This module only
+reads the image.
 """
 
 from __future__ import annotations
@@ -17,44 +18,47 @@ from node.containers.runtime.lxc import files, systemd
 from node.containers.runtime.spec import ContainerSpec
 
 SHM_BYTES = 64 << 20
-"""For containers without a memory limit."""
+"""The size of /dev/shm for containers without a memory limit."""
 SHARED_MEMORY, TEMPORARY = "/dev/shm", "/tmp"  # noqa: S108
 KERNEL_MOUNTS = ("/dev", "/proc", "/sys")
 
 
 class MountPlan(msgspec.Struct, frozen=True):
-    """The mounts of one container. All paths are as its kernel sees them, without links."""
+    """The mounts of one container. All paths are container paths with their symlinks resolved."""
 
     points: tuple[str, ...]
     """Paths that must exist before anything is mounted."""
     staged: tuple[str, ...]
-    """The targets of `files.staged_targets`."""
+    """The resolved targets of `files.staged_targets`."""
     in_memory: tuple[tuple[str, int], ...]
-    """Targets of empty file systems in memory, with their sizes."""
+    """The targets and sizes of the empty tmpfs mounts."""
     over_image: tuple[tuple[str, int], ...]
-    """Targets of those that cover files of the image, or that have content from the start."""
+    """The targets and sizes of the tmpfs mounts that overlay image files or need initial content."""
     workdir: str
     files: tuple[str, ...] = ()
     """The targets of `spec.host_files`, then of `spec.files.configs`."""
     volume_files: tuple[str, ...] = ()
     """The targets of `spec.files.volume_files`."""
     root_only: frozenset[str] = frozenset()
-    """Those of `over_image` in which not everybody may write."""
+    """The targets in `over_image` that only root can write to."""
     tmp_in_root: bool = False
     """Whether /tmp is a directory of the root file system, with nothing mounted on it."""
 
     def within(self, target: str) -> list[str]:
-        """Return the folders that a mount needs to have: the working directory, and where others go. Below it."""
+        """Return the directories that must exist inside the mount at `target`, relative to it.
+
+        They are the working directory and the targets of nested mounts.
+        """
         others = (self.workdir, *self.staged, *(each for each, _ in (*self.in_memory, *self.over_image)))
         return [each.removeprefix(target) for each in others if _is_below(each, target)]
 
 
 def plan(spec: ContainerSpec) -> MountPlan:
-    """Plan the mounts. Raises StartError if links in the image lead in a circle."""
+    """Plan a container's mounts. Raises StartError if the image has a symlink loop."""
     roots = (spec.rootfs, *spec.bases) if spec.rootfs is not None else ()
 
     def resolve(path: str) -> str:
-        if path.startswith("/dev/"):  # not the image's
+        if path.startswith("/dev/"):  # not part of the image
             return path
         resolved = real_path(roots, path)
         if resolved is None:

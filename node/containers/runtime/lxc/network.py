@@ -1,4 +1,4 @@
-"""Writes the LXC keys for a container's network interfaces, and its files in /etc that depend on them."""
+"""Generate the LXC keys for a container's network interfaces, and the /etc files that depend on them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ DIRECTORY_MODE, FILE_MODE = 0o755, 0o644
 MTAB = "mtab"
 """The link to /proc/mounts that Docker and Podman add to /etc if the image lacks it."""
 STUB_OPTIONS = "options timeout:3 attempts:4"
-"""How long a program waits for the name of a peer: four times three seconds with glibc, three in all with musl."""
+"""Sets how long a DNS lookup of a peer waits: four times three seconds with glibc, and three seconds in total with
+musl.
+"""
 
 
 def lines(
@@ -29,20 +31,21 @@ def lines(
     *,
     host: bool = False,
 ) -> Iterator[Line]:
-    """Return the keys. `up`: a script to run when the host's end of eth0 exists, before the container starts.
+    """Yield the network keys.
 
-    `of`: a process whose network it shares, and the user namespace that owns it; `host`: it uses the host's network.
+    `up` is a script to run when the host end of eth0 exists, before the container starts. `shared_pid` is a process
+    whose network and user namespaces the container shares. `host` selects the host's network.
     """
     if shared_pid is not None:
         yield "lxc.namespace.share.user", shared_pid
         yield "lxc.namespace.share.net", shared_pid
         return
     if host:
-        yield "lxc.net.0.type", "none"  # no network of its own
+        yield "lxc.net.0.type", "none"  # use the host's network
         return
     if network is None:
         yield "lxc.net.0.type", "empty"
-        yield "lxc.net.0.flags", "up"  # has loopback up
+        yield "lxc.net.0.flags", "up"  # bring up loopback
         return
     for index, interface in enumerate((network, *network.more)):
         key = f"lxc.net.{index}"
@@ -70,7 +73,7 @@ def _with_broadcast(address: str) -> str:
 
 
 def etc_files(spec: ContainerSpec) -> dict[str, str]:
-    """Return the files that go over the image's own, by name in /etc."""
+    """Return the contents of the files that override the image's, by their name in /etc."""
     hostname, network = spec.hostname or spec.name.replace(".", "-"), spec.network
     addresses = [network.address, *([network.address6] if network.address6 else [])] if network else ["127.0.1.1"]
     hosts = "".join(f"{address.partition('/')[0]} {hostname}\n" for address in addresses)
@@ -85,15 +88,16 @@ def etc_files(spec: ContainerSpec) -> dict[str, str]:
 
 
 def write_etc(delta: Path, spec: ContainerSpec, images: Sequence[Path] = ()) -> None:
-    """Make the container's own layer with these files; they lie over the image's, which needs no mount.
+    """Create the container's layer with its /etc files, which override the image's without needing a mount.
 
-    Modes are set whatever the agent's umask is: these are the container's own / and /etc. What is there already is of
-    one that wrote nothing else (directory_pool.py).
+    Modes are set explicitly, because these directories are the container's / and /etc. Any existing files come from a
+    reused layer that has no other changes (see directory_pool.py).
     """
     owner, files = (spec.user_base, spec.user_base), etc_files(spec)
     with suppress(FileNotFoundError):
         if delta.parent.stat().st_uid != spec.user_base:
-            # The kernel empties it as the container's owner; of a layer where it may not, it makes a read-only one.
+            # The kernel empties the work directory as the container's owner. If that fails, it mounts the overlay
+            # read-only.
             shutil.rmtree(delta.with_name("work"))
     for directory in (f"{delta.parent}", f"{delta}", f"{delta}/etc"):
         with suppress(FileExistsError):

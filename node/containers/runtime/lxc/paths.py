@@ -1,4 +1,4 @@
-"""The paths and host features that go into an LXC configuration beside the spec."""
+"""The inputs of an LXC configuration other than the spec: prepared paths and host features."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 Line = tuple[str, object]
 LXC_LOCKS = Path("/run/lxc/lock")
 CONTAINER_GROUP = "lxc"
-"""LXC's name for the control group of a container, below its payload."""
+"""The name of the cgroup that LXC uses for a container, below its payload group."""
 PROGRAM = "/dev/.fofoca-user"
 """The path of `LxcPaths.program` inside a container."""
 QUEUES = "/dev/mqueue"
@@ -18,57 +18,57 @@ OPEN_FILES_SOFT, OPEN_FILES_HARD = 1024, 65_536
 
 @dataclass(frozen=True, slots=True)
 class LxcPaths:
-    """The absolute paths that the runtime has made for one container."""
+    """The absolute paths that the runtime has prepared for one container."""
 
     lowers: tuple[Path, ...]
     """The images, topmost first, idmapped if there is a user namespace."""
     delta: Path
-    """The container's own layer; LXC puts overlayfs's work directory beside it."""
+    """The container's writable layer. LXC puts the overlayfs work directory next to it."""
     ready: Path
-    """Opened for writing when the container is set up and its command is about to run."""
+    """A FIFO that is opened for writing when the container is set up and its command is about to run."""
     seccomp: Path
     cgroup: str
-    """Below the hierarchies' root: "fofoca/n1/12001.3.1"."""
+    """The container's cgroup, relative to the hierarchy roots, such as "fofoca/n1/12001.3.1"."""
     cgroup_pivot: str
     overlay_options: str = ""
     """Additional mount options of the root file system."""
     joins: bool = False
-    """Whether its supervisor makes its control groups, and hears from join.c when it is set up: LXC does neither."""
+    """Whether the supervisor creates the cgroups and join.c signals readiness, instead of LXC doing both."""
     own_limits: tuple[tuple[bool, str, str], ...] = ()
-    """Files of control groups that LXC is to write in its own group: whether the file is v2's, its name, the value."""
+    """The (is v2, file name, value) writes that LXC performs in the container's own cgroup."""
     own_groups: tuple[tuple[str, str], ...] = ()
-    """Its control groups, each with its place inside below /sys/fs/cgroup; "": that folder itself."""
+    """The container's cgroups, each with its mount path below /sys/fs/cgroup. "" means that directory itself."""
     group_points: Path = Path("/nowhere")
-    """A directory with empty folders named as in `own_groups`."""
+    """A directory with an empty subdirectory for each name in `own_groups`."""
     devices: Path = Path("/dev")
-    """The directory of the container's own device files."""
+    """The directory that holds the container's device files."""
     in_memory: tuple[tuple[str, int], ...] = ()
-    """Targets of new file systems in memory, with their sizes."""
+    """The targets and sizes of new tmpfs mounts."""
     mounts: tuple[tuple[Path, str], ...] = ()
-    """Directories prepared on the host, each with its target inside."""
+    """Directories staged on the host, each with its target in the container."""
     files: tuple[tuple[Path, str], ...] = ()
-    """Files and folders of the host that are read inside."""
+    """Host files and directories that are mounted read-only."""
     host_folders: tuple[tuple[Path, str], ...] = ()
-    """The host's own folders, with everything that is mounted in them."""
+    """Host directories that are mounted with all their submounts."""
     program: Path | None = None
     """The program that gives the command supplementary groups, if it has any."""
     masked_files: tuple[str, ...] = ()
     masked_folders: tuple[str, ...] = ()
-    """Folders below /proc and /sys that this kernel has. LXC would complain about others in the job's output."""
+    """The directories in /proc and /sys to mask. All must exist, or LXC prints errors in the job's output."""
     network_of: int | None = None
     """A process whose network and user namespaces the container shares."""
     network_up: Path | None = None
-    """A script for the host's end of eth0, which LXC runs before the container starts."""
+    """A script that LXC runs for the host end of eth0 before the container starts."""
 
 
 @dataclass(frozen=True, slots=True)
 class HostFacts:
     devices_v2: tuple[str, ...] = ()
-    """Devices to allow by LXC's BPF filter; empty where a v1 controller does it."""
+    """The devices to allow in LXC's BPF filter. It is empty if a v1 controller filters devices."""
     io_v2: bool = False
-    """Whether control groups of version 2 have the controller of disks."""
+    """Whether the `io` controller is on cgroup v2."""
     apparmor_profile: str | None = None
-    """None: the kernel has no AppArmor."""
+    """The AppArmor profile, or None if the kernel has no AppArmor."""
     open_files_max: int = OPEN_FILES_HARD
     lxcfs: tuple[Path, ...] = ()
-    """Files that show a container its own limits where the kernel shows the host's; empty without lxcfs."""
+    """The lxcfs files, which show a container its own limits instead of the host's. It is empty without lxcfs."""

@@ -1,9 +1,10 @@
-"""Containers by LXC's own tools: one foreground `lxc-execute` under one supervisor each.
+"""The LXC runtime, which runs each container as a foreground `lxc-execute` process under a supervisor.
 
-Owns: the order of a container's set-up and clearing away, its control groups, and what is done to it while it runs. Its
-files and mounts are filesystems.py's. May not know: jobs, addresses' origin.
+This module sequences a container's setup and cleanup, manages its cgroups, and implements the operations on a running
+container. Its files and mounts are prepared by filesystems.py.
 
-No lxc-info, lxc-wait or binding: state comes from the supervisor's files, usage from control group files.
+It uses neither lxc-info, lxc-wait nor a C binding. State comes from the supervisor's files, and usage from the cgroup
+files.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ from scheduler.placement.requirements import FREEZE
 
 START_TIMEOUT_S = 30.0
 STAYS_WARM_S = 0.015
-"""So soon after one container another needs no `prewarm_cgroup_move`."""
+"""A container that starts within this time of another does not need `prewarm_cgroup_move`."""
 FREEZE_TIMEOUT_S = 5.0
 FREEZE_POLL_S = 0.002
 RLIMIT_ROUNDS_MAX = 10
@@ -64,8 +65,11 @@ FEATURES: frozenset[Feature] = frozenset(get_args(Feature))
 
 
 class LxcRuntime(Runtime):
-    """`root`: of this agent alone. `cgroup_root`: below each hierarchy, such as "fofoca/n1". `devices`: rules, such as
-    "c 10:229 rwm", that single containers may be granted."""
+    """Runs containers with LXC.
+
+    `root` is a directory that only this agent uses. `cgroup_root` is the agent's group in each hierarchy, such as
+    "fofoca/n1". `devices` lists the device rules, such as "c 10:229 rwm", that individual containers may be granted.
+    """
 
     def __init__(
         self, root: Path, program: Sequence[str], cgroup_root: str = "fofoca", devices: Sequence[str] = ()
@@ -92,20 +96,25 @@ class LxcRuntime(Runtime):
         self._reserved: set[str] = set()
         self._prewarm_pids: set[int] = set()
         self._lightweight: set[str] = set()
-        """Containers whose set-up, or removal, is less work than the way to a thread and back: where many are short,
-        threads and loop wait for each other at every small file."""
+        """The containers whose setup or removal is cheaper than a round trip to a thread.
+
+        With many short containers, threads and the event loop would otherwise wait for each other at every small file.
+        """
         self._verified_rlimits: set[tuple[Rlimit, ...]] = set()
-        """Rlimits that LXC was seen to give: with the same ones it does so again."""
+        """The sets of rlimits that LXC has applied correctly before, and that need no further verification."""
         self._moved_s = 0.0
         self._locks = LXC_LOCKS / str(self._root).lstrip("/")
-        """Where LXC keeps a lock file for each container."""
+        """The directory in which LXC keeps a lock file for each container."""
         self._check_cgroup_root_unshared()
         self._attach = (shutil.which("lxc-attach") or "/usr/bin/lxc-attach", "-q", "-P", str(self._root))
         self._lxc_execute = shutil.which("lxc-execute") or "/usr/bin/lxc-execute"
         self._joiner = CgroupJoiner(joining.build(root / "bin", self._lxc_execute), self._cgroups)
 
     def _check_cgroup_root_unshared(self) -> None:
-        """Two agents with the same control groups would take each other's containers for left over, and end them."""
+        """Raise CgroupError if another agent has containers in this cgroup root.
+
+        Each agent would treat the other's containers as leftovers and kill them.
+        """
         unknown = self._cgroups.names() - {entry.name for entry in self._root.iterdir()}
         for lock in LXC_LOCKS.rglob(".*") if unknown else ():
             name, directory = lock.name[1:], Path("/", lock.parent.relative_to(LXC_LOCKS))
@@ -147,12 +156,12 @@ class LxcRuntime(Runtime):
         self._prewarm_pids.add(prewarm_pid)
 
     def _is_prewarmed(self) -> bool:
-        """Whether others join groups just now, so that this container needs nothing before it is prepared."""
+        """Return whether other containers have just joined cgroups, so that this container needs no prewarming."""
         previous_s, self._moved_s = self._moved_s, time.monotonic()
         return bool(self._prewarm_pids) or self._moved_s - previous_s < STAYS_WARM_S
 
     def _reserve(self, spec: ContainerSpec) -> int:
-        """The groups first: while the kernel gets ready for who is to join them, none can be made."""
+        """Create the cgroups and then prewarm the move. No group can be created while the kernel is prewarming."""
         try:
             self._make_groups(spec)
             return supervisor.prewarm_cgroup_move(self._program, self._cgroups.prewarm_group())
@@ -175,7 +184,7 @@ class LxcRuntime(Runtime):
             raise
 
     async def _run_blocking(self, name: str, work: Callable[..., None], *arguments: object) -> None:
-        if name in self._lightweight or self._warm.runner_pid_of(name):  # whose container is there, and stays
+        if name in self._lightweight or self._warm.runner_pid_of(name):  # a warm container needs no setup or removal
             await run_inline(work, *arguments)
         else:
             await super()._run_blocking(name, work, *arguments)
@@ -183,7 +192,7 @@ class LxcRuntime(Runtime):
     async def start(self, spec: ContainerSpec) -> int:
         pid = await super().start(spec)
         if spec.name.startswith(PREFIX):
-            self._running.discard(spec.name)  # what it uses its guests use
+            self._running.discard(spec.name)  # its usage is attributed to its guests
         return pid
 
     async def wait(self, name: str) -> Exit:
@@ -192,7 +201,7 @@ class LxcRuntime(Runtime):
         return exit_
 
     def _record_lost(self, directory: ContainerDirectory) -> Exit:
-        self._warm.retire(directory.name)  # nobody has cleared up after it, and it may have been frozen
+        self._warm.retire(directory.name)  # it was not cleaned up, and may be frozen
         return super()._record_lost(directory)
 
     async def remove(self, name: str) -> None:
@@ -203,7 +212,7 @@ class LxcRuntime(Runtime):
         self._warm.forget(name)
 
     def _needs_little_cleanup(self, name: str) -> bool:
-        """Whether there is nothing to end or to unmount, and nothing in its layer that it wrote."""
+        """Return whether a container has no cgroups or interfaces left and did not write to its layer."""
         gone = not self._cgroups.exists(name) and not has_interface(host_end(f"{self._cgroups.root}/{name}"))
         return gone and is_untouched(self._root / name)
 
@@ -215,7 +224,7 @@ class LxcRuntime(Runtime):
         return containers
 
     def is_reusable(self, name: str) -> bool:
-        """Whether a kept container has not ended, nor is about to (supervise_guest.c), and is not full."""
+        """Return whether a warm container is running, is not about to exit (see supervise_guest.c), and is not full."""
         running = os.path.exists(f"{self._root}/{name}/{SOCKET}") and self._existing_directory(name).is_locked()
         return running and self._filesystems.has_free_space(name)
 
@@ -226,7 +235,7 @@ class LxcRuntime(Runtime):
         return find_init_process(self._cgroups.payload_processes(self._warm.container_of(name)))
 
     def command_processes(self, name: str) -> set[int]:
-        if self._warm.runner_pid_of(name):  # which is there before and after it
+        if self._warm.runner_pid_of(name):  # the command runner outlives the command
             return super().command_processes(name)
         return set(filter(_is_command, self._cgroups.payload_processes(name)))
 
@@ -246,7 +255,7 @@ class LxcRuntime(Runtime):
         except (MountError, CgroupError, HostError, NetworkError) as error:
             raise StartError(spec.name, str(error)) from error
         make_nodes(spec.name, spec.limits.devices, paths.devices, spec.user_base)
-        with suppress(FileExistsError):  # of who had this directory before
+        with suppress(FileExistsError):  # left by the directory's previous container
             os.mkfifo(paths.ready, 0o600)
         directory.write_in_place("config", config.text(with_groups_launcher(spec), paths, self._host).encode())
         directory.write_directives(self._directives(spec))
@@ -276,8 +285,11 @@ class LxcRuntime(Runtime):
         return directives
 
     def _command(self, spec: ContainerSpec, directory: ContainerDirectory) -> tuple[list[str], dict[str, str]]:
-        """An empty PATH hides newuidmap: where it is installed LXC uses it even for root, and then insists on
-        /etc/subuid. Writing the maps as root needs neither."""
+        """Return the command and environment for the supervisor.
+
+        The empty PATH hides newuidmap. If LXC finds it, LXC uses it even as root and then requires /etc/subuid. Root
+        can write the id maps without either.
+        """
         command = [self._lxc_execute, "-q", "-P", str(self._root), "-n", spec.name]
         command += ["-f", f"{directory.path}/config", "-o", f"{directory.path}/lxc.log", "-l", "ERROR"]
         if spec.session is not None and spec.session.stdout and self._files.launcher is not None:
@@ -296,8 +308,11 @@ class LxcRuntime(Runtime):
         return supervisor.spawn([*self._program, "--guest", str(directory.path)], directory, {})
 
     def _verify(self, spec: ContainerSpec) -> str | None:
-        """LXC has put it below each of the directories that carry limits, and given it its rlimits. Where its
-        supervisor made these, it read the limits back, and nothing starts that has not joined (join.c)."""
+        """Verify that LXC placed the container in every cgroup that has limits and applied its rlimits.
+
+        If the supervisor created the groups, it has already verified the limits, and join.c starts nothing that has not
+        joined them.
+        """
         expected = rlimits(spec, self._host.open_files_max)
         if problem := None if self._joiner.creates_groups(spec) else self._find_unenforced_limit(spec):
             return problem
@@ -331,7 +346,10 @@ class LxcRuntime(Runtime):
             raise UpdateError(old.name, f"cannot set rlimits: {error}") from error
 
     def _change_rlimits(self, spec: ContainerSpec) -> None:
-        """Processes may be born meanwhile, with their parents' former limits: again, until none is found."""
+        """Set the rlimits of all processes.
+
+        Repeat until none differs, because new processes can inherit the old limits.
+        """
         expected = rlimits(spec, self._host.open_files_max)
         for _ in range(RLIMIT_ROUNDS_MAX):
             pids = self._cgroups.payload_processes(self._warm.container_of(spec.name))
@@ -341,7 +359,9 @@ class LxcRuntime(Runtime):
             set_rlimits(expected, outdated)
 
     def _change_score(self, old: ContainerSpec, new: ContainerSpec) -> None:
-        """In its configuration, too, which LXC reads for what enters it."""
+        """Change the OOM score of all processes, and in the configuration, which LXC applies to processes that
+        attach.
+        """
         if old.oom_score == new.oom_score:
             return
         container = self._warm.container_of(old.name)
@@ -387,7 +407,7 @@ class LxcRuntime(Runtime):
         await self._set_frozen(name, False)
 
     async def _set_frozen(self, name: str, frozen: bool) -> None:
-        """The kernel stops what is in the middle of a system call as soon as that can be interrupted."""
+        """Freeze or thaw a container. A process in a system call freezes as soon as the call can be interrupted."""
         directory, container = self._existing_directory(name), self._warm.container_of(name)
         if not directory.is_locked() or directory.started_unix_s() is None:
             raise FreezeError(name, "it is not running")
@@ -409,7 +429,7 @@ class LxcRuntime(Runtime):
             return False
 
     def steps_path(self, name: str) -> Path | None:
-        path = f"{self._root}/{name}/{steps.STEPS}"  # there since its end, if it shared its container
+        path = f"{self._root}/{name}/{steps.STEPS}"  # saved here on exit from a warm container
         if not os.path.exists(path):
             path = self._steps_of(self._warm.occupied_container(name) or name)
         try:
@@ -429,7 +449,7 @@ class LxcRuntime(Runtime):
         if self.is_frozen(name):
             raise EnterError(name, "it is frozen. Run `fofoca thaw` to resume it")
         self._warm.retire(name)
-        prevent_layer_reuse(directory.path)  # a copy may go on in there when the container has ended
+        prevent_layer_reuse(directory.path)  # a file copy may continue after the container exits
         variables = self._joiner.environment(container, spec.workdir, spec.command_host_ids[0])
         command = [*self._program, "--native"] if _is_native(spec) else [*self._program, "--with"] if variables else []
         command += [*variables, *self._attach, "-n", container]
@@ -450,12 +470,12 @@ class LxcRuntime(Runtime):
         self._reap_prewarm_processes()
         if self._warm.runner_pid_of(spec.name):
             return
-        if spec.host_folders is not None:  # the container has a hold of its own by now
+        if spec.host_folders is not None:  # the container has its own references by now
             await trio.to_thread.run_sync(self._filesystems.started, spec.name)
         await super()._check_started(spec, directory)
 
     def _reap_prewarm_processes(self) -> None:
-        """What was to join a group for a container has done so by the time that this has started."""
+        """Reap the prewarming processes. They have joined their group by the time that a container has started."""
         self._prewarm_pids = {pid for pid in self._prewarm_pids if not reap(pid)}
 
     def _forget(self, name: str) -> None:
@@ -474,7 +494,7 @@ class LxcRuntime(Runtime):
 
     def _recover(self) -> list[RecoveredContainer]:
         for pid in find_by_command_prefix(self._attach):
-            if not is_child_of(pid, session_holder.__file__):  # who had it run inside is gone with the former agent
+            if not is_child_of(pid, session_holder.__file__):  # its client was lost with the previous agent
                 kill_tree(pid)
         containers = super()._recover()
         for spec in filter(None, (each.spec for each in containers)):
@@ -509,7 +529,7 @@ class LxcRuntime(Runtime):
         for name in self._cgroups.names():
             self._clean(name)
         self._cgroups.remove_root()
-        for lock in self._locks.glob(".*"):  # an lxc-execute that was killed may have made its own once more meanwhile
+        for lock in self._locks.glob(".*"):  # a killed lxc-execute may have recreated its lock
             lock.unlink(missing_ok=True)
         with suppress(OSError):
             os.removedirs(self._locks)
@@ -517,14 +537,17 @@ class LxcRuntime(Runtime):
 
 
 def _is_native(spec: ContainerSpec) -> bool:
-    """Whether it is kept from the calls of 32-bit programs: a filter of the operator's says itself what is allowed, and
-    a user of the host has them there, too."""
+    """Return whether 32-bit system calls are blocked for the container.
+
+    They are not if an operator's seccomp filter decides what is allowed, or for a host user, who can also make them on
+    the host.
+    """
     return spec.privileges.seccomp is None and spec.session is None
 
 
 def _is_command(pid: int) -> bool:
-    """Whether a process inside is more than LXC's, which sets up and is the init."""
+    """Return whether a process in a container belongs to the command, as opposed to LXC's setup and init process."""
     try:
         return Path(f"/proc/{pid}/comm").read_bytes() != b"lxc-execute\n"
-    except OSError:  # it has ended
+    except OSError:  # it has exited
         return False

@@ -1,9 +1,11 @@
-"""The seccomp filter for containers: a list of forbidden system calls in LXC's format (version 2).
+"""The seccomp filter for containers: a deny list of system calls in LXC's format (version 2).
 
-Why a deny list: LXC applies the filter before its own last steps, and an allow list that lacks one of them hangs the
-start. Why these: each either acts on the whole host, or is a door to rarely trodden kernel code from which escapes
-came. What a user namespace already forbids is denied once more, for defence in depth. EPERM lets programs that try
-and fall back carry on; ENOSYS makes C libraries use the older call.
+It is a deny list because LXC applies the filter before its own last setup steps. An allow list that lacked one of their
+calls would make the start hang.
+
+Each denied call either affects the whole host or exposes rarely used kernel code that has been exploited for escapes.
+Calls that a user namespace already forbids are denied again for defence in depth. Most calls fail with EPERM, so that
+programs with a fallback continue. ENOSYS makes C libraries use the older equivalent of a call.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ HOST = (
     "syslog",
     "vhangup",
 )
-"""Calls on the host's clock, modules, swap, power, ports and accounts."""
+"""Calls that affect the host's clock, modules, swap, power, I/O ports and accounting."""
 
 MOUNTS = (
     "fsconfig",
@@ -79,29 +81,41 @@ ATTACK_SURFACE = (
 )
 
 ENOSYS_CALLS = ("clone3", "name_to_handle_at")
-"""Denied as if the kernel lacked them: at EPERM C libraries give up on the first, and systemd warns for every unit."""
+"""Calls that fail with ENOSYS. With EPERM, C libraries would not fall back from `clone3`, and systemd would log a
+warning for every unit.
+"""
 
 NAMESPACES = 0x7E020080
-"""CLONE_NEWUSER, NEWNS, NEWPID, NEWNET, NEWIPC, NEWUTS, NEWCGROUP, NEWTIME: no namespaces inside namespaces."""
+"""The clone flags that create nested namespaces: CLONE_NEWUSER, NEWNS, NEWPID, NEWNET, NEWIPC, NEWUTS, NEWCGROUP and
+NEWTIME.
+"""
 
 
 SOCKETS = {"AF_ALG": 38, "AF_VSOCK": 40}
-"""The kernel's ciphers, whose sockets have allowed escapes; and the channel from a virtual machine to its hypervisor,
-which ignores network namespaces."""
+"""The denied socket families.
+
+AF_ALG (the kernel's ciphers) has been exploited for escapes. AF_VSOCK connects a virtual machine to its hypervisor and
+ignores network namespaces.
+"""
 NO_SUCH_FAMILY = 97
 
 
 TRACING = frozenset({"process_vm_readv", "process_vm_writev", "ptrace"})
-"""Debuggers, sanitizers and MPI need them, and they reach nobody outside of the container. Before Linux 4.8 a traced
-process could pass by its filter (seccomp(2), under Notes)."""
+"""Calls that debuggers, sanitizers and MPI need.
+
+They cannot reach processes outside the container. Before Linux 4.8, however, a traced process could bypass its filter
+(see the notes in seccomp(2)).
+"""
 TRACING_SINCE = (4, 8)
 
 
 HOST_USER_CALLS = frozenset({
     "get_mempolicy", "mbind", "migrate_pages", "move_pages", "set_mempolicy", *TRACING,
 })  # fmt: skip
-"""Calls that users of the host may make: MPI places memory near its cores and copies between processes, and people
-debug. They reach only processes of the same user, never the container's root."""
+"""Calls that are allowed for host users, for debugging and for MPI's memory placement and copies between processes.
+
+They reach only processes of the same user, never the container's root.
+"""
 
 
 def allowed_tracing_calls(release: str) -> frozenset[str]:
@@ -110,7 +124,7 @@ def allowed_tracing_calls(release: str) -> frozenset[str]:
 
 
 def profile(allowed: frozenset[str] = frozenset()) -> str:
-    """Return the text of a profile file; `left`: calls that it does not forbid."""
+    """Return the text of a filter file. The calls in `allowed` are removed from the deny list."""
     lines = ["2", "denylist", "reject_force_umount", "[all]"]
     lines += [f"{call} errno 1" for call in sorted({*HOST, *MOUNTS, *ATTACK_SURFACE} - allowed)]
     lines += [f"clone errno 1 [0,{bit},SCMP_CMP_MASKED_EQ,{bit}]" for bit in _bits(NAMESPACES)]

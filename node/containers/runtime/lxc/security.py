@@ -1,4 +1,4 @@
-"""Writes the LXC keys that isolate a container: seccomp, capabilities, privileges, masked paths."""
+"""Generate the LXC keys that confine a container: seccomp, capabilities, privileges and masked paths."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from node.containers.runtime.lxc.paths import HostFacts, Line, LxcPaths
 from node.containers.runtime.spec import ContainerSpec
 
 LAUNCHER_CAPABILITIES = ("setgid", "setuid")
-"""Capabilities that the launcher needs; after it has become a user of the host it has none."""
+"""The capabilities that the launcher needs. It has none after it has switched to the host user."""
 
 
 def lines(spec: ContainerSpec, paths: LxcPaths, host: HostFacts) -> Iterator[Line]:
     yield "lxc.seccomp.profile", spec.privileges.seccomp or paths.seccomp
-    yield "lxc.seccomp.allow_nesting", 1  # LXC silently skips its filter if there is one already
+    yield "lxc.seccomp.allow_nesting", 1  # otherwise LXC silently skips its filter if one exists
     capabilities = spec.privileges.capabilities if spec.session is None else LAUNCHER_CAPABILITIES
     yield "lxc.cap.keep", " ".join(capabilities) or "none"
     yield "lxc.no_new_privs", 1
@@ -30,6 +30,6 @@ def lines(spec: ContainerSpec, paths: LxcPaths, host: HostFacts) -> Iterator[Lin
 
 
 def _below_proc_or_sys(file: Path) -> str:
-    """lxcfs lays its files out as the kernel does, in folders `proc` and `sys`."""
+    """Return the container path for an lxcfs file. lxcfs mirrors the kernel's layout below `proc` and `sys`."""
     top = next(index for index, part in enumerate(file.parts) if part in ("proc", "sys"))
     return "/".join(file.parts[top:])

@@ -1,6 +1,6 @@
-"""The files that all containers of one agent share: filters, the launcher, and empty directories to mount on.
+"""The files that all containers of an agent share: seccomp filters, the launcher and empty mount points.
 
-Also chooses how containers see their images, which depends on the host's file system.
+This module also chooses between idmapped mounts and copies for images, depending on the host's file system.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from node.containers.runtime.lxc import seccomp, supplementary_groups
 from node.containers.runtime.spec import USER_RANGE, ContainerSpec
 
 SHARED_FILTER = "seccomp"
-"""The name of the usual filter, which lies below a runtime's root from its first start to its purge."""
+"""The file name of the default filter. It exists below a runtime's root from the first start until the purge."""
 
 log = logs.get("runtime")
 
 
 class SharedFiles:
-    """The shared files below `root`, made when the agent starts."""
+    """The shared files below `root`, which are created when the agent starts."""
 
     def __init__(self, root: Path, supervisor_denied: frozenset[str]) -> None:
-        """`closed`: system calls that the supervisor forbids on request."""
+        """`supervisor_denied` lists the system calls that the supervisor itself blocks on request."""
         tracing = seccomp.allowed_tracing_calls(os.uname().release)
         self.seccomp = root / SHARED_FILTER
         ensure_content(self.seccomp, seccomp.profile())
@@ -50,19 +50,22 @@ class SharedFiles:
         self.group_points = root / "groups"
         for controller in VISIBLE_CONTROLLERS_V1:
             (self.group_points / controller).mkdir(mode=0o755, parents=True, exist_ok=True)
-        self.group_points.chmod(0o755)  # independent of the agent's umask
+        self.group_points.chmod(0o755)  # override the umask
         self.launcher = launcher.build(root / "bin")
         self.can_set_groups = supplementary_groups.enable_launcher(self.launcher)
 
     def filter_for(self, spec: ContainerSpec) -> Path:
-        """Return the usual one. With CAP_SYS_PTRACE a container could take hold of what enters it, before that has
-        given up its host's rights."""
+        """Return the built-in seccomp filter for a container.
+
+        A container with CAP_SYS_PTRACE gets the strictest filter. It could otherwise trace an attaching process before
+        that process has dropped its host privileges.
+        """
         if spec.session is not None:
             return self.seccomp_host_users
         return self.seccomp if "sys_ptrace" in spec.privileges.capabilities else self.seccomp_supervised
 
     def remove(self) -> None:
-        """Remove them when no containers are left. The launcher and other compiled programs stay."""
+        """Remove the shared files after the last container is gone. The launcher and other compiled programs remain."""
         for file in (self.seccomp, self.seccomp_supervised, self.seccomp_host_users, self.apparmor):
             file.unlink(missing_ok=True)
         self.empty.rmdir()
@@ -84,17 +87,17 @@ def root_options(root: Path) -> str:
 
 
 def image_layers(root: Path) -> IdmappedMounts | ShiftedCopies:
-    """Return the way to show images to containers on this host."""
+    """Return the provider of image layers that works on this host."""
     copies = ShiftedCopies(root / "copies", USER_RANGE)
     try:
         reason = probe_overlay(root, idmapped=True)
     except OSError as error:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
-        # There is no room to try it: it is as it was for the containers that were started here.
+        # The disk is too full for the probe, so keep the method that earlier containers used.
         reason = str(error) if (root / "copies").exists() else None
     if reason is not None:
         log.warning("idmapped layers are unavailable, so images are copied for each owner", why=reason)
         return copies
-    copies.release_all()  # of an older kernel, and so of containers that ended with it
+    copies.release_all()  # left from an older kernel, and no longer in use
     return IdmappedMounts(root / "mounts", USER_RANGE)

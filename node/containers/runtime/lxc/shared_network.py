@@ -1,13 +1,15 @@
-"""Lets the containers of a gang share one network namespace.
+"""Let the containers of a gang share one network namespace.
 
-A network namespace exists as long as a process is in it. So nothing is mounted for it, and it has no record beside
-those of its containers. While an agent has containers of a group, it keeps a process inside (`cat` on one of the
-agent's pipes), so that the namespace exists before the first container, and LXC can be given a process. When the agent
-dies that process ends and the containers keep their network. The next agent puts a new one beside them. With the last
-process the namespace and its interfaces disappear.
+A network namespace exists as long as it contains a process, so it needs no mount and no record beyond those of its
+containers. While an agent has containers of a group, it runs a *holder* process in the namespace (`cat` reading from
+one of the agent's pipes). The holder keeps the namespace alive before the first container starts, and gives LXC a pid
+to join.
 
-LXC mounts sysfs inside, which the kernel allows only to the owner of the network namespace. So the containers share a
-user namespace, too, made here with the range of ids that each of them would have had.
+If the agent dies, the holder exits and the containers keep their network. The next agent starts a new holder in the
+same namespace. The namespace and its interfaces disappear with the last process.
+
+LXC mounts sysfs in each container, which the kernel allows only for the owner of the network namespace. The containers
+therefore also share a user namespace, which has the id range that each of them would have had.
 """
 
 from __future__ import annotations
@@ -32,10 +34,10 @@ HOLDER_COMMAND = ("sh", "-c", "echo here; exec cat >/dev/null")
 
 
 class SharedNetworks:
-    """The shared networks of one agent's containers. All calls block, for some ten milliseconds if a namespace is made
-    or removed.
+    """The shared networks of one agent's containers.
 
-    `cgroup_root` makes the names of interfaces unique to this agent; `first_process` returns a running container's pid.
+    All calls block, for tens of milliseconds if a namespace is created or removed. `cgroup_root` makes interface names
+    unique to this agent. `first_process` returns the init pid of a running container.
     """
 
     def __init__(self, cgroup_root: str, first_process: Callable[[str], int | None]) -> None:
@@ -46,13 +48,16 @@ class SharedNetworks:
         self._lock = threading.Lock()
 
     def register(self, spec: ContainerSpec) -> None:
-        """Count a container that a former agent started."""
+        """Register a container that a previous agent started."""
         if spec.network is not None and spec.network.group:
             with self._lock:
                 self._members.setdefault(spec.network.group, set()).add(spec.name)
 
     def enter(self, spec: ContainerSpec) -> int | None:
-        """Return a process whose network and user namespaces the container is to have; None: its own. NetworkError."""
+        """Return the pid whose network and user namespaces the container must join, or None if it gets its own.
+
+        Raises NetworkError on failure.
+        """
         if spec.network is None or not spec.network.group:
             return None
         group = spec.network.group
@@ -71,7 +76,7 @@ class SharedNetworks:
             return holder.pid
 
     def leave(self, name: str) -> None:
-        """A container is gone. When it was the last of its group, the network is removed. Idempotent."""
+        """Unregister a container, and remove the network if it was the last of its group. This call is idempotent."""
         with self._lock:
             for group in [group for group, members in self._members.items() if name in members]:
                 self._members[group].discard(name)
@@ -86,7 +91,7 @@ class SharedNetworks:
             remove_interface(name)
 
     def _create_namespaces(self, spec: ContainerSpec, network: NetworkSpec) -> subprocess.Popen[bytes]:
-        """Make the namespaces, and return the process that keeps them. It has the ids of root inside."""
+        """Create the namespaces and return their holder process, which runs as root inside them."""
         creator = _spawn_in_namespaces("unshare", "--user", "--net")
         try:
             write_maps(creator.pid, spec.ids)
@@ -106,8 +111,10 @@ class SharedNetworks:
 
 
 def _connect(pid: int, name: str, inner_name: str, interface: NetworkSpec) -> None:
-    """Make one pair of interfaces as LXC would, loopback with the first. The host's end has a hardware address above
-    all others', or the bridge would take it for its own."""
+    """Create one veth pair as LXC would, and bring up loopback.
+
+    The host end gets a MAC address above all others, because otherwise the bridge would adopt it as its own.
+    """
     remove_interface(name)
     mtu = ("mtu", str(interface.mtu)) if interface.mtu else ()
     address = "fe" + mac_address(name)[2:]
@@ -136,7 +143,7 @@ def _ip_commands(inner_name: str, interface: NetworkSpec) -> Iterable[str]:
 
 
 def _run_ip_with_retry(*arguments: str) -> None:
-    """Repeat `ip` until it works: the kernel removes the interfaces of an ended namespace with some delay."""
+    """Run `ip`, retrying while the name is taken. The kernel removes a dead namespace's interfaces with a delay."""
     deadline = time.monotonic() + TIMEOUT_S / 4
     while True:
         try:
@@ -153,7 +160,7 @@ def _start_holder(pid: int) -> subprocess.Popen[bytes]:
 
 
 def _spawn_in_namespaces(*prefix: str) -> subprocess.Popen[bytes]:
-    """Start a process that is in other namespaces, and stays there until its input ends, or we do."""
+    """Start a process in other namespaces. It runs until its stdin is closed or the agent exits."""
     command, pipe = [*prefix, "--", *HOLDER_COMMAND], subprocess.PIPE
     try:
         process = subprocess.Popen(
@@ -161,7 +168,7 @@ def _spawn_in_namespaces(*prefix: str) -> subprocess.Popen[bytes]:
             stdin=pipe,
             stdout=pipe,
             stderr=subprocess.STDOUT,
-            cwd="/",  # a shell complains if it is gone, such as where somebody started the agent
+            cwd="/",  # the shell fails if the agent's directory was deleted
             start_new_session=True,
         )
     except OSError as error:

@@ -1,7 +1,7 @@
-"""Gives a container's command supplementary groups, which LXC itself can do only from 6.0.6 on.
+"""Give a container's command supplementary groups, which LXC supports only since 6.0.6.
 
-The container's init stays root and executes the launcher, which is mounted there. The launcher becomes the user with
-all groups, and executes the command. This is done only if there are such groups.
+If a command has such groups, the container's init stays root and executes the launcher, which is mounted in the
+container. The launcher switches to the user and all groups, and then executes the command.
 """
 
 from __future__ import annotations
@@ -18,21 +18,24 @@ REQUIRED_CAPABILITIES = {"setuid", "setgid"}
 
 
 def enable_launcher(program: Path | None) -> bool:
-    """Make the launcher executable for containers if it runs in any image; return whether it does."""
+    """Make the launcher accessible to containers if it is statically linked, and return whether it is.
+
+    Only a static launcher runs in every image.
+    """
     if program is None:
         return False
     with program.open("rb") as opened:
         if elf_loader(opened.read(HEAD_BYTES)):
             return False
-    program.parent.chmod(0o711)  # independent of the agent's umask
+    program.parent.chmod(0o711)  # override the umask
     return True
 
 
 def groups_prefix(spec: ContainerSpec) -> tuple[str, ...]:
-    """Return the words before a command that give it all groups.
+    """Return the command prefix that sets the supplementary groups, or an empty tuple if none is needed.
 
-    Unless the job added some, there are none if the command may not change its groups, nor for root, who gains nothing
-    from them.
+    Unless the job added groups, there is no prefix if the command lacks the capabilities to change groups, or if it
+    runs as root, which gains nothing from them.
     """
     from_image = spec.groups and spec.user[0] and set(spec.privileges.capabilities) >= REQUIRED_CAPABILITIES
     if not from_image and not spec.added_groups:
@@ -42,9 +45,10 @@ def groups_prefix(spec: ContainerSpec) -> tuple[str, ...]:
 
 
 def with_groups_launcher(spec: ContainerSpec) -> ContainerSpec:
-    """Return the spec that LXC is to start: with root's ids, and the launcher before the command.
+    """Return the spec for LXC to start, with root's ids and the launcher before the command.
 
-    What the launcher needs is gone once it is another user than root, and no program gains it again. Raises StartError.
+    The launcher loses its extra capabilities when it switches to a non-root user, and no program can regain them.
+    Raises StartError if the groups cannot be set.
     """
     prefix = groups_prefix(spec)
     if not prefix:

@@ -1,8 +1,10 @@
-"""Gives a container whose process 1 is systemd what that can't make itself without the right to mount.
+"""Provide the tmpfs mounts and the delegated cgroup that systemd needs as PID 1 of a container.
 
-That is file systems in memory, and a control group to divide among its units (https://systemd.io/CONTAINER_INTERFACE).
-The group is always of version 2, also where the host's limits are of version 1: only there can its tree be bounded, and
-systemd from 258 on knows no other. The limits are on the group above, which the container does not see. Pure.
+systemd cannot create them itself without the right to mount (see https://systemd.io/CONTAINER_INTERFACE).
+
+The delegated group is always on cgroup v2, even if the host's limits are on v1. Only v2 can limit the size of the tree,
+and systemd 258 and later support only v2. The limits are on the parent group, which the container cannot see. The
+functions in this module are pure.
 """
 
 from __future__ import annotations
@@ -13,24 +15,30 @@ from node.containers.runtime.lxc.paths import HostFacts, Line, LxcPaths
 from node.containers.runtime.spec import ContainerSpec
 
 ROOT_ONLY_TMPFS = ("/run", "/var/log/journal")
-"""File systems in memory in which only root may write."""
+"""The tmpfs mounts that only root can write to."""
 IN_MEMORY = (*ROOT_ONLY_TMPFS, "/run/lock")
 MEMORY_BYTES_MIN = 64 << 20
-"""systemd reloads no units with less than 16 MiB free in /run."""
+"""systemd refuses to reload units with less than 16 MiB free in /run."""
 DEPTH_MAX = 7
-"""As deep as the supervisor looks for processes (supervise.c); a unit in a user's session is at 5."""
+"""The depth to which the supervisor searches for processes (see supervise.c).
+
+A unit in a user session is at depth 5.
+"""
 GROUPS_MAX = 256
 DELEGATED = ("cgroup.procs", "cgroup.threads", "cgroup.subtree_control")
-"""The files that its root owns beside the directory. No limit is among them (cgroup-v2.rst, "Delegation")."""
+"""The control files that the container's root owns, in addition to the directory.
+
+None of them sets a limit (see "Delegation" in cgroup-v2.rst).
+"""
 
 
 def in_memory(spec: ContainerSpec) -> dict[str, int]:
-    """Return its file systems in memory with their sizes. What it writes there counts as its memory."""
+    """Return the sizes of systemd's tmpfs mounts by path. Their content counts towards the container's memory."""
     return dict.fromkeys(IN_MEMORY if spec.systemd else (), max(spec.memory_bytes // 2, MEMORY_BYTES_MIN))
 
 
 def lines(spec: ContainerSpec, paths: LxcPaths, host: HostFacts) -> Iterator[Line]:
-    """Hand the group over when it is there and nothing runs yet."""
+    """Yield a hook that delegates the cgroup after it is created and before anything runs in it."""
     if not spec.systemd:
         return
     ((group, _),) = paths.own_groups
@@ -38,7 +46,8 @@ def lines(spec: ContainerSpec, paths: LxcPaths, host: HostFacts) -> Iterator[Lin
         f"cd '{group}'",
         f"echo {DEPTH_MAX} >cgroup.max.depth",
         f"echo {GROUPS_MAX} >cgroup.max.descendants",
-        # No group above bounds io.prio.class, by which it could go before all others at the disks.
+        # Disable the io controller. No ancestor limits io.prio.class, so the container could use it to take priority on
+        # the disks.
         *(["echo -io >../cgroup.subtree_control"] if host.io_v2 else ()),
         f"/bin/chown {spec.user_base}:{spec.user_base} . {' '.join(DELEGATED)}",
     ]

@@ -1,6 +1,7 @@
-"""Holds running containers below their limits for a while, when their node is short of memory or CPU.
+"""Temporarily throttle running containers below their limits when the node is low on memory or CPU.
 
-It uses the control groups above LXC's own, as the limits do. Programs inside still read the container's own limits.
+Like the limits, throttling is applied to the cgroups above LXC's group. Programs in a container still see its normal
+limits.
 """
 
 from __future__ import annotations
@@ -19,50 +20,53 @@ log = logs.get("runtime")
 
 
 class Throttler:
-    """Of one agent's containers. All but `cap` and `swap_out` takes microseconds, and all of it raises OSError or
-    CgroupError for a container that is gone."""
+    """Throttles the containers of one agent.
+
+    All methods except `cap` and `swap_out` take microseconds. They raise OSError or CgroupError if the container no
+    longer exists.
+    """
 
     def __init__(self, cgroups: Cgroups, pool: MemoryPool, warm: WarmContainers) -> None:
         self._cgroups = cgroups
         self._pool = pool
         self._warm = warm
         self.set_total_limit = pool.set_total_limit
-        """All containers together get no more memory than this, from now on."""
+        """Limits the total memory of all containers."""
         self.used_bytes = pool.used_bytes
-        """What all have of memory that can't be taken back at once."""
+        """Returns the containers' total memory that cannot be reclaimed immediately."""
         self.swap_free_bytes = pool.swap_free_bytes
 
     def needed_bytes(self, name: str) -> int:
         return self._pool.needed_bytes(self._warm.container_of(name))
 
     def cap(self, spec: ContainerSpec, size_bytes: int, *, firm: bool) -> None:
-        """Give a task no more memory than this, whatever its limit; 0: as its limit says. `firm`: or else it is killed.
+        """Cap a task's memory at `size_bytes`, or restore its normal limit if that is 0.
 
-        Blocks for as long as the kernel takes back what is more than that, of files that were read. A task that follows
-        in the same container is capped anew.
+        If `firm` is true, the task is killed when it exceeds the cap. This call blocks while the kernel reclaims the
+        page cache above the cap. The next task in the same container must be capped again.
         """
         self._pool.cap(self._warm.container_of(spec.name), group_limits(spec), size_bytes, firm=firm)
 
     def swap_out(self, name: str) -> None:
-        """Move a frozen container's memory to swap; it comes back page by page as it is used."""
+        """Move a frozen container's memory to swap. Pages return on demand."""
         self._pool.swap_out(self._warm.container_of(name))
 
     def scale_weight(self, spec: ContainerSpec, permille: int) -> None:
-        """Set a container's share of busy cores, in thousandths of its own weight, whatever it was."""
+        """Set a container's CPU weight to `permille` thousandths of its normal weight."""
         limits = group_limits(spec)
         other = _with_scaled_weight(limits, 1000 if permille != 1000 else 500)
-        self._warm.retire(spec.name)  # no other task may follow in this container
+        self._warm.retire(spec.name)  # the container must not be reused
         self._cgroups.update(self._warm.container_of(spec.name), other, _with_scaled_weight(limits, permille))
 
     def reset_weights(self, specs: Iterable[ContainerSpec]) -> None:
-        """Reset the weights of all containers after a restart, because the former agent's changes are not known.
+        """Reset the containers' CPU weights after a restart, because the previous agent's changes are unknown.
 
-        Their memory stays capped until it is set anew: they must never take what others were promised.
+        Memory caps remain until they are set again, so that no container takes memory that is committed to others.
         """
         for spec in specs:
             try:
                 self.scale_weight(spec, 1000)
-            except (OSError, CgroupError) as error:  # it has probably just ended
+            except (OSError, CgroupError) as error:  # it has probably just exited
                 log.warning("cannot reset a container's CPU weight", container=spec.name, why=str(error))
 
 

@@ -1,10 +1,12 @@
-"""Keeps containers set up, so that similar short tasks run one after the other in the same one.
+"""Keep containers warm, so that similar short tasks run one after another in the same container.
 
-Inside runs `keep` of launch.c, which executes the commands that it gets and cleans up after each. Commands come from
-the worker of a range, or from the supervisor of a single task; either has the container for itself meanwhile.
+A warm container runs launch.c in `keep` mode. This *command runner* executes the commands that it receives and cleans
+up after each. Commands come from a range's worker or from a single task's supervisor, called the container's *guest*. A
+container has only one guest at a time.
 
-Owns which tasks may share a container, which container waits for a task, and when it ends. May not know how one is set
-up.
+Tasks whose specs differ only in per-task fields form a `ReuseGroup` and can share containers. A task takes a free
+container of its group, waits for one, or sets up a new one if waiting is not worthwhile. A container is retired when it
+has been changed, is too full, or has been idle for a while.
 """
 
 from __future__ import annotations
@@ -35,56 +37,60 @@ log = logs.get("runtime")
 
 PREFIX = "kept."
 SOCKET = "kept"
-"""The socket in a kept container's directory that receives commands."""
+"""The name of the socket in a warm container's directory that receives commands."""
 RUNNER_TIMEOUT_S = 10.0
 POLL_INTERVAL_S = 0.002
 SET_UP_S = 0.1
-"""An estimate of the set-up time, until the first one has been measured."""
+"""The estimated setup time, used until the first setup has been measured."""
 AMORTIZATION_FACTOR = 10
-"""Another container is set up for short tasks when they have run for this many times its set-up time. So an array
-spends at most a tenth of its time on that."""
+"""Short tasks get another container after they have run for this multiple of the setup time.
+
+An array therefore spends at most a tenth of its time on setup.
+"""
 IDLE_S = 2.0
 CLEANUP_INTERVAL_S = 1.0
 HOST_MOUNTS_TTL_S = 300.0
-"""How long tasks follow where the host's own files are seen, which are as they were mounted at the set-up."""
+"""How long a container with host directories accepts new tasks. It sees the host's mounts as they were at its setup."""
 
 
 @dataclass(slots=True, eq=False)
 class ReuseGroup:
-    """Tasks that may run in the same containers. `common`: what all of them ask for.
-
-    `used_s`: how long they ran since another container was begun. `short`: whether it is worth waiting for each other,
-    as one that has ended shows, or who asks for it says.
-    """
+    """A group of tasks that can run in the same containers."""
 
     common: object = None
+    """The parts of the spec that all tasks in the group share."""
     short: bool = False
+    """Whether the tasks are short enough to wait for each other, as a finished task or the caller indicates."""
     waiting: deque[Waiter] = field(default_factory=deque)
     setups_in_progress: int = 0
+    """The number of containers that are being set up."""
     used_s: float = 0.0
+    """The tasks' total run time since the last container setup began."""
     freed_s: float = -inf
 
 
 @dataclass(slots=True, eq=False)
 class WarmContainer:
-    """A kept container. `used_by`: the task in it now; `since_s`: when that began, or when the last one left.
-
-    `last`: no task may follow. `until_s`: nor after this moment.
-    """
+    """A container that is reused for several tasks."""
 
     name: str
     spec: ContainerSpec
     group: ReuseGroup = field(default_factory=ReuseGroup)
     keeper: int = 0
+    """The pid of the command runner."""
     used_by: str = ""
+    """The name of the current guest, or "" if the container is free."""
     since_s: float = inf
+    """The time at which the current guest entered or the last guest left."""
     last: bool = False
+    """Whether the container accepts no further tasks."""
     until_s: float = inf
+    """The time after which the container accepts no further tasks."""
 
 
 @dataclass(slots=True, eq=False)
 class Waiter:
-    """A task that waits: it is told when it has a container, and when it should check again."""
+    """A task that waits for a container. It is woken when it gets one, or when it should check again."""
 
     name: str
     kept: WarmContainer | None = None
@@ -92,7 +98,7 @@ class Waiter:
 
 
 class WarmContainers:
-    """The kept containers of one runtime, `maker`, which makes them as any other ones."""
+    """The warm containers of one runtime, which creates them like any other container."""
 
     def __init__(self, runtime: LxcRuntime) -> None:
         self._runtime = runtime
@@ -103,9 +109,10 @@ class WarmContainers:
         self._cleanup_running = False
 
     async def enter(self, spec: ContainerSpec, *, short: bool = False) -> bool:
-        """Run this task in a kept container, which is made if none becomes free soon; False if it needs one of its own.
+        """Assign a warm container to a task, setting up a new one if none becomes free soon.
 
-        `short`: it is a worker, whose tasks are taken for short. Raises ContainerError, OSError.
+        Returns False if the task needs a container of its own. Pass `short` for a worker, whose tasks are assumed to be
+        short. Raises ContainerError or OSError.
         """
         group = self._group_for(_reuse_key(spec))
         group.short |= short or spec.session is None
@@ -138,7 +145,7 @@ class WarmContainers:
         return not container.last
 
     async def _wait_for_free(self, name: str, group: ReuseGroup) -> WarmContainer | None:
-        """Wait for a container that is in use; None: it is time to set up another one."""
+        """Wait for a busy container to become free. Return None if another container should be set up instead."""
         waiter, started_s = Waiter(name), trio.current_time()
         group.waiting.append(waiter)
         try:
@@ -157,11 +164,11 @@ class WarmContainers:
         return waiter.kept
 
     def _needs_container(self, group: ReuseGroup, waited_s: float) -> bool:
-        """Whether waiting tasks should get another container.
+        """Return whether another container should be set up for the waiting tasks.
 
-        They should if nobody knows that they are short, or none became free within the time of a set-up. Otherwise
-        another container is set up only when that pays. No more are set up at once than exist already, because they
-        would delay each other.
+        It should if the tasks are not known to be short, if no container became free within one setup time, or if the
+        tasks have run long enough to amortize the setup. The number of concurrent setups never exceeds the number of
+        existing containers, because setups delay each other.
         """
         if not group.short:
             return True
@@ -181,7 +188,7 @@ class WarmContainers:
             self._set_up_s = trio.current_time() - started_s
             self._containers[container.name] = container
             if group.freed_s == -inf:
-                group.freed_s = trio.current_time()  # the first task shows how long such tasks take
+                group.freed_s = trio.current_time()  # give the first task time to show its duration
             return container
         finally:
             group.setups_in_progress -= 1
@@ -206,7 +213,10 @@ class WarmContainers:
         return container
 
     async def _find_runner_pid(self, name: str) -> int:
-        """Return the pid of `keep`, which LXC's init starts in a moment. Raises StartError."""
+        """Return the pid of the command runner, waiting until LXC's init has started it.
+
+        Raises StartError on timeout.
+        """
         with trio.move_on_after(RUNNER_TIMEOUT_S):
             while True:
                 runner_pid = only_child(self._runtime.first_process(name))
@@ -216,21 +226,24 @@ class WarmContainers:
         raise StartError(name, "its command runner did not start")
 
     def record_run(self, name: str, ran_s: float, next_poll_s: float = 0.0) -> None:
-        """A task has ended after so long; of a worker's next ones nothing is known before `next_look_s`.
+        """Record that a task finished after `ran_s` seconds. A worker's next report is due in `next_poll_s` seconds.
 
-        Only what tasks themselves take could be done side by side: the agent's work for them is one after the other in
-        any case.
+        Only the tasks' own run time counts, because only that can be parallelized. The agent's work for them is
+        sequential in any case.
         """
         group = self._guests[name].group
         group.used_s, group.freed_s, group.short = group.used_s + ran_s, trio.current_time() + next_poll_s, True
 
     def hand_over(self, worker: str, name: str) -> None:
-        """A worker's task lasts, and has the container under its own name."""
+        """Transfer a worker's container to its long-running task `name`."""
         self._guests[name] = self._guests.pop(worker)
         self._guests[name].used_by = name
 
     def leave(self, name: str, ran_s: float = 0.0) -> None:
-        """It has ended after so long, and nothing of it runs: the next one may come."""
+        """Release a guest's container for the next task.
+
+        The guest ran for `ran_s` seconds and has no processes left.
+        """
         container = self._guests.get(name)
         if container is None or container.used_by != name:
             return
@@ -256,11 +269,11 @@ class WarmContainers:
         self._guests.pop(name, None)
 
     def runner_pid_of(self, name: str) -> int:
-        """Return the process that executes the container's command; 0 if it has a container of its own."""
+        """Return the pid of the command runner for a task, or 0 if the task has its own container."""
         return self._guests[name].keeper if name in self._guests else 0
 
     def occupied_container(self, name: str) -> str:
-        """Return the name of the kept container that a task is in now; "" if it is in none."""
+        """Return the name of the warm container that a task currently occupies, or "" if there is none."""
         container = self._guests.get(name)
         return container.name if container is not None and container.used_by == name else ""
 
@@ -268,20 +281,23 @@ class WarmContainers:
         return self._guests[name].name if name in self._guests else name
 
     def retire(self, name: str) -> None:
-        """Let no other task follow in a container that no longer is as it was set up."""
+        """Prevent the reuse of a task's container, because it has changed since its setup."""
         if name in self._guests:
             self._guests[name].last = True
 
     def forget_image(self, rootfs: Path) -> None:
-        """Start no more tasks in containers of an image that is about to be removed."""
-        for container in list(self._containers.values()):  # it comes from another thread
+        """Prevent the reuse of the containers of an image that is about to be removed."""
+        for container in list(self._containers.values()):  # copy, because this runs in another thread
             container.last = container.last or rootfs in (container.spec.rootfs, *container.spec.bases)
 
     def clear(self) -> None:
         self._containers.clear()
 
     async def recover(self, recovered: Iterable[RecoveredContainer]) -> list[RecoveredContainer]:
-        """Return all containers that are not kept, after a restart. Kept ones go on only while a task uses them."""
+        """After a restart, return the recovered containers that are not warm containers.
+
+        A warm container survives only until its current guest exits. The others are removed.
+        """
         others = [each for each in recovered if not each.name.startswith(PREFIX)]
         guests = {each.spec.within: each.name for each in others if each.running and each.spec is not None}
         for each in recovered:
@@ -297,7 +313,10 @@ class WarmContainers:
         return others
 
     def _retire_littered(self) -> None:
-        """Of what tasks write over the image nothing goes before the container does. In a thread."""
+        """Retire containers with too many leftover files, which are deleted only with the container.
+
+        Runs in a thread.
+        """
         for container in list(self._containers.values()):
             container.last = container.last or self._runtime.is_littered(container.name)
 
@@ -312,19 +331,19 @@ class WarmContainers:
                 if not each.used_by and (each.last or each.since_s < since_s)
             ]
             for name in idle:
-                del self._containers[name]  # before the first wait, so that no task enters one that goes
+                del self._containers[name]  # before any await, so that no task can enter it
             for name in idle:
                 try:
                     await self._runtime.remove(name)
-                except Exception as error:  # its directory stays, and the next start of the agent clears it away
+                except Exception as error:  # the agent's next start removes its directory
                     log.exception("cannot remove a warm container", container=name, why=str(error))
         self._cleanup_running = False
 
 
 def can_share(spec: ContainerSpec) -> bool:
-    """Whether a task may run where others ran: its set-up is not special, and all that it leaves can be removed.
+    """Return whether a task can share a container: it needs no special setup, and its leftovers can be removed.
 
-    A user of the host who sees the host's own files can leave nothing but temporary ones there.
+    A host user on the host's file system can leave only temporary files in the container.
     """
     special = (spec.network, spec.files.scratch, spec.files.secrets)
     if any(each is not None for each in special) or spec.files.configs:
@@ -339,7 +358,7 @@ def can_share(spec: ContainerSpec) -> bool:
 
 
 def _cleanup_arguments(spec: ContainerSpec) -> tuple[str, ...]:
-    """Return what `keep` has to know to clear up after each task."""
+    """Return the arguments that the command runner needs to clean up after each task."""
     directories = [QUEUES, *(target for target, _ in mounts.plan(spec).in_memory)]
     if spec.session is None:
         return "0", "", *directories
@@ -347,12 +366,12 @@ def _cleanup_arguments(spec: ContainerSpec) -> tuple[str, ...]:
 
 
 def _user_session(session: Session | None) -> Session | None:
-    """Return what all tasks of a user have in common."""
+    """Return the part of a session that all tasks of a user share."""
     return session and Session(session.uid, session.gid, session.groups)
 
 
 def _wake_waiters(group: ReuseGroup) -> None:
-    """Have waiting tasks check whether it is time to set up another container."""
+    """Wake the waiting tasks, so that they check whether to set up another container."""
     for each in group.waiting:
         each.wakeup.set()
 
@@ -371,7 +390,7 @@ NEUTRAL_TASK_FIELDS: dict[str, Any] = {
     "reuse": "",
     "first": False,
 }
-"""Fields of a kept container's spec that belong to a single task, with neutral values."""
+"""The per-task fields of a spec, with the neutral values that a warm container uses."""
 PER_TASK_FIELDS = {"name", "argv", "within", "session", *NEUTRAL_TASK_FIELDS} - {"reuse"}
 _shared = attrgetter(
     "reuse", *(each.name for each in fields(ContainerSpec) if each.name not in {*PER_TASK_FIELDS, "reuse"})

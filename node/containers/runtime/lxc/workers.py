@@ -1,4 +1,4 @@
-"""Gives each worker of a range a kept container to run its tasks in."""
+"""Give each worker of a range a warm container in which to run its tasks."""
 
 from __future__ import annotations
 
@@ -16,17 +16,20 @@ from node.containers.runtime.workers import Directives, Workers
 
 
 def guest_files(spec: ContainerSpec) -> Mapping[str, bytes]:
-    """Return what a supervisor has to give a kept container, to have it run a task."""
+    """Return the files that a supervisor passes to a warm container to run a task."""
     argv, env, files = spec.argv, spec.env, {}
     if spec.session is not None:
         argv, env = (launcher.PROGRAM, "run", launcher.SESSION_FILE), ()
         files["session"] = launcher.encode_session(spec, spec.session)
-    environment = {"PATH": DEFAULT_PATH, **dict(env), "container": "lxc"}  # as LXC gives it to all
+    environment = {"PATH": DEFAULT_PATH, **dict(env), "container": "lxc"}  # as LXC sets it
     return {**files, "command": launcher.encode_command(argv, environment)}
 
 
 class WarmContainerWorkers(Workers):
-    """`orders`: those of a supervisor whose task is in a kept container."""
+    """Runs workers in warm containers.
+
+    `directives` returns the supervisor directives for a task in such a container.
+    """
 
     need_containers = True
 

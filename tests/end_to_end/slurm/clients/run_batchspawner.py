@@ -1,4 +1,4 @@
-"""JupyterHub's spawner for Slurm starts a server, finds its node, stops it, and sees the end of one that fails."""
+"""Use JupyterHub's Slurm spawner to start a server, find its node, stop it, and detect a server that fails."""
 
 import asyncio
 import getpass
@@ -11,7 +11,7 @@ from jupyterhub.objects import Hub
 
 
 def spawner(command):
-    """No hub runs here: the port that a server would report to it is given."""
+    """Create a spawner. No hub is running, so the port that a server would report is set here."""
     user = SimpleNamespace(name=getpass.getuser(), escaped_name="user", url="/user/", id=1, base_url="/user/")
     made = SlurmSpawner(
         user=user,

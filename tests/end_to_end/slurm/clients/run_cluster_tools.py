@@ -1,4 +1,6 @@
-"""Functions in jobs and arrays; one that fails, and one that takes more memory than it asked for."""
+"""Use cluster_tools to run functions as jobs and arrays, including one that fails and one that exceeds its memory
+request.
+"""
 
 import cluster_tools
 from cluster_tools.schedulers.cluster_executor import RemoteException, RemoteOutOfMemoryException

@@ -1,4 +1,4 @@
-"""Workers in jobs that report to a scheduler on the login host."""
+"""Run Dask workers as jobs that connect to a scheduler on the login host."""
 
 import os
 

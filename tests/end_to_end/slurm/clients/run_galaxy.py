@@ -1,4 +1,4 @@
-"""Galaxy's Pulsar runs tools by Galaxy's plugin for Slurm, in Galaxy's job script, which asks what it was given."""
+"""Run tools through Pulsar with Galaxy's Slurm plugin and job script, which queries the job's resources."""
 
 import time
 from pathlib import Path

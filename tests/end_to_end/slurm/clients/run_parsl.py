@@ -1,4 +1,4 @@
-"""A block of workers on two nodes, started by srun."""
+"""Run a block of Parsl workers on two nodes, launched by srun."""
 
 import parsl
 from parsl.config import Config

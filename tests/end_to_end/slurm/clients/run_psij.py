@@ -1,4 +1,6 @@
-"""Jobs that succeed, fail, run out of time and are cancelled, and one that another process finds again."""
+"""Use PSI/J to run jobs that succeed, fail, time out and are cancelled, and to attach to a job from a second
+executor.
+"""
 
 from datetime import timedelta
 from pathlib import Path

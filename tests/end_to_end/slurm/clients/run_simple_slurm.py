@@ -1,4 +1,4 @@
-"""A job that is found in the queue and ended, and an array that waits for another."""
+"""Use simple_slurm to find and cancel a queued job, and to run an array that depends on another job."""
 
 import time
 from datetime import timedelta
@@ -20,6 +20,6 @@ while not all(each.exists() and each.read_text() for each in files):
     time.sleep(0.2)
 assert [each.read_text() for each in files] == ["3\n", "4\n"]
 array.squeue.update_squeue()
-while array.squeue.jobs:  # a task ends a moment after it has written
+while array.squeue.jobs:  # a task exits shortly after writing its output
     time.sleep(0.2)
     array.squeue.update_squeue()

@@ -1,11 +1,11 @@
-"""SkyPilot's client for Slurm learns the cluster, submits a job, finds its nodes and steps, and cancels it."""
+"""Use SkyPilot's Slurm client to inspect the cluster, submit a job, list its nodes and steps, and cancel it."""
 
 import os
 import time
 from pathlib import Path
 
 os.environ["SKYPILOT_DISABLE_USAGE_COLLECTION"] = "1"
-from sky.adaptors.slurm import SlurmClient  # after it was told to report nothing
+from sky.adaptors.slurm import SlurmClient  # after usage collection is disabled
 
 
 def until(condition):

@@ -1,4 +1,6 @@
-"""A function, an array of them, and one that saves itself when it is told to end and goes on in a second run."""
+"""Use submitit to run a function, an array of functions, and a job that checkpoints on a signal and resumes after a
+requeue.
+"""
 
 import os
 import time

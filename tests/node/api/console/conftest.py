@@ -1,4 +1,4 @@
-"""A fake node with the whole API, to see the console beside it."""
+"""A fake node with the full API, for testing the console together with it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The console's files: right types, a strict policy, cheap repeats, and no way out of their folder."""
+"""Tests for serving the console's files: content types, the content security policy, ETags and path traversal."""
 
 from __future__ import annotations
 

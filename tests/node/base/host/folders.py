@@ -1,4 +1,4 @@
-"""Imports a folder of this host as an image, by the way that `fofoca image import` takes."""
+"""Import a local directory as an image, through the same code path as `fofoca image import`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which cores an owner gets: from one memory node where that can be, and never anybody else's."""
+"""Tests for assigning exclusive cores. They come from a single NUMA node if possible, and never have two owners."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Resources that are devices: as operators write them, as their makers' toolkits describe them, and who has which."""
+"""Tests for device resources: the operator's syntax, vendors' CDI specifications, and the assignment of devices to
+tasks.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ from node.base.host.devices.cdi import Device, read_kinds
 from node.base.host.devices.device_instances import DevicePool, Instances, amounts, read_instances, rules
 from node.base.host.errors import HostError
 
-# What `nvidia-ctk cdi generate` writes, with devices that every machine has.
+# The output of `nvidia-ctk cdi generate`, modified to use device nodes that exist on every host.
 NVIDIA = """---
 cdiVersion: 0.5.0
 kind: nvidia.com/gpu
@@ -41,7 +43,7 @@ containerEdits:
 
 @pytest.fixture
 def described(tmp_path: Path) -> Path:
-    """A folder of descriptions."""
+    """A directory of CDI specifications."""
     lib, directory = tmp_path / "lib", tmp_path / "cdi"
     lib.mkdir()
     directory.mkdir()
@@ -152,7 +154,7 @@ def test_device_has_one_holder_until_released(tmp_path: Path) -> None:
     assert {each.source for each in (*one, *two)} == {"/dev/null", "/dev/zero", "/dev/full", "/dev/random"}
     with pytest.raises(HostError, match="1 of gpu are asked for"):
         device_pool.acquire("c", {"gpu": 1})
-    again = make_pool(tmp_path)  # the agent's next start
+    again = make_pool(tmp_path)  # after an agent restart
     assert again.acquire("a", {"gpu": 2})["gpu"] == one
     again.release("a")
     again.release("a")
@@ -168,7 +170,7 @@ def test_typed_request_gets_its_type_and_untyped_request_avoids_rare_types(tmp_p
 
 
 def test_granting_commonly_allowed_device_yields_single_rule() -> None:
-    """The kernel merges them, and the group is compared with what was written."""
+    """The kernel merges the rules of one device, and the cgroup is later compared with the rules that were written."""
     assert merge_rules(["c 1:7 rwm", "c 1:7 rw", "c 10:229 mr"]) == {"c 1:7 rwm", "c 10:229 rm"}
 
 

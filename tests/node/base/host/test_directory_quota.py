@@ -1,4 +1,4 @@
-"""The file system keeps a user's own volumes from growing beyond their bound, where it has quotas."""
+"""Tests that file system quotas, where available, limit the size of a user's volumes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def run(*words: object) -> None:
 
 
 def fits(path: Path, size: int) -> bool:
-    """Whether a file of this size can be written without the capability to go beyond quotas, as from a container."""
+    """Return whether a file of this size can be written without the capability to exceed quotas, as in a container."""
     write = ["dd", "if=/dev/zero", f"of={path}", "bs=1M", f"count={size // MIB}", "conv=fsync"]
     command = ["setpriv", "--bounding-set", "-sys_resource", *write]
     return subprocess.run(command, capture_output=True, check=False, timeout=30).returncode == 0

@@ -1,4 +1,4 @@
-"""Small files on disks that have no room."""
+"""Tests for writing small files on a full disk."""
 
 from __future__ import annotations
 

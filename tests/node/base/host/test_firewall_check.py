@@ -1,6 +1,7 @@
-"""`fofoca node check` says which rules of iptables-legacy containers lack, and its fix is taken; it reads owned tables.
+"""Tests for the firewall findings of `fofoca node check`.
 
-All other firewalls are in tests/end_to_end/test_host_environments.py.
+The check reports the iptables-legacy rules that containers need, its suggested fix works, and it reads nftables tables
+that a program owns. Other firewalls are tested in tests/end_to_end/test_host_environments.py.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ print(*(f'{each.name}={each.severity}' for each in check_firewall(HostView())))"
 
 @pytest.mark.root
 def test_table_owned_by_a_program_is_checked_like_any_other() -> None:
-    """firewalld's do from 2.1 on."""
+    """firewalld owns its tables since version 2.1."""
     if not (shutil.which("unshare") and shutil.which("nft")):
         pytest.skip("needs util-linux and nft")
     command = ["unshare", "--net", "--pid", "--fork", "--kill-child", "bash", "-c", OWNED, "bash", sys.executable]

@@ -1,4 +1,7 @@
-"""Ids of containers, of disks and of the host: every id has one meaning, and a user's own are the same everywhere."""
+"""Tests for id mappings between containers, disks and the host.
+
+No id is mapped twice, and a user's own ids map to themselves.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ def test_user_ids_are_preserved_and_others_map_into_range(own: list[int], inside
 
 @given(own=own_ids)
 def test_no_id_is_mapped_twice(own: list[int]) -> None:
-    """The kernel refuses such a map."""
+    """The kernel rejects overlapping maps."""
     maps = range_mapping(FIRST, WIDTH, own).users
     for side in ("on_disk", "on_host"):
         ends = sorted((getattr(each, side), getattr(each, side) + each.count) for each in maps)
@@ -39,7 +42,7 @@ def test_disk_mapping_covers_only_the_given_id_count(own: list[int], first: int,
 
 
 def test_user_with_very_many_groups_keeps_all_of_them() -> None:
-    """The kernel takes less than a page of text, and 340 lines."""
+    """The kernel accepts less than one page of text and at most 340 lines."""
     own = range(900_000, 900_000 + 3 * GROUPS_MAX, 3)
     for groups in (own, range(1000, 1000 + 3 * GROUPS_MAX, 3)):
         mapping = range_mapping(4_000_000_000, WIDTH, (), groups)

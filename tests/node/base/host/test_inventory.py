@@ -1,4 +1,4 @@
-"""What a host is said to have: measured, confined, overridden, and cheap to sample."""
+"""Tests for a host's resource inventory: measurement, cgroup limits, configured overrides and usage sampling."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_labels_describe_arch_cgroup_kernel_and_runtime() -> None:
 
 
 class FakeHost:
-    """A /proc and cgroup mounts in a folder."""
+    """A fake /proc and fake cgroup mounts in a directory."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory

@@ -1,4 +1,4 @@
-"""What `fofoca node check` says of hosts that exist in a directory alone: sound ones, poor ones, odd ones."""
+"""Tests for the findings of `fofoca node check` on fake hosts, each of which is a directory tree."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ FILES = {
 
 @pytest.fixture
 def host(tmp_path: Path) -> HostView:
-    """A host with everything."""
+    """A fake host that passes every check."""
     for path, text in FILES.items():
         (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / path).write_text(text)
@@ -236,12 +236,12 @@ def test_real_host_can_be_checked() -> None:
 
 
 def test_prepare_host_installs_packages_that_check_requires(tmp_path: Path) -> None:
-    """tools/prepare-host gets every package that containers can't do without, or lose a feature without."""
+    """tools/prepare-host installs every package that containers require or that enables a container feature."""
     set_up = (Path(__file__).parents[4] / "tools" / "prepare-host").read_text()
     bare = [each for each in checks.check_host(HostView(tmp_path, frozenset())) if each.name != "kernel crash dumps"]
     fixes = [each.fix.removeprefix("apt-get install ") for each in bare if each.fix.startswith("apt-get install ")]
     required = {package for fix in fixes for package in fix.split()}
-    exempt = {"lxcfs", "util-linux"}  # a daemon, which operators choose; part of every Debian
+    exempt = {"lxcfs", "util-linux"}  # an optional daemon; part of every Debian
     assert {"lxc", "iproute2", "nftables", "e2fsprogs"} <= required
     missing = [package for package in required - exempt if not re.search(rf"\b{re.escape(package)}\b", set_up)]
     assert not missing

@@ -1,4 +1,4 @@
-"""Descriptors of processes, with Python's own calls and without them, as where it was built for older systems."""
+"""Tests for pidfds, with Python's built-in functions and without them, as in builds for older systems."""
 
 from __future__ import annotations
 

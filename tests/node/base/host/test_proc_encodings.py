@@ -1,4 +1,4 @@
-"""What the kernel tells in texts has names in it that people gave, in any encoding or none."""
+"""Tests for parsing /proc files that contain user-chosen names, which can have any encoding or be invalid text."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from node.lab.state import start_ticks
 
 PR_SET_NAME = 15
 TRUNCATED_NAME = "a数据处理程序".encode()[:15]
-"""The kernel keeps 15 bytes of a program's name."""
+"""The kernel truncates a process name to 15 bytes."""
 
 
 def test_process_name_may_contain_any_bytes() -> None:

@@ -1,4 +1,4 @@
-"""Owners' ranges of user ids: apart, for good, never reused."""
+"""Tests that owners' uid ranges are disjoint, permanent and never reused."""
 
 from __future__ import annotations
 

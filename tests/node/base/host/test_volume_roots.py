@@ -1,4 +1,4 @@
-"""What an operator may write of volumes, and where the way to a folder ends."""
+"""Tests for the syntax of volume roots, and for resolving directories below a root without escaping it."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_volume_root_accepts_all_options_together() -> None:
 )  # fmt: skip
 def test_invalid_root_specification_is_rejected(text: str) -> None:
     if text == "/srv:":
-        return  # no option at all
+        return  # An empty option list is valid.
     with pytest.raises(InvalidConfig, match=r"files\.volumes\.x"):
         read_roots({"x": text})
 

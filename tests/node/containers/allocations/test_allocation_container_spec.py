@@ -1,4 +1,4 @@
-"""What becomes of an allocation's wishes: limits that are always set, an environment that is clean."""
+"""Tests for converting an allocation into a container specification, including default limits and the environment."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""From an allocation to a container and back, whatever happens in between; on containers that exist in time alone."""
+"""Tests for the lifecycle of an allocation's container, including failures. The fake containers run in virtual time."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ async def test_container_runs_once_and_output_survives_removal(
 async def test_repeated_attempt_does_not_show_previous_container_output(
     second: tuple[str, ...], disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
 ) -> None:
-    """Its home was restored from a backup, and makes the attempt anew."""
+    """A home node that was restored from a backup can start the same attempt again."""
     runner = disk.create_runner(nursery)
     for argv in (("write", "first"), second):
         runner.start(disk.allocation(*argv))
@@ -147,7 +147,7 @@ async def test_instance_without_health_check_is_starting_until_command_stays_up(
 
 
 class SlowImageExchange(ImageExchange):
-    """Has an image after ten seconds, and says how far it is."""
+    """An image exchange that takes ten seconds to fetch an image and reports its progress."""
 
     def has(self, images: Sequence[str]) -> bool:
         return False
@@ -229,7 +229,7 @@ async def test_restarted_agent_adopts_running_containers_and_reports_exited_ones
         for allocation in held:
             runner.start(allocation)
         await trio.sleep(5)
-        first.cancel_scope.cancel()  # kill -9 looks the same to containers
+        first.cancel_scope.cancel()  # For containers, this is like kill -9.
     await trio.sleep(20)
     disk.events.clear()
     async with trio.open_nursery() as second:
@@ -308,7 +308,7 @@ async def test_container_stops_only_when_lease_is_not_renewed(
 async def test_lease_arriving_after_exit_does_not_restart_container(
     disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
 ) -> None:
-    """A new agent has every lease anew, and may not have told its scheduler of the end by then."""
+    """A restarted agent receives every lease again, possibly before it has reported the exit to its scheduler."""
     runner = disk.create_runner(nursery)
     runner.start(disk.allocation("write", "hello"), trio.current_time() + 60)
     await trio.sleep(20)
@@ -384,7 +384,7 @@ async def test_address_exhaustion_fails_attempt_but_not_agent(
 
 
 class FaultyRuntime(FakeRuntime):
-    """Has a bug in `start`, a full disk in `stop`, and fails to remove twice."""
+    """A runtime whose `start` has a bug, whose `stop` hits a full disk, and whose `remove` fails twice."""
 
     removals = 0
 
@@ -453,7 +453,7 @@ async def test_hanging_setup_times_out_and_leaves_no_container(
 async def test_exclusive_resources_are_released_as_soon_as_task_exits(
     disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock
 ) -> None:
-    """Its home hears of that, places the next one, and only then has what is left of it removed."""
+    """The home node places the next task when it receives the exit, before it requests removal of the old container."""
     runner = disk.create_runner(nursery)
     for id_ in (ALLOCATION_ID, AllocationId(1001, 1, 1)):
         made = disk.allocation("exit", "0", id=id_)

@@ -1,4 +1,4 @@
-"""The disk that containers write to is measured while little is free, and only then."""
+"""Tests that the disk usage of containers is measured only while free space is low."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MIB = 1 << 20
 
 
 class Disk:
-    """Of 100 GiB and a million files."""
+    """A fake `statvfs` for a disk with 100 GiB and a million inodes."""
 
     def __init__(self) -> None:
         self.free_bytes, self.free_files = 50 << 30, 900_000

@@ -1,4 +1,7 @@
-"""Owners and preemption freeze the same containers: neither thaws the other's, and each order gets its answer."""
+"""Tests for freezing containers, by their owner or by preemption.
+
+Neither may thaw a container that the other froze, and every command gets a response.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ ALLOCATION_ID = AllocationId(7001, 0, 1)
 
 
 class Containers:
-    """A runtime of which only the freezer is there; each order takes a second."""
+    """A fake runtime that implements only freezing and thawing. Each operation takes one second."""
 
     def __init__(self) -> None:
         self.frozen = False

@@ -1,4 +1,4 @@
-"""Checks are made when they are due, few at once, not of what is frozen; what changes is told, and nothing else."""
+"""Tests for `HealthChecker`: scheduling, bounded concurrency, frozen containers, and reporting of changes only."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ CHECK = Health(tcp=80, interval_s=10.0, start_period_s=0.0, failures_max=2)
 
 
 class FreezableRuntime(FakeRuntime):
-    """Containers of which only their freezer is there."""
+    """A fake runtime that only reports which containers are frozen."""
 
     def __init__(self) -> None:
         super().__init__(FakeHost())
@@ -33,7 +33,7 @@ class FreezableRuntime(FakeRuntime):
 
 
 class CheckerHarness:
-    """A watch whose looks take a second and find what they are told to."""
+    """A `HealthChecker` whose probes take one second and return `failure`."""
 
     def __init__(self) -> None:
         self.runtime = FreezableRuntime()
@@ -95,7 +95,7 @@ async def test_frozen_container_is_not_checked_and_failure_count_resets(autojump
     async with watching(ALLOCATION_ID) as harness:
         await trio.sleep(5)
         harness.failure = "refused"
-        await trio.sleep(7)  # one failure of two
+        await trio.sleep(7)  # first of two failures
         harness.runtime.frozen_names.add(str(ALLOCATION_ID))
         before = len(harness.probe_times)
         await trio.sleep(300)
@@ -112,7 +112,7 @@ async def test_check_interrupted_by_freeze_is_ignored(autojump_clock: trio.testi
     async with watching(ALLOCATION_ID) as harness:
         await trio.sleep(5)
         harness.failure = "no answer within 3 s"
-        await trio.sleep(5.5)  # in the middle of a look
+        await trio.sleep(5.5)  # during a probe
         harness.runtime.frozen_names.add(str(ALLOCATION_ID))
         await trio.sleep(0.6)
         harness.runtime.frozen_names.clear()

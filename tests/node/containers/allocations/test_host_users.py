@@ -1,4 +1,6 @@
-"""Which accounts of a host use it as themselves, what their jobs get of it, and what a script is told."""
+"""Tests for host accounts: which accounts may submit as themselves, what their jobs can access, and a script's
+environment.
+"""
 
 from __future__ import annotations
 
@@ -47,10 +49,10 @@ def allocation(index: int = 0, nodes: tuple[str, ...] = (), **fields: Any) -> Al
 
 
 class SameAccounts(Accounts):
-    """Every host has all accounts."""
+    """Accounts that match on every host."""
 
     def verify(self, user: HostUser) -> None:
-        """Whoever it is."""
+        """Accept any user."""
 
 
 async def fetch(home: str, job: int) -> str:
@@ -89,7 +91,7 @@ def test_operator_can_allow_accounts_and_groups() -> None:
 
 
 def test_uids_reserved_for_containers_match_no_account() -> None:
-    """Else whoever runs a container could call as the account that has its id."""
+    """Otherwise a container could authenticate as the host account that has the same uid."""
     assert (
         Accounts([CURRENT_ACCOUNT.pw_name], lambda uid: uid == CURRENT_ACCOUNT.pw_uid).find(CURRENT_ACCOUNT.pw_uid)
         is None
@@ -169,7 +171,7 @@ async def test_host_network_requires_operator_setting() -> None:
 
 
 async def test_job_user_overrides_image_user() -> None:
-    """Else the launcher could not become the job's user."""
+    """Otherwise the launcher could not switch to the job's user."""
     container = await granted(allocation())
     assert (container.user, container.groups, container.command_ids, container.command_host_ids) == (
         (0, 0),
@@ -236,7 +238,7 @@ def test_only_ordinary_host_directories_can_be_writable(folder: str) -> None:
 
 
 def test_previous_module_copy_is_retained_after_update(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(public_programs, "PRIVATE_IN_JOBS", ("/",))  # so that modules are copied
+    monkeypatch.setattr(public_programs, "PRIVATE_IN_JOBS", ("/",))  # Force the modules to be copied.
     package_dir = tmp_path / "node"
     package_dir.mkdir()
     (package_dir / "tool.py").write_text("one")
@@ -264,7 +266,7 @@ def test_bytecode_compiled_by_agent_is_world_readable(tmp_path: Path, monkeypatc
     (tmp_path / "often").mkdir()
     (tmp_path / "often" / "tool.py").write_text("")
     monkeypatch.setattr(public_programs, "PRECOMPILED", {"node": (tmp_path / "often",)})
-    umask = os.umask(0o077)  # an agent's
+    umask = os.umask(0o077)  # the agent's umask
     try:
         write(tmp_path / "bin", tmp_path / "modules")
     finally:

@@ -1,4 +1,6 @@
-"""Limits of live containers: who runs on which cores while others own some, and what a change of limits leaves."""
+"""Tests for `Limiter`: core assignment while some containers have exclusive cores, and limit changes on running
+containers.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,7 @@ HOST_CORES = {0: range(4), 1: range(4, 8)}
 
 
 class Bench:
-    """A limiter over fake containers; `restarted` gives the next agent's."""
+    """A limiter for fake containers. `restart_agent` replaces the limiter as an agent restart would."""
 
     def __init__(self, directory: Path) -> None:
         self.host = FakeHost()

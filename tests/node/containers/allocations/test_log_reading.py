@@ -1,4 +1,7 @@
-"""A command waits for those who read its output: for the slowest, for so long, and only where that disturbs nobody."""
+"""Tests for reading container output, including backpressure.
+
+A command waits for its slowest reader for a limited time, and only where the delay is harmless.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ ID = AllocationId(1001, 0, 1)
 
 
 class Writer:
-    """A container that wrote 100 bytes, and what it was told of its readers."""
+    """A fake runtime whose container wrote 100 bytes. It records the calls of `await_reader`."""
 
     def __init__(self) -> None:
         self.awaits: list[tuple[int, float]] = []
@@ -52,10 +55,10 @@ async def test_writer_waits_for_slowest_reader(tmp_path: Path, autojump_clock: t
     writer.awaits.clear()
     await read(0)
     await read(10)
-    await read(0)  # another one, who comes later
-    await read(20)  # the first one goes on
-    await read(20)  # and asks again, for an answer got lost
-    await read(10)  # the second one goes on
+    await read(0)  # A second reader starts.
+    await read(20)  # The first reader continues.
+    await read(20)  # It retries after a lost response.
+    await read(10)  # The second reader continues.
     assert [offset for offset, _ in writer.awaits] == [0, 10, 0, 0, 0, 10]
     await trio.sleep(OWNER_WAIT_S - 1)
     await read(30)
@@ -84,7 +87,7 @@ async def test_unattached_reader_delays_writer_only_briefly(
 
 
 class FileLogs:
-    """A container's streams as files."""
+    """A fake runtime that stores a container's output streams as files."""
 
     def __init__(self, directory: Path, stdout: bytes, stderr: bytes) -> None:
         self.directory = directory
@@ -114,6 +117,6 @@ def test_output_gap_distinguishes_full_disk_from_size_limit(tmp_path: Path) -> N
     for name, size in (("stdout", 80), ("stdout.200", 40), ("stdout.240", 7)):
         (tmp_path / name).write_bytes(b"x" * size)
     assert not read_log(tmp_path, "stdout", 80, 10).refused
-    (tmp_path / "stdout").write_bytes(b"x" * 50)  # less than a head has: there was no room for more
+    (tmp_path / "stdout").write_bytes(b"x" * 50)  # A short head means the disk was full.
     assert read_log(tmp_path, "stdout", 80, 10).refused
     assert not read_log(tmp_path, "stdout", 10, 10).refused

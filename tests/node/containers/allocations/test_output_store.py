@@ -1,4 +1,7 @@
-"""What a container wrote outlives it: head and tail as they were; bounded; forgotten oldest first."""
+"""Tests for `OutputStore`, which retains the head and tail of a container's output.
+
+The store is bounded and evicts the oldest output first.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from node.containers.runtime.runtime import Runtime
 
 
 class Logs:
-    """The logs of a runtime: files as a supervisor writes them."""
+    """A fake runtime with log files in the layout that the supervisor writes."""
 
     def __init__(self, root: Path) -> None:
         self.root = root

@@ -1,4 +1,6 @@
-"""Secrets are sealed from the home to the container, and what a node allows is what its jobs get."""
+"""Tests that secrets stay encrypted from the home node to the container, and that jobs get only the access that the
+node allows.
+"""
 
 from __future__ import annotations
 
@@ -191,7 +193,7 @@ async def test_decrypted_secrets_stay_in_memory_until_container_exits(tmp_path: 
     spec = ContainerSpec(name="1001.0.1", argv=("true",), user_base=300_000)
     try:
         job_spec = keys.encrypt("ana", with_secret(user_id=7))
-        for _ in range(2):  # the second time after a death in between
+        for _ in range(2):  # The second call simulates a crash and retry.
             granted = await grants.add(spec, allocation(job_spec), "lxc", ALL_FEATURES)
         directory = granted.files.secrets
         assert directory is not None

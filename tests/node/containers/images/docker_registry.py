@@ -1,4 +1,6 @@
-"""A real registry on loopback (Debian's docker-registry), and a front that plays what goes wrong on the way to one."""
+"""A real image registry on loopback (Debian's docker-registry), and a reverse proxy that injects faults in front of
+it.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +40,7 @@ def free_port() -> int:
 
 
 class DockerRegistry:
-    """One that keeps what is pushed below a folder. `more`: the rest of its configuration."""
+    """A registry process that stores pushed content in a directory. `more` holds additional configuration."""
 
     def __init__(
         self, directory: Path, port: int, tls: Path | None = None, address: str = "127.0.0.1", **more: Any
@@ -58,7 +60,7 @@ class DockerRegistry:
             "http": http_config,
             **more,
         }
-        self.settings = json.dumps(config)  # which is YAML
+        self.settings = json.dumps(config)  # JSON is valid YAML.
         (directory / "config.yml").write_text(self.settings)
         self._log = directory / "log"
         with self._log.open("wb") as log:
@@ -82,7 +84,7 @@ class DockerRegistry:
         self._process.wait()
 
     def request(self, method: str, path: str, body: bytes = b"", **headers: str) -> tuple[int, dict[str, str]]:
-        """Ask as the tests' own client, which is the user wherever there is one."""
+        """Send a request with the test user's credentials, and return the status and the response headers."""
         connection = self._connection()
         login = base64.b64encode(f"{USER}:{PASSWORD}".encode()).decode()
         sent = {name.replace("_", "-"): value for name, value in headers.items()} | {"authorization": f"Basic {login}"}
@@ -115,7 +117,7 @@ class DockerRegistry:
         return {"digest": digest(text), "size": len(text), "mediaType": kind}
 
     def push(self, repository: str, tag: str, config: bytes, layers: list[bytes]) -> dict[str, Any]:
-        """Push an image; return its descriptor."""
+        """Push an image and return its descriptor."""
         parts = {
             "config": {**self.push_blob(repository, config), "mediaType": "application/vnd.oci.image.config.v1+json"},
             "layers": [
@@ -126,7 +128,7 @@ class DockerRegistry:
         return self.push_manifest(repository, tag, parts)
 
     def read_blobs(self) -> list[str]:
-        """The digests of all blobs that anybody has read, in order, each time it was."""
+        """Return the digest of every blob download in order, including repeated downloads."""
         lines = [line for line in self._log.read_text().splitlines() if '"GET /v2/' in line and "/blobs/" in line]
         return [line.partition("/blobs/")[2].split()[0] for line in lines]
 
@@ -135,7 +137,10 @@ Response = tuple[int, dict[str, str], bytes]
 
 
 class RegistryProxy:
-    """Passes on to a registry what `play` (None: nothing to say) does not answer itself."""
+    """A reverse proxy for a registry.
+
+    `intercept` can return a response for a request. If it returns None, the proxy forwards the request to the registry.
+    """
 
     def __init__(self, registry: DockerRegistry, intercept: Callable[[str, dict[str, str]], Response | None]) -> None:
         proxy = self
@@ -190,7 +195,7 @@ class RegistryProxy:
 
 
 def token(certificate: Path, service: str, repository: str) -> str:
-    """What a token server answers: that its bearer may pull."""
+    """Return a bearer token that permits pulling from `repository`, as a token server would issue it."""
     key = serialization.load_pem_private_key(certificate.with_suffix(".key").read_bytes(), None)
     assert isinstance(key, ec.EllipticCurvePrivateKey)
     leaf = x509.load_pem_x509_certificate(certificate.with_suffix(".pem").read_bytes())

@@ -1,4 +1,4 @@
-"""Makes packed images for the tests: layers, an OCI layout, what `docker save` writes."""
+"""Helpers that build image archives for tests: layers, OCI layouts and the output of `docker save`."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def configuration(layers: list[bytes], **config: Any) -> bytes:
 
 
 class Layout:
-    """An OCI layout in memory: `files` may be tampered with before `pack`."""
+    """An OCI layout in memory. A test can modify `files` before it calls `pack`."""
 
     def __init__(self, layers: list[bytes], packed: list[bytes] | None = None, **config: Any) -> None:
         self.files: dict[str, bytes] = {"oci-layout": b'{"imageLayoutVersion": "1.0.0"}'}
@@ -60,7 +60,7 @@ class Layout:
         return {"digest": digest(content), "size": len(content), "mediaType": ""}
 
     def remanifest(self) -> None:
-        """Take over a changed manifest."""
+        """Update the index after `manifest` has changed."""
         self.index = {"manifests": [self.add(json.dumps(self.manifest).encode())]}
 
     def pack(self) -> bytes:
@@ -84,7 +84,7 @@ def files_in(archive: bytes) -> dict[str, bytes]:
 
 
 def joined_archives(*archives: bytes) -> bytes:
-    """What `docker save` writes of several images."""
+    """Combine archives as `docker save` does for several images."""
     unpacked = [files_in(archive) for archive in archives]
     manifest = [image for files in unpacked for image in json.loads(files.pop("manifest.json"))]
     whole = {name: content for files in unpacked for name, content in files.items()}

@@ -1,4 +1,7 @@
-"""Whatever bytes or members come: an ArchiveError or a root file system, never anything else, and never outside."""
+"""Fuzz tests for archive extraction.
+
+Any input yields either a root file system or an `ArchiveError`, and nothing is written outside the root.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ SAMPLE = sample_tar()
 
 
 def with_checksums(archive: bytearray) -> bytes:
-    """Put the right checksum into every block that may be a header, so that damage gets past the first check."""
+    """Fix the checksum of every block that may be a header, so that corruption gets past the first check."""
     for start in range(0, len(archive) - 511, 512):
         block = archive[start : start + 512]
         if any(block):
@@ -47,7 +50,7 @@ def with_checksums(archive: bytearray) -> bytes:
 
 
 def read_error(archive: bytes) -> str:
-    """Read an archive to its end; return why it was refused, "" if it was not."""
+    """Read the whole archive and return the error message, or "" if the archive was accepted."""
     try:
         for member in TarReader(io.BytesIO(archive)).members():
             b"".join(member.content)

@@ -1,4 +1,4 @@
-"""The canonical tar: other tools read it, our reader reads it back, and every offset continues it."""
+"""Tests for the canonical tar format: compatibility with other readers, round trips, and resuming at any offset."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ def test_gnu_tar_finds_no_difference_from_directory(tmp_path: Path) -> None:
 
 
 def test_format_is_stable_byte_for_byte() -> None:
-    """Digests are names: whatever changes here makes every stored image another one."""
+    """Images are identified by digest, so any change to this format changes the identity of every stored image."""
     plain = canonical_tar.entry_header(Entry(b"etc/motd", Kind.FILE, 0o644, 0, 5, 1_700_000_000, 11))
     assert plain[:108] == b"etc/motd".ljust(100, b"\0") + b"0000644\0"
     assert plain[108:157] == b"0000000\x000000005\x0000000000013\x0014524770400\x00010707\x00 0"

@@ -1,4 +1,6 @@
-"""Archives that mean harm are refused whole, with the entry's name, and leave nothing behind."""
+"""Tests that a malicious archive is rejected entirely, that the error names the entry, and that no files are left
+behind.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +57,7 @@ def list_tree(directory: Path) -> list[str]:
 
 
 async def import_error(tmp_path: Path, archive: bytes, bounds: ArchiveLimits = SMALL) -> str:
-    """Import, expect a refusal, check that nothing is left, return the message."""
+    """Import an archive that must be rejected, check that no files remain, and return the error message."""
     store = await ImageStore.open(tmp_path / "images", bounds)
     (tmp_path / "outside").write_text("untouched")
     with pytest.raises(ArchiveError) as caught:
@@ -239,7 +241,7 @@ async def test_control_characters_in_name_cannot_forge_error_message(tmp_path: P
 
 async def test_xz_archive_with_huge_dictionary_is_rejected(tmp_path: Path) -> None:
     filters = [{"id": lzma.FILTER_LZMA2, "preset": 0, "dict_size": 1024 * 2**20}]
-    # The dictionary's size stands in the header; packing a little does not need it.
+    # Compress with a small dictionary, then patch the dictionary size in the header.
     compressed = bytearray(lzma.compress(tar(FILE), filters=[{**filters[0], "dict_size": 2**20}]))
     header_at = compressed.index(bytes([0x21, 0x01]), 12)
     compressed[header_at + 2] = 38  # 2**31 bytes

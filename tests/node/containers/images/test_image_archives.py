@@ -1,4 +1,7 @@
-"""OCI layouts and docker-archives: layers are laid over each other as the specification says, or refused whole."""
+"""Tests for importing OCI layouts and Docker archives.
+
+Layers are applied according to the specification, or the whole image is rejected.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +50,7 @@ async def import_archive(tmp_path: Path, archive: bytes, bounds: ArchiveLimits |
 
 
 async def import_error(tmp_path: Path, archive: bytes, bounds: ArchiveLimits = SMALL) -> str:
-    """Import, expect a refusal, check that nothing is left, return the message."""
+    """Import an archive that must be rejected, check that no files remain, and return the error message."""
     store = await ImageStore.open(tmp_path / "images", bounds)
     with pytest.raises(ArchiveError) as caught:
         await store.import_tar("evil", chunks(archive))
@@ -58,7 +61,7 @@ async def import_error(tmp_path: Path, archive: bytes, bounds: ArchiveLimits = S
 
 
 async def files_of(tmp_path: Path, *layers: list[Entry]) -> dict[str, str]:
-    """What a user finds below opt/ after these layers: file contents, link targets, "/" for directories."""
+    """Apply the layers and map each path under opt/ to its content, its symlink target, or "/" for a directory."""
     store, image = await import_archive(tmp_path, Layout([tar(*layer) for layer in layers]).pack())
     root = store.rootfs(image) / "opt"
     return {str(path.relative_to(root)): _describe(path) for path in sorted(root.rglob("*"))}
@@ -210,7 +213,7 @@ async def test_malicious_layer_rejects_whole_image(tmp_path: Path, reason: str, 
     lower = [*OLD, entry("opt/l", kind=LINK, linkname="/etc")]
     bounds = replace(SMALL, total_bytes_max=8 * 2**20) if "bytes" not in reason else SMALL
     archive = docker_archive([tar(*lower), tar(*upper)])
-    if "bytes" in reason:  # packed, so that it is the content that is too much
+    if "bytes" in reason:  # Use a layout, so the content is too large.
         archive = Layout([tar(*lower), tar(*upper)]).pack()
         assert len(archive) > SMALL.total_bytes_max
     message = await import_error(tmp_path, archive, bounds)

@@ -1,4 +1,7 @@
-"""Building by mmdebstrap: told step by step, bounded, stopped whole; a stand-in plays the program."""
+"""Tests for building images with mmdebstrap: progress, limits and cancellation.
+
+A shell script replaces the real program.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ InstallScript = Callable[[str], None]
 
 @pytest.fixture
 def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> InstallScript:
-    """Make a shell script the mmdebstrap of this host; it finds its arguments' tar in $tar."""
+    """Return a function that installs a shell script as mmdebstrap. The script gets the output path in `$tar`."""
 
     def write(script: str) -> None:
         program = tmp_path / "bin/mmdebstrap"
@@ -150,7 +153,7 @@ async def test_build_output_is_bounded_in_line_length_and_count(
 
 
 def test_build_uses_host_package_sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ubuntu 24.04 keeps its sources in a file of its own, and only a comment in the old one."""
+    """Ubuntu 24.04 stores its sources in `ubuntu.sources` and leaves only a comment in `sources.list`."""
     old, ubuntu = tmp_path / "sources.list", tmp_path / "ubuntu.sources"
     old.write_text("# Ubuntu sources have moved; noble is in ubuntu.sources\n")
     ubuntu.write_text(

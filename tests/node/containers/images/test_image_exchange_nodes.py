@@ -1,4 +1,7 @@
-"""Images between nodes, on real stores and a wire in memory: a name is known everywhere, content is checked."""
+"""Tests for image distribution between nodes, with real stores and an in-memory network.
+
+Image names propagate to every node, and fetched content is verified.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ from tests.node.shell import Wire
 
 @dataclass
 class Cluster:
-    """Nodes that are all alive to each other."""
+    """A set of nodes that all consider each other alive."""
 
     directory: Path
     wire: Wire
@@ -43,7 +46,7 @@ class Cluster:
         source = self.directory / "source"
         (source / "bin").mkdir(parents=True, exist_ok=True)
         (source / "bin" / "sh").write_text(text)
-        os.utime(source / "bin" / "sh", (0, 0))  # times are content
+        os.utime(source / "bin" / "sh", (0, 0))  # Timestamps affect the digest.
         staging = await ImageStore.open(self.directory / "staging")
         image = await import_folder(staging, "staged", source)
         document = await self.nodes[at].put(name, "latest", staging.export(image.digest))

@@ -1,4 +1,8 @@
-"""What a cluster may do without: copies that another node keeps, and what lost its name; never the last of a name."""
+"""Tests for image garbage collection.
+
+A node may delete unnamed images, and cached copies that another node stores. It never deletes the last copy of a named
+image.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ from tests.node.shell import Wire
 
 
 class Cluster:
-    """Two nodes in memory, with stores on disk."""
+    """Nodes on an in-memory network, with image stores on disk."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -39,7 +43,7 @@ class Cluster:
         source.mkdir(exist_ok=True)
         (source / "content").write_text(text.ljust(1000))
         for path in (source / "content", source):
-            os.utime(path, (1_700_000_000, 1_700_000_000))  # the same content is the same image at any second
+            os.utime(path, (1_700_000_000, 1_700_000_000))  # Fixed times make the digest reproducible.
         staging = await ImageStore.open(self.directory / "staging")
         image = await import_folder(staging, "staged", source)
         return (await self.nodes[at].put(name, tag, staging.export(image.digest))).digest
@@ -48,7 +52,7 @@ class Cluster:
 @pytest.fixture
 async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(downloads, "BACKOFF_S", 0.0)
-    monkeypatch.setattr(exchange, "CALL_TIMEOUT_S", 30.0)  # the disk may be slow, and nobody is really away
+    monkeypatch.setattr(exchange, "CALL_TIMEOUT_S", 30.0)  # The disk may be slow, but no node is down.
     cluster = Cluster(tmp_path)
     for name in ("n1", "n2"):
         await cluster.add(name)

@@ -1,4 +1,7 @@
-"""What an image's name means: the newest word wins, whoever hears it in whatever order; a removal is a word too."""
+"""Tests for the replicated map from image names to digests.
+
+The newest entry wins regardless of the order of arrival. A removal is stored as a tombstone entry.
+"""
 
 from __future__ import annotations
 
@@ -85,7 +88,7 @@ def test_oldest_tombstones_are_evicted_before_names(monkeypatch: pytest.MonkeyPa
 
 
 def test_name_over_limit_is_rejected_without_evicting_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever waits for an image by its name would be told that there is none."""
+    """If a name were evicted, a job that waits for that image would find it missing."""
     monkeypatch.setattr(image_names, "NAMES_MAX", 3)
     names = empty_names()
     names.merge([NamedImage("hub/pulled:1", DIGESTS[2], 9, registry_digest=DIGESTS[0])])
@@ -96,7 +99,7 @@ def test_name_over_limit_is_rejected_without_evicting_others(monkeypatch: pytest
     names.require_capacity("a:1")
     with pytest.raises(ImageError, match="the cluster has 3 names"):
         names.require_capacity("d:1")
-    names.merge([NamedImage("d:1", DIGESTS[0], 4)])  # a node that did not know of the others
+    names.merge([NamedImage("d:1", DIGESTS[0], 4)])  # from a node that lacked the other names
     assert len(names.entries()) == 4
 
 
@@ -118,7 +121,7 @@ def test_invalid_entry_is_dropped_when_decoding(entry: NamedImage) -> None:
 
 
 def test_loaded_names_are_normalized_like_docker_and_newest_wins(tmp_path: Path) -> None:
-    """An older node may know two names where there is one."""
+    """A node of an older release may store two spellings of the same name."""
     long, short = "docker.io/library/busybox:latest", "busybox:latest"
     for first, second in ((long, short), (short, long)):
         (tmp_path / "names").write_bytes(encode([NamedImage(first, DIGESTS[0], 2), NamedImage(second, DIGESTS[1], 1)]))

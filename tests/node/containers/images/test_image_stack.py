@@ -1,4 +1,4 @@
-"""Images laid over each other, as their container sees them: users, groups, and where a path leads."""
+"""Tests for resolving users, groups and paths in stacked images, as their container sees them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The store stays within its bound, loses only what it may, and survives kill -9 in the middle of it."""
+"""Tests that the image store stays within its size limit, evicts only expendable images, and survives kill -9 during
+eviction.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,7 @@ KIB = 1 << 10
 
 
 class StoreFactory:
-    """A store of five kibibytes and sources of one each."""
+    """A factory for image stores of 5 KiB and source directories of 1 KiB."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -63,10 +65,10 @@ async def test_least_recently_used_images_are_evicted_first(shelf: StoreFactory)
 
 
 async def test_oversized_image_is_rejected_before_it_is_fully_extracted(shelf: StoreFactory) -> None:
-    """A terabyte of zeros in a sparse file would fill the disk first."""
+    """Otherwise a sparse file with a terabyte of zeros would fill the disk first."""
     store = await shelf.open()
     endless = shelf.source("endless")
-    (endless / "content").rename(endless / "var")  # as in a root file system, not as in a packed image
+    (endless / "content").rename(endless / "var")  # Look like a rootfs, not an image archive.
     os.truncate(endless / "var", 1 << 40)
     packed = shelf.directory / "endless.tar"
     subprocess.run(["tar", "--sparse", "--create", "--file", packed, "--directory", endless, "."], check=True)

@@ -1,4 +1,4 @@
-"""The image store: one content, one digest, however it came; names; use; fetching; crashes."""
+"""Tests for the image store: content digests, names, use counts, fetching from peers, and crash recovery."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
 
 def make_source(directory: Path) -> Path:
-    """A small root file system with everything an image may hold."""
+    """Create a small root file system with every kind of entry that an image may contain."""
     source = directory / "source"
     for name in ("bin", "etc", "tmp", "usr/share/doc", "dev"):
         (source / name).mkdir(parents=True)
@@ -45,7 +45,7 @@ def make_source(directory: Path) -> Path:
     (source / "bin/su").chmod(0o4755)
     os.link(source / "bin/su", source / "bin/alias")
     (source / "etc/shadow").write_text("root:*:")
-    (source / "etc/shadow").chmod(0o000 if os.geteuid() == 0 else 0o400)  # nobody else could read it back
+    (source / "etc/shadow").chmod(0o000 if os.geteuid() == 0 else 0o400)  # Only root can read mode 000.
     (source / "etc/mtab").symlink_to("../proc/self/mounts")
     (source / "etc/resolv.conf").symlink_to("/run/systemd/resolve/stub-resolv.conf")
     (source / os.fsdecode(b"usr/share/doc/\xff\xfe")).write_text("not text")
@@ -164,7 +164,7 @@ async def test_standard_device_nodes_are_skipped(store: ImageStore, source: Path
 
 
 def as_nobody(function: Callable[[Path], None]) -> None:
-    """Run a function in a child without any privilege, in a folder of its own."""
+    """Run `function` in an unprivileged child process, and pass it a temporary directory."""
     directory = Path(tempfile.mkdtemp())
     os.chown(directory, 65534, 65534)
     child = os.fork()
@@ -174,7 +174,7 @@ def as_nobody(function: Callable[[Path], None]) -> None:
             os.setgid(65534)
             os.setuid(65534)
             function(directory)
-        except BaseException:  # noqa: BLE001 - a child of fork must not run the parent's tests on
+        except BaseException:  # noqa: BLE001 - the child must not return to pytest
             traceback.print_exc()
             os._exit(1)
         os._exit(0)
@@ -441,7 +441,7 @@ async def test_full_disk_is_reported_and_nothing_is_stored(
 
 
 class Peer:
-    """A peer's export, that breaks where told."""
+    """A fake peer whose image export is interrupted at the offsets in `breaks_at`."""
 
     def __init__(self, content: bytes, breaks_at: tuple[int, ...] = ()) -> None:
         self.content = content
@@ -628,7 +628,7 @@ async def test_import_does_not_block_event_loop(store: ImageStore, tmp_path: Pat
         nursery.cancel_scope.cancel()
     lags_s.sort()
     print("loop lag ms: median", lags_s[len(lags_s) // 2] * 1e3, "worst", lags_s[-1] * 1e3)
-    # The bound aimed at is 10 ms; the median keeps a noisy machine out of the test's verdict.
+    # The target is 10 ms. Use the median so that a noisy machine does not fail the test.
     assert lags_s[len(lags_s) // 2] < 0.010
 
 

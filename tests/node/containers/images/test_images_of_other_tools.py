@@ -1,4 +1,6 @@
-"""One image as every tool packs it: the same image. And root file systems as tools and people write them."""
+"""Tests that an image imports identically from every tool's archive format, and that common root file system archives
+are accepted.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +75,7 @@ def arbitrary_names() -> bytes:
 
 
 def docker_25() -> bytes:
-    """Both descriptions over the same blobs."""
+    """Return an archive with both a Docker manifest and an OCI index that refer to the same blobs."""
     layout = Layout(LAYERS, **RUN)
     names = [f"blobs/sha256/{each['digest'][7:]}" for each in layout.manifest["layers"]]
     config = f"blobs/sha256/{layout.manifest['config']['digest'][7:]}"
@@ -92,7 +94,9 @@ def two_tags_for_one_image() -> bytes:
 
 
 def buildx(**others: Any) -> bytes:
-    """An index in the index: for another platform, whose parts are not here, with a signed list of what was built."""
+    """Return an archive with a nested index that also lists an attestation and other platforms, whose blobs are
+    absent.
+    """
     layout = Layout(LAYERS, **RUN)
     only = layout.index["manifests"][0]
     gone = {"digest": "sha256:" + "0" * 64, "size": 3, "mediaType": ""}
@@ -117,7 +121,7 @@ def with_a_signature() -> bytes:
 
 
 def in_a_directory() -> bytes:
-    """`tar c app-image`, of a layout in that folder."""
+    """Return the result of `tar c app-image`, where that directory contains a layout."""
     return tar(*(entry(f"app-image/{name}", content) for name, content in files_in(docker_25()).items()))
 
 
@@ -140,7 +144,7 @@ def skopeo_dir_of_all_platforms() -> bytes:
 
 
 def old_podman() -> bytes:
-    """Layers under two names, one of them a link."""
+    """Return an archive in which each layer has two names, one of them a symlink."""
     names = [f"{digest(layer)[7:]}.tar" for layer in LAYERS]
     aliases = [f"{number:064x}/layer.tar" for number in range(2)]
     manifest = json.dumps([{"Config": "c.json", "RepoTags": [], "Layers": aliases}]).encode()
@@ -160,7 +164,7 @@ def zstd_layers() -> bytes:
 
 
 def made_by_pzstd() -> bytes:
-    """Each frame is announced by one that is to be passed over."""
+    """Return an archive in which a skippable frame precedes each zstd frame."""
     layers = [subprocess.run(["zstd", "-q"], input=each, capture_output=True, check=True).stdout for each in LAYERS]
     return Layout(
         LAYERS, [b"\x50\x2a\x4d\x18\x04\0\0\0" + len(each).to_bytes(4, "little") + each for each in layers], **RUN
@@ -168,7 +172,7 @@ def made_by_pzstd() -> bytes:
 
 
 def index_without_types() -> bytes:
-    """An index in an index, and neither says what it is."""
+    """Return an archive with a nested index, where neither index has a media type."""
     layout = Layout(LAYERS, **RUN)
     layout.index = {"manifests": [layout.add(json.dumps(layout.index).encode())]}
     return layout.pack()
@@ -194,7 +198,7 @@ async def test_image_is_identical_from_every_tool(tmp_path: Path, form: Callable
     assert image.digest == plain.digest
     root = store.rootfs(image.digest)
     assert (root / "ko-app/web").read_text() == "web"
-    assert (root / "usr/bin/tool").read_text() == "tool"  # the lower layer's link stays
+    assert (root / "usr/bin/tool").read_text() == "tool"  # The lower layer's symlink is kept.
     assert not (root / "etc/old").exists()
 
 
@@ -311,7 +315,7 @@ SPARSE = ("--format=gnu", *(f"--sparse-version={version}" for version in ("0.0",
 
 @pytest.mark.parametrize("form", SPARSE)
 async def test_sparse_file_is_restored(tmp_path: Path, form: str) -> None:
-    """Written by GNU tar; with more pieces than one header describes, and holes at both ends."""
+    """GNU tar writes the file. It has holes at both ends and more segments than one header can describe."""
     source = tmp_path / "source"
     source.mkdir()
     with (source / "lastlog").open("wb") as file:
@@ -346,7 +350,7 @@ async def test_uploaded_directory_preserves_fifos_and_capabilities(tmp_path: Pat
 
 
 async def test_dropped_acls_are_reported_in_notes(tmp_path: Path) -> None:
-    """Access control lists: who relies on them has to set them anew."""
+    """Images do not store access control lists, so a user who relies on them must set them again."""
     file = io.BytesIO()
     with tarfile.open(fileobj=file, mode="w", format=tarfile.PAX_FORMAT) as archive:
         for name, headers in (("srv/open", {}), ("srv/for-ana", {"SCHILY.acl.access": "user::rw-,user:ana:r--"})):

@@ -1,4 +1,7 @@
-"""Whatever layers say, in whatever order: a root file system as the rules make it, or the image is refused."""
+"""Fuzz tests for image layers.
+
+Any sequence of layers yields the root file system that the specification defines, or is rejected.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +35,11 @@ layers = st.lists(st.lists(members, max_size=6), min_size=1, max_size=4)
 
 
 Tree = dict[str, str]
-"""What a path is: "directory", "file", or the text of a link after an arrow."""
+"""A map from each path to "directory", "file" or "-> TARGET" for a symlink."""
 
 
 def resolve_directory(tree: Tree, directory: str, depth: int = 0) -> str:
-    """Where a directory is, once the links on the way are followed; nothing is above the root."""
+    """Resolve the symlinks in a directory path. `..` never leads above the root."""
     done = ""
     for part in directory.split("/"):
         done = done.rpartition("/")[0] if part == ".." else f"{done}/{part}".strip("/")
@@ -54,7 +57,7 @@ def resolve_parent(tree: Tree, path: str) -> str:
 
 
 def clear_path(tree: Tree, directory: str, fresh: set[str]) -> None:
-    """Remove what is at and below a path, but for what is fresh and where that is."""
+    """Remove a path and its descendants, except for the paths in `fresh` and their ancestors."""
     for path in sorted(tree, reverse=True):
         below = f"{path}/".startswith(f"{directory}/") or not directory
         if below and path not in fresh and not any(other.startswith(f"{path}/") for other in tree):
@@ -62,7 +65,7 @@ def clear_path(tree: Tree, directory: str, fresh: set[str]) -> None:
 
 
 def model(tree: Tree, layer: list[Member]) -> None:
-    """The specification in its plainest form, one entry after the other."""
+    """Apply a layer to `tree` one entry at a time, as a reference model of the specification."""
     fresh: set[str] = set()
     for member in layer:
         name = member.name.decode()

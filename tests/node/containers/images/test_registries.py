@@ -1,4 +1,4 @@
-"""Images from a real registry: by whoever is allowed, in whatever state the way there is, by one node for all."""
+"""Tests for pulling images from a real registry: access control, network faults, and one pull for the whole cluster."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def tls(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def registry(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DockerRegistry]:
-    """One for everybody, by plain HTTP."""
+    """A registry on plain HTTP, shared by all tests in this module."""
     registry = DockerRegistry(tmp_path_factory.mktemp("registry") / "open", free_port())
     registry.push("team/app", "1.2", CONFIG, LAYERS)
     yield registry
@@ -71,7 +71,7 @@ class Node:
     registries: SharedRegistries
 
     async def pull(self, reference: str, user: str = "job") -> Path:
-        """What becomes of a job's image."""
+        """Resolve and acquire an image as a job would, and return its root file system."""
         (held,) = await self.images.acquire([await self.images.digest_of(reference)], user)
         return self.images.store.rootfs(held)
 
@@ -120,11 +120,11 @@ async def test_one_node_pulls_and_others_fetch_from_it(tmp_path: Path, registry:
             (listed,) = node.images.list()
             assert f"{listed.name}:{listed.tag}" == name
             assert list((node.images.store._directory / "pulls").glob("*")) == []
-        # Named, but it can be had again: it may go when room is needed.
+        # The image has a name, but it can be pulled again, so it may be evicted when space is needed.
         nodes["n1"].images.store.release(stored.digest, "job")
         nodes["n1"].images.store.release(stored.digest, "job")
         assert await nodes["n1"].images.garbage_collector.expendable(stored.digest)
-        # From a registry that is not allowed any more it can't: every node keeps what it pulled.
+        # Once the registry is forbidden the image cannot be pulled again, so the node that pulled it must keep it.
         await nodes["n2"].registries.forbid(registry.host)
         pulling = [node for node in nodes.values() if not node.images.store.metadata(stored.digest).fetched]
         assert [await node.images.garbage_collector.expendable(stored.digest) for node in pulling] == [False]
@@ -143,7 +143,7 @@ async def test_tag_follows_registry_and_digest_stays_pinned(
         registry.push("team/moving", "latest", configuration(NEXT), NEXT)
         assert ((await node.pull(repository)) / "srv/version").read_text() == "2"
         assert ((await node.pull(f"{repository}@{first['digest']}")) / "srv/version").read_text() == "1"
-        # Without its registry a name is what it was the last time.
+        # Without the registry, the name resolves to the image that was pulled last.
         await node.registries.forbid(registry.host)
         assert ((await node.pull(repository)) / "srv/version").read_text() == "2"
 
@@ -198,7 +198,7 @@ async def test_login_over_tls_with_custom_certificate_authority(tmp_path: Path, 
         async with cluster(tmp_path, "n1", "n2") as nodes:
             n1, n2 = nodes.values()
             name = f"{closed_registry.host}/team/app:1.2"
-            pem = f"\ufeffOur own: Főtanúsítvány\r\n{Path(f'{tls}.pem').read_text()}"  # as people keep them
+            pem = f"\ufeffOur own: Főtanúsítvány\r\n{Path(f'{tls}.pem').read_text()}"  # BOM, comment and CRLF
             await n1.registries.allow(Registry(closed_registry.host), None)
             with pytest.raises(UnknownImage, match="registry-ca"):
                 await n1.images.digest_of(name)
@@ -229,7 +229,7 @@ async def test_token_server_is_used_only_if_allowed(tmp_path: Path, tls: Path, r
     realm = RegistryProxy(registry, intercept)
     auth = {"realm": f"http://{realm.host}/token", "service": "s", "issuer": "tests", "rootcertbundle": f"{tls}.pem"}
     token_registry = DockerRegistry(tmp_path / "tokens", free_port(), auth={"token": auth})
-    # What was pushed to the open one lies in files.
+    # Share the files that were pushed to the open registry.
     os.symlink(registry._directory / "store", tmp_path / "tokens/store")
     try:
         async with cluster(tmp_path, "n1") as nodes:
@@ -249,7 +249,7 @@ async def test_token_server_is_used_only_if_allowed(tmp_path: Path, tls: Path, r
 
 
 def once(respond: Callable[[str], Response | None]) -> Callable[[str, dict[str, str]], Response | None]:
-    """Say it the first time that a path is asked for."""
+    """Return an interceptor that calls `respond` only for the first request to each path."""
     seen: set[str] = set()
 
     def intercept(path: str, headers: dict[str, str]) -> Response | None:
@@ -262,7 +262,7 @@ def once(respond: Callable[[str], Response | None]) -> Callable[[str, dict[str, 
 
 
 async def pull_through(tmp_path: Path, proxy: RegistryProxy, **settings: object) -> str:
-    """The version that is in the image then, or why there is none."""
+    """Pull the test image through the proxy, and return the content of its version file or the error message."""
     async with cluster(tmp_path, "n1") as nodes:
         await nodes["n1"].registries.allow(Registry(proxy.host, plain_http=True, **settings), None)  # type: ignore[arg-type]
         try:
@@ -288,7 +288,7 @@ def is_first_layer(path: str) -> bool:
 
 
 async def test_interrupted_layer_download_resumes_also_after_restart(tmp_path: Path, registry: DockerRegistry) -> None:
-    """The connection breaks, then the agent ends, then the layer is asked for from there on."""
+    """The connection breaks and the agent stops. The restarted agent requests only the rest of the layer."""
     ranges: list[str] = []
 
     def intercept(path: str, headers: dict[str, str]) -> Response | None:
@@ -392,7 +392,7 @@ async def test_missing_image_and_unreachable_registry_are_reported(tmp_path: Pat
 async def test_unresponsive_registry_does_not_block_jobs(
     tmp_path: Path, registry: DockerRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What it had is what its names mean meanwhile."""
+    """While the registry does not respond, names resolve to the images that were pulled last."""
     monkeypatch.setattr("node.containers.images.registry.cluster_pulls.RESOLVED_TTL_S", 0.0)
     resume = threading.Event()
     proxy = RegistryProxy(registry, lambda path, headers: None)
@@ -415,7 +415,7 @@ async def test_unresponsive_registry_does_not_block_jobs(
 
 
 async def test_registry_login_survives_key_rotation(tmp_path: Path) -> None:
-    """Also on a node that was away while the keys changed, whatever it had."""
+    """This also holds on a node that was unreachable during the rotation and has an outdated entry."""
     ring, offline_ring = (KeyRing(b"k" * 32) for _ in range(2))
     here, offline = (
         AllowedRegistries(tmp_path / name, SecretBox(ring_, PURPOSE))

@@ -1,4 +1,4 @@
-"""What registries, and proxies before them, say of who may ask and when."""
+"""Tests for parsing the WWW-Authenticate and Retry-After headers of registries and their proxies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Images that users have keep their names: the digests here were computed by the first release, commit cec102d."""
+"""Tests that image digests are stable across releases.
+
+The first release (commit cec102d) computed the expected digests.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Names of tasks: who sees which, and the little of DNS that carries them."""
+"""Tests for the DNS names of tasks, their visibility, and the minimal DNS implementation that serves them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Why nobody answers at a port, by the kernel's own tables."""
+"""Tests for explaining a refused connection from the kernel's socket tables."""
 
 from __future__ import annotations
 

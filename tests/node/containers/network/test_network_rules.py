@@ -1,4 +1,7 @@
-"""Rules, routes and rates as text: what is added is taken back, and names of the host stay untouched."""
+"""Tests for generated firewall rules, routes and rate limits.
+
+Every addition can be undone, and the host's own configuration is not modified.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +73,7 @@ for each in up0 br8 br9; do ip link set $each up; done
 ip -6 route add default via fe80::1 dev br8 proto ra
 exec "$@"
 """
-"""A link of the host, a bridge with a route that a router advertised, and one for containers."""
+"""A script that creates a host link, a bridge with a route from a router advertisement, and a bridge for containers."""
 
 
 @pytest.mark.root

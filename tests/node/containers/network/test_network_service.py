@@ -1,4 +1,8 @@
-"""A node's network: records before rules, nothing given twice, all rules anew when they are not as expected."""
+"""Tests for a node's container network.
+
+Attachments are recorded before their rules are loaded, and no address or port is assigned twice. All rules are rebuilt
+if they are not in the expected state.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ SPEC = JobSpec("a", ("true",), Resources(1, 1), networking=Networking(publish=(P
 
 
 class Tables:
-    """Takes texts, or refuses those that have a word in them."""
+    """A fake nftables backend that records scripts and rejects scripts that start with `refused`."""
 
     def __init__(self) -> None:
         self.texts: list[str] = []
@@ -129,7 +133,7 @@ def test_failed_rule_deletion_rebuilds_all_rules(tmp_path: Path) -> None:
 
 def test_cluster_update_during_rule_rebuild_is_not_lost(tmp_path: Path) -> None:
     class Slow(Tables):
-        """While all rules are loaded, another thread hears of a node."""
+        """Delivers a cluster update from another thread while the full rule set is being loaded."""
 
         def run(self, text: str) -> None:
             if text.startswith("table bridge") and following.ident is None:
@@ -148,7 +152,9 @@ def test_cluster_update_during_rule_rebuild_is_not_lost(tmp_path: Path) -> None:
 def test_initial_rules_after_restart_include_previously_known_nodes_and_pools(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else a container would reach other owners' on those nodes under this host's address until all are heard of."""
+    """Otherwise a container could reach other owners' containers on those nodes through this host's address until
+    gossip catches up.
+    """
     network(tmp_path, Tables()).update_cluster(["10.9.8.0/29", "fd00:8::/64"], ["10.78.0.2"])
     tables = Tables()
     again = network(tmp_path, tables)

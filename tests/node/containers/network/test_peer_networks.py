@@ -1,4 +1,4 @@
-"""What a node says of its containers' network, and when others' words concern it."""
+"""Tests for the network status that a node gossips, and for its handling of other nodes' updates."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.node.shell import Wire
 
 
 class Bridge:
-    """As much of a ContainerNetwork as is asked of it, without a kernel's rules."""
+    """A fake `ContainerNetwork` with only the methods that these tests need. It loads no kernel rules."""
 
     local_pools = ("10.1.0.0/24",)
 
@@ -41,7 +41,7 @@ class Bridge:
 
 
 class Node:
-    """One node's part, and all that it published, repetitions too."""
+    """One node's `PeerNetworks` and every value that it published, including duplicates."""
 
     def __init__(self, *, routed: bool) -> None:
         self.bridge = Bridge()
@@ -71,7 +71,7 @@ class Node:
 
 @pytest.fixture(autouse=True)
 def no_kernel(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Neither routes of this host, nor threads, which a test's clock does not wait for."""
+    """Leave the host's routes unchanged, and run thread work inline because virtual time does not wait for threads."""
 
     async def run_inline(call: Callable[[], None]) -> None:
         call()

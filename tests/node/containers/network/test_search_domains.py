@@ -1,4 +1,4 @@
-"""Which domains a container looks in for a name without one."""
+"""Tests for a container's DNS search domains and for detecting the uplink's MTU."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Published ports and names of services lead to the instances that serve, from any node."""
+"""Tests that the published ports and DNS names of a service reach its ready instances from any node."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ ADDRESSES = ServiceAddresses(ip_network(POOL))
 
 @pytest.fixture(autouse=True)
 def _routes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """This host has IPv4 routes to the containers of others, and no others."""
+    """Give this host IPv4 routes, but no IPv6 routes, to other nodes' containers."""
     monkeypatch.setattr(service_names, "has_route_to", lambda address: ":" not in address)
 
 
@@ -166,7 +166,7 @@ def test_instance_resolves_only_to_reachable_addresses():
 def test_service_addresses_are_unique_and_identical_on_all_nodes(seed: int):
     rng = Random(seed)
     keys = {f"ana/web{number}": 0 for number in range(rng.randrange(2, 400))}
-    pool = ip_network(f"10.{seed}.0.0/22")  # so small that many fall on one
+    pool = ip_network(f"10.{seed}.0.0/22")  # small enough to cause collisions
     known = ServiceAddresses(pool).assign(keys)
     assert len(set(known.values())) == len(keys)
     assert all(ip_address(each) in [*pool.hosts()] for each in known.values())

@@ -1,4 +1,4 @@
-"""Who asks for more than his share makes nobody else wait."""
+"""Tests that a client that exceeds its fair share cannot block other clients."""
 
 from __future__ import annotations
 

@@ -1,13 +1,14 @@
-"""Containers that exist in trio's clock alone: for tests of whatever uses a runtime.
+"""A fake container runtime that runs on trio's clock, for testing code that uses a runtime.
 
-A `FakeHost` is what outlives an agent; a `FakeRuntime` is one agent's handle on it. Commands are words, not programs:
+A `FakeHost` holds the state that outlives an agent. A `FakeRuntime` is one agent's handle to that state. A container's
+command is one of these keywords:
 
-    exit CODE               ends at once
-    sleep SECONDS [CODE]    ends then; at SIGTERM with 143
-    traps SIGNAL CODE       ends with the code at that signal, and of no other but KILL
-    stubborn                says "deaf", then ends only when killed
-    write TEXT              writes a line, ends with 0
-    missing                 does not start
+    exit CODE               exits immediately
+    sleep SECONDS [CODE]    exits after the delay, or with 143 on SIGTERM
+    traps SIGNAL CODE       exits with CODE on SIGNAL, and ignores all other signals except KILL
+    stubborn                prints "deaf", then runs until it is killed
+    write TEXT              prints a line and exits with 0
+    missing                 fails to start
     oom                     is killed for lack of memory
 """
 
@@ -62,7 +63,7 @@ class _Container:
     changed: trio.Event = field(default_factory=trio.Event)
 
     def plan(self, at_s: float, ending: Exit) -> None:
-        """Ends it then, unless it ends before."""
+        """Schedule the container's exit at `at_s`, unless an earlier exit is already scheduled."""
         if at_s < self.ends_at_s:
             self.ends_at_s, self.ending = at_s, ending
             self.wake()
@@ -73,13 +74,13 @@ class _Container:
 
 
 class FakeHost:
-    """The machine below: give it to the next FakeRuntime, as an agent's restart would."""
+    """The state of a fake host. Pass it to a new `FakeRuntime` to simulate an agent restart."""
 
     def __init__(self, start_delay_s: float = 0.0) -> None:
         self.containers: dict[str, _Container] = {}
         self.start_delay_s = start_delay_s
         self.log: list[tuple[str, str]] = []
-        """(step, name), in order."""
+        """The runtime's operations in order, as (operation, container name)."""
 
 
 class FakeRuntime:
@@ -159,7 +160,7 @@ class FakeRuntime:
 
     @staticmethod
     def _plan_signal(container: _Container, name: str, at_s: float, base_exit: Exit) -> bool:
-        """Whether its command traps the signal, and so ends by itself."""
+        """Schedule the container's exit if its command traps the signal, and return whether it does."""
         word, *rest = container.spec.argv
         if word != "traps" or rest[0] != name:
             return False
@@ -203,12 +204,15 @@ class FakeRuntime:
         return container is not None and container.frozen and self._poll_exit(container) is None
 
     def command_processes(self, name: str) -> set[int]:
-        """`late S`: a command that is not there, on a host that takes so long to find that out."""
+        """Return fake process ids.
+
+        The command `late S` has none: it simulates a missing program that takes S seconds to fail.
+        """
         container = self._get_container(name)
         return {1} if self._poll_exit(container) is None and container.spec.argv[0] != "late" else set()
 
     def attach_command(self, name: str, *, tty: bool = False) -> AttachCommand:
-        """There is no inside: what follows runs on this host."""
+        """Return an entrance that runs commands directly on this host, because a fake container has no namespaces."""
         self._running(name, EnterError)
         return AttachCommand((), (sys.executable, "-I", str(COPY_HELPER), "0"))
 
@@ -233,7 +237,7 @@ class FakeRuntime:
         return ending
 
     def _poll_exit(self, container: _Container) -> Exit | None:
-        """Its exit, if by now it has ended."""
+        """Return the container's exit, or None if it has not exited yet."""
         now_s = self._clock()
         if container.exit is None and container.lease_s <= min(now_s, container.ends_at_s):
             self._plan_stop(container, container.lease_s, Exit(lease_expired=True))
@@ -303,7 +307,7 @@ class FakeRuntime:
         return LogChunk(offset, output[offset : offset + bytes_max], len(output))
 
     def await_reader(self, name: str, stream: Stream, offset: int, wait_s: float) -> None:
-        """Nothing is ever dropped."""
+        """Only check that the container exists, because this runtime never drops output."""
         self._get_container(name)
 
     def link_logs(self, name: str, directory: Path) -> int:
@@ -316,7 +320,7 @@ class FakeRuntime:
         return None
 
     def forget_rootfs(self, rootfs: Path) -> None:
-        """Nothing is kept of an image."""
+        """Do nothing, because this runtime caches nothing per image."""
 
     async def purge(self) -> None:
         for name in list(self.host.containers):

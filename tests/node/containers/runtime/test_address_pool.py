@@ -1,4 +1,7 @@
-"""Addresses and ports: each has one holder, and rests before the next one."""
+"""Tests for address and port pools.
+
+Each address or port has one holder, and a released address cools down before reuse.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,7 @@ def test_released_address_cools_down_and_is_reused_last() -> None:
 
 
 def test_exhausted_pool_shortens_cooldown_starting_with_oldest_address() -> None:
-    """Ten seconds for each of 253 addresses would be 25 tasks a second, whatever the node can do."""
+    """A cooldown of ten seconds for each of 253 addresses would limit any node to 25 tasks per second."""
     pool = AddressPool(POOL, {}, {})
     taken = [pool.allocate(f"a{number}", 0.0) for number in range(5)]
     for number in (3, 1):

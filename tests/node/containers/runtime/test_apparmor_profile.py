@@ -1,4 +1,4 @@
-"""The AppArmor profile: what it denies, that the parser takes it, and what happens without one."""
+"""Tests for the AppArmor profile: its deny rules, its syntax, and the fallback if it cannot be loaded."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""What has LXC's programs join control groups that others made: no other program notices, and none runs outside."""
+"""Tests for the preloaded library that makes LXC's programs join existing cgroups.
+
+The library does not affect other programs, and LXC never runs outside its cgroups.
+"""
 
 from __future__ import annotations
 

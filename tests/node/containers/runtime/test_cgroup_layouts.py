@@ -1,4 +1,4 @@
-"""Which hierarchies a host has, and what each limit becomes there."""
+"""Tests for detecting cgroup hierarchies and for translating limits into their control files."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ cgroup /sys/fs/cgroup/systemd cgroup rw,relatime,xattr,name=systemd 0 0
 cgroup /run/elsewhere/memory cgroup rw,relatime,memory 0 0
 """
 V1_MARGIN_BYTES = 8 * 4096
-"""On v1 the payload holds so much less than the container's own group below it."""
+"""On v1, the payload cgroup's memory limit is this many bytes below the limit of the container's cgroup inside it."""
 LIMITS = Limits(memory_bytes=(64 << 20) + 1, cpu_milli=500, cpu_limit_milli=1500, pids_max=64)
 
 
@@ -178,7 +178,7 @@ def test_control_file_is_compared_in_kernel_format(file: str, content: str, hold
 
 
 def fake_v2(top: Path, controllers: str = "cpu memory pids") -> Layout:
-    """A directory that looks like a cgroup v2 file system as far as files go."""
+    """Make a directory resemble a cgroup v2 file system, and return its layout."""
     (top / "cgroup.subtree_control").write_text(controllers)
     return Layout((Hierarchy(top, frozenset(controllers.split()), unified=True),))
 
@@ -298,7 +298,7 @@ def test_inner_cgroup_shows_requested_limits_and_v1_quota_can_change(
 
 
 def test_v2_ancestors_get_sum_of_children_soft_limits(tmp_path: Path) -> None:
-    """The kernel protects no more of a group's memory than all groups above it have (cgroup-v2.rst)."""
+    """The kernel protects a cgroup's memory only up to the protection of each of its ancestors (see cgroup-v2.rst)."""
     for name in ("a", "b"):
         (tmp_path / "fofoca/n1" / name / "payload").mkdir(parents=True)
     for directory in (tmp_path, *tmp_path.rglob("*")):
@@ -360,7 +360,7 @@ def test_starting_container_has_no_counters_yet_and_correct_ones_later(tmp_path:
 
 @pytest.mark.parametrize("kept", [True, False])
 def test_limit_ignored_by_kernel_is_not_advertised(kept: bool, tmp_path: Path) -> None:
-    """Newer kernels have v1's soft limit, take any value for it, and go by none."""
+    """Newer kernels still have the v1 soft limit file and accept any value, but ignore it."""
     (tmp_path / "fofoca").mkdir()
     file = tmp_path / "fofoca" / "memory.soft_limit_in_bytes"
     if kept:

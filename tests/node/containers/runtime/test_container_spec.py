@@ -1,4 +1,4 @@
-"""What a spec refuses, and how one is reduced to what a runtime can do."""
+"""Tests for validating and storing a `ContainerSpec`, and for reducing it to the features that a runtime supports."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ def test_invalid_field_is_named_in_error(field: str, value: object) -> None:
 
 def test_reducing_removes_only_unsupported_features() -> None:
     bare = without_unsupported(FULL, frozenset())
-    done_later = {"freeze", "enter"}  # asked for while it runs, by no spec
+    done_later = {"freeze", "enter"}  # used at run time, never in a spec
     assert set(missing_features(FULL, frozenset())) == ALL_FEATURES - done_later
     assert set(missing_features(bare, frozenset())) == GRANTED, (
         "what a job asked for by name is refused, never left out"
@@ -138,7 +138,7 @@ def test_spec_round_trips_through_disk(tmp_path: Path) -> None:
 
 
 def test_short_write_raises_instead_of_truncating(tmp_path: Path) -> None:
-    """As on a full disk, where the kernel takes the first part and reports success."""
+    """On a full disk, the kernel writes the first part of the data and reports success."""
     directory = ContainerDirectory(tmp_path / "a")
     directory.create(ContainerSpec(name="a", argv=("x",)))
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)

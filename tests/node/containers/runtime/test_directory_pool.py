@@ -1,4 +1,4 @@
-"""Directories are used again, and nothing of the container before shows through."""
+"""Tests that container directories are reused without exposing anything from the previous container."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def spec(name: str, word: str = "true") -> ContainerSpec:
 
 
 def exited_container(root: Path, name: str, word: str = "true") -> ContainerDirectory:
-    """A container that left behind all that one can."""
+    """Create the directory of an exited container that left behind every possible file."""
     directory = ContainerDirectory(root / name)
     directory.create(spec(name, word))
     directory.write_directives([("workdir", "/" * 500)])
@@ -104,7 +104,7 @@ def test_modified_layer_is_deleted_without_following_symlinks(tmp_path: Path) ->
         former = exited_container(tmp_path / "pool", f"{number}.0.1")
         delta, work = former.path / "fs" / "delta", former.path / "fs" / "work" / "work"
         work.mkdir(parents=True)
-        os.utime(former.path / "config", ns=(0, 0))  # it was set up a while before
+        os.utime(former.path / "config", ns=(0, 0))  # Setup happened earlier.
         if wrote == "link":
             (delta / "etc").symlink_to(outside)
         else:

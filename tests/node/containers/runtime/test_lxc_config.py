@@ -1,4 +1,6 @@
-"""The text of LXC's configuration: what is always in it, and what never gets into it."""
+"""Tests for the generated LXC configuration: the settings that it always contains, and those that it must never
+contain.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +52,7 @@ def test_every_container_is_confined() -> None:
 
 
 def test_lxc_never_deletes_the_image() -> None:
-    """lxc.ephemeral, or a `dir:` root, would let LXC remove what all containers share."""
+    """`lxc.ephemeral` or a `dir:` root would let LXC delete the image that all containers share."""
     keys = {key for key, _ in lines()}
     assert "lxc.ephemeral" not in keys
     (root,) = values("lxc.rootfs.path")
@@ -138,7 +140,7 @@ def test_extra_hosts_are_added_to_hosts_file() -> None:
 
 
 def test_search_domains_may_contain_uppercase_and_underscores(tmp_path: Path) -> None:
-    """As Windows writes them; no container with a network began on such a host."""
+    """Windows writes domains this way. They must not prevent containers with a network from starting."""
     (tmp_path / "resolv.conf").write_text("search Corp.Example.COM _sites.corp\n")
     search = search_domains(("fofoca",), tmp_path / "resolv.conf")
     network = NetworkSpec("br0", "10.77.1.5/24", nameserver="10.77.1.1", search=search)

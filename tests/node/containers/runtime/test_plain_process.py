@@ -1,4 +1,4 @@
-"""What is particular to tasks that are plain processes."""
+"""Tests specific to tasks that run as plain processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Commands that are held for their clients: real processes, asked as an agent asks them."""
+"""Tests for the holder processes that run exec sessions for clients.
+
+The tests use real processes and the agent's protocol.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ tokens = map("{:032x}".format, itertools.count())
 
 
 class SessionClient:
-    """One of them."""
+    """A client for one session."""
 
     def __init__(self, holders: SessionHolders) -> None:
         self.holders, self.token = holders, next(tokens)
@@ -32,7 +35,10 @@ class SessionClient:
         return (await self.holders.request(self.token, WRITE, offset, int(ended), data=data))[0]
 
     async def read_to_exit(self, out: bytes = b"") -> tuple[bytes, bytes, int]:
-        """All that it writes, with what was read already, and how it ends."""
+        """Read until the command exits, and return its stdout, stderr and exit code.
+
+        `out` is the part of stdout that the caller has already read.
+        """
         err, code = b"", RUNNING
         while code == RUNNING:
             code, more, errors = await self.holders.request(self.token, READ, len(out), len(err), WAIT_S)
@@ -82,7 +88,7 @@ async def test_restarted_agent_finds_running_session_and_unread_output(holders: 
 
 
 async def test_terminal_supports_resizing_and_forwards_keys(holders: SessionHolders) -> None:
-    former = signal.signal(signal.SIGINT, signal.SIG_IGN)  # as a shell's `&` leaves it to an agent
+    former = signal.signal(signal.SIGINT, signal.SIG_IGN)  # as for an agent started with `&`
     try:
         client = await SessionClient(holders).start(
             "/bin/sh", "-c", "stty size; read key; stty size; read more", tty=True

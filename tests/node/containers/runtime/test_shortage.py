@@ -1,4 +1,4 @@
-"""A node that is short of memory is no fault of the containers that it can't set up."""
+"""Tests that a setup failure caused by the node's lack of memory is not blamed on the job."""
 
 from __future__ import annotations
 

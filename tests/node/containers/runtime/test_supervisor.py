@@ -1,4 +1,4 @@
-"""The supervisor by itself: what it records, keeps, ends and leaves."""
+"""Tests for the supervisor in isolation: exit records, output retention, termination and cleanup."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ Start = Callable[..., ContainerDirectory]
 
 @pytest.fixture
 def start(program: tuple[str, ...], tmp_path: Path) -> Iterator[Start]:
-    """Starts a supervisor of a shell line; all are dead when the test is over."""
+    """Yield a function that runs a shell command under a supervisor. All supervisors are killed after the test."""
     spawned: list[SpawnedSupervisor] = []
 
     def start_supervisor(line: str, by: tuple[str, ...] = (), **orders: object) -> ContainerDirectory:
@@ -114,7 +114,10 @@ async def test_slow_reader_gets_every_byte_because_command_blocks(start: Start) 
 
 
 async def test_current_reader_gets_output_left_in_pipe_at_exit(start: Start, tmp_path: Path) -> None:
-    """Four segments are taken between two looks: the reader has them all, and not yet what follows."""
+    """The supervisor drains four segments between two polls.
+
+    The reader has read those segments, but not the output that follows.
+    """
     bound, lines = 16384, 8_000
     os.mkfifo(go := tmp_path / "go")
     directory = start(f"read -r line <{go}; seq -f %07.0f 1 {lines}", log_bytes=bound)
@@ -219,7 +222,8 @@ async def test_stop_requested_before_command_starts_is_not_lost(start: Start) ->
     directory = start("trap '' TERM; sleep 60")
     directory.write("stop", b"0")
     with trio.fail_after(10):
-        while not supervisor.send_signal(directory, signal.SIGHUP) and directory.is_locked():  # it may be quicker
+        # It may already have exited.
+        while not supervisor.send_signal(directory, signal.SIGHUP) and directory.is_locked():
             await trio.sleep(0)
         assert (await exit_of(directory)).exit_code in (None, 137)
 
@@ -266,7 +270,7 @@ def directory_pid(directory: ContainerDirectory) -> int:
 
 @pytest.fixture
 def source_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without the programs that a checkout's set-up compiles beside it."""
+    """Use a copy of the C sources without the binaries that a checkout's setup compiles next to them."""
     (tmp_path / "source").mkdir()
     for part in supervisor.SOURCE.parent.glob("*.c"):
         shutil.copy(part, tmp_path / "source")
@@ -341,7 +345,9 @@ async def test_command_already_stopping_keeps_its_exit_code_on_shutdown(start: S
 
 
 def test_supervisor_in_another_pid_namespace_is_not_signalled_by_pid(tmp_path: Path) -> None:
-    """There its number is somebody else's: as from the host's shell, for an agent in a namespace of its own."""
+    """The recorded pid belongs to another process here, as when the host's shell targets an agent in its own PID
+    namespace.
+    """
     directory = ContainerDirectory(tmp_path / "c")
     directory.create(ContainerSpec(name="c", argv=("sh",)))
     lock = directory.lock()

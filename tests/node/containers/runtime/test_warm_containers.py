@@ -1,4 +1,4 @@
-"""How many containers are kept for tasks that may follow each other, in virtual time."""
+"""Tests for the number of warm containers that consecutive tasks reuse, in virtual time."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ TASKS, CONCURRENCY = 100, 8
 
 @dataclass
 class FakeContainerFactory:
-    """Containers that take so long to be ready, one more for each that is being made at the same time."""
+    """A fake container factory. Setup takes `SET_UP_S` for each container that is being set up at the same time."""
 
     made: list[str] = field(default_factory=list)
     making: int = 0
@@ -60,7 +60,7 @@ def maker(monkeypatch: pytest.MonkeyPatch) -> FakeContainerFactory:
         await trio.lowlevel.checkpoint()
         return work(*arguments)
 
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)  # virtual time does not wait for threads
+    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)  # Virtual time does not wait for threads.
     monkeypatch.setattr(warm_containers, "only_child", lambda pid: 2)
     return FakeContainerFactory()
 
@@ -70,7 +70,7 @@ def task(index: int) -> ContainerSpec:
 
 
 def element(index: int) -> ContainerSpec:
-    """Of a batch script's array: with its own file for output, and nobody knows how long such ones run."""
+    """Return the spec of one element of a batch script's array. It has its own output file and an unknown duration."""
     session, directories = Session(1000, 1000, stdout=f"/home/ana/{index}"), HostFolders(system=True)
     return replace(task(index), tmpfs_bytes=0, session=session, host_folders=directories, host_network=True)
 
@@ -78,7 +78,7 @@ def element(index: int) -> ContainerSpec:
 async def run_tasks(
     maker: FakeContainerFactory, task_s: float, tasks: int = TASKS, task: Callable[[int], ContainerSpec] = task
 ) -> float:
-    """Run an array's tasks, so many at once; return how long all took."""
+    """Run an array's tasks, `CONCURRENCY` at a time, and return the total duration in seconds."""
     containers, slots, start_s = WarmContainers(maker), trio.CapacityLimiter(CONCURRENCY), trio.current_time()
 
     async def run(index: int) -> None:
@@ -140,7 +140,7 @@ async def test_cancelled_waiter_passes_warm_container_to_next_waiter(
             nursery.start_soon(enter, index, each)
             await wait_all_tasks_blocked()
         patience[0].cancel()
-        containers.leave(task(0).name)  # to the first, who is given up in this very moment
+        containers.leave(task(0).name)  # Offered to the waiter that was just cancelled.
     assert entered == [0, 2]
     assert len(maker.made) == 1
 

@@ -1,4 +1,4 @@
-"""Which node a user's own volume lies on is remembered, and settled the same way on all nodes."""
+"""Tests for the registry of users' volumes: persistence, conflict resolution that agrees on all nodes, and quotas."""
 
 from __future__ import annotations
 

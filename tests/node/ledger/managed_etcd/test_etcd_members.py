@@ -1,4 +1,4 @@
-"""Who the members of the cluster's etcd are, while hosts come, go silent and go for good, in virtual time."""
+"""Tests for etcd membership planning while hosts join, become unreachable and fail permanently, in virtual time."""
 
 from __future__ import annotations
 
@@ -23,14 +23,17 @@ SILENT_MAX_S = 3_600.0
 
 
 class World:
-    """Hosts and an etcd that does as it is told where its quorum lives, and learns within two steps."""
+    """A model of hosts and their etcd.
+
+    It applies planned steps while it has a quorum, and a learner catches up within two steps.
+    """
 
     def __init__(self, hosts: list[CandidateHost]) -> None:
         self.hosts = {host.name: host for host in hosts}
         self.members = {name: EtcdMember(name, name) for name in choose_members(hosts)}
         self.off: set[str] = set()
         self.blank: set[str] = set()
-        """Hosts that are there, and know nothing of their member."""
+        """Hosts that are reachable but have lost the data of their etcd member."""
         self.steps = 0
 
     def voters(self) -> list[EtcdMember]:
@@ -84,7 +87,7 @@ def hosts(count: int, racks: int = 1) -> list[CandidateHost]:
 
 @pytest.mark.parametrize("seed", range(60))
 def test_members_are_replaced_as_hosts_fail_permanently_one_by_one(seed: int) -> None:
-    """Each time etcd has found new members before the next one goes, until three hosts are left."""
+    """etcd replaces each failed member before the next host fails, until three hosts remain."""
     rng = random.Random(seed)
     world = World(hosts(rng.randint(4, 14), rng.randint(1, 4)))
     world.settle()
@@ -92,7 +95,7 @@ def test_members_are_replaced_as_hosts_fail_permanently_one_by_one(seed: int) ->
         gone = rng.choice(sorted(world.hosts))
         world.off.add(gone)
         if rng.random() < 0.5:
-            del world.hosts[gone]  # forgotten at once
+            del world.hosts[gone]  # removed from the cluster immediately
         world.settle(int(SILENT_MAX_S / STEP_S) + 30)
         world.hosts.pop(gone, None)
         assert not world.names & world.off, "a lost host is still a member"
@@ -110,7 +113,7 @@ def test_flapping_hosts_never_cause_quorum_loss(seed: int) -> None:
         world.tick()
         if rng.random() < 0.1:
             world.off ^= {rng.choice(sorted(world.hosts))}
-        # As many as may be lost are lost at most: more than that is nobody's to promise.
+        # Limit the failures to the number that etcd tolerates. There is no guarantee beyond that.
         while world.spare() < 0:
             world.off.remove(rng.choice(sorted(world.off & world.names)))
     world.off.clear()

@@ -1,4 +1,6 @@
-"""What all nodes' cards say together: which hosts are away, also where another node stands in for one."""
+"""Tests for deriving the unreachable hosts from all nodes' gossiped status, including hosts that another node has taken
+over.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Where a home's record belongs: the newest place wins, is remembered, and wakes who waits to move the record."""
+"""Tests for the location of a home node's ledger.
+
+The newest location wins and is persisted. A change wakes the task that waits to migrate the ledger.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +59,7 @@ async def test_location_survives_restart(tmp_path: Path) -> None:
 
 
 def test_certificates_derive_from_cluster_keys_and_survive_early_rotation_steps(tmp_path: Path) -> None:
-    """Others may not trust the new key's authority yet when it begins to seal."""
+    """When the new key becomes primary, other nodes may not trust its certificate authority yet."""
     first, second = b"1" * 32, b"2" * 32
     assert write_certificates(tmp_path / "a", [first], "10.0.0.1")
     write_certificates(tmp_path / "b", [first], "10.0.0.2")
@@ -70,7 +73,9 @@ def test_certificates_derive_from_cluster_keys_and_survive_early_rotation_steps(
 
 
 def verifies(presented: Path, trusted: Path) -> bool:
-    """Whether a client with the one node's authorities goes on speaking to the other node's server."""
+    """Return whether a client that trusts the authorities in `trusted` accepts the server certificate in
+    `presented`.
+    """
     serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     serving.load_cert_chain(presented / NODE_CERTIFICATE)
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
