@@ -338,7 +338,7 @@ class Scheduler(Queries):
             messages.Reserved: responses.on_reserved,
             messages.Refused: responses.on_refused,
             messages.Started: lambda fx, sender, item: responses.on_started(
-                fx, sender, item.id, item.reach, item.started_unix_s
+                fx, sender, item.id, item.endpoint, item.started_unix_s
             ),
             messages.ConditionChanged: lambda fx, sender, item: responses.on_condition_changed(
                 fx, sender, item.id, item.condition

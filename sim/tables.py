@@ -136,10 +136,8 @@ def open_table(
     with open_text(findings) as lines:
         head = list(islice(lines, HEADER_LINES_MAX))
         if ruler := _find_ruler(head):
-            head, lines = (
-                [_split_fixed_width(line, ruler) for line in head],
-                (_split_fixed_width(line, ruler) for line in lines),
-            )  # type: ignore[assignment]
+            head = [_split_fixed_width(line, ruler) for line in head]
+            lines = (_split_fixed_width(line, ruler) for line in lines)  # type: ignore[assignment]
         header = find_header(head, needed, separator or SEPARATORS)
         if header.missing:
             other = find_header(head, needed)

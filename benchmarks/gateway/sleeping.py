@@ -122,7 +122,7 @@ def measure(count: int, rest_s: float = REST_S) -> tuple[IdleUsage, IdleUsage]:
             if [site["phase"] for site in sites] != ["asleep"] * count:
                 raise SystemExit(
                     f"Expected {count} sleeping sites, but found {len(sites)} sites in the phases "
-                    f"{sorted(set(site['phase'] for site in sites))}."
+                    f"{sorted({site['phase'] for site in sites})}."
                 )
             return without, measure_idle(agent, rest_s)
 

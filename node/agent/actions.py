@@ -89,7 +89,7 @@ class ActionHandlers:
             UpdateContainer: lambda action: runner.change(action.allocation, action.revision),
             FreezeContainer: runner.freezer.perform,
             ThawContainer: runner.freezer.perform,
-            StopContainer: lambda action: runner.stop(action.id, action.grace_s, action.why),
+            StopContainer: lambda action: runner.stop(action.id, action.grace_s, action.reason),
             RemoveContainer: lambda action: runner.remove(action.id),
             CapMemory: adjust_memory,
             SwapOut: adjust_memory,

@@ -232,5 +232,5 @@ class NodeContainers:
         allowed = cache(partial(base.grants.allowances.labels, runtime.features))
         return UsageMeter(
             base.inventory, labels, sampler, runtime.usage, base.new_work.check, demand.sample,
-            lambda: allowed(room_for_own=base.volumes.are_offered()),
+            lambda: allowed(has_user_volume_quota=base.volumes.are_offered()),
         )  # fmt: skip

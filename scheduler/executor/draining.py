@@ -115,10 +115,8 @@ class DrainState(NodePart):
             return ""
         count, names = sum(unreachable.values()), sorted(unreachable)
         home_list = abbreviate_list(names, HOMES_LISTED_MAX)
-        cause = (
-            f"{'its home node is' if count == 1 else 'their home nodes are' if len(names) > 1 else 'their home node is'} "
-            "unreachable"
-        )
+        subject = "their home nodes are" if len(names) > 1 else "their home node is"
+        cause = f"{'its home node is' if count == 1 else subject} unreachable"
         return f"{count} task{'s' * (count != 1)} cannot be moved: {cause}: {home_list}"
 
     def flush(self, fx: Effects) -> None:

@@ -114,7 +114,7 @@ class AgentProcess:
         task: dict[str, Any] = eventually(f"job {job_id} ends", final, timeout_s)
         return task
 
-    def from_metadata(self, path: str) -> bytes:
+    def read(self, path: str) -> bytes:
         """Send a GET request and return the raw response body."""
         return self._send(urllib.request.Request(self.url + path))
 

@@ -100,7 +100,7 @@ def test_another_node_takes_over_for_failed_home_until_it_returns(agents: Agents
         assert n2.task(elsewhere)["state"] == "running"
         eventually("the stand-in is known", lambda: n2.node("n1")["stand_in"] == "n2")
         assert n2.node("n1")["state"] == "failed"
-        assert b'fofoca_members{state="failed"} 1.0' in n2.from_metadata("/metrics")
+        assert b'fofoca_members{state="failed"} 1.0' in n2.read("/metrics")
         assert events_of_n1(n2)[-1] == ("node.lost", "still lost: n2 stands in for its jobs")
         assert {job["id"] for job in n2.get("/v1/jobs")} == {elsewhere, held, meanwhile}
         # New jobs get n2's own node number. The failed home's ledger accepts none during failover.

@@ -59,7 +59,7 @@ def submit_echo(home: AgentProcess, text: str, kind: str = "batch") -> int:
 
 def output_of(home: AgentProcess, job_id: int) -> str:
     assert home.wait(job_id)["state"] == "succeeded"
-    return str(home.from_metadata(f"/v1/jobs/{job_id}/logs").decode()).strip()
+    return str(home.read(f"/v1/jobs/{job_id}/logs").decode()).strip()
 
 
 def restart(agents: Agents) -> None:

@@ -32,10 +32,9 @@ def message(to: str, subject: str, lines: Sequence[str]) -> bytes:
     clean_subject = printable(" ".join(subject.split()))
     # EmailMessage would decode encoded words in the subject, including line breaks.
     plain = clean_subject.isascii() and "=?" not in clean_subject
-    email_message["To"], email_message["Subject"] = (
-        to,
-        clean_subject if plain else Header(clean_subject, "utf-8", LINE_LENGTH_MAX),
-    )  # type: ignore[assignment]
+    email_message["To"] = to
+    header = clean_subject if plain else Header(clean_subject, "utf-8", LINE_LENGTH_MAX)
+    email_message["Subject"] = header  # type: ignore[assignment]
     email_message["Auto-Submitted"] = "auto-generated"
     return email_message.as_bytes(policy=compat32.clone(max_line_length=LINE_LENGTH_MAX))
 

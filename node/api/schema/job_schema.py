@@ -20,7 +20,7 @@ from node.containers.images.errors import ImageError
 from node.containers.images.reference import check_reference
 from scheduler.model.job import JobParts, JobSpec
 from scheduler.model.resources import Resources
-from scheduler.model.spec.part import VARIABLE, VARIABLE_EXPECTED
+from scheduler.model.spec.part import VARIABLE
 from scheduler.placement.requirements import with_exclusive_cores
 from scheduler.text_encoding import translate_type_names
 

@@ -318,9 +318,7 @@ async def _use_here(services: Services, request: _Use) -> bytes:
             return b"%d" % taken
         case "read":
             wait_s = request.wait_s
-            return _encode(
-                await sessions.from_metadata(request.user, request.token, request.offset, request.stderr, wait_s)
-            )
+            return _encode(await sessions.read(request.user, request.token, request.offset, request.stderr, wait_s))
         case "control":
             await sessions.control(request.user, request.token, request.control)
         case "close":

@@ -117,9 +117,7 @@ async def _read_now(logs: LogReader, request: ReadLog) -> LogPiece:
             all_ended = all_ended and stream not in offsets
             continue
         start = offsets[stream]
-        chunk, ended = await logs.from_metadata(
-            request.allocation, stream, start, bytes_max - len(data), 0.0, request.whole
-        )
+        chunk, ended = await logs.read(request.allocation, stream, start, bytes_max - len(data), 0.0, request.whole)
         if chunk.offset > start:
             gaps.append(LogGap(stream, start, chunk.offset, REFUSED if chunk.refused else DROPPED))
         text, offsets[stream] = chunk.data, chunk.offset + len(chunk.data)
@@ -138,7 +136,7 @@ async def _stamped(
     data, broken = chunk.data, False
     while data and b"\n" not in data and not ended and not broken and len(data) < LINE_BYTES_MAX:
         # The line may continue in the next segment, or the rest of it may have been dropped.
-        more, ended = await logs.from_metadata(id, stream, chunk.offset + len(data), LINE_BYTES_MAX)
+        more, ended = await logs.read(id, stream, chunk.offset + len(data), LINE_BYTES_MAX)
         if not more.data:
             break
         broken = more.offset != chunk.offset + len(data)

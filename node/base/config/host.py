@@ -72,5 +72,5 @@ class HostSection(
                     directory,
                     "Use a path of letters, digits and the characters _.+- that is outside "
                     f"{', '.join(PRIVATE_DIRECTORIES)}. "
-                    "/tmp itself is allowed.",
+                    "The directory /tmp itself is allowed.",
                 )

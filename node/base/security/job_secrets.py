@@ -72,7 +72,7 @@ class JobSecrets:
         if not least <= len(secret.content) <= SECRET_BYTES_MAX:
             expected = f"expected {least} to {SECRET_BYTES_MAX:,} bytes"
             raise InvalidValue(field, f"{len(secret.content)} bytes", expected)
-        if not self._box.usable:
+        if not self._box.has_key:
             raise InvalidValue(
                 field,
                 "(not shown)",

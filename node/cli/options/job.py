@@ -131,6 +131,6 @@ def groups() -> dict[str, list[str]]:
         title: [parameter(row.name) for row in command_line_rows(rows) if not row.common]
         for title, rows in GROUPS.items()
     }
-    rest["The job"] += ["args", "strict"]
+    rest["General"] += ["args", "strict"]
     rest["Scripts"].append("export")
     return {COMMON: common, **rest}

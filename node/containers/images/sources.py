@@ -140,7 +140,7 @@ class _HashingReader:
     def digest(self) -> str:
         return f"sha256:{self._digest.hexdigest()}"
 
-    def from_metadata(self, size: int, /) -> bytes:
-        content = self._inner.from_metadata(size)
+    def read(self, size: int, /) -> bytes:
+        content = self._inner.read(size)
         self._digest.update(content)
         return content

@@ -134,7 +134,7 @@ class ClusterEvents:
     async def _fetch_page(self, node: str, query: EventQuery) -> EventPage | None:
         if node == self._peers.name:
             try:
-                page = await self.local.from_metadata(query)
+                page = await self.local.read(query)
             except EventsUnreadable:
                 return None
         else:
@@ -149,7 +149,7 @@ class ClusterEvents:
         query = _decode_query(payload)
         limit, wait_s = min(query.limit, PAGE_MAX), min(query.wait_s, WAIT_S_MAX)
         try:
-            return _encode(await self.local.from_metadata(msgspec.structs.replace(query, limit=limit, wait_s=wait_s)))
+            return _encode(await self.local.read(msgspec.structs.replace(query, limit=limit, wait_s=wait_s)))
         except EventsUnreadable as error:
             raise PeerRefused(self._peers.name, str(error)) from None
 
@@ -159,7 +159,7 @@ class ClusterEvents:
         """
         query = EventQuery(EventFilter(kinds=("node", "token")), limit=DEDUP_WINDOW, newest=True)
         try:
-            known = (await self.local.from_metadata(query)).events
+            known = (await self.local.read(query)).events
         except EventsUnreadable:
             return set()
         delivered_until = cursor.position(self._peers.name)

@@ -153,7 +153,7 @@ class EventLog:
                 self._written = trio.Event()
         return len(events)
 
-    async def from_metadata(self, query: EventQuery) -> EventPage:
+    async def read(self, query: EventQuery) -> EventPage:
         """Return a page of matching events, waiting up to `query.wait_s` if there are none.
 
         May raise EventsUnreadable.

@@ -319,7 +319,7 @@ class FakeLogs:
         self.ended: set[str] = set()
         self.whole: set[str] = set()
 
-    async def from_metadata(
+    async def read(
         self, id: AllocationId, stream: str, offset: int, limit: int, wait_s: float = 0.0, whole: bool = False, /
     ) -> tuple[Chunk, bool]:
         await trio.lowlevel.checkpoint()
@@ -505,7 +505,7 @@ def _make_node(
         member_state=lambda name: states.get(name, ""),
         bounds=RequestLimits(**bounds),  # type: ignore[arg-type]
         load=FakeLoad(),
-        volumes=SimpleNamespace(rooms=SimpleNamespace(settings=dict)),
+        volumes=SimpleNamespace(quotas=SimpleNamespace(settings=dict)),
         services=SimpleNamespace(all_of=lambda owner: []),
         registries=None,  # tests supply their own or use a lab
         exec_sessions=None,

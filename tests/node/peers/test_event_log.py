@@ -32,11 +32,11 @@ async def test_events_survive_restart_and_new_events_are_appended(tmp_path: Path
         async with trio.open_nursery() as nursery:
             nursery.start_soon(events.run)
             events.emit([ended(job)])
-            page = await events.from_metadata(EventQuery(after=0, wait_s=5))
+            page = await events.read(EventQuery(after=0, wait_s=5))
             assert page.events
             nursery.cancel_scope.cancel()
     again = EventLog(tmp_path / "events")
-    page = await again.from_metadata(EventQuery())
+    page = await again.read(EventQuery())
     assert [event.notice.job for event in page.events] == [1001, 2001]
     assert page.events[0].position < page.events[1].position <= page.until
 
@@ -48,7 +48,7 @@ async def test_pending_events_are_flushed_on_shutdown(tmp_path: Path) -> None:
         await trio.testing.wait_all_tasks_blocked()
         events.emit([ended(1)])
         nursery.cancel_scope.cancel()
-    assert len((await EventLog(tmp_path / "events").from_metadata(EventQuery())).events) == 1
+    assert len((await EventLog(tmp_path / "events").read(EventQuery())).events) == 1
 
 
 async def test_delegated_events_are_stored_only_in_the_other_log() -> None:
@@ -57,13 +57,13 @@ async def test_delegated_events_are_stored_only_in_the_other_log() -> None:
     failover_log.emit([ended(7)])
     for log, jobs in ((failover_log, []), (elsewhere, [7])):
         await log.flush()
-        assert [event.notice.job for event in (await log.from_metadata(EventQuery())).events] == jobs
+        assert [event.notice.job for event in (await log.read(EventQuery())).events] == jobs
 
 
 async def test_corrupt_file_is_recreated(tmp_path: Path) -> None:
     (tmp_path / "events").write_bytes(b"no database at all, whatever its name says" * 100)
     events = EventLog(tmp_path / "events")
-    assert (await events.from_metadata(EventQuery())).events == []
+    assert (await events.read(EventQuery())).events == []
     events.emit([ended(1)])
     events._write(events._take_pending())
     events._database.close()
@@ -79,10 +79,10 @@ async def test_new_events_never_precede_position_reported_as_complete(
     events = EventLog(None, clock=lambda: now[0])
     async with trio.open_nursery() as nursery:
         nursery.start_soon(events.run)
-        until = (await events.from_metadata(EventQuery())).until
+        until = (await events.read(EventQuery())).until
         now[0] = 1_000_000.0  # The clock jumps back by decades.
         events.emit([ended(1)])
-        page = await events.from_metadata(EventQuery(after=until, wait_s=5))
+        page = await events.read(EventQuery(after=until, wait_s=5))
         assert [event.notice.job for event in page.events] == [1]
         nursery.cancel_scope.cancel()
 
@@ -160,9 +160,9 @@ async def test_file_locked_by_another_process_is_not_modified(tmp_path: Path, mo
     await first.flush()
     monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, timeout=0.1))
     second = EventLog(path)
-    assert (await second.from_metadata(EventQuery())).events == []
+    assert (await second.read(EventQuery())).events == []
     first._database.close()
-    (event,) = (await EventLog(path).from_metadata(EventQuery())).events
+    (event,) = (await EventLog(path).read(EventQuery())).events
     assert event.notice.job == 1001
 
 
@@ -171,9 +171,9 @@ async def test_corrupt_file_is_reported_instead_of_appearing_empty(tmp_path: Pat
     path.write_bytes(b"no database" * 1000)
     recreated = EventLog(path, node="n1")
     await recreated.flush()
-    (event,) = (await recreated.from_metadata(EventQuery())).events
+    (event,) = (await recreated.read(EventQuery())).events
     assert (event.notice.kind, event.notice.node) == ("events.lost", "n1")
     assert "not a database" in event.notice.text
     recreated._database.execute("DROP TABLE event")
     with pytest.raises(EventsUnreadable):
-        await recreated.from_metadata(EventQuery())
+        await recreated.read(EventQuery())

@@ -116,7 +116,7 @@ class RangeJournal:
         ended = result(self._workers.explain(common, exit_), self.work.spec)
         if ended.success or entry.step is JournalStep.ENDED:
             return ended
-        return msgspec.structs.replace(ended, last_lines=last_lines(self._output.from_metadata, name))
+        return msgspec.structs.replace(ended, last_lines=last_lines(self._output.read, name))
 
     def _write_spec(self, entry: JournalEntry, common: ContainerSpec) -> None:
         """Write the spec of a long-running task, whose worker could only lock an empty spec file.

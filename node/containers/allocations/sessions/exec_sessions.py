@@ -140,7 +140,7 @@ class ExecSessions:
         accepted, _, _ = await self._request(user, token, WRITE, offset, int(ended), data=data)
         return accepted
 
-    async def from_metadata(self, user: str, token: str, stdout: int, stderr: int, wait_s: float) -> ExecOutput:
+    async def read(self, user: str, token: str, stdout: int, stderr: int, wait_s: float) -> ExecOutput:
         """Return the output after these offsets as soon as there is any, or no output after `wait_s` seconds."""
         code, out, err = await self._request(user, token, READ, stdout, stderr, wait_s)
         if code != RUNNING and token in self._sessions:

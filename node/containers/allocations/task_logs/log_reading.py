@@ -81,7 +81,7 @@ class LogReader:
         self._running = running
         self._readers: dict[tuple[AllocationId, Stream], _Readers] = {}
 
-    async def from_metadata(
+    async def read(
         self, id: AllocationId, stream: Stream, offset: int, limit: int, wait_s: float = 0.0, whole: bool = False
     ) -> tuple[LogChunk, bool]:
         """Return a chunk of output, and whether the container has exited and no more output follows.
@@ -159,4 +159,4 @@ class LogReader:
         if not self._output.has(name):  # prefer the complete stored copy to files being deleted
             with suppress(UnknownContainerError, FileNotFoundError):
                 return self._runtime.read_log(name, stream, offset, limit)
-        return self._output.from_metadata(name, stream, offset, limit)
+        return self._output.read(name, stream, offset, limit)

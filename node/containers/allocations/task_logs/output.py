@@ -128,7 +128,7 @@ class OutputStore:
     def directory_of(self, name: str) -> Path:
         return self._directory / name
 
-    def from_metadata(self, name: str, stream: Stream, offset: int, bytes_max: int) -> LogChunk:
+    def read(self, name: str, stream: Stream, offset: int, bytes_max: int) -> LogChunk:
         """Return a chunk of a stored stream. The chunk is empty if nothing was written or the output was evicted."""
         try:
             return read_log(self._directory / name, stream, offset, bytes_max)

@@ -50,7 +50,7 @@ class _ConcatenatedStreams:
         self._decompressor = make()
         self._pending = b""
 
-    def from_metadata(self, size: int) -> bytes:
+    def read(self, size: int) -> bytes:
         pieces: list[bytes] = []
         while size > 0 and (piece := self._read_some(size)):
             pieces.append(piece)
@@ -90,10 +90,10 @@ class _LimitedReader:
         self._bytes_max = min(allowed, 2 * bounds.total_bytes_max + 4 * 2**30)
         self._compressed_bytes = compressed_bytes
 
-    def from_metadata(self, size: int, /) -> bytes:
+    def read(self, size: int, /) -> bytes:
         self._on_read()
         try:
-            content = self._inner.from_metadata(size)
+            content = self._inner.read(size)
         except _CORRUPTION_ERRORS as error:
             raise ArchiveError(f"The compressed archive is damaged or truncated: {error}.") from error
         except OSError as error:
@@ -167,9 +167,9 @@ class _StdlibZstdReader:
         self._inner = inner
         self._error_type = error_type
 
-    def from_metadata(self, size: int, /) -> bytes:
+    def read(self, size: int, /) -> bytes:
         try:
-            return self._inner.from_metadata(size)
+            return self._inner.read(size)
         except self._error_type as error:
             raise EOFError(str(error)) from error
 
@@ -180,7 +180,7 @@ class _ProgramOutput:
     def __init__(self, program: subprocess.Popen[bytes]) -> None:
         self._program = program
 
-    def from_metadata(self, size: int, /) -> bytes:
+    def read(self, size: int, /) -> bytes:
         assert self._program.stdout is not None
         content = self._program.stdout.read(size)
         if len(content) < size and self._program.wait() != 0:

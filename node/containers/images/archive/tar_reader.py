@@ -53,7 +53,7 @@ _KINDS = {
 class ByteSource(Protocol):
     """A source of bytes that returns a short read only at the end of its data."""
 
-    def from_metadata(self, size: int, /) -> bytes:
+    def read(self, size: int, /) -> bytes:
         """Return the next `size` bytes."""
         ...
 
@@ -102,7 +102,7 @@ class TarReader:
     def _next_header(self) -> bytes | None:
         self._skip(self._unread_bytes)
         self._unread_bytes = 0
-        block = self._source.from_metadata(BLOCK_BYTES)
+        block = self._source.read(BLOCK_BYTES)
         if not block.strip(b"\0") and (len(block) == BLOCK_BYTES or not (block or self._needs_end_mark)):
             return None
         if len(block) < BLOCK_BYTES and not self._first:
@@ -200,11 +200,11 @@ class TarReader:
 
     def _read_to_end(self) -> None:
         # Read to the end so that the decompressor verifies its checksum, which follows the tar data.
-        while self._source.from_metadata(CHUNK_BYTES):
+        while self._source.read(CHUNK_BYTES):
             pass
 
     def _read_exactly(self, size_bytes: int) -> bytes:
-        content = self._source.from_metadata(size_bytes)
+        content = self._source.read(size_bytes)
         if len(content) < size_bytes:
             raise ArchiveError("The tar archive is truncated: it ends in the middle of an entry.")
         return content

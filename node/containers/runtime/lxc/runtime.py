@@ -390,7 +390,7 @@ class LxcRuntime(Runtime):
         return usage
 
     async def disk_usage(self, *, files: bool = False) -> Mapping[str, int]:
-        amounts = await super().written(files=files)
+        amounts = await super().disk_usage(files=files)
         return {name: amount + amounts.get(self._warm.occupied_container(name), 0) for name, amount in amounts.items()}
 
     def _demand(self, name: str) -> Demand:

@@ -53,7 +53,7 @@ async def test_container_runs_once_and_output_survives_removal(
     ]
     assert disk.containers.containers == {}
     assert disk.addresses == 0
-    assert await runner.logs.from_metadata(ALLOCATION_ID, "stdout", 0, 100) == (LogChunk(0, b"hello\n", 6), True)
+    assert await runner.logs.read(ALLOCATION_ID, "stdout", 0, 100) == (LogChunk(0, b"hello\n", 6), True)
 
 
 @pytest.mark.parametrize("second", [("write", "second"), ("exit", "0")])
@@ -68,7 +68,7 @@ async def test_repeated_attempt_does_not_show_previous_container_output(
         runner.remove(ALLOCATION_ID)
         await trio.sleep(20)
     written = b"second\n" if "write" in second else b""
-    assert (await runner.logs.from_metadata(ALLOCATION_ID, "stdout", 0, 100))[0].data == written
+    assert (await runner.logs.read(ALLOCATION_ID, "stdout", 0, 100))[0].data == written
 
 
 async def test_failed_setup_does_not_show_previous_container_output(
@@ -81,7 +81,7 @@ async def test_failed_setup_does_not_show_previous_container_output(
         await trio.sleep(200)
         runner.remove(ALLOCATION_ID)
         await trio.sleep(20)
-    assert (await runner.logs.from_metadata(ALLOCATION_ID, "stdout", 0, 100))[0].data == b""
+    assert (await runner.logs.read(ALLOCATION_ID, "stdout", 0, 100))[0].data == b""
 
 
 async def test_container_gets_owner_uid_range_address_and_image_rootfs(
@@ -358,7 +358,7 @@ async def test_orphaned_container_is_removed_and_its_output_retained(
         await trio.sleep(20)
         assert disk.containers.containers == {}
         assert disk.addresses == 0
-        assert (await runner.logs.from_metadata(ALLOCATION_ID, "stdout", 0, 100))[0].data == b"farewell\n"
+        assert (await runner.logs.read(ALLOCATION_ID, "stdout", 0, 100))[0].data == b"farewell\n"
     assert disk.events == []
 
 
@@ -519,7 +519,7 @@ async def test_waiting_log_reader_returns_when_output_ends(
     runner.start(disk.allocation("sleep", "5"))
     await trio.sleep(3)
     requested_s = trio.current_time()
-    assert await runner.logs.from_metadata(ALLOCATION_ID, "stdout", 0, 100, wait_s=60) == (LogChunk(0, b"", 0), True)
+    assert await runner.logs.read(ALLOCATION_ID, "stdout", 0, 100, wait_s=60) == (LogChunk(0, b"", 0), True)
     assert trio.current_time() - requested_s < 10
 
 

@@ -48,7 +48,7 @@ async def test_writer_waits_for_slowest_reader(tmp_path: Path, autojump_clock: t
     reader = reader_of(writer, tmp_path, attached=True)
 
     async def read(offset: int) -> None:
-        await reader.from_metadata(ID, "stdout", offset, 10, 0.0, whole=True)
+        await reader.read(ID, "stdout", offset, 10, 0.0, whole=True)
 
     reader.await_owner(ID)
     assert writer.awaits == [(0, OWNER_WAIT_S)] * 2, "both streams, from before the first byte"
@@ -81,8 +81,8 @@ async def test_unattached_reader_delays_writer_only_briefly(
 ) -> None:
     writer = Writer()
     reader = reader_of(writer, tmp_path, **facts)
-    await reader.from_metadata(ID, "stdout", 0, 10, 0.0, whole=True)
-    await reader.from_metadata(ID, "stdout", 0, 10, 0.0, whole=False)
+    await reader.read(ID, "stdout", 0, 10, 0.0, whole=True)
+    await reader.read(ID, "stdout", 0, 10, 0.0, whole=False)
     assert [wait_s for _, wait_s in writer.awaits] == pytest.approx(waits, abs=0.1)
 
 

@@ -62,10 +62,10 @@ def test_output_is_readable_from_any_offset(tmp_path: Path, logs: Logs) -> None:
     logs.write("1.0.1", "stdout", (0, text))
     adopt(store, logs, "1.0.1")
     for offset in (0, 1, 262_144, 699_999):
-        assert store.from_metadata("1.0.1", "stdout", offset, 1 << 20) == LogChunk(offset, text[offset:], len(text))
-    assert store.from_metadata("1.0.1", "stdout", 700_000, 10).data == b""
-    assert store.from_metadata("1.0.1", "stderr", 0, 10) == LogChunk(0, b"", 0)
-    assert store.from_metadata("2.0.1", "stdout", 5, 10) == LogChunk(5, b"", 0)
+        assert store.read("1.0.1", "stdout", offset, 1 << 20) == LogChunk(offset, text[offset:], len(text))
+    assert store.read("1.0.1", "stdout", 700_000, 10).data == b""
+    assert store.read("1.0.1", "stderr", 0, 10) == LogChunk(0, b"", 0)
+    assert store.read("2.0.1", "stdout", 5, 10) == LogChunk(5, b"", 0)
 
 
 def test_container_steps_are_stored_with_output(tmp_path: Path, logs: Logs) -> None:
@@ -84,9 +84,9 @@ def test_truncated_stream_retains_head_and_tail_at_original_offsets(tmp_path: Pa
     head, tail = os.urandom(300_000), os.urandom(500_000)
     logs.write("1.0.1", "stdout", (0, head), (500_000, tail))
     adopt(store, logs, "1.0.1")
-    assert store.from_metadata("1.0.1", "stdout", 0, 1 << 20) == LogChunk(0, head, 1_000_000)
-    assert store.from_metadata("1.0.1", "stdout", 300_000, 1 << 20) == LogChunk(500_000, tail, 1_000_000)
-    assert store.from_metadata("1.0.1", "stdout", 700_000, 5) == LogChunk(700_000, tail[200_000:200_005], 1_000_000)
+    assert store.read("1.0.1", "stdout", 0, 1 << 20) == LogChunk(0, head, 1_000_000)
+    assert store.read("1.0.1", "stdout", 300_000, 1 << 20) == LogChunk(500_000, tail, 1_000_000)
+    assert store.read("1.0.1", "stdout", 700_000, 5) == LogChunk(700_000, tail[200_000:200_005], 1_000_000)
 
 
 def test_oldest_outputs_are_evicted_by_count_and_by_bytes(tmp_path: Path, logs: Logs) -> None:
@@ -97,8 +97,8 @@ def test_oldest_outputs_are_evicted_by_count_and_by_bytes(tmp_path: Path, logs: 
         adopt(by_bytes, logs, f"{index}.0.1")
     for store, output_dir in ((by_count, tmp_path / "a"), (by_bytes, tmp_path / "b")):
         assert sorted(path.name for path in output_dir.iterdir()) == [f"{index}.0.1" for index in (7, 8, 9)]
-        assert store.from_metadata("6.0.1", "stdout", 0, 10).size == 0
-        assert store.from_metadata("7.0.1", "stdout", 0, 1000).data == b"z" * 1000
+        assert store.read("6.0.1", "stdout", 0, 10).size == 0
+        assert store.read("7.0.1", "stdout", 0, 1000).data == b"z" * 1000
 
 
 def test_only_latest_attempts_of_restarting_task_are_retained(tmp_path: Path, logs: Logs) -> None:
@@ -124,17 +124,17 @@ def test_outputs_and_retention_limit_survive_agent_restart(tmp_path: Path, logs:
     logs.write("5.0.1", "stderr", (0, b"w" * 100))
     adopt(store, logs, "5.0.1")
     assert sorted(path.name for path in output_dir.iterdir()) == [f"{index}.0.1" for index in (3, 4, 5)]
-    assert store.from_metadata("3.0.1", "stderr", 0, 100).data == b"w" * 100
+    assert store.read("3.0.1", "stderr", 0, 100).data == b"w" * 100
 
 
 def test_output_in_first_release_format_is_readable_and_counts_toward_limit(tmp_path: Path, logs: Logs) -> None:
     (tmp_path / "1.0.1.stdout").write_bytes(b"500 1500\n" + b"v" * 1000)
     os.utime(tmp_path / "1.0.1.stdout", (1, 1))
     store = OutputStore(tmp_path, 1, 1 << 20)
-    assert store.from_metadata("1.0.1", "stdout", 0, 10) == LogChunk(500, b"v" * 10, 1500)
+    assert store.read("1.0.1", "stdout", 0, 10) == LogChunk(500, b"v" * 10, 1500)
     logs.write("2.0.1", "stdout", (0, b"x"))
     adopt(store, logs, "2.0.1")
-    assert store.from_metadata("1.0.1", "stdout", 0, 10).data == b""
+    assert store.read("1.0.1", "stdout", 0, 10).data == b""
 
 
 def test_adopting_twice_counts_once(tmp_path: Path, logs: Logs) -> None:
@@ -142,7 +142,7 @@ def test_adopting_twice_counts_once(tmp_path: Path, logs: Logs) -> None:
     logs.write("1.0.1", "stdout", (0, b"q" * 1000))
     for _ in range(5):
         adopt(store, logs, "1.0.1")
-    assert store.from_metadata("1.0.1", "stdout", 0, 1).size == 1000
+    assert store.read("1.0.1", "stdout", 0, 1).size == 1000
 
 
 def test_failed_copy_leaves_no_files(tmp_path: Path, logs: Logs) -> None:
