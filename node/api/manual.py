@@ -1,4 +1,4 @@
-"""Generate the reference sections of docs/http-api.md and docs/job.md.
+"""Generate the reference sections of docs/reference/http-api.md and docs/reference/job-options.md.
 
 Parameter tables come from the route declarations, and job field tables come from scheduler/model/options.py. The
 example responses are real ones, which tools/http-examples records in examples.json.
@@ -30,7 +30,7 @@ from scheduler.model.spec.life import Life
 from scheduler.model.spec.script import Script
 
 DOCS = Path(__file__).parents[2] / "docs"
-PAGE, JOB_PAGE = DOCS / "http-api.md", DOCS / "job.md"
+PAGE, JOB_PAGE = DOCS / "reference/http-api.md", DOCS / "reference/job-options.md"
 BEGIN, END = "<!-- from the code -->", "<!-- end -->"
 _FIELDS = re.compile(r"<!-- fields of (\w+(?:\.\w+)*) -->.*?<!-- end -->", re.DOTALL)
 TABLE_PARAMETERS_MIN = 4

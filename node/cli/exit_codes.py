@@ -1,4 +1,4 @@
-"""Exit codes, and the exception that carries one. Scripts rely on these numbers, which docs/cli.md lists."""
+"""Exit codes, and the exception that carries one. Scripts rely on these numbers, which docs/reference/cli.md lists."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Generate docs/cli.md from the command definitions.
+"""Generate docs/reference/cli.md from the command definitions.
 
 Run `python -m node.cli.manual` to update the page. A test checks that it is current.
 """
@@ -17,7 +17,7 @@ from node.cli.commands.update import update
 from node.cli.options.job import COMMON, JobCommand, groups
 from node.cli.program import COMMANDS, program
 
-PAGE = Path(__file__).parents[2] / "docs" / "cli.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/cli.md"
 
 INTRODUCTION = """\
 # Command-line reference
@@ -42,7 +42,7 @@ JSON document. Write CPU as `250m` or `1.5` (cores), sizes as `64M` or `2G` (pow
 | 0 | Success. For `wait`, every task succeeded. |
 | 1 | For `wait`, a task did not succeed. For other commands, the request was valid but failed. |
 | 2 | Bad input: unknown ID, image or option, invalid value, no reachable agent, or permission denied. |
-| 3 | For `agent`, a live node has the same name or data directory (recovery.md). |
+| 3 | For `agent`, a live node has the same name or data directory (docs/operations/backup.md). |
 | 70 | Internal error. Set `FOFOCA_DEBUG=1` for a traceback. |
 | 74 | Some task output is missing (`logs`, `run`), or output cannot be written. The reason is on stderr. |
 | 75 | The agent, or the only node that has the information, did not respond. Retry later. |
@@ -55,7 +55,7 @@ JSON document. Write CPU as `250m` or `1.5` (cores), sizes as `64M` or `2G` (pow
 ## Options of a job
 
 `submit`, `run` and `service deploy` accept all of these options. `update` accepts the options that can be changed on an
-active job. See [job.md](job.md) for details.
+active job. See [Job options](job-options.md) for details.
 """
 GLOBAL_OPTIONS = ("--node-api", "--ca-file")
 """Options shared by all commands, which the page describes only once."""

@@ -1,6 +1,6 @@
 # Alerts with severity `page` need an immediate response. Alerts with severity `ticket` can wait for working hours, and
 # are usually caused by one user's program. A full cluster raises no alert, because waiting jobs are normal. See
-# docs/troubleshooting.md for the runbooks.
+# docs/operations/troubleshooting.md for the runbooks.
 groups:
   - name: fofoca
     rules:
@@ -10,56 +10,56 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $value }} node(s) are unreachable. Run `fofoca cluster` on another node to list them, and `fofoca service ls` to check for affected services."
-          runbook: docs/troubleshooting.md#fofocanodelost
+          runbook: docs/operations/troubleshooting.md#fofocanodelost
       - alert: FofocaNoHostToLose
         expr: max(fofoca_protected) == 1 and max(fofoca_hosts_that_may_be_lost) == 0
         for: 15m
         labels: {severity: page}
         annotations:
           summary: "The ledger has too few healthy replicas to tolerate another host failure. If one more host fails, jobs may stall or be lost."
-          runbook: docs/troubleshooting.md#fofocanohosttolose
+          runbook: docs/operations/troubleshooting.md#fofocanohosttolose
       - alert: FofocaAgentDown
         expr: up{job="fofoca"} == 0
         for: 2m
         labels: {severity: page}
         annotations:
           summary: "The agent at {{ $labels.instance }} is not responding, or its host is down. Run `fofoca cluster` on another host to see the impact."
-          runbook: docs/troubleshooting.md#fofocaagentdown
+          runbook: docs/operations/troubleshooting.md#fofocaagentdown
       - alert: FofocaNodeUnfit
         expr: fofoca_node_unfit == 1
         for: 5m
         labels: {severity: page}
         annotations:
           summary: "The node at {{ $labels.instance }} is unhealthy. Run `fofoca nodes` to see the reason."
-          runbook: docs/troubleshooting.md#fofocanodeunfit
+          runbook: docs/operations/troubleshooting.md#fofocanodeunfit
       - alert: FofocaClusterSplit
         expr: sum(fofoca_queue_leader) > 1 or (sum(fofoca_queue_leader) == 0)
         for: 2m
         labels: {severity: page}
         annotations:
           summary: "The cluster has {{ $value }} queue leaders instead of one. The network may be partitioned."
-          runbook: docs/troubleshooting.md#fofocaclustersplit
+          runbook: docs/operations/troubleshooting.md#fofocaclustersplit
       - alert: FofocaQueueStuck
         expr: max(fofoca_queue_startable_wait_seconds) > 900 and sum(increase(fofoca_placements_total[15m])) == 0
         for: 5m
         labels: {severity: page}
         annotations:
           summary: "A job has waited for {{ $value | humanizeDuration }} and is not starting, although there is enough free capacity."
-          runbook: docs/troubleshooting.md#fofocaqueuestuck
+          runbook: docs/operations/troubleshooting.md#fofocaqueuestuck
       - alert: FofocaServiceDown
         expr: quantile(0.5, fofoca_services{state="down"}) > 0
         for: 10m
         labels: {severity: page}
         annotations:
           summary: "{{ $value }} previously healthy service(s) have no ready instances."
-          runbook: docs/troubleshooting.md#fofocaservicedown
+          runbook: docs/operations/troubleshooting.md#fofocaservicedown
       - alert: FofocaServiceUnproven
         expr: quantile(0.5, fofoca_services{state="unproven"}) > 0
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $value }} new service(s) have never had a ready instance."
-          runbook: docs/troubleshooting.md#fofocaserviceunproven
+          runbook: docs/operations/troubleshooting.md#fofocaserviceunproven
       - alert: FofocaTasksFail
         expr: >
           sum(increase(fofoca_tasks_failed_total[10m]))
@@ -68,32 +68,32 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $value | humanize }} tasks failed in the last 10 minutes, more than twice as many as succeeded."
-          runbook: docs/troubleshooting.md#fofocatasksfail
+          runbook: docs/operations/troubleshooting.md#fofocatasksfail
       - alert: FofocaTasksRestart
         expr: sum(increase(fofoca_retries_total[10m])) > 30
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: "{{ $value | humanize }} task attempts were retried in the last 10 minutes."
-          runbook: docs/troubleshooting.md#fofocatasksrestart
+          runbook: docs/operations/troubleshooting.md#fofocatasksrestart
       - alert: FofocaLedgerSlow
         expr: histogram_quantile(0.9, sum by (instance, le) (rate(fofoca_ledger_commit_seconds_bucket[5m]))) > 1
         for: 10m
         labels: {severity: page}
         annotations:
           summary: "Ledger commits on {{ $labels.instance }} take {{ $value | humanizeDuration }} (90th percentile). Check the disk."
-          runbook: docs/troubleshooting.md#fofocaledgerslow
+          runbook: docs/operations/troubleshooting.md#fofocaledgerslow
       - alert: FofocaStartsSlow
         expr: histogram_quantile(0.9, sum by (instance, le) (rate(fofoca_container_start_seconds_bucket[15m]))) > 60
         for: 10m
         labels: {severity: page}
         annotations:
           summary: "Containers on {{ $labels.instance }} take {{ $value | humanizeDuration }} to start (90th percentile)."
-          runbook: docs/troubleshooting.md#fofocastartsslow
+          runbook: docs/operations/troubleshooting.md#fofocastartsslow
       - alert: FofocaMemoryPressure
         expr: fofoca_tasks_pressure_ratio{resource="memory"} > 0.2
         for: 10m
         labels: {severity: ticket}
         annotations:
           summary: "Tasks on {{ $labels.instance }} are stalled by memory pressure {{ $value | humanizePercentage }} of the time."
-          runbook: docs/troubleshooting.md#fofocamemorypressure
+          runbook: docs/operations/troubleshooting.md#fofocamemorypressure

@@ -1,7 +1,7 @@
 """The table of all job options.
 
 This table is the single source for the command line, service files, API error messages, node requirements, and the
-tables in docs/job.md and docs/http-api.md.
+tables in docs/reference/job-options.md and docs/reference/http-api.md.
 
 To add an option, add a field to its struct in `scheduler/model/spec/`, a row to this table, and the code that
 implements it.
@@ -148,7 +148,7 @@ GENERAL = (
            default="bridge, or auto for scripts"),
     Option("reuse", "reuse", FLAG,
         "Reuse containers, so that the tasks of an array run one after another in the same container.",
-           "See [reuse](job.md#reuse)."),
+           "See [reuse](job-options.md#reuse)."),
     Option("limit-cpu", "limit.cpu_milli", CORES,
         "Maximum CPU cores that a task can use. This can be more than --cpu reserves.",
            "0 means no limit.", live=True, compose="cpus", docker="cpus"),
@@ -166,7 +166,7 @@ GENERAL = (
     Option("", "arguments", API_ONLY, "Arguments for the image's entrypoint, used instead of `argv`.",
            "They work as in `docker run`."),
     Option("", "limits", API_ONLY, "Additional limits, such as swap, CPU pinning, block I/O and rlimits.",
-           "[job.md](job.md) describes the fields of this object and of the following ones."),
+           "[Job options](job-options.md) describes the fields of this object and of the following ones."),
     Option("", "networking", API_ONLY, "Published ports, bandwidth limits and host names."),
     Option("", "files", API_ONLY, "Volumes, scratch space, secrets and root file system options."),
     Option("", "security", API_ONLY, "Seccomp profile, capabilities and masked paths."),
@@ -203,7 +203,8 @@ LIMITS = (
            missing_reason="no support for memory.oom.group (requires cgroup v2)", live=True),
     Option("guaranteed", "limits.guaranteed", FLAG, "Exclude this job's resources from overcommit.",
            "The full request stays reserved, however little of it the job uses. Nodes with a fixed overcommit ratio "
-           "above 1 do not accept such tasks. See [overcommit.md](overcommit.md).", needs=("limits", "guaranteed"),
+           "above 1 do not accept such tasks. See [Overcommit](../operations/overcommit.md).", needs=("limits",
+           "guaranteed"),
            missing_reason="no support for guaranteed resources (it always overcommits)", live=True,
                after_first_release=True),
     Option("cpu-weight", "limits.cpu_weight", number(1, 10_000),
@@ -277,7 +278,7 @@ NETWORKING = (
            "It runs only on nodes that have all of them."),
     Option("traffic-class", "networking.traffic_class", text("NAME"),
            "Assign outgoing traffic to this class on the node's uplink.",
-           "Operators define the classes in `network.classes` (see [config.md](config.md)). "
+           "Operators define the classes in `network.classes` (see [Configuration](configuration.md)). "
            "The task runs only on nodes that have the class."),
     Option("hostname", "networking.hostname", text("NAME"), "Host name inside the task.",
            "It must be a single DNS label, and is the same for all tasks of the job. "
@@ -304,7 +305,7 @@ FILES = (
     Option("volume", "files.volumes", many("NAME[/FOLDER]:TARGET[:ro]", "volume"),
            "Mount a volume at TARGET. Examples: data:/var/lib/data, homes/shimoo/home:/home/shimoo, tools:/opt:ro.",
            "If no operator has defined the name, it refers to a personal volume, which is created on first use (see "
-           "[operations.md](operations.md#volumes)). A job can mount up to 16 volumes.", common=True),
+           "[Volumes](../guides/volumes.md)). A job can mount up to 16 volumes.", common=True),
     Option("volume-file", "files.volume_files", many("TARGET"),
         "Mount a single file at TARGET. Use it together with --volume NAME/FILE:TARGET.",
            "The file must exist and must not be a symbolic link.", needs=("files", "volume-files"),
@@ -354,7 +355,7 @@ SECURITY = (
            needs=("processes", "groups"), after_first_release=True, unreleased=True, compose="group_add"),
     Option("seccomp", "security.seccomp", text("NAME"),
            "Use a seccomp profile that an operator has installed, instead of the default profile.",
-           "The profiles are in `security.seccomp_directory` (see [config.md](config.md)). "
+           "The profiles are in `security.seccomp_directory` (see [Configuration](configuration.md)). "
            "The default profile blocks 32-bit programs on x86-64."),
     Option("cap-add", "security.capabilities_add", many("NAME", "capability"),
            "Add a Linux capability, such as net_raw. An operator must allow it.",
@@ -395,7 +396,8 @@ LIFE = (
            needs=("images", "init"), after_first_release=True, unreleased=True, compose="init", docker="init"),
     Option("systemd", "life.systemd", FLAG,
         "Prepare the container for systemd. Use this if the command is a script that finally executes systemd.",
-           "A command that is systemd itself is detected automatically. See [systemd](images.md#systemd).",
+           "A command that is systemd itself is detected automatically. "
+           "See [systemd](../guides/images.md#run-systemd-in-a-container).",
            needs=("processes", "systemd"), after_first_release=True, unreleased=True),
     Option("terminal", "life.terminal", FLAG, "Allocate a pseudo-TTY. It receives no input.",
            "Everything written to the terminal is logged as standard output, with `\\r\\n` line endings.",
@@ -494,7 +496,8 @@ QUEUEING = (
         default="the user's default account"),
     Option("partition", "queueing.partition", text("NAME"),
            "Run in this partition, a group of nodes with its own limits and defaults. "
-           "List partitions with `fofoca settings show`.", "See [scheduling.md](scheduling.md).",
+           "List partitions with `fofoca settings show`.",
+           "See [Scheduling policy](../operations/scheduling-policy.md).",
            default="the default partition", live=True),
     Option("reservation", "queueing.reservation", text("NAME"), "Run on the nodes of this reservation.",
            "The job runs only during the reservation's time window."),

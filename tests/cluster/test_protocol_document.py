@@ -1,4 +1,4 @@
-"""Tests that docs/protocol.md matches the code's states, messages and settings."""
+"""Tests that docs/internals/gossip.md matches the code's states, messages and settings."""
 
 import typing
 from dataclasses import fields
@@ -9,7 +9,7 @@ import msgspec
 from cluster import GossipConfig, wire
 from cluster.membership import TRANSITIONS
 
-TEXT = (Path(__file__).parents[2] / "docs" / "protocol.md").read_text()
+TEXT = (Path(__file__).parents[2] / "docs/internals/gossip.md").read_text()
 
 
 def state_diagram() -> list[str]:

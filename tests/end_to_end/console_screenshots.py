@@ -38,7 +38,7 @@ def capture_cluster(directory: Path, nodes: int) -> None:
 
 
 def capture_for_manual() -> None:
-    """Take the two screenshots that docs/console.md shows."""
+    """Take the two screenshots that docs/operations/console.md shows."""
     with CannedCluster(200) as cluster, Browser() as browser:
         browser.resize(*MANUAL_SIZE)
         for name, view in MANUAL.items():
@@ -66,7 +66,7 @@ def _open(browser: Browser, address: str) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="tools/screenshots", description=__doc__)
     parser.add_argument("folder", type=Path, nargs="?", help="where NODES-VIEW-WIDTH-SHADE.png are written")
-    parser.add_argument("--manual", action="store_true", help="make the pictures of docs/console.md anew")
+    parser.add_argument("--manual", action="store_true", help="make the pictures of docs/operations/console.md anew")
     options = parser.parse_args()
     if options.manual:
         capture_for_manual()

@@ -193,7 +193,7 @@ def test_packaged_documentation_has_no_broken_links(tree: Path) -> None:
     pages = tree / "usr/share/doc/fofoca"
     links = [
         page.parent / target
-        for page in (pages / "README.md", *(pages / "docs").glob("*.md"))
+        for page in (pages / "README.md", *(pages / "docs").rglob("*.md"))
         for target in re.findall(r"\]\(([^)#\s:]+)[^):]*\)", page.read_text())
     ]
     assert len(links) > 100

@@ -19,10 +19,10 @@ from tests.end_to_end.docker.lab import LabEngine
 from tests.references import read_reference, rows_of
 
 pytestmark = [pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_problems())), pytest.mark.slow]
-DOCS = Path(__file__).parents[2] / "docs" / "images.md"
+DOCS = Path(__file__).parents[2] / "docs/guides/images.md"
 KNOWN_DIFFERENCES = {
-    "programs that gain rights, such as `sudo`": ["plain: grep NoNewPrivs: /proc/self/status"],
-    "raw sockets and device files": [
+    "`sudo` and set-user-ID programs": ["plain: grep NoNewPrivs: /proc/self/status"],
+    "Raw sockets and device files": [
         "plain: grep CapEff: /proc/self/status",
         "plain: mknod /tmp/zero c 1 5",
         "plain: ping -c1 -w2 127.0.0.1 >/dev/null",
@@ -33,20 +33,20 @@ KNOWN_DIFFERENCES = {
         "plain: df -k /dev/shm | awk 'NR == 2 {print $2}'",
         "plain: cp /bin/busybox /dev/shm/echo && /dev/shm/echo it runs there",
     ],
-    "a user's own group": [
+    "The user's primary group": [
         "user-by-number: grep Groups: /proc/self/status",
         "user-and-group-by-number: id -u; id -g; grep Groups: /proc/self/status",
         "user-and-group-by-name: id -u; id -g; grep Groups: /proc/self/status",
         "images-user-by-number: id -u; id -g; grep Groups: /proc/self/status; echo $HOME",
     ],
-    "mode and owner of a `tmpfs`": ["read-only-with-room: touch /tmp/x /run/x && stat -c '%a %u %n' /tmp /run"],
-    "single files, configs and secrets": [
+    "Mode and owner of a `tmpfs`": ["read-only-with-room: touch /tmp/x /run/x && stat -c '%a %u %n' /tmp /run"],
+    "Single files, configs and secrets": [
         "single-files: cat /etc/app/app.conf; stat -c '%a %u' /etc/app/app.conf /etc/app",
         "secrets-and-configs: stat -c '%a %u' /run/secrets/word /etc/conf",
     ],
-    "`sysctls` outside of `net.`": ["kernel-settings-as-a-list: cat /proc/sys/kernel/shmmni"],
-    "a script without `#!` as the command": ["command-without-a-first-line"],
-    "a process 1 that does nothing about the stop signal": ["stopped-without-a-trap"],
+    "`sysctls` outside `net.`": ["kernel-settings-as-a-list: cat /proc/sys/kernel/shmmni"],
+    "A script without `#!` as the command": ["command-without-a-first-line"],
+    "Process 1 without a handler for the stop signal": ["stopped-without-a-trap"],
 }
 """Maps each row of the manual's table of differences to the cases whose output differs for that reason."""
 

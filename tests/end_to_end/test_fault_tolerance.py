@@ -16,14 +16,14 @@ pytestmark = [
     pytest.mark.root,
     pytest.mark.skipif(shutil.which("etcd") is None, reason="no etcd (on Debian: apt-get install etcd-server)"),
 ]
-MANUAL = Path(__file__).parents[2] / "docs/concepts.md"
+MANUAL = Path(__file__).parents[2] / "docs/operations/high-availability.md"
 ROWS = {
-    "an agent": "agent",
-    "a host, in a protected cluster": "host",
-    "a host, in one that is not": "host",
-    "its disk as well, in a protected cluster": "disk",
-    "its disk as well, in one that is not": "disk",
-    "the network, in two parts": "network",
+    "Agent crash": "agent",
+    "Host failure, with HA": "host",
+    "Host failure, without HA": "host",
+    "Host and disk loss, with HA": "disk",
+    "Host and disk loss, without HA": "disk",
+    "Network partition": "network",
 }
 """Maps each failure in the manual's table to the word that starts the name of its test."""
 HOME = "n3"
@@ -97,7 +97,7 @@ def cluster(
 
 
 def test_each_failure_in_manual_has_test() -> None:
-    table = MANUAL.read_text().split("## What survives what")[1].split("\n## ")[0]
+    table = MANUAL.read_text().split("## Failure scenarios")[1].split("\n##")[0]
     rows = [line.split("|")[1].strip() for line in table.splitlines() if line.startswith("| ")][1:]
     assert rows == [*ROWS]
     assert {f"test_{word}" for word in ROWS.values()} == {

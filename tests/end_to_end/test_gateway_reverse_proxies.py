@@ -1,4 +1,4 @@
-"""The example configurations in docs/examples/door work with the real reverse proxies in front of a gateway."""
+"""The example configurations in docs/examples/gateway work with the real reverse proxies in front of a gateway."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.node.gateway.http_parts import (
     send_response,
 )
 
-EXAMPLES = Path(__file__).parents[2] / "docs/examples/door"
+EXAMPLES = Path(__file__).parents[2] / "docs/examples/gateway"
 HOST = "shimoo.com.br"
 KEY = "b:u:shimoo:1"
 SPOOFED_HEADERS = {"X-Backend": "b:u:shimoo:9", "X-User": "shimoo", "X-Memory-Limit": "9999", "X-Fofoca-Door": "answer",

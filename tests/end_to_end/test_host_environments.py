@@ -1,4 +1,5 @@
-"""Test common host setups with firewalls, DNS servers and network links. The table in docs/installing.md has a row for
+"""Test common host setups with firewalls, DNS servers and network links. The table in docs/operations/install.md has
+a row for
 each.
 
 Each setup is created on the first node of one lab, with the real program or with the exact rules that it loads. Tasks

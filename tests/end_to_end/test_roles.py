@@ -1,4 +1,5 @@
-"""Send every request as every role to a real node, and check that the permissions match docs/http-api.md exactly."""
+"""Send every request as every role to a real node, and check that the permissions match docs/reference/http-api.md
+exactly."""
 
 from __future__ import annotations
 
@@ -21,7 +22,7 @@ from tests.end_to_end.command_line import CommandLine, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
 
-PAGE = Path(__file__).parents[2] / "docs" / "http-api.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/http-api.md"
 REQUESTS = [f"{method} {path}" for path, handlers in ROUTES.items() for method in handlers]
 LAST = ("requeue", "DELETE ")
 """Destructive requests, which are sent after all others."""

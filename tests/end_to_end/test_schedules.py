@@ -73,7 +73,7 @@ def test_manuals_schedule_example_works(fofoca: CommandLine, tmp_path: Path) -> 
     environment["PATH"] = f"{Path(FOFOCA).parent}:{environment['PATH']}"
     outputs = {}
     try:
-        for command in commands_of("docs/schedules.md", "Try it"):
+        for command in commands_of("docs/guides/cron-jobs.md", "Create a schedule"):
             if command.startswith(("fofoca", "sleep")):
                 ran = subprocess.run(
                     ["bash", "-c", command], env=environment, cwd=tmp_path, capture_output=True, text=True, check=False,

@@ -187,10 +187,10 @@ def test_manuals_service_tutorial_works_as_documented(type_line: Callable[[str],
             assert (tmp_path / "behind").read_text() == "", "no request failed until then"
         return type_line(line)
 
-    assert run_transcript("docs/services.md", run, lambda name, text: None) == 16
+    assert run_transcript("docs/guides/services.md", run, lambda name, text: None) == 16
 
 
-def test_readme_quick_start_works_as_documented(type_line: Callable[[str], str]) -> None:
+def test_quick_start_works_as_documented(type_line: Callable[[str], str]) -> None:
     def run(line: str) -> str:
         output = type_line(line)
         if "--host" in line:
@@ -198,4 +198,8 @@ def test_readme_quick_start_works_as_documented(type_line: Callable[[str], str])
             eventually("all is well", lambda: "healthy" in type_line("fofoca service show web"))
         return output
 
-    assert run_transcript("README.md", run, lambda name, text: None) == 11
+    assert run_transcript("docs/quickstart.md", run, lambda name, text: None) == 11
+
+
+def test_readme_first_job_works_as_documented(type_line: Callable[[str], str]) -> None:
+    assert run_transcript("README.md", type_line, lambda name, text: None) == 6

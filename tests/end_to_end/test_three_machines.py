@@ -120,7 +120,7 @@ class Operator:
 def test_jobs_survive_loss_of_home_without_operator_action(machines: list[BootedCopy], tmp_path: Path) -> None:
     first, _, third = machines
     operator = Operator(machines)
-    assert run_transcript("docs/running.md", operator, lambda name, text: None) == 14
+    assert run_transcript("docs/operations/install.md", operator, lambda name, text: None) == 14
     assert "no containers" not in first.ok("fofoca nodes")
     submit = "fofoca submit --name sleep --image busybox --cpu 50m --memory 8M -- sleep 1"
     ids = {int(line) for line in third.ok(f"for n in $(seq {JOBS}); do {submit}; done").split()}
@@ -137,4 +137,4 @@ def test_jobs_survive_loss_of_home_without_operator_action(machines: list[Booted
     eventually("all have ended", lambda: set(states().values()) == {"succeeded"}, BULK_TIMEOUT_S)
     assert states().keys() == ids
     eventually("the service is whole", lambda: re.search("healthy +3/3", first.ok("fofoca service ls")), BULK_TIMEOUT_S)
-    assert run_transcript("docs/troubleshooting.md", operator, lambda name, text: None) == 6
+    assert run_transcript("docs/operations/troubleshooting.md", operator, lambda name, text: None) == 6

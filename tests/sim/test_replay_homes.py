@@ -38,7 +38,7 @@ def test_jobs_of_failed_host_restart_when_capacity_is_free() -> None:
 
 
 def test_central_planner_and_agents_produce_same_schedule() -> None:
-    """docs/simulation.md states that the fast planner predicts the agents' schedule."""
+    """docs/reference/simulator.md states that the fast planner predicts the agents' schedule."""
     work = lublin(jobs=1_000, processors=16, seed=5, load=0.8)
     agents = replay_homes(work, 16, ManyHomesConfig(homes=1)).starts_s
     planner = replay_jobs(work, 16, "easy").starts_s

@@ -1,4 +1,4 @@
-"""The examples in docs/simulation.md run, and the documented public names exist."""
+"""The simulator's examples in the manual run, and the documented public names exist."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ from sim.replay.backfill import PLANNERS
 from sim.replay.policies import POLICIES
 from sim.results.measures import Summary
 
-PAGE = (Path(__file__).parents[2] / "docs" / "simulation.md").read_text()
-EXAMPLES = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+DOCS = Path(__file__).parents[2] / "docs"
+PAGE = (DOCS / "reference/simulator.md").read_text()
+EXAMPLES = re.findall(r"```python\n(.*?)```", (DOCS / "reference/python-api.md").read_text(), re.DOTALL)
 
 
 @pytest.mark.parametrize("number", range(len(EXAMPLES)))
@@ -58,7 +59,7 @@ def test_public_names_are_importable_and_documented() -> None:
 
 def test_tour_passes_as_doctest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    page = Path(__file__).parents[2] / "docs" / "simulation-tour.md"
+    page = DOCS / "guides/python.md"
     text = re.sub(r"```(pycon)?\n", "\n", page.read_text())
     tour = doctest.DocTestParser().get_doctest(text, {}, "the tour", str(page), 0)
     output: list[str] = []

@@ -1,4 +1,5 @@
-"""docs/knobs.md lists every container setting of a job, and refers only to tests and options that exist."""
+"""docs/internals/kernel-settings.md lists every container setting of a job, and refers only to tests and options
+that exist."""
 
 from __future__ import annotations
 
@@ -16,8 +17,10 @@ from scheduler.model.spec.networking import Networking
 from scheduler.model.spec.security import Security
 
 ROOT = Path(__file__).parents[2]
-TABLES = (ROOT / "docs" / "knobs.md").read_text()
-ROWS = [line for line in TABLES.splitlines() if line.startswith("|") and "---" not in line and "| knob |" not in line]
+TABLES = (ROOT / "docs/internals/kernel-settings.md").read_text()
+ROWS = [
+    line for line in TABLES.splitlines() if line.startswith("|") and "---" not in line and "| setting |" not in line
+]
 PROOF = re.compile(r"`(test_\w+)::(test_\w+)`")
 
 

@@ -12,12 +12,18 @@ from node.cli import manual
 from node.cli.program import program
 
 ROOT = Path(__file__).parents[2]
-FRONT = ("README.md", "docs/concepts.md", "docs/using.md", "docs/running.md", "docs/troubleshooting.md")
+FRONT = (
+    "docs/quickstart.md",
+    "docs/concepts.md",
+    "docs/guides/batch-jobs.md",
+    "docs/operations/install.md",
+    "docs/operations/troubleshooting.md",
+)
 
 
 def test_cli_reference_is_up_to_date() -> None:
-    """`python -m node.cli.manual` regenerates docs/cli.md."""
-    assert (ROOT / "docs" / "cli.md").read_text() == manual.markdown()
+    """`python -m node.cli.manual` regenerates docs/reference/cli.md."""
+    assert (ROOT / "docs/reference/cli.md").read_text() == manual.markdown()
 
 
 def test_every_command_and_option_is_in_cli_reference() -> None:
@@ -51,7 +57,7 @@ def extra_arguments(command: click.Command, typed: list[str]) -> list[str]:
 
 def test_every_documented_command_exists_with_its_options() -> None:
     problems = []
-    for page in (ROOT / "README.md", *(ROOT / "docs").glob("*.md")):
+    for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md")):
         for line in re.findall(r"(?:^ +|`|\$ |bin/)fofoca ([a-z][^`\n]*)", page.read_text(), re.MULTILINE):
             words = re.split(r" {2,}|[;|&]| [<>] ", line)[0].split()
             command: click.Command = program
@@ -107,7 +113,7 @@ def test_links_to_headings_resolve() -> None:
 
 
 def test_architecture_page_lists_actual_packages() -> None:
-    tree = (ROOT / "docs" / "architecture.md").read_text().partition("\n## The tree\n")[2].partition("\n## ")[0]
+    tree = (ROOT / "docs/internals/architecture.md").read_text().partition("\n## The tree\n")[2].partition("\n## ")[0]
     for table in re.split(r"\n\n(?=\| `\w+/` \|)", tree)[1:]:
         (package, *_), *rows = (re.findall(r"`(\w+)/`", row.split("|")[1]) for row in table.splitlines() if "`" in row)
         packages = {path.parent.name for path in (ROOT / package).glob("*/__init__.py")}
@@ -125,25 +131,25 @@ def test_every_alert_links_to_its_runbook() -> None:
 def test_exit_codes_are_documented() -> None:
     from node.cli import exit_codes
 
-    text = (ROOT / "docs" / "cli.md").read_text()
+    text = (ROOT / "docs/reference/cli.md").read_text()
     codes = {value for name, value in vars(exit_codes).items() if name.isupper() and isinstance(value, int)}
     assert not [code for code in codes if f"| {code} |" not in text]
 
 
 def test_every_exit_code_and_api_error_has_troubleshooting_entry() -> None:
-    """Each new exit code or API error needs a row in docs/messages.md."""
+    """Each new exit code or API error needs a row in docs/operations/troubleshooting.md."""
     from node.api.framework.problems import _PROBLEM_TYPES
     from node.cli import exit_codes
 
-    text = (ROOT / "docs" / "messages.md").read_text()
+    text = (ROOT / "docs/operations/troubleshooting.md").read_text().partition("\n## Exit codes\n")[2]
     codes = {value for name, value in vars(exit_codes).items() if name.isupper() and isinstance(value, int)}
     assert set(map(int, re.findall(r"(?m)^\| (\d+) \| .+ \|$", text))) == codes - {exit_codes.DONE}
-    api_errors = {(name, title) for _, _, name, title in _PROBLEM_TYPES}
-    api_errors |= {("internal", "An error of this node"), ("tls-needed", "Bad Request")}
+    api_errors = {(name, str(status)) for _, status, name, _ in _PROBLEM_TYPES}
+    api_errors |= {("internal", "500"), ("tls-needed", "400")}
     assert set(re.findall(r"(?m)^\| `([a-z-]+)` \| ([^|]+) \| .+ \|$", text)) == api_errors
 
 
 def test_commands_on_front_pages_are_in_transcripts() -> None:
     """Transcripts are run by tests (tests/end_to_end/transcript.py). The README's `make` commands are checked above."""
-    for page in FRONT[1:]:
+    for page in FRONT:
         assert not re.findall(r"(?m)^    (?:fofoca|apt|journalctl|systemctl) .*", (ROOT / page).read_text()), page

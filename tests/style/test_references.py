@@ -19,7 +19,7 @@ MODULE = re.compile(r"(?<![\w./:-])((?:cluster|node|scheduler|sim)(?:\.[a-z_]\w*
 
 def test_mentioned_modules_exist() -> None:
     """A dotted name may also refer to a name inside a module, or to an agent setting."""
-    settings = (ROOT / "docs/config.md").read_text()
+    settings = (ROOT / "docs/reference/configuration.md").read_text()
     missing = []
     for file in (file for package in PACKAGES for file in (ROOT / package).rglob("*.py")):
         for name in MODULE.findall(" ".join(map("".join, PROSE.findall(file.read_text())))):

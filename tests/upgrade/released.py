@@ -11,7 +11,7 @@ COMMITS = (
     "c555c3f4b73d4ba602bae843605ef66643f644cd",
     "496f1687d35733768e19d14aa077a19621dc0477",
 )
-"""The released commits, oldest first. docs/upgrading.md lists them too."""
+"""The released commits, oldest first. docs/operations/upgrade.md lists them too."""
 PACKAGES = ("cluster", "node", "scheduler", "sim")
 REPOSITORY = Path(__file__).parents[2]
 

@@ -103,7 +103,7 @@ def test_released_configuration_values_are_still_valid(before: Surface) -> None:
 
 
 def test_manual_lists_released_commits() -> None:
-    text = (released.REPOSITORY / "docs" / "upgrading.md").read_text()
+    text = (released.REPOSITORY / "docs/operations/upgrade.md").read_text()
     assert [commit for commit in released.COMMITS if f"`{commit[:7]}`" not in text] == []
 
 

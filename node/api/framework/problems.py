@@ -108,7 +108,10 @@ def problem(status: int, kind: str, title: str, detail: str, **members: Any) -> 
 def not_found(path: str) -> Response:
     """Return the response for a path that is not part of the API."""
     return problem(
-        404, "not-found", "Not found", f"Path {shorten(path)} not found. See docs/http-api.md for the available paths."
+        404,
+        "not-found",
+        "Not found",
+        f"Path {shorten(path)} not found. See docs/reference/http-api.md for the available paths.",
     )
 
 

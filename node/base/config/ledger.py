@@ -14,7 +14,10 @@ PASSWORD_BYTES_MAX = 4_096
 
 @dataclass(frozen=True, kw_only=True)
 class LedgerSection(
-    Section, name="ledger", about="Where this node stores the records of its jobs. See [ledger.md](ledger.md)."
+    Section,
+    name="ledger",
+    about="Where this node stores the records of its jobs. See [High "
+    "availability](../operations/high-availability.md).",
 ):
     kind: str = setting(
         "sqlite",

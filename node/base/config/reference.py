@@ -1,4 +1,4 @@
-"""Format a configuration as TOML, and generate the configuration reference in docs/config.md."""
+"""Format a configuration as TOML, and generate the configuration reference in docs/reference/configuration.md."""
 
 from __future__ import annotations
 

@@ -190,7 +190,7 @@ class ResourcesSection(Section, name="resources", about="The node's capacity, an
     overcommit: str = setting(
         "fixed",
         "How far committed resources can exceed allocatable resources. `fixed` uses the ratios below. "
-        "`auto` learns the ratios from the tasks' actual usage (see [overcommit.md](overcommit.md)).",
+        "`auto` learns the ratios from the tasks' actual usage (see [Overcommit](../operations/overcommit.md)).",
         trade_off="A fixed ratio is too high on some days and too low on most.",
         choices=("fixed", "auto"),
     )

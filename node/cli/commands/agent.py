@@ -13,7 +13,8 @@ from node.cli.run_agent import run_agent
 @click.command()
 @click.option(
     "--config", "path", metavar="FILE", default=DEFAULT_CONFIG_PATH, show_default=True,
-    type=click.Path(dir_okay=False, path_type=Path), help="Configuration file. See docs/config.md for all fields.",
+    type=click.Path(dir_okay=False, path_type=Path),
+        help="Configuration file. See docs/reference/configuration.md for all fields.",
 )  # fmt: skip
 @click.option("--check", is_flag=True, help="Validate the configuration and exit.")
 @click.option(

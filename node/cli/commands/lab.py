@@ -68,7 +68,7 @@ def lab() -> None:
 )  # fmt: skip
 @click.option(
     "--catalogue", metavar="FILE", type=click.Path(dir_okay=False),
-    help="Application catalogue for the gateway (docs/door.md).  [default: only the demo application]",
+    help="Application catalogue for the gateway (docs/guides/sites.md).  [default: only the demo application]",
 )  # fmt: skip
 @click.option(
     "--protected",

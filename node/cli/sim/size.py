@@ -43,7 +43,9 @@ AMPLE = 1000
 )
 @settings_option
 @click.option("--pods", metavar="PODS.csv", help="Tasks with arrival and departure times, instead of a batch trace.")
-@click.option("--mapping", metavar="MAPPING.toml", help="Column mapping for a CSV file. See docs/traces.md.")
+@click.option(
+    "--mapping", metavar="MAPPING.toml", help="Column mapping for a CSV file. See docs/reference/trace-formats.md."
+)
 @click.option("--resamples", type=click.IntRange(0, RESAMPLES_MAX), default=10, show_default=True,
               help="Number of additional inputs, created by resampling the trace's days.")  # fmt: skip
 @click.option(

@@ -40,7 +40,7 @@ SHOWN_METRICS = {
 @click.option("--processors", default=None, metavar="N,...", help="Processor counts for a batch trace.")
 @click.option("--clairvoyant", type=click.Choice(["no", "yes", "both"]), default="no", show_default=True,
               help="Plan with the true run times.")  # fmt: skip
-@click.option("--cluster", metavar="CLUSTER.toml", help="Cluster file. See docs/simulation.md.")
+@click.option("--cluster", metavar="CLUSTER.toml", help="Cluster file. See docs/reference/simulator.md.")
 @settings_option
 @click.option(
     "--pods", metavar="PODS.csv", help="Tasks with arrival and departure times, to place on the cluster's nodes."
@@ -55,7 +55,9 @@ SHOWN_METRICS = {
 @click.option("--overcommit", default="1", show_default=True, metavar="RATIO,...",
               help="Overcommit ratios, such as 1.5 or CPU:MEMORY.")  # fmt: skip
 @click.option("--usage", metavar="FILE.csv|mean=0.4,...", help="Actual usage of tasks, as fractions of their requests.")
-@click.option("--mapping", metavar="MAPPING.toml", help="Column mapping for a CSV file. See docs/traces.md.")
+@click.option(
+    "--mapping", metavar="MAPPING.toml", help="Column mapping for a CSV file. See docs/reference/trace-formats.md."
+)
 @click.option("--resamples", type=click.IntRange(0, 1000), default=0, show_default=True,
               help="Number of additional inputs, created by resampling the trace's days.")  # fmt: skip
 @filter_option

@@ -32,7 +32,7 @@ EXECUTABLE = "/usr/local/bin/fofoca"
 DEFAULT_ROUTE_PROBE = "192.0.2.1"
 """A documentation address (RFC 5737), which only the host's default route matches."""
 HEADER = (
-    "# Written by `fofoca cluster`. See config.md in the manual for all settings. "
+    "# Written by `fofoca cluster`. See docs/reference/configuration.md in the manual for all settings. "
     "Validate with `fofoca agent --check`.\n"
 )
 

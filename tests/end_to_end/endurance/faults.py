@@ -253,7 +253,7 @@ class Faults:
         self._schedule_repair(node, verify)
 
     def release(self, node: str) -> None:
-        """Upgrade the node or roll it back to the released version, following docs/upgrading.md."""
+        """Upgrade the node or roll it back to the released version, following docs/operations/upgrade.md."""
         if node not in self._lab.present:
             self._lab.change_release(node)
             self._schedule_repair(node, lambda: None)

@@ -15,28 +15,28 @@ from tests.node.slurm.conformance import ANSWERS, CLIENT_RESULTS, CLIENTS, SOURC
 from tests.references import read_reference, rows_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
-DOCS = Path(__file__).parents[3] / "docs" / "slurm.md"
+DOCS = Path(__file__).parents[3] / "docs/guides/slurm.md"
 KNOWN_DIFFERENCES = {
-    "a node whose memory one job has": ["sinfo -h -n n3 -o '%t %C'"],
-    "memory that is asked for by the core": [
+    "Node whose memory is fully allocated": ["sinfo -h -n n3 -o '%t %C'"],
+    "Memory requested per core": [
         "squeue -h -j $held -o '%A|%a|%b|%C|%c|%D|%f|%F|%g|%h|%H|%I|%J|%j|%k|%K|%l|%m|%n|%N|%O|%y|%x'",
     ],
-    "`scontrol requeue` of a job that ended": ["scontrol requeue $fine 2>&1 | sed 's/[0-9][0-9]*/ID/'"],
-    "what could never run": [
+    "Requeuing a finished job": ["scontrol requeue $fine 2>&1 | sed 's/[0-9][0-9]*/ID/'"],
+    "Jobs that can never run": [
         "sbatch -n 1000 --wrap true",
         "sbatch -N 50 --wrap true",
         "sbatch -d afterok:999999 --wrap true",
         "sbatch -A nothere --wrap true",
     ],
-    "an unknown `--qos`, a folder for output that is not there": [
+    "Unknown `--qos` or missing output directory": [
         "sbatch --qos=nothere --wrap true",
         "a folder for logs that is not there",
     ],
-    "what came after 22.05": ["start and end", "scancel 999999", "sstat -n -j 999999"],
-    "the notice of a requeue": ["requeues itself once"],
-    "components of a job": ["a heterogeneous job"],
-    "the last four digits of ids": ["a port from the id"],
-    "steps of a job with `--export=NAMES`": ["what steps see of chosen variables"],
+    "Features newer than Slurm 22.05": ["start and end", "scancel 999999", "sstat -n -j 999999"],
+    "Requeue notice": ["requeues itself once"],
+    "Heterogeneous jobs": ["a heterogeneous job"],
+    "Last digits of job ids": ["a port from the id"],
+    "Steps of a job with `--export=NAMES`": ["what steps see of chosen variables"],
 }
 """Maps each row of the manual's table of differences to the cases whose output differs for that reason."""
 

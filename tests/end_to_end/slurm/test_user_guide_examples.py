@@ -12,4 +12,4 @@ def test_user_guide_commands_print_documented_output(ana: User) -> None:
         assert ran.code == 0, (line, ran.err)
         return ran.out
 
-    assert run_transcript("docs/using.md", run, ana.write) == 21
+    assert run_transcript("docs/guides/batch-jobs.md", run, ana.write) == 21

@@ -1,4 +1,4 @@
-"""Tests that docs/http-api.md documents every path, field and problem type."""
+"""Tests that docs/reference/http-api.md documents every path, field and problem type."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from scheduler.model.notice import NoticeKind
 from scheduler.model.spec.part import Part
 
 ROOT = Path(__file__).parents[3]
-TEXT = (ROOT / "docs" / "http-api.md").read_text()
-JOB_PAGE = (ROOT / "docs" / "job.md").read_text()
+TEXT = (ROOT / "docs/reference/http-api.md").read_text()
+JOB_PAGE = (ROOT / "docs/reference/job-options.md").read_text()
 PARTS = sorted(Part.__subclasses__(), key=lambda part: part.__name__)
 
 

@@ -163,8 +163,10 @@ def test_config_round_trips_through_toml(tmp_path):
 
 
 def test_documentation_matches_declarations():
-    documented = (ROOT / "docs" / "config.md").read_text()
-    assert documented == reference.document(), "run: python -m node.base.config.reference > docs/config.md"
+    documented = (ROOT / "docs/reference/configuration.md").read_text()
+    assert documented == reference.document(), (
+        "run: python -m node.base.config.reference > docs/reference/configuration.md"
+    )
 
 
 def test_every_setting_is_documented():

@@ -14,11 +14,11 @@ from tests.end_to_end.docker.compose_files import FILES, REFUSED, UNDERSTOOD, of
 from tests.node.cli.test_service_commands import service
 from tests.references import read_parts, read_reference, rows_of
 
-DOCS = Path(__file__).parents[3] / "docs" / "services.md"
+DOCS = Path(__file__).parents[3] / "docs/guides/services.md"
 DIFFERS = {
-    "values that are no texts": "numbers in `environment`",
-    "a volume that is not declared": "a volume that the file does not declare",
-    "a port of the machine alone": "a port of `127.0.0.1`",
+    "values that are no texts": "Numbers in `environment`",
+    "a volume that is not declared": "An undeclared volume",
+    "a port of the machine alone": "A port bound to `127.0.0.1`",
     "the network of another service": "`network_mode: service:NAME`",
     "more rights": "`privileged`, `devices`, `gpus: all`",
     "a device": "`privileged`, `devices`, `gpus: all`",

@@ -1,4 +1,4 @@
-"""Each limit on input files in docs/limits.md accepts its value and refuses the next one."""
+"""Each limit on input files in docs/reference/limits.md accepts its value and refuses the next one."""
 
 from __future__ import annotations
 

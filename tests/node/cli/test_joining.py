@@ -118,7 +118,7 @@ def test_wrong_port_error_points_to_invite_output(welcoming, fofoca, tmp_path, m
 
 
 def test_manual_config_example_matches_generated_config(tmp_path):
-    page = (Path(__file__).parents[3] / "docs" / "installing.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/operations/install.md").read_text()
     by_hand = re.search(r"^ {4}\[node\]\n.*?^(?=\w)", page, re.MULTILINE | re.DOTALL)[0]
     (tmp_path / "by-hand.toml").write_text(textwrap.dedent(by_hand))
     path, seeds = tmp_path / "agent.toml", ("192.168.1.11:7946", "192.168.1.12:7946")

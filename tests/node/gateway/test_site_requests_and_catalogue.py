@@ -156,7 +156,7 @@ async def test_catalogue_is_reloaded_and_invalid_change_is_ignored(tmp_path: Pat
 
 
 def test_example_catalogue_is_valid() -> None:
-    apps = read_catalogue(Path(__file__).parents[3] / "docs/examples/door/applications.toml")
+    apps = read_catalogue(Path(__file__).parents[3] / "docs/examples/gateway/applications.toml")
     assert not find_faults(apps)
     for name in apps.names():
         validate(build_site(SiteRequest(backend="b:u:ana:1", user="ana", application=name, home="p/ana"), apps).spec)

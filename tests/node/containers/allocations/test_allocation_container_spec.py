@@ -133,7 +133,7 @@ def test_environment_is_minimal_and_job_variables_take_precedence() -> None:
 
 
 def test_every_task_variable_is_documented() -> None:
-    manual = (Path(__file__).parents[4] / "docs" / "job.md").read_text()
+    manual = (Path(__file__).parents[4] / "docs/reference/job-options.md").read_text()
     documented = set(re.findall(r"^\| `([A-Z_]+|container)` \| (?:all|gangs|sites|containers) \|", manual, re.M))
     sites = set(re.findall(r"FOFOCA_SITE\w*", inspect.getsource(site_builder)))
     sites |= {HOST_VARIABLE, PORT_VARIABLE, APPLICATION_VARIABLE}
