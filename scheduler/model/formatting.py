@@ -13,11 +13,11 @@ PREEMPTED_ON = "preempted on"
 
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:
-    """Return "; did you mean NAME?" for the known word closest to `word`, or "" if none is close."""
+    """Return " Did you mean NAME?" for the known word closest to `word`, or "" if none is close."""
     import difflib  # Only needed after a typo.
 
     close = difflib.get_close_matches(word, list(islice(known, CANDIDATES_MAX)), n=1)
-    return f"; did you mean {close[0]}?" if close else ""
+    return f" Did you mean {close[0]}?" if close else ""
 
 
 def abbreviate_list(names: Sequence[str], count: int) -> str:

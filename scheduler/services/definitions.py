@@ -146,8 +146,7 @@ class Definitions(Component, Generic[V]):
             owner, _, name = key.rpartition("/")
             others = (each.key.rpartition("/")[2] for each in self.all(owner))
             raise self._kind.not_found_error(
-                f"{self._kind.name.removesuffix('s').capitalize()} {name!r} not "
-                f"found{did_you_mean(name, others) or '.'}"
+                f"{self._kind.name.removesuffix('s').capitalize()} {name!r} not found.{did_you_mean(name, others)}"
             )
         return value
 

@@ -66,7 +66,7 @@ class SettingsReplicator(Component):
         known_before = old.nodes if isinstance(old, Reservation) else ()
         for name in value.nodes:
             if name not in known and name not in known_before:
-                raise InvalidSpec("nodes", name, f"This cluster has no such node{did_you_mean(name, known) or '.'}")
+                raise InvalidSpec("nodes", name, f"This cluster has no such node.{did_you_mean(name, known)}")
 
     def on_gossip(self, fx: Effects, node: str, digest: bytes) -> None:
         if digest == self.settings.digest:

@@ -68,7 +68,7 @@ async def show(context: RequestContext) -> NodeDocument:
     document = node_documents.document(context.services, name)
     if document is None:
         names = (node.name for node in context.services.jobs.machine.nodes())
-        raise NotFound(f"Node {shorten(name)} not found{did_you_mean(name, names) or '.'}")
+        raise NotFound(f"Node {shorten(name)} not found.{did_you_mean(name, names)}")
     return document
 
 
@@ -81,7 +81,7 @@ async def remove(context: RequestContext) -> Any:
     name, services = context.path("name"), context.services
     state = node_documents.state_of(services, name)
     if not state:
-        raise NotFound(f"Node {shorten(name)} not found{did_you_mean(name, services.member_states()) or '.'}")
+        raise NotFound(f"Node {shorten(name)} not found.{did_you_mean(name, services.member_states())}")
     if state not in GONE and (node := node_documents.document(services, name)) is not None and node.stand_in:
         return await at_node(context, lambda: _stop_failover(services))
     if state not in GONE:

@@ -80,7 +80,7 @@ async def remove(context: RequestContext) -> SettingNameDocument:
     name = f"{context.path('kind')}/{context.path('name')}"
     known = _all(context)
     if name not in known:
-        raise NotFound(f"Setting {name} not found{did_you_mean(name, known) or '.'}")
+        raise NotFound(f"Setting {name} not found.{did_you_mean(name, known)}")
     if isinstance(known[name], VolumeQuota):
         await context.services.volumes.set_quota(context.path("name"), None)
         context.record_event(NoticeKind.SETTING_REMOVED, f"{name} is removed")

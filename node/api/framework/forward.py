@@ -198,7 +198,7 @@ async def at_node(context: RequestContext, handle_locally: LocalHandler, name: s
         raise PeerUnreachable(name, "it was a member earlier but has not been seen recently")
     if context.forwarded or context.services.peers.address_of(name) is None:
         suggestion = did_you_mean(name, (str(member["name"]) for member in context.services.members()))
-        raise NotFound(f"Node {shorten(name)} not found{suggestion or '.'}")
+        raise NotFound(f"Node {shorten(name)} not found.{suggestion}")
     return _to_http_response(await _forward(context, name, METHOD, FORWARD_TIMEOUT_S))
 
 

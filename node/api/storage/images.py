@@ -96,7 +96,7 @@ async def show(context: RequestContext) -> list[ImageDocument]:
     if not matches:
         suggestion = did_you_mean(full_name, (f"{each.name}:{each.tag}" for each in images if each.name))
         missing_note = f" (no response from {', '.join(sorted(context.missing))})" if context.missing else ""
-        raise NotFound(f"Image {full_name} not found{missing_note}{suggestion or '.'}")
+        raise NotFound(f"Image {full_name} not found{missing_note}.{suggestion}")
     return matches
 
 

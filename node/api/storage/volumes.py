@@ -61,7 +61,7 @@ async def remove(context: RequestContext) -> VolumeDocument:
     if known is None:
         raise NotFound(
             f"User {owner} has no volume "
-            f"{name}{did_you_mean(name, (each.name for each in volumes.registry.of(owner))) or '.'}"
+            f"{name}.{did_you_mean(name, (each.name for each in volumes.registry.of(owner)))}"
         )
     node = known.node
     if lost and node != context.services.node and context.services.member_state(node) != "alive":

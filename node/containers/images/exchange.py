@@ -158,7 +158,7 @@ class ImageExchange:
         hint = f"To allow it, an operator can run `fofoca registry allow {host}`."
         suggestion = did_you_mean(str(name), (entry.name for entry in self._names.entries() if entry.digest))
         return (
-            f"The cluster has no such image{suggestion or '.'} Run `fofoca image ls` to list the images. "
+            f"The cluster has no such image.{suggestion} Run `fofoca image ls` to list the images. "
             f"The registry {host} is not allowed. {hint}"
         )
 
