@@ -23,12 +23,13 @@ DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
 """Errors raised by a write to a full disk or to a file that has reached its size limit."""
 
 
-def run(args: list[str], command: Command) -> NoReturn:
+def run(args: list[str], command: Command, reword: Callable[[str], str] = str) -> NoReturn:
+    """Run a command and exit. `reword` is applied to the message of an expected error."""
     _open_closed_streams()
     configure_stdout_encoding()
     try:
         with EscapedOutput():
-            code = _run_reporting_errors(args, command)
+            code = _run_reporting_errors(args, command, reword)
         sys.stdout.flush()
     except OSError as error:
         # Redirect stdout so that the interpreter's flush at exit cannot fail.
@@ -50,7 +51,7 @@ def _open_closed_streams() -> None:
             setattr(sys, name, open(number, "w" if number else "r", encoding="utf-8"))  # noqa: SIM115  stays open
 
 
-def _run_reporting_errors(args: list[str], command: Command) -> int:
+def _run_reporting_errors(args: list[str], command: Command, reword: Callable[[str], str]) -> int:
     if os.environ.get("FOFOCA_DEBUG"):
         return command(args)
     try:
@@ -60,12 +61,12 @@ def _run_reporting_errors(args: list[str], command: Command) -> int:
     except KeyboardInterrupt:
         return report_error("interrupted", exit_codes.INTERRUPTED)
     except CommandError as error:
-        return report_error(str(error), error.code, error.details)
+        return report_error(reword(str(error)), error.code, error.details)
     except NodeError as error:
         no_response = isinstance(error, AgentUnreachable) and error.is_unresponsive
         unreachable = no_response or (isinstance(error, ApiProblem) and error.type == UNREACHABLE)
         code = exit_codes.TEMPORARY_FAILURE if unreachable else getattr(error, "exit_code", exit_codes.BAD_INPUT)
-        return report_error(str(error), code, getattr(error, "details", ()))
+        return report_error(reword(str(error)), code, getattr(error, "details", ()))
     except UnicodeEncodeError as error:
         if (word := next((each for each in args if not is_utf8(each)), None)) is None:
             return _report_bug(error)
@@ -77,7 +78,7 @@ def _run_reporting_errors(args: list[str], command: Command) -> int:
     except Exception as error:  # noqa: BLE001 - top level: report bugs as one line, too
         simulation = sys.modules.get("sim.errors")  # only a few commands import it
         is_simulation_error = simulation is not None and isinstance(error, simulation.SimulationError)
-        return report_error(str(error), exit_codes.BAD_INPUT) if is_simulation_error else _report_bug(error)
+        return report_error(reword(str(error)), exit_codes.BAD_INPUT) if is_simulation_error else _report_bug(error)
 
 
 def _report_bug(error: Exception) -> int:

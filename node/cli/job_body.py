@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -31,7 +32,13 @@ def submit_job(command: tuple[str, ...], options: dict[str, Any], **query: int) 
     """Submit a job and return the response. Errors about an API field refer to the corresponding option."""
     body = build_submission(command, options)
     with errors_with_option_names():
-        return connect.agents().post("/v1/jobs", body, **query, strict=1 if options["strict"] else None).json()
+        try:
+            return connect.agents().post("/v1/jobs", body, **query, strict=1 if options["strict"] else None).json()
+        except ApiProblem as problem:
+            _, _, reason = str(problem).partition(" is not valid. ")
+            if reason and command and problem.document.get("field") == "image" and not options["image"]:
+                raise CommandError(f"Cannot run {command[0]}. {reason}") from None
+            raise
 
 
 def build_submission(command: tuple[str, ...], options: dict[str, Any]) -> dict[str, Any]:
@@ -70,7 +77,7 @@ def _with_script(file: Path, arguments: tuple[str, ...], options: dict[str, Any]
 
 def body_of(command: tuple[str, ...], options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the request body. Options that are not set are omitted, so that the node's defaults apply."""
-    body = fields_of(options, OPTIONS)
+    body = fields_of(_with_gpus(options), OPTIONS)
     if command:
         body["arguments" if options["args"] else "argv"] = list(command)
     if not body.get("name"):
@@ -81,6 +88,18 @@ def body_of(command: tuple[str, ...], options: Mapping[str, Any]) -> dict[str, A
     if body.get("reuse"):
         body.setdefault("network", "none")
     return body
+
+
+def _with_gpus(options: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the options with --gpus converted into the equivalent --extra."""
+    gpus, extra = options.get("gpus"), options.get("extra") or ()
+    if not gpus:
+        return options
+    if not re.fullmatch(r"([^:\s]+:)?[1-9][0-9]{0,8}", gpus):
+        raise InvalidValue("gpus", gpus, "Use a positive number, or a type and a number, such as 2 or a100:2.")
+    if any(each.partition(":")[0] == "gpu" for each in extra):
+        raise InvalidValue("gpus", gpus, "Use either --gpus or --extra gpu:N, not both.")
+    return {**options, "extra": (*extra, f"gpu:{gpus}")}
 
 
 def _resolve_image_health_check(life: dict[str, Any]) -> None:

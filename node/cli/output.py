@@ -63,6 +63,11 @@ def table(**columns: str | Callable[[Any], object]) -> Callable[[Iterable[Any]],
     return lambda items: print_table(head, [[cell(each) for cell in cells] for each in items])
 
 
+def heading(name: str, released: str) -> str:
+    """Return the heading of a renamed column: `name` on a terminal, and otherwise `released`, which scripts parse."""
+    return name if sys.stdout.isatty() else released
+
+
 def print_table(head: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
     """Print aligned columns, with numbers right-aligned.
 

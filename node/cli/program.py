@@ -9,11 +9,12 @@ import importlib
 import os
 import sys
 from collections.abc import Sequence
+from functools import partial
 from typing import NoReturn
 
 import click
 
-from node.cli import error_handling, exit_codes, suggestions
+from node.cli import error_handling, exit_codes, suggestions, typed_options
 
 # Maps a command name to (module in node.cli.commands, help section, summary). The function in the module has the same
 # name as the command.
@@ -124,7 +125,8 @@ def run(arguments: Sequence[str] | None = None) -> NoReturn:
 
         completion.register()
         program.main(prog_name="fofoca")
-    error_handling.run(list(sys.argv[1:] if arguments is None else arguments), _run_reporting_click_errors)
+    args = list(sys.argv[1:] if arguments is None else arguments)
+    error_handling.run(args, _run_reporting_click_errors, partial(typed_options.reword, program, args))
 
 
 def _run_reporting_click_errors(args: list[str]) -> int:
@@ -139,7 +141,7 @@ def _run_reporting_click_errors(args: list[str]) -> int:
         print(error.format_message())
         return exit_codes.DONE
     except click.UsageError as error:
-        return _report_usage_error(error)
+        return error_handling.report_error(_describe_usage_error(error, args), exit_codes.BAD_INPUT)
     except click.ClickException as error:
         return error_handling.report_error(error.format_message(), exit_codes.BAD_INPUT)
 
@@ -155,17 +157,23 @@ def _invoke(args: list[str]) -> int:
     return exit_codes.DONE
 
 
-def _report_usage_error(error: click.UsageError) -> int:
+def _describe_usage_error(error: click.UsageError, args: Sequence[str]) -> str:
     path = error.ctx.command_path if error.ctx else "fofoca"
-    if isinstance(error, click.NoSuchOption | click.NoSuchCommand):
-        word = error.option_name if isinstance(error, click.NoSuchOption) else error.command_name
-        if equivalent := suggestions.find_equivalent(path, word):
-            return error_handling.report_error(f"{error.message.rstrip('.')}. Use {equivalent}.", exit_codes.BAD_INPUT)
-    if isinstance(error, click.NoSuchOption | click.NoSuchCommand) and error.possibilities:
-        suggestion = f"Did you mean {error.possibilities[0]!r}? See"
-        return error_handling.report_error(
-            f"{error.message.rstrip('.')}. {suggestion} `{path} --help`.", exit_codes.BAD_INPUT
-        )
-    return error_handling.report_error(
-        f"{error.format_message().rstrip('.')}. See `{path} --help`.", exit_codes.BAD_INPUT
-    )
+    command = typed_options.find_command(program, args)
+    options = {name for each in command.params for name in each.opts}
+    see_help = f"See `{path} --help`."
+    if isinstance(error, click.NoSuchOption):
+        problem, equivalent = f"Unknown option {error.option_name}", suggestions.for_option(error.option_name, options)
+        see_help = f"See `{path} --help-all`." if "--help-all" in options else see_help
+        similar = error.possibilities[0] if error.possibilities else ""
+    elif isinstance(error, click.NoSuchCommand):
+        problem, equivalent = f"Unknown command {error.command_name!r}", suggestions.for_command(args)
+        similar = f"`{path} {error.possibilities[0]}`" if error.possibilities else ""
+    elif type(error) is click.BadParameter and isinstance(error.param, click.Option):
+        name = typed_options.typed_name(error.param, args) or error.param.opts[0]
+        return f"{name}: {error.message.rstrip('.')}. {see_help}"
+    else:
+        return f"{error.format_message().rstrip('.')}. {see_help}"
+    if equivalent:
+        return f"{problem}. Use {equivalent}."
+    return f"{problem}. Did you mean {similar}? {see_help}" if similar else f"{problem}. {see_help}"

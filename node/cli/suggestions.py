@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
+
 COMMANDS = {
     "ps": "fofoca jobs", "ls": "fofoca jobs", "list": "fofoca jobs", "get": "fofoca jobs", "status": "fofoca job",
     "describe": "fofoca job", "inspect": "fofoca job", "stop": "fofoca cancel", "kill": "fofoca cancel",
@@ -23,27 +25,45 @@ COMMANDS = {
     "node ps": "fofoca nodes",
     "node ls": "fofoca nodes", "node list": "fofoca nodes", "node status": "fofoca nodes", "node drain": "fofoca drain",
     "image load": "fofoca image import", "image pull": "fofoca registry allow",
+    "undrain": "fofoca uncordon", "node undrain": "fofoca uncordon", "node uncordon": "fofoca uncordon",
+    "node cordon": "fofoca cordon",
+    "rollout undo": "fofoca service rollback", "rollout status": "fofoca service show",
+    "rollout history": "fofoca service show", "service undo": "fofoca service rollback",
+    "get nodes": "fofoca nodes", "get node": "fofoca nodes", "describe node": "fofoca nodes",
+    "get services": "fofoca service ls", "get svc": "fofoca service ls", "get deployments": "fofoca service ls",
+    "get cronjobs": "fofoca schedule ls", "get events": "fofoca events", "get pvc": "fofoca volume ls",
+    "describe service": "fofoca service show", "describe deployment": "fofoca service show",
+    "delete service": "fofoca service rm", "delete deployment": "fofoca service rm",
+    "delete cronjob": "fofoca schedule rm",
 }  # fmt: skip
 """Fofoca equivalents of docker, kubectl and nomad commands."""
 OPTIONS = {
-    "-v": "--volume", "--mount": "--volume", "-m": "--memory", "-w": "--chdir", "--workdir": "--chdir",
-    "--gpus": "--extra gpu:1", "--ulimit": "--rlimit", "-l": "--job-label", "--label": "--job-label",
+    "--mount": "--volume", "-l": "--job-label", "--label": "--job-label", "--schedule": "--every", "--cron": "--every",
+    "--concurrency-policy": "--overlap", "--user": "--owner", "-u": "--owner",
+}  # fmt: skip
+"""Fofoca equivalents of options of docker and kubectl. A hint applies only to commands that have the equivalent."""
+JOB_OPTIONS = {
     "-d": "`fofoca submit` or `fofoca service deploy`", "--detach": "`fofoca submit` or `fofoca service deploy`",
     "--entrypoint": "`-- COMMAND` to set the command", "--user": "an image that sets the user",
-    "-u": "an image that sets the user",
-    "--schedule": "--every", "--cron": "--every", "--suspend": "`fofoca schedule pause`",
-    "--concurrency-policy": "--overlap skip, queue or replace",
+    "-u": "an image that sets the user", "--suspend": "`fofoca schedule pause`",
     "--rm": "the command without it: a task's files are always removed with the task",
+    "--cpus": "--cpu to reserve cores, or --limit-cpu to limit them",
 }  # fmt: skip
-"""Fofoca equivalents of options of `docker run` and of kubectl's CronJob.
-
-Each value completes the sentence "Use ...".
-"""
+"""Hints for commands that create a job. Each value completes the sentence "Use ..."."""
 
 
-def find_equivalent(path: str, word: str) -> str:
-    """Return the Fofoca equivalent of a command or option typed after the command `path`, or "" if there is none."""
-    if word.startswith("-"):
-        return OPTIONS.get(word, "")
-    command = COMMANDS.get(" ".join([*path.split()[1:], word]))
+def for_command(args: Sequence[str]) -> str:
+    """Return the Fofoca equivalent of the unknown command at the start of `args`, or "" if there is none."""
+    command = COMMANDS.get(" ".join(args[:2])) or COMMANDS.get(args[0])
     return f"`{command}`" if command else ""
+
+
+def for_option(word: str, available: Collection[str]) -> str:
+    """Return the equivalent of an unknown option for a command with the `available` options, or "" if there is none."""
+    from scheduler.model.options import OPTIONS as ROWS  # most commands do not need the table
+
+    if word in JOB_OPTIONS and "--export" in available:
+        return JOB_OPTIONS[word]
+    foreign = {f"--{name}": f"--{row.name}" for row in ROWS for name in (row.docker, row.slurm) if name}
+    equivalent = (foreign | OPTIONS).get(word, "")
+    return equivalent if equivalent in available else ""

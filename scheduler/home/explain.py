@@ -19,8 +19,10 @@ from scheduler.home.topology_spread import TopologySpread
 from scheduler.home.unfit_nodes import describe_unfit, exclude_unfit_nodes
 from scheduler.model.condition import NO_CONDITION, NODE_PRESSURE, Condition, FreezeTotals
 from scheduler.model.job import PendingReason, State
+from scheduler.model.resources import format_amount
 from scheduler.model.schedule import parse_run_key
 from scheduler.model.task import Failure
+from scheduler.placement.affinity import affinity_constraints
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.diagnosis import (
     EMPTY_DIAGNOSIS,
@@ -84,6 +86,8 @@ class Explanation(msgspec.Struct, frozen=True):
     last_failure: Failure | None = None
     """The most recent failure, unless the job succeeded in the end."""
     schedule: str = ""
+    unschedulable: str = ""
+    """The main reason why the job could not start even if the available nodes were idle, or "" if it could."""
 
 
 DescribeUnavailable = Callable[[Job, str, float], str]
@@ -143,6 +147,7 @@ def explain(
         disabled=diagnosis.disabled(),
         unfit=tuple(unfit),
         last_failure=last_failure(job),
+        unschedulable=_describe_unschedulable(job, diagnosis) if pending and not unfit else "",
     )
 
 
@@ -192,6 +197,33 @@ def unschedulable_reasons(
     diagnosis = _diagnose(job, diagnoses, reserved)
     needed = job.spec.gang.nodes if job.spec.gang is not None else 1
     return describe_causes(job, diagnosis) if diagnosis.able < needed else []
+
+
+def _describe_unschedulable(job: Job, diagnosis: Diagnosis) -> str:
+    """Return the main reason why no node is suitable for a job, or "" if waiting can be enough."""
+    gang = job.spec.gang
+    needed = gang.nodes if gang is not None else 1
+    disabled = sum(each.nodes for each in diagnosis.disabled())
+    excluded = sum(diagnosis.excluded.values())
+    candidates = diagnosis.nodes - disabled - excluded
+    if diagnosis.able >= needed or diagnosis.nodes == disabled:
+        return ""
+    if diagnosis.able:
+        now = " now" if disabled else ""
+        return f"the job needs {_format_node_count(needed)}, and only {diagnosis.able} can run it{now}"
+    node = "available node" if disabled else "node"
+    if not candidates:
+        # Constraints on the location of other tasks can become true without a change to the nodes.
+        affinity = affinity_constraints(job.spec)
+        lasting = {describe_missing(each) for each in requirements(job.spec) if each not in affinity}
+        return f"no {node} meets the job's requirements" if diagnosis.excluded.keys() <= lasting else ""
+    short = diagnosis.exhausted()[0]
+    if short.never < candidates:
+        return f"no {node} has enough of all the requested resources"
+    need, largest = (format_amount(short.dimension, each) for each in (short.need, diagnosis.largest[short.dimension]))
+    unit = {"cpu": "", "memory": " of memory"}.get(short.dimension, f" {short.dimension}")
+    per_node, node = " per node" if gang is not None else "", "eligible node" if excluded else node
+    return f"the job requests {need}{unit}{per_node}, and the largest {node} has {largest.split()[0]}"
 
 
 def _excluded(job: Job, diagnosis: Diagnosis) -> tuple[tuple[str, int], ...]:

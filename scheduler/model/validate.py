@@ -102,7 +102,8 @@ def _check_command(spec: JobSpec) -> None:
             "The options --input, --output and --error require a local account on a node. "
             "Submit on a node as a regular user, without a token."
         )
-        _require(allowed, "script.stdout", spec.script.stdout or spec.script.stdin or spec.script.stderr, expected)
+        stream = next((name for name in ("stdin", "stdout", "stderr") if getattr(spec.script, name)), "stdout")
+        _require(allowed, f"script.{stream}", getattr(spec.script, stream), expected)
     if spec.user is not None:
         user.check(spec.user)
     expected = (

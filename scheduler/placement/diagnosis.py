@@ -85,6 +85,8 @@ class Diagnosis:
         self._disabled: dict[tuple[str, str], tuple[int, list[str]]] = {}
         self.nodes = self.able = self.fitting = 0
         self.excluded: dict[str, int] = {}
+        self.largest: dict[str, int] = {}
+        """For each insufficient resource, the most that one of the affected nodes could provide when empty."""
 
     def add_node(self, node: Node) -> None:
         self.nodes += 1
@@ -107,6 +109,9 @@ class Diagnosis:
             for each in short:
                 never = each.need > node.largest.get(each.dimension)
                 able = able and not never
+                self.largest[each.dimension] = max(
+                    self.largest.get(each.dimension, 0), node.largest.get(each.dimension)
+                )
                 self._short.setdefault(each.dimension, []).append((each, never))
             self.able += able
 

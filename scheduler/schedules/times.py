@@ -103,7 +103,7 @@ def canonical(every: str) -> str:
         return every
     days = _ADVERBS.get(words[1], words[1])
     if days == "hour":
-        require(not int(words[2] or 0), "every", every, "hour@0:MINUTE, such as hour@0:15, to run every hour")
+        require(not int(words[2] or 0), "every", every, "To run every hour, use hour@0:MINUTE, such as hour@0:15.")
     elif days not in _DAYS:
         require(all(_weekday(word) is not None for word in re.split("[,-]", days)), "every", every, EXPECTED)
         days = _split_wrapping_ranges(days)

@@ -67,6 +67,10 @@ async def forecast(context: RequestContext, work: JobSpec | list[JobSpec]) -> Re
     except InvalidSpec as error:
         raise InvalidValue(body_field(error.field), error.value, error.expected) from None
     document = to_document(
-        ForecastDocument, estimate, summary=estimate.why.summary, reasons=render.reasons(estimate.why)
+        ForecastDocument,
+        estimate,
+        summary=estimate.why.summary,
+        reasons=render.reasons(estimate.why),
+        unschedulable=estimate.why.unschedulable,
     )
     return Response(msgspec.json.encode(document), media_type="application/json")

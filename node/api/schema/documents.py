@@ -377,6 +377,7 @@ class ForecastDocument(msgspec.Struct, frozen=True, kw_only=True):
     waiting: int
     summary: str
     reasons: list[dict[str, Any]]
+    unschedulable: str = ""
 
 
 class JobStateDocument(msgspec.Struct, frozen=True):
@@ -453,7 +454,8 @@ class ExplanationDocument(msgspec.Struct, frozen=True, kw_only=True):
     - preemption: lower tiers are being preempted for the job.
 
     `position` is 1 for the next job in the leader's queue, and null if the job is not queued. `start_in_s` is the time
-    until the job's reservation begins, or null if it has none.
+    until the job's reservation begins, or null if it has none. `unschedulable` is the main reason why the job could not
+    start even if the available nodes were idle, and is empty if it could.
     """
 
     id: int
@@ -470,6 +472,7 @@ class ExplanationDocument(msgspec.Struct, frozen=True, kw_only=True):
     tasks: list[dict[str, Any]]
     last_failure: FailureDocument | None = None
     schedule: str = ""
+    unschedulable: str = ""
 
 
 class EventDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

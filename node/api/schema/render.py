@@ -194,6 +194,7 @@ def explained_tasks(document: ExplanationDocument, view: JobView) -> Explanation
         else description,
         reasons=document.reasons if pending else [],
         pending_tasks=pending,
+        unschedulable=document.unschedulable if pending else "",
         tasks=[
             {"index": task.index, "node": task.node, "state": task.state, "reason": task.reason or task.state.value}
             for task in view.tasks

@@ -247,7 +247,7 @@ class Agents:
         labels = [address.label for address in self.addresses]
         tried = ", ".join(labels[:3]) + (", ..." if len(labels) > 3 else "")
         reason = _describe_error(failure) if failure else "no address is configured"
-        raise NoAgent(tried, f"{reason}; {self._advice}" if self._advice else reason)
+        raise NoAgent(tried, f"{reason.removesuffix('.')}. {self._advice}" if self._advice else reason)
 
 
 def iter_lines(chunks: Iterable[bytes]) -> Iterator[str]:

@@ -20,7 +20,13 @@ from node.cli.exit_codes import TASK_FAILED, CommandError
 from node.cli.names import KEY, TOKEN
 
 DEFAULT_KEY_FILE = Path("/etc/fofoca/cluster.key")
-KEY_TABLE = output.table(NODE="name", SEALS="seals", OPENS_TOO=lambda node: " ".join(node["ids"][1:]), NOTE="why")
+
+
+def _print_keys(nodes: list[dict[str, Any]]) -> None:
+    head = ["NODE", output.heading("PRIMARY", "SEALS"), output.heading("OTHER KEYS", "OPENS TOO"), "NOTE"]
+    output.print_table(head, [[node["name"], node["seals"], " ".join(node["ids"][1:]), node["why"]] for node in nodes])
+
+
 ROLES = ("user", "operator", "admin", "door")
 
 
@@ -93,7 +99,7 @@ def keys_remove(key_id: str) -> None:
 
 
 @keys.command("list", short_help="List the key IDs on each node.")
-@output.json_option(lambda response: KEY_TABLE(response["nodes"]))
+@output.json_option(lambda response: _print_keys(response["nodes"]))
 @connect.connection_options
 def keys_list() -> Any:
     """List the IDs of the keys on each node, and show which key is primary. The keys themselves are never shown."""

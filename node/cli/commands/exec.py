@@ -15,11 +15,14 @@ from types import FrameType
 
 import click
 
+from node.base.errors import InvalidValue
 from node.cli import connect
 from node.cli.arguments import find_task
 from node.cli.exec_session import CHUNK_BYTES, ExecSession
 from node.cli.names import TASK_OR_SERVICE
 
+CHANGE_DIRECTORY = 'cd -- "$1" || exit 126; shift; exec "$@"'
+"""A script that runs a command in another directory. Unlike a field in the request, it also works on released nodes."""
 FORWARDED_SIGNALS = {signal.SIGINT: "INT", signal.SIGTERM: "TERM", signal.SIGHUP: "HUP", signal.SIGQUIT: "QUIT"}
 
 
@@ -28,8 +31,11 @@ FORWARDED_SIGNALS = {signal.SIGINT: "INT", signal.SIGTERM: "TERM", signal.SIGHUP
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.option("--interactive", "-i", is_flag=True, help="Forward standard input to the command.")
 @click.option("--tty", "-t", is_flag=True, help="Allocate a pseudo-TTY.")
+@click.option(
+    "--workdir", "--chdir", "-w", "workdir", metavar="DIR", help="Working directory. Requires `sh` in the image."
+)
 @connect.connection_options
-def exec(task: str, command: tuple[str, ...], interactive: bool, tty: bool) -> None:
+def exec(task: str, command: tuple[str, ...], interactive: bool, tty: bool, workdir: str | None) -> None:
     """Run a command inside a running task, and return its exit code.
 
     The command has the same limits, user and view of the system as the task.
@@ -42,6 +48,10 @@ def exec(task: str, command: tuple[str, ...], interactive: bool, tty: bool) -> N
     command = command[1:] if command[0] == "--" else command
     if not command:
         raise click.UsageError("No command to run. Add the command after --.", click.get_current_context())
+    if workdir == "":
+        raise InvalidValue("workdir", "", "The value must not be empty. Check for an unset shell variable.")
+    if workdir:
+        command = ("sh", "-c", CHANGE_DIRECTORY, "sh", workdir, *command)
     agents = connect.agents()
     job, index = find_task(agents, task)
     size = shutil.get_terminal_size()

@@ -16,6 +16,7 @@ from node.base.plain_text import printable
 from node.cli import connect, output
 from node.cli.arguments import JOB_TASKS, JobTasks
 from node.cli.bulk import for_each
+from node.cli.explanation import cause_lines, conclusion_lines
 from node.cli.job_list import print_jobs
 from node.cli.task_pages import fetch_full_job
 
@@ -78,7 +79,7 @@ def _describe_request(request: dict[str, Any]) -> str:
 
 
 @click.command()
-@click.option("--owner", metavar="NAME", help="List only this user's jobs.")
+@click.option("--owner", "--user", "-u", "owner", metavar="NAME", help="List only this user's jobs.")
 @click.option("--state", metavar="STATE,...", help="List only jobs in these states, such as pending,running.")
 @click.option("--name", metavar="NAME", help="List only jobs with this name.")
 @click.option("--last", "-n", type=click.IntRange(1), metavar="N", help="List only the newest N jobs, newest first.")
@@ -105,13 +106,12 @@ def explain(job: JobTasks) -> Any:
 
 def _print_explanation(response: dict[str, Any]) -> None:
     failure = failure_lines(response["last_failure"]) if response.get("last_failure") else []
-    first, *others = [*failure, printable(response["summary"])]
-    print(f"{response['id']} {output.coloured(response['state'])}: {first}", *others, sep="\n  ")
+    causes = cause_lines(response) if response.get("pending_tasks", 1) else [printable(response["summary"])]
+    first, *others = [*failure, *causes] or [""]
+    status = f"{response['id']} {output.coloured(response['state'])}: {first}"
+    print(*conclusion_lines(response), status, *others, sep="\n  ")
     if response.get("schedule"):
         print(f"  started by schedule {response['schedule']}")
-    for reason in response.get("reasons") or () if response.get("pending_tasks", 1) else ():
-        if reason_text(reason) not in response["summary"]:
-            print("  " + printable(reason_text(reason)))
     tasks = response.get("tasks", ())
     for task in tasks[:TASKS_EXPLAINED_MAX]:
         print(f"  task {task['index']}: {printable(task['reason'])}")
@@ -166,13 +166,6 @@ def failure_lines(failure: dict[str, Any]) -> list[str]:
     when = f" {output.age(failure['unix_s'])} ago" if failure["unix_s"] else ""
     summary = f"attempt {failure['attempt']}{task} on {failure['node']} ended{when}: {failure['reason']}"
     return [printable(summary), *(f"  {printable(line)}" for line in failure["last_lines"].splitlines())]
-
-
-def reason_text(reason: Any) -> str:
-    """Format a reason as one line. Use the node's `text` field if present, and otherwise list all fields."""
-    if not isinstance(reason, dict):
-        return str(reason)
-    return str(reason.get("text") or ", ".join(f"{key} {value}" for key, value in reason.items()))
 
 
 def _task_table(tasks: list[dict[str, Any]]) -> tuple[list[str], list[list[Any]]]:

@@ -117,7 +117,17 @@ def status(as_json: bool) -> None:
         return
     print(description(running))
     output.print_table(
-        ["NODE", "HOST", "AGENT", "SEES", "API", "DOOR", "LOG", "DATA"], [list(row.values()) for row in rows]
+        [
+            "NODE",
+            "HOST",
+            "AGENT",
+            output.heading("MEMBERS", "SEES"),
+            "API",
+            output.heading("GATEWAY", "DOOR"),
+            "LOG",
+            "DATA",
+        ],
+        [list(row.values()) for row in rows],
     )
 
 

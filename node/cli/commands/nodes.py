@@ -119,7 +119,10 @@ def print_overcommit(nodes: list[dict[str, Any]]) -> None:
     """Print the table for `fofoca nodes --overcommit`, with one row per resource for each node and for all live nodes
     combined.
     """
-    head = ["NODE", "OF", "HAS", "PERMITS", "COMMITTED", "USED", "PEAK", "CONFIDENCE", "WAITING"]
+    head = [
+        "NODE", output.heading("RESOURCE", "OF"), output.heading("CAPACITY", "HAS"), output.heading("LIMIT", "PERMITS"),
+        output.heading("COMMITTED", "PROMISED"), "USED", "PEAK", output.heading("CONFIDENCE", "SURE"), "WAITING",
+    ]  # fmt: skip
     alive = [node for node in nodes if node["state"] == "alive"]
     rows = []
     for node in [*nodes, *([_aggregate_nodes(alive)] if len(alive) > 1 else [])]:

@@ -37,7 +37,8 @@ def queue() -> Any:
 
 
 def print_queue(response: dict[str, Any], count: int) -> None:
-    head = ["PLACE", "JOB", "OWNER", "ACCOUNT", "PRIORITY", "WAITING", "TASKS", "STARTS", "NOTE", *REQUEST_COLUMNS]
+    position = output.heading("POSITION", "PLACE")
+    head = [position, "JOB", "OWNER", "ACCOUNT", "PRIORITY", "WAITING", "TASKS", "STARTS", "NOTE", *REQUEST_COLUMNS]
     output.print_table(head, [_queue_row(row) for row in response["jobs"][:count]])
     left = response["waiting"] - min(count, len(response["jobs"]))
     if left > 0:

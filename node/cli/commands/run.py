@@ -20,6 +20,7 @@ from node.base.plain_text import printable
 from node.cli import connect, job_body
 from node.cli.commands.wait import RETRY_S, describe_outcome, is_retryable, wait_for
 from node.cli.exit_codes import INCOMPLETE, INTERRUPTED, PIPE_CLOSED, TASK_FAILED
+from node.cli.explanation import conclusion_lines
 from node.cli.options import job
 from node.cli.output import print_warnings
 from node.cli.task_output import Stream, follow_all
@@ -42,6 +43,9 @@ CODE_MAX = 255
 )
 @click.option("--interactive", "-i", is_flag=True, help="Forward standard input to the command.")
 @click.option("--tty", "-t", is_flag=True, help="Allocate a pseudo-TTY.")
+@click.option(
+    "--rm", is_flag=True, expose_value=False, hidden=True, help="As in docker. Containers are always removed."
+)
 @connect.connection_options
 def run(command: tuple[str, ...], quiet: bool, interactive: bool, tty: bool, **given: Any) -> None:
     """Run a job, stream its output, and return its exit code.
@@ -138,8 +142,9 @@ def _print_pending_reason(agents: Agents, job_id: int) -> dict[str, Any] | None:
             return None
         activity = next(filter(None, (task.get("doing") for task in explained["tasks"])), "")
         if (text := activity or last_printed or explained["summary"]) != last_printed:
-            does = "waits" if explained["pending_tasks"] else "starts"
-            print(f"fofoca: job {job_id} {does}: {printable(text)}", file=sys.stderr)
+            state = "pending" if explained["pending_tasks"] else "starting"
+            lines = [*conclusion_lines(explained), f"job {job_id} is {state}: {printable(text)}"]
+            print("fofoca: " + "\n  ".join(lines), file=sys.stderr)
         if explained["pending_tasks"] or not sys.stderr.isatty():
             return None
         last_printed = text

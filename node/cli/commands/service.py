@@ -66,6 +66,12 @@ class DeployCommand(job.JobCommand):
     A service file can supply any missing values.
     """
 
+    only_in_full_help = (
+        *job.JobCommand.only_in_full_help,
+        *("name", "array", "time", "nodes", "project", "copy_folders", "anew", "as_json", "owner"),
+    )
+    also_in_short_help = ("health_http",)
+
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         named = bool(args) and not args[0].startswith("-")
         ctx.meta[FIRST] = not args
@@ -250,7 +256,7 @@ def deploy(
         response = send(_path(name), body, owner=owner, plan=1 if plan else None).json()
     output.print_warnings(response)
     if plan:
-        output.print_json(response) if as_json else print(plan_text(response))
+        output.print_json(response) if as_json else print(plan_text(name, response))
         return
     wait = partial(_wait_and_report, agents, response["name"], owner, response, as_json=as_json)
     if DEFERRED_WAITS not in context.meta:
@@ -431,8 +437,8 @@ def remove(names: tuple[str, ...], owner: str | None) -> None:
     for_each(names, lambda name: agents.delete(_path(name), owner=owner))
 
 
-def plan_text(plan: dict[str, Any]) -> str:
-    """Format a deployment plan, with one line per instance."""
+def plan_text(name: str, plan: dict[str, Any]) -> str:
+    """Format a deployment plan, with the service's name followed by one line per instance."""
     lines = [f"changes: {', '.join(plan['changes'])}"] if plan["changes"] else []
     for each in plan["instances"]:
         to = f" with version {plan['version']}" if each["action"] == "replace" else ""
@@ -442,7 +448,7 @@ def plan_text(plan: dict[str, Any]) -> str:
         lines.append(f"start {plan['starts']} of version {plan['version']}")
     if plan["doing"]:
         lines.append(plan["doing"])
-    return "\n".join(map(printable, lines)) or "No changes."
+    return "\n  ".join(map(printable, [f"{name}:", *lines] if lines else [f"{name}: no changes"]))
 
 
 def _wait_and_report(

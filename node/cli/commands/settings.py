@@ -149,7 +149,7 @@ def reserve(
     the nodes' `estimate_s`. Services run on the nodes until the window begins, and then move if another node has
     capacity. No instance is stopped without a replacement.
     """
-    start_unix_s = parse_timestamp(start, "begin", time.time())
+    start_unix_s = parse_timestamp(start, "start", time.time())
     body: dict[str, Any] = {
         "nodes": [each for part in nodes.split(",") if (each := part.strip())],
         "users": list(users),

@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 from node.cli import connect, job_body, output
+from node.cli.explanation import cause_lines, conclusion_lines
 from node.cli.options import job
 
 
@@ -44,6 +45,7 @@ def submit(
 
     \b
     fofoca submit --cpu 250m --memory 64M --image busybox -- echo hello
+    fofoca submit --array 0-99 --gpus 1 --time 1h --image train -- ./train
     fofoca submit job.sh ARGUMENT...
     fofoca submit --every day@03:00 --name backup --image backup -- backup
     """
@@ -69,10 +71,11 @@ def submit(
 
 
 def forecast_text(forecast: dict[str, Any]) -> str:
-    """Describe in one line where and when a job would start."""
+    """Describe where and when a job would start. The conclusion is on the first line, and the causes follow it."""
     if forecast["places"]:
         return "would start now on " + ", ".join(f"{node} ({count})" for node, count in forecast["places"].items())
     in_s = forecast["start_in_s"]
     when = "start time unknown" if in_s is None else f"would start in {output.duration(in_s)} at the earliest"
-    line = f"; {forecast['waiting']} jobs are ahead in the queue" if forecast["waiting"] else ""
-    return f"{when}{line}; {forecast['summary']}"
+    waiting = forecast["waiting"]
+    ahead = [f"{waiting} {'job is' if waiting == 1 else 'jobs are'} ahead in the queue"] if waiting else []
+    return "\n  ".join([*(conclusion_lines(forecast) or [when, *ahead]), *cause_lines(forecast)])

@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 from node.base.config.limit_syntax import parse_bounds, parse_rates
 from node.base.errors import InvalidValue
@@ -114,7 +114,7 @@ def _capability(name: str) -> str:
 
 def _error_file(text: str, name: str) -> str:
     if re.fullmatch(r"[A-Za-z_]\w*=[^/%]*", text, re.ASCII):  # in docker, -e means --env
-        raise InvalidValue(name, text, f"This option (-e) sets the stderr file. To set a variable, use --env {text}.")
+        raise InvalidValue(name, text, f"This option sets the stderr file. To set a variable, use --env {text}.")
     return text
 
 
@@ -160,7 +160,7 @@ def _secret(text: str) -> dict[str, Any]:
     name, equals, source = text.partition("=")
     if not (name and equals and (source == "-" or source[:1] in "@$") and source):
         raise CommandError(f"secret: {name}=... is not valid. Use NAME=@FILE, NAME='$VARIABLE' or NAME=-.")
-    return {"name": name, "content": base64.b64encode(_content(f"secret {name}", source)).decode()}
+    return {"name": name, "content": base64.b64encode(_content(f"--secret {name}", source)).decode()}
 
 
 def _config(text: str) -> dict[str, Any]:
@@ -169,7 +169,7 @@ def _config(text: str) -> dict[str, Any]:
     kind, colon, content = source.partition(":")
     if not target.startswith("/") or not (source == "-" or source[:1] in ("@", "$") or (colon and kind == "text")):
         raise CommandError(f"config: {target}=... is not valid. Use TARGET=@FILE, such as /etc/app.toml=@app.toml.")
-    data = content.encode() if kind == "text" else _content(f"config {target}", source)
+    data = content.encode() if kind == "text" else _content(f"--config {target}", source)
     executable = source.startswith("@") and os.access(source[1:], os.X_OK)
     return {
         "target": target,
@@ -181,17 +181,25 @@ def _config(text: str) -> dict[str, Any]:
 def _content(name: str, source: str) -> bytes:
     from scheduler.model.spec.files import SECRET_BYTES_MAX  # slow import that only jobs with files need
 
+    def read_limited(file: BinaryIO, label: str) -> bytes:
+        data = file.read(SECRET_BYTES_MAX + 1)
+        if len(data) <= SECRET_BYTES_MAX:
+            return data
+        size_bytes = os.fstat(file.fileno()).st_size  # not meaningful for pipes and devices
+        has = f"has {size_bytes:,} bytes" if size_bytes >= len(data) else "is too large"
+        raise CommandError(f"{name}: {label} {has}, and the limit is {SECRET_BYTES_MAX:,} bytes. Use a volume instead.")
+
     if source == "-":
-        return sys.stdin.buffer.read(SECRET_BYTES_MAX + 1)
+        return read_limited(sys.stdin.buffer, "The standard input")
     if source.startswith("$"):
         if source[1:] not in os.environ:
             raise CommandError(f"{name}: The environment variable {source[1:]} is not set.")
         return os.environb[os.fsencode(source[1:])]
     try:
         with Path(source[1:]).open("rb") as file:
-            return file.read(SECRET_BYTES_MAX + 1)
+            return read_limited(file, source[1:])
     except OSError as error:
-        raise CommandError(f"{name}: {source[1:]}: {error.strerror}") from None
+        raise CommandError(f"{name}: Cannot read {source[1:]}: {error.strerror}.") from None
 
 
 READERS: Mapping[str, Reader] = {

@@ -15,9 +15,19 @@ from node.cli.names import IMAGE
 from scheduler.model.options import GROUPS, OPTIONS, SAME_OPTION, Option, Value
 
 DASHES = "after --"
+FULL_HELP = "full help"
 COMMON = "Options"
 """The help heading for the most commonly used options."""
+ALIASES = {
+    "name": ("--job-name",),
+    "memory": ("-m", "--mem"),
+    "volume": ("-v",),
+    "chdir": ("-w", "--workdir"),
+    "rlimit": ("--ulimit",),
+}
+"""Additional names for options, as users of docker and sbatch type them."""
 SUBMISSION_OPTIONS = (
+    click.option("--gpus", metavar="[TYPE:]N", help="Number of GPUs for each task, such as 2 or a100:2."),
     click.option("--args", is_flag=True, help="Pass the arguments after -- to the image's entrypoint."),
     click.option(
         "--export",
@@ -26,13 +36,24 @@ SUBMISSION_OPTIONS = (
     ),
     click.option("--strict", is_flag=True, help="Treat warnings as errors: reject the job and exit with code 2."),
 )
-"""Options that control the submission and are not fields of the job."""
+"""Options that have no row in the table, because they have no field of their own."""
 
 
 def options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the command argument and all job options to a click command."""
     words = click.argument("command", nargs=-1, type=click.UNPROCESSED)
-    return _apply_options(command, (words, *map(_click_option, command_line_rows(OPTIONS)), *SUBMISSION_OPTIONS))
+    help_all = click.option(
+        "--help-all", is_flag=True, expose_value=False, is_eager=True, callback=_print_all, help="Show all options."
+    )
+    rows = map(_click_option, command_line_rows(OPTIONS))
+    return _apply_options(command, (words, *rows, *SUBMISSION_OPTIONS, help_all))
+
+
+def _print_all(context: click.Context, _option: click.Parameter, requested: bool) -> None:
+    if requested and not context.resilient_parsing:
+        context.meta[FULL_HELP] = True
+        print(context.get_help())
+        context.exit()
 
 
 def live_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -62,6 +83,8 @@ def _click_option(row: Option) -> Callable[..., Any]:
     return click.option(
         f"--{row.name}",
         *((f"-{row.short}",) if row.short else ()),
+        *ALIASES.get(row.name, ()),
+        parameter(row.name),
         metavar=value.shown or None,
         type=_type(value),
         is_flag=value.form in ("flag", "cancel"),
@@ -81,10 +104,6 @@ def _type(value: Value) -> Any:
     return {"number": int, "flag": None, "cancel": None}.get(value.form, str)
 
 
-_FOREIGN_OPTION_NAMES = {word: row.name for row in OPTIONS for word in (row.docker, row.slurm) if word}
-"""Maps option names of `docker run` and `sbatch` to Fofoca's option names."""
-
-
 class JobCommand(click.Command):
     """A click command with job options.
 
@@ -93,9 +112,12 @@ class JobCommand(click.Command):
     """
 
     allow_interspersed_args = False
+    only_in_full_help: tuple[str, ...] = ("env_file", "timezone", "overlap", "missed", "node_api", "ca_file")
+    """The common and command-specific options that the short help omits."""
+    also_in_short_help: tuple[str, ...] = ()
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the common options first, followed by the other options grouped by topic."""
+        """Write the common options. For --help-all, also write the other options, grouped by topic."""
         records = {
             each.name: record
             for each in self.get_params(ctx)
@@ -103,7 +125,11 @@ class JobCommand(click.Command):
         }
         known = {name for names in groups().values() for name in names}
         ungrouped = [name for name in records if name not in known]
-        for title, names in {**groups(), COMMON: [*groups()[COMMON], *ungrouped]}.items():
+        sections = {**groups(), COMMON: [*groups()[COMMON], *ungrouped]}
+        if not ctx.meta.get(FULL_HELP):
+            names = [*groups()[COMMON], *self.also_in_short_help, *ungrouped]
+            sections = {COMMON: [name for name in names if name not in self.only_in_full_help]}
+        for title, names in sections.items():
             rows = [records[name] for name in names if name in records]
             if rows:
                 with formatter.section(title):
@@ -111,13 +137,7 @@ class JobCommand(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         original_args = list(args)
-        try:
-            rest = super().parse_args(ctx, args)
-        except click.NoSuchOption as error:
-            if equivalent := _FOREIGN_OPTION_NAMES.get(error.option_name.removeprefix("--")):
-                text = f"Unknown option {error.option_name}. Use --{equivalent}."
-                raise click.NoSuchOption(error.option_name, text, ctx=ctx) from None
-            raise
+        rest = super().parse_args(ctx, args)
         before = len(original_args) - len(ctx.params["command"]) - 1
         ctx.meta[DASHES] = before >= 0 and original_args[before] == "--"
         return rest
@@ -133,4 +153,5 @@ def groups() -> dict[str, list[str]]:
     }
     rest["General"] += ["args", "strict"]
     rest["Scripts"].append("export")
+    common.insert(common.index("memory") + 1, "gpus")
     return {COMMON: common, **rest}

@@ -32,8 +32,8 @@ DAY_S = 86_400.0
 FIGURES: dict[str, Callable[[Result], str]] = {
     "PERMITTED": lambda each: str(each.ratios),
     "USABLE CPU": lambda each: f"{each.cpu_committed:.2f}",
-    "OVERLOADED": lambda each: f"{each.cpu_over:.3%}",
-    "UNMET CPU": lambda each: f"{each.cpu_short:.3%}",
+    output.heading("OVERLOADED", "TOO LITTLE"): lambda each: f"{each.cpu_over:.3%}",
+    output.heading("UNMET CPU", "NOT HAD"): lambda each: f"{each.cpu_short:.3%}",
     "MEMORY": lambda each: f"{each.memory_committed:.2f}",
     "KILLED": lambda each: str(each.oom_kills),
     "EVICTED": lambda each: str(each.evicted),

@@ -253,4 +253,5 @@ def _print_trials(trials: Sequence[Trial], types: Sequence[NodeType], as_json: b
         [_format_fleet(types, trial.counts), f"{trial.share:.0%}"]
         for trial in sorted(trials, key=lambda each: each.counts)
     ]
-    output.print_table(["NODES", f"TARGETS MET, OF {resamples + 1} INPUTS"], rows)
+    met = output.heading("TARGETS MET", "MEET THE TARGETS")
+    output.print_table(["NODES", f"{met}, OF {resamples + 1} INPUTS"], rows)

@@ -215,7 +215,8 @@ def _print_moved(then: Future, horizon_s: float) -> None:
              _format_delay(each.in_s) if each.now else "lost" if each.lost else _not_started(then, horizon_s)]
             for each in sorted(then.moved, key=lambda each: bool(each.now))
         ]  # fmt: skip
-        _table(["TASK", "NAME", "OWNER", "OLD NODE", "NEW NODE", "RESTARTS"], rows)
+        renamed = (("OLD NODE", "WAS ON"), ("NEW NODE", "THEN ON"), ("RESTARTS", "STARTS ANEW"))
+        _table(["TASK", "NAME", "OWNER", *(output.heading(*names) for names in renamed)], rows)
 
 
 def _print_waits(comparison: Comparison, horizon_s: float) -> None:

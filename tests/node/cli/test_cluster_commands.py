@@ -95,7 +95,7 @@ def test_directory_is_imported_as_tar(fofoca: Callable[..., Any], agent: Any, tm
     agent.prepare("PUT", "/v1/images/x:1", stored)
     result = fofoca("image", "import", "x:1", str(tmp_path))
     assert (result.out, result.err) == ("x:1  sha256:b  10\n", "note: 10 is the image's size in bytes\n")
-    assert agent.asked[0][2][257:262] == b"ustar"
+    assert agent.requests[0][2][257:262] == b"ustar"
 
 
 def test_failed_export_leaves_no_file(fofoca: Callable[..., Any], agent: Any, tmp_path: Any) -> None:

@@ -109,7 +109,7 @@ def test_invalid_env_file_line_is_reported_with_number(
 ) -> None:
     (folder / "bad.env").write_text(f"A=1\n\n{line}\n")
     result = fofoca("submit", "--image", "x", "--env-file", str(folder / "bad.env"), "--", "true")
-    assert (result.code, "bad.env: line 3 " in result.err, agent.asked) == (2, True, [])
+    assert (result.code, "bad.env: line 3 " in result.err, agent.requests) == (2, True, [])
 
 
 def test_unset_variable_is_skipped_with_warning(capsys: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -123,7 +123,7 @@ def test_compose_service_is_deployed_as_specified(fofoca: Callable[..., Any], ag
     result = fofoca("service", "deploy", "web-shop", "-f", str(folder / "compose.yaml"))
     assert result.code == 0, result.err
     assert "/cache" in result.err
-    body = agent.asked[0][2]
+    body = agent.requests[0][2]
     assert (body["image"], body["arguments"], body["replicas"]) == ("shop:1.5", ["--port", "80"], 3)
     assert "argv" not in body
     assert body["env"] == {"TAG": "1.5", "MODE": "production", "DEBUG": "on", "OWN": "mine"}
@@ -179,7 +179,7 @@ def test_unsupported_compose_content_is_named(
 ) -> None:
     (folder / "compose.yaml").write_text(text)
     result = fofoca("service", "deploy", "--file", str(folder / "compose.yaml"))
-    assert (result.code, agent.asked) == (2, [])
+    assert (result.code, agent.requests) == (2, [])
     assert said in result.err
 
 
@@ -187,7 +187,7 @@ def test_compose_build_service_uses_image_of_that_name(fofoca: Callable[..., Any
     (folder / "compose.yaml").write_text("name: shop\nservices: {web: {build: .}}")
     agent.prepare("PUT", "/v1/services/web", service())
     result = fofoca("service", "deploy", "--file", str(folder / "compose.yaml"))
-    assert agent.asked[0][2]["image"] == "shop-web"
+    assert agent.requests[0][2]["image"] == "shop-web"
     assert "docker save shop-web | fofoca image import shop-web -" in result.err
 
 
@@ -206,7 +206,7 @@ def test_compose_services_deploy_in_dependency_order(fofoca: Callable[..., Any],
     (folder / "compose.yaml").write_text(text)
     result = fofoca("service", "deploy", "--file", str(folder / "compose.yaml"), "--env", "V=1")
     assert (result.code, [line.partition(":")[0] for line in result.out.splitlines()]) == (0, ["db", "web"])
-    assert [body for _, _, body in agent.asked] == [
+    assert [body for _, _, body in agent.requests] == [
         {
             "image": "pg",
             **DEFAULT_RESOURCES,
@@ -231,7 +231,7 @@ def test_memory_limit_without_reservation_becomes_request(fofoca: Callable[..., 
     agent.prepare("PUT", PATH, service())
     (folder / "compose.yaml").write_text("services: {web: {image: x, mem_limit: 32m}}")
     assert fofoca("service", "deploy", "-f", str(folder / "compose.yaml")).code == 0
-    assert agent.asked[0][2] == {
+    assert agent.requests[0][2] == {
         "image": "x",
         **LITTLE_CPU,
         "memory_bytes": 32 << 20,
@@ -245,7 +245,7 @@ def test_toml_values_are_converted_to_strings_for_env(fofoca: Callable[..., Any]
     agent.prepare("PUT", PATH, service())
     (folder / "web.toml").write_text('image = "x"\nhealth_http = "80/"\nenv = { DEBUG = true, N = 1.50 }\n')
     assert fofoca("service", "deploy", "web", f"-f{folder / 'web.toml'}").code == 0
-    body = agent.asked[0][2]
+    body = agent.requests[0][2]
     assert (body["env"], body["life"]["health"]["http"]["port"]) == ({"DEBUG": "true", "N": "1.5"}, 80)
 
 
@@ -265,13 +265,13 @@ def test_other_tools_option_gets_hint_to_equivalent(fofoca: Callable[..., Any], 
 
 def test_docker_style_e_option_is_not_taken_as_stderr_file(fofoca: Callable[..., Any], agent: Any) -> None:
     result = fofoca("submit", "-e", "A=1", "--image", "x", "--", "true")
-    assert (result.code, "--env A=1" in result.err, agent.asked) == (2, True, [])
+    assert (result.code, "--env A=1" in result.err, agent.requests) == (2, True, [])
 
 
 def test_args_are_passed_to_image_entrypoint(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("POST", "/v1/jobs", {"id": 1001, "home": "n1"})
     assert fofoca("submit", "--image", "postgres", "--args", "--", "-c", "fsync=off").out == "1001\n"
-    assert agent.asked[0][2] == {"image": "postgres", "arguments": ["-c", "fsync=off"]}
+    assert agent.requests[0][2] == {"image": "postgres", "arguments": ["-c", "fsync=off"]}
 
 
 def test_service_name_resolves_to_ready_instance(
@@ -310,7 +310,7 @@ def test_project_name_matches_compose(
     file.write_text(f"{own}\nservices: {{web: {{image: 'shop:$COMPOSE_PROJECT_NAME'}}}}")
     agent.prepare("PUT", PATH, service())
     assert fofoca("service", "deploy", "-f", str(file), *words).code == 0
-    body = agent.asked[0][2]
+    body = agent.requests[0][2]
     assert (body["image"], body["placement"]) == (f"shop:{project}", project_fields(project)["placement"])
 
 
@@ -321,7 +321,7 @@ def test_project_name_invalid_in_compose_is_rejected(
     result = fofoca("service", "deploy", "-f", str(folder / "compose.yaml"), "--project", name)
     monkeypatch.setenv("COMPOSE_PROJECT_NAME", name)
     again = fofoca("service", "deploy", "web_shop", "-f", str(folder / "compose.yaml"))
-    assert (result.code, again.code, agent.asked) == (2, 2, [])
+    assert (result.code, again.code, agent.requests) == (2, 2, [])
     assert f"project: '{name}' is not valid" in result.err
     assert f"project: '{name}' is not valid" in again.err
 
@@ -340,7 +340,7 @@ def test_env_files_interpolate_variables_like_compose(
     (folder / "compose.yaml").write_text("services: {web: {image: x, environment: {Z: $FROM_DOT}, env_file: app.env}}")
     agent.prepare("PUT", PATH, service())
     assert fofoca("service", "deploy", "-f", str(folder / "compose.yaml")).code == 0
-    assert agent.asked[0][2]["env"] == {
+    assert agent.requests[0][2]["env"] == {
         "DB_USER": "app", "SHELLED": "file", "URL": "postgres://app@db/app", "B": "app-q", "C": "${DB_USER}-s",
         "D": "", "E": "def", "F": "$DB_USER", "G": "$DB_USER", "H": "dot", "I": "shell", "J": "a$1b$", "N": "x#app",
         "Z": "dot-x",
@@ -359,7 +359,7 @@ def test_profile_services_deploy_only_when_profile_is_active(
         agent.prepare("PUT", f"/v1/services/{name}", service(name=name))
     result = fofoca("service", "deploy", "-f", str(folder / "compose.yaml"))
     assert result.code == 0
-    assert sorted(each[1].rpartition("/")[2] for each in agent.asked) == names
+    assert sorted(each[1].rpartition("/")[2] for each in agent.requests) == names
     assert ("COMPOSE_PROFILES" in result.err) == (len(names) < 3)
 
 
@@ -397,7 +397,7 @@ def test_compose_edge_cases_match_compose(
     result = fofoca("service", "deploy", "-f", str(tmp_path / "compose.yaml"))
     assert result.code == 0, result.err
     assert result.err.count("the variable UNSET is not set") == 1
-    db, web = (body for _, _, body in agent.asked)
+    db, web = (body for _, _, body in agent.requests)
     assert web["env"] == {"FROM_ENV": "hello", "X": "deep", "Y": "", "Z": "", "P": "$HOME"}
     assert (web["argv"], web["security"], web["files"]) == (["sh"], {"user": "1000:1000"}, {"read_only_root": True})
     assert {each["name"]: (each["soft"], each["hard"]) for each in web["limits"]["rlimits"]} == {
@@ -440,7 +440,7 @@ def test_extends_merges_like_compose(fofoca: Callable[..., Any], agent: Any, tmp
     result = fofoca("service", "deploy", "a", "-f", str(tmp_path / "compose.yaml"))
     assert "by the clock" not in result.err
     assert (result.code, "left out of a: the domain of hostname, dns" in result.err) == (0, True), result.err
-    body = agent.asked[0][2]
+    body = agent.requests[0][2]
     assert (body["image"], body["arguments"], body["env"]) == ("busybox", ["run"], {"X": "mine", "Y": "2"})
     assert body["security"] == {"user": "1"}
     assert [each["host_port"] for each in body["networking"]["publish"]] == [81, 80]

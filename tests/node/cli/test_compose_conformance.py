@@ -44,7 +44,7 @@ def test_compose_file_matches_docker_compose(
     agent.prepare("GET", "/v1/nodes", [{"labels": {"volumes": "data,shared"}}])
     monkeypatch.chdir(tmp_path)
     result = fofoca("service", "deploy", "--file", str(tmp_path / "compose.yaml"), *PARTS[title][0].split())
-    posted = {body["name"]: of_request(body) for method, _, body in agent.asked if method == "PUT"}
+    posted = {body["name"]: of_request(body) for method, _, body in agent.requests if method == "PUT"}
     expected = REFERENCE[title]
     before = {name: each.get("after", ()) for name, each in expected.items()} if expected != REFUSED else {}
     expected = (
@@ -64,7 +64,7 @@ def test_systemd_stop_signal_marks_service_as_systemd(fofoca: Callable[..., Any]
     write_part("services: {web: {image: x, stop_signal: SIGRTMIN+3}}", tmp_path)
     agent.prepare("PUT", "/v1/services/web", {**service(), "name": "web"})
     assert fofoca("service", "deploy", "--file", str(tmp_path / "compose.yaml")).code == 0
-    (body,) = (body for method, _, body in agent.asked if method == "PUT")
+    (body,) = (body for method, _, body in agent.requests if method == "PUT")
     assert body["life"] == {"systemd": True}
 
 

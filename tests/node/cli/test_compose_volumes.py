@@ -26,7 +26,7 @@ def deploy(fofoca: Callable[..., Any], agent: Any, tmp_path: Path) -> Deploy:
         agent.prepare("GET", "/v1/volumes", [{"name": name, "node": "n1"} for name in volumes])
         agent.prepare("GET", "/v1/nodes", [{"labels": {"volumes": "nfs,own"}}])
         result = fofoca("service", "deploy", "-f", str(tmp_path / "compose.yaml"), *words)
-        return result, [body for method, _, body in agent.asked if method != "GET"]
+        return result, [body for method, _, body in agent.requests if method != "GET"]
 
     return run
 

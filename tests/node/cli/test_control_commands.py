@@ -18,7 +18,7 @@ def test_hold_continues_after_refusal_and_reports_it(fofoca: Callable[..., Any],
     agent.prepare("POST", "/v1/jobs/3/hold", {"id": 3, "state": "pending"})
     result = fofoca("hold", "1", "2", "3")
     assert (result.code, result.out, result.err) == (1, "", "fofoca: job 2 has ended\n")
-    assert [path for _, path, _ in agent.asked] == [f"/v1/jobs/{job}/hold" for job in (1, 2, 3)]
+    assert [path for _, path, _ in agent.requests] == [f"/v1/jobs/{job}/hold" for job in (1, 2, 3)]
 
 
 @pytest.mark.parametrize("command", ["hold", "cancel", "cordon", "service rm"])
@@ -36,7 +36,7 @@ def test_unknown_target_does_not_stop_remaining_targets(fofoca: Callable[..., An
     result = fofoca(*command.split(), *names)
     assert (result.code, result.err.count("\n")) == (2, 1)
     assert path.format(names[1]) in result.err
-    assert [requested_path for method, requested_path, _ in agent.asked if method == verb] == [
+    assert [requested_path for method, requested_path, _ in agent.requests if method == verb] == [
         path.format(name) for name in names
     ]
 
@@ -75,7 +75,7 @@ def test_drain_sends_deadline_in_seconds(fofoca: Callable[..., Any], agent: Any)
 def test_submit_sends_dependencies_and_hold(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("POST", "/v1/jobs", {"id": 1001, "home": "n1"})
     fofoca("submit", "--dependency", "afterok:7:8,after:9+5m", "--hold", "--kill-on-invalid-dep", "--", "x")
-    assert agent.asked[0][2]["queueing"] == {
+    assert agent.requests[0][2]["queueing"] == {
         "after": [
             {"kind": "afterok", "job": 7},
             {"kind": "afterok", "job": 8},
@@ -113,7 +113,7 @@ def test_wait_checks_all_ids_before_waiting(fofoca: Callable[..., Any], agent: A
     agent.prepare("GET", "/v1/jobs/99999", ApiProblem(404, {"detail": "no job 99999"}))
     result = fofoca("wait", "1001", "99999")
     assert (result.code, result.err) == (2, "fofoca: no job 99999\n")
-    assert len(agent.asked) == 2
+    assert len(agent.requests) == 2
 
 
 def test_server_validation_error_names_cli_option(fofoca: Callable[..., Any], agent: Any) -> None:
@@ -136,4 +136,4 @@ def test_server_validation_error_names_cli_option(fofoca: Callable[..., Any], ag
 def test_empty_command_gets_default_job_name(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("POST", "/v1/jobs", {"id": 1, "home": "n1"})
     fofoca("submit", "--", "")
-    assert agent.asked[-1][2] == {"name": "job", "argv": [""]}
+    assert agent.requests[-1][2] == {"name": "job", "argv": [""]}

@@ -57,8 +57,8 @@ def test_protect_waits_until_all_records_have_moved(agent, fofoca, monkeypatch):
     printed = fofoca("cluster", "protect", "n1", "n2", "n3")
     assert printed.out == "jobs survive the loss of any 1 host: their records are on n1, n2, n3\n"
     request_body = {"protected": True, "hosts": ["n1", "n2", "n3"]}
-    assert [path for method, path, _ in agent.asked] == ["/v1/cluster/protection", "/v1/cluster", "/v1/cluster"]
-    assert agent.asked[0] == ("POST", "/v1/cluster/protection", request_body)
+    assert [path for method, path, _ in agent.requests] == ["/v1/cluster/protection", "/v1/cluster", "/v1/cluster"]
+    assert agent.requests[0] == ("POST", "/v1/cluster/protection", request_body)
     assert fofoca("cluster", "protect", "--off", "n1").code == 2
 
 
@@ -87,5 +87,5 @@ def test_recover_names_lost_hosts_and_requires_confirmation(agent, fofoca):
     refused = fofoca("cluster", "recover")
     assert refused.code != 0
     assert "n1, n3" in refused.err
-    assert "/v1/cluster/recovery" not in [path for _, path, _ in agent.asked]
+    assert "/v1/cluster/recovery" not in [path for _, path, _ in agent.requests]
     assert fofoca("cluster", "recover", "--yes").code == 0

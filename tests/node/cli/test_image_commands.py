@@ -62,7 +62,7 @@ def test_build_prints_progress_and_image(fofoca: Fofoca, agent: Any) -> None:
     assert done.code == 0
     assert done.err == "I: one\nI: two\n"
     assert done.out.startswith("deb:1  sha256:aaa")
-    assert agent.asked[0][2] == {"suite": "bookworm", "include": ["curl", "g++", "tini"]}
+    assert agent.requests[0][2] == {"suite": "bookworm", "include": ["curl", "g++", "tini"]}
 
 
 @pytest.mark.parametrize(

@@ -32,7 +32,7 @@ def test_submit_prints_only_id_and_sends_only_given_options(fofoca: Callable[...
     result = fofoca("submit", "--name", "n", "--cpu", "250m", "--memory", "64M", "--image", "busybox", "--array", "0-9",
                     "--time", "60s", "--stop-grace", "1m", "--env", "A=b=c", "--", "echo", "--name", "-x")  # fmt: skip
     assert (result.code, result.out, result.err) == (0, "1001\n", "")
-    assert agent.asked == [
+    assert agent.requests == [
         (
             "POST",
             "/v1/jobs",
@@ -54,7 +54,7 @@ def test_submit_prints_only_id_and_sends_only_given_options(fofoca: Callable[...
 def test_command_needs_no_double_dash(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("POST", "/v1/jobs", {"id": 5, "home": "n1"})
     assert fofoca("submit", "ls", "-l", "--time").code == 0
-    assert agent.asked[0][2] == {"name": "ls", "argv": ["ls", "-l", "--time"]}
+    assert agent.requests[0][2] == {"name": "ls", "argv": ["ls", "-l", "--time"]}
 
 
 @pytest.mark.parametrize("command", ["./_build.sh", "übung.sh", "x" * 64, "-", "a b", "日本.py", "/bin/ls"])
@@ -69,13 +69,13 @@ def test_empty_option_value_is_rejected(fofoca: Callable[..., Any], agent: Any) 
     for option in ("swap", "memory", "health-http"):
         result = fofoca("update", "1001", "--cpu", "2", f"--{option}=")
         assert (result.code, result.err.startswith(f"fofoca: {option}: '' is not valid")) == (2, True)
-    assert not agent.asked
+    assert not agent.requests
 
 
 def test_limit_may_exceed_request(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("POST", "/v1/jobs", {"id": 5, "home": "n1"})
     fofoca("submit", "--limit-memory", "1G", "--", "x")
-    assert agent.asked[0][2]["limit"] == {"memory_bytes": 1 << 30}
+    assert agent.requests[0][2]["limit"] == {"memory_bytes": 1 << 30}
 
 
 def test_wait_returns_0_1_or_124(fofoca: Callable[..., Any], agent: Any) -> None:
@@ -155,7 +155,7 @@ def test_jobs_names_missing_homes(fofoca: Callable[..., Any], agent: Any) -> Non
     without, whole = (ApiResponse(200, {"x-fofoca-missing": "n3"}, json.dumps(each).encode()) for each in ([], listed))
     agent.prepare("GET", "/v1/jobs", without, whole)
     result = fofoca("jobs")
-    assert agent.asked[-1][2] == {"whole": 1}
+    assert agent.requests[-1][2] == {"whole": 1}
     assert result.code == 0
     assert "2 running" in result.out
     assert "pending" not in result.out

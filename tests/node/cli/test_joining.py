@@ -24,7 +24,7 @@ def test_invite_prints_join_command(agent, fofoca):
     response = {"token": "TOKEN", "address": "192.168.1.11:8642", "hosts": 4, "until": time.time() + 7_200.5}
     agent.prepare("POST", "/v1/cluster/invitations", response)
     printed = fofoca("cluster", "invite", "--hosts", "4", "--valid", "2h")
-    assert agent.asked == [("POST", "/v1/cluster/invitations", {"hosts": 4, "valid_s": 7_200})]
+    assert agent.requests == [("POST", "/v1/cluster/invitations", {"hosts": 4, "valid_s": 7_200})]
     assert "4 more hosts" in printed.out
     assert "    fofoca cluster join 192.168.1.11:8642 --token TOKEN\n" in printed.out
     assert json.loads(fofoca("cluster", "invite", "--json").out) == response

@@ -19,7 +19,7 @@ RESPONSE = {"id": "3fa9", "version": 3, "nodes": [WITH_KEYS], "lacking": []}
 def test_new_key_prints_only_its_id(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("POST", "/v1/keys", RESPONSE)
     assert fofoca("keys", "add", "--new").out == "3fa9\n"
-    assert agent.asked == [("POST", "/v1/keys", {"add": "new"})]
+    assert agent.requests == [("POST", "/v1/keys", {"add": "new"})]
 
 
 def test_key_file_is_sent_and_never_printed(fofoca: Callable[..., Any], agent: Any, tmp_path: Path) -> None:
@@ -27,7 +27,7 @@ def test_key_file_is_sent_and_never_printed(fofoca: Callable[..., Any], agent: A
     text = base64.b64encode(read_keys(tmp_path / "key").primary).decode()
     agent.prepare("POST", "/v1/keys", RESPONSE)
     result = fofoca("keys", "add", str(tmp_path / "key"))
-    assert agent.asked[0][2] == {"add": text}
+    assert agent.requests[0][2] == {"add": text}
     assert text not in result.out + result.err
 
 
@@ -48,7 +48,7 @@ def test_add_requires_exactly_one_of_file_and_new(fofoca: Callable[..., Any], ag
     for args in ((), ("key", "--new")):
         result = fofoca("keys", "add", *args)
         assert (result.code, result.err) == (2, "fofoca: give one of FILE and --new\n")
-    assert agent.asked == []
+    assert agent.requests == []
 
 
 def test_nodes_that_missed_command_are_named(fofoca: Callable[..., Any], agent: Any) -> None:

@@ -87,7 +87,7 @@ def changed(fofoca: Callable[..., Any], agent: Any, name: str, *fields: str) -> 
     """Run `fofoca settings set`, and return the request body."""
     agent.prepare("PUT", f"/v1/settings/{name}", {})
     assert fofoca("settings", "set", name, *fields).code == 0
-    return agent.asked[-1][2]
+    return agent.requests[-1][2]
 
 
 def test_settings_arguments_are_converted_to_api_fields(fofoca: Callable[..., Any], agent: Any) -> None:
@@ -139,7 +139,7 @@ def test_settings_show_output_round_trips_through_set(fofoca: Callable[..., Any]
 def test_reserve_sends_start_and_end(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("PUT", "/v1/settings/reservation/night", {})
     fofoca("reserve", "night", "--nodes", "n1,n2", "--user", "ana", "--start", "now+1h", "--for", "30m")
-    body = agent.asked[-1][2]
+    body = agent.requests[-1][2]
     assert (body["nodes"], body["users"], body["accounts"]) == (["n1", "n2"], ["ana"], [])
     assert body["end_unix_s"] - body["start_unix_s"] == pytest.approx(1800)
     assert body["start_unix_s"] == pytest.approx(time.time() + 3600, abs=60)
@@ -158,7 +158,7 @@ def test_submit_sends_account_partition_licences_and_extras(fofoca: Callable[...
     agent.prepare("POST", "/v1/jobs", {"id": 1, "home": "n1"})
     fofoca("submit", "--account", "p", "--partition", "gpu", "--reservation", "night", "--nice", "5",
            "--licence", "matlab:2", "--licence", "maple", "--extra", "gpu:2", "--", "x")  # fmt: skip
-    body = agent.asked[-1][2]
+    body = agent.requests[-1][2]
     assert body["queueing"] == {
         "nice": 5, "account": "p", "partition": "gpu", "reservation": "night", "licences": {"matlab": 2, "maple": 1},
     }  # fmt: skip
@@ -172,7 +172,7 @@ def test_settings_load_sets_each_entry(agent, fofoca, tmp_path):
     agent.prepare("PUT", "/v1/settings/partition/gpu", {})
     agent.prepare("PUT", "/v1/settings/user/ana", {})
     assert fofoca("settings", "load", str(path)).code == 0
-    assert [each[1:] for each in agent.asked] == [
+    assert [each[1:] for each in agent.requests] == [
         ("/v1/settings/partition/gpu", {"constraints": ["gpu"]}),
         ("/v1/settings/user/ana", {}),
     ]

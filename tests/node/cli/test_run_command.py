@@ -75,7 +75,7 @@ def test_interrupt_cancels_job(fofoca: Callable[..., Any], agent: Any, monkeypat
 
     monkeypatch.setattr("node.cli.commands.run._wait", interrupted)
     assert fofoca("run", "--image", "x", "--", "sleep", "9").code == 130
-    assert ("DELETE", "/v1/jobs/1", None) in agent.asked
+    assert ("DELETE", "/v1/jobs/1", None) in agent.requests
 
 
 def test_missing_output_turns_success_into_exit_code_74(fofoca: Callable[..., Any], agent: Any) -> None:
@@ -93,4 +93,4 @@ def test_missing_output_turns_success_into_exit_code_74(fofoca: Callable[..., An
 
 def test_nothing_is_submitted_without_command(fofoca: Callable[..., Any], agent: Any) -> None:
     assert fofoca("run").code == 2
-    assert agent.asked == []
+    assert agent.requests == []

@@ -30,7 +30,7 @@ def test_deploy_waits_until_healthy_and_prints_progress(fofoca: Callable[..., An
     )
     assert (result.code, result.out) == (0, "web: version 2, healthy, 1 of 1 instances ready\n")
     assert result.err == "fofoca: web: waits for 1 instance\n"
-    method, path, body = agent.asked[0]
+    method, path, body = agent.requests[0]
     assert (method, path, body["argv"], body["replicas"]) == ("PATCH", PATH, ["a", "b"], 3)
     assert body["networking"] == {"publish": [{"port": 80, "host_port": 8088}]}
     assert "at_once" not in body
@@ -63,7 +63,7 @@ def test_command_line_overrides_options_from_file(fofoca: Callable[..., Any], ag
     )
     agent.prepare("PUT", PATH, service())
     assert fofoca("service", "deploy", "--file", str(file), "--replicas", "5").code == 0
-    body = agent.asked[0][2]
+    body = agent.requests[0][2]
     assert (body["image"], body["replicas"], body["argv"], body["env"]) == ("shop", 5, ["serve", "all"], {"V": "1"})
     assert body["life"]["health"]["http"] == {"port": 80, "path": "/"}
     assert body["networking"] == {"publish": [{"port": 80, "host_port": 8088}], "open": True}
@@ -77,7 +77,7 @@ def test_command_line_overrides_options_from_file(fofoca: Callable[..., Any], ag
 def test_deploy_without_name_is_rejected(fofoca: Callable[..., Any], agent: Any) -> None:
     result = fofoca("service", "deploy", "--image", "shop")
     assert (result.code, "no name" in result.err) == (2, True)
-    assert agent.asked == []
+    assert agent.requests == []
 
 
 def test_deploy_sends_patch_by_default_and_put_to_replace(fofoca: Callable[..., Any], agent: Any) -> None:
@@ -85,7 +85,7 @@ def test_deploy_sends_patch_by_default_and_put_to_replace(fofoca: Callable[..., 
     agent.prepare("PUT", PATH, service(3))
     assert fofoca("service", "deploy", "web", "--env", "V=2").code == 0
     assert fofoca("service", "deploy", "web", "--env", "V=2", "--anew").code == 0
-    assert [(method, body) for method, _, body in agent.asked] == [
+    assert [(method, body) for method, _, body in agent.requests] == [
         (method, {"name": "web", "env": {"V": "2"}}) for method in ("PATCH", "PUT")
     ]
 
@@ -98,7 +98,7 @@ def test_scale_restart_rollback_and_rm_send_requests(fofoca: Callable[..., Any],
     assert fofoca("service", "restart", "web").code == 0
     assert fofoca("service", "rollback", "web").code == 0
     assert fofoca("service", "rm", "web").code == 0
-    assert [request[2] for request in agent.asked] == [{"replicas": 4}, {}, {"version": 0}, None]
+    assert [request[2] for request in agent.requests] == [{"replicas": 4}, {}, {"version": 0}, None]
 
 
 def test_services_and_instances_are_listed(fofoca: Callable[..., Any], agent: Any) -> None:
@@ -123,7 +123,7 @@ def test_unknown_service_does_not_stop_removal_of_others(fofoca: Callable[..., A
         agent.prepare("DELETE", f"/v1/services/{name}", service())
     result = fofoca("service", "rm", "a", "nosuch", "b")
     assert (result.code != 0, "nosuch" in result.err) == (True, True)
-    assert [path for _, path, _ in agent.asked] == [f"/v1/services/{name}" for name in ("a", "nosuch", "b")]
+    assert [path for _, path, _ in agent.requests] == [f"/v1/services/{name}" for name in ("a", "nosuch", "b")]
 
 
 def test_list_shows_restart_loop(fofoca: Callable[..., Any], agent: Any) -> None:
@@ -151,20 +151,20 @@ def test_compose_completion_dependency_runs_once_as_job(fofoca: Callable[..., An
     agent.prepare("PUT", PATH, service())
     result = fofoca("service", "deploy", "-f", str(tmp_path / "compose.yaml"))
     assert (result.code, result.out.splitlines()[0]) == (0, "move: has ended well, as job 1001")
-    (_, path, body), *_, (_, last, _) = agent.asked
+    (_, path, body), *_, (_, last, _) = agent.requests
     assert (path, body["name"], body["arguments"], last) == ("/v1/jobs", "move", ["migrate"], PATH)
     assert "publish" not in body.get("networking", {})
     agent.prepare("POST", "/v1/jobs", {"id": 1002})
     agent.prepare("GET", "/v1/jobs/1002", {"id": 1002, "name": "move", "state": "failed"})
     result = fofoca("service", "deploy", "-f", str(tmp_path / "compose.yaml"))
-    assert (result.code, agent.asked[-1][1]) == (1, "/v1/jobs/1002")
+    assert (result.code, agent.requests[-1][1]) == (1, "/v1/jobs/1002")
 
 
 def test_registry_allow_adds_redirect_host(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("GET", "/v1/registries", [{"host": "quay.example", "beside": ["a.example"]}])
     agent.prepare("PUT", "/v1/registries/quay.example", {})
     assert fofoca("registry", "allow", "quay.example", "--beside", "b.example").code == 0
-    assert agent.asked[-1][2] == {"beside": ["a.example", "b.example"]}
+    assert agent.requests[-1][2] == {"beside": ["a.example", "b.example"]}
 
 
 def test_service_without_ready_instance_is_shown_as_down(fofoca: Callable[..., Any], agent: Any) -> None:

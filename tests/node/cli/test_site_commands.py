@@ -25,7 +25,7 @@ def test_site_list_reports_missing_controllers(fofoca: Callable[..., Any], agent
     head, line = result.out.splitlines()
     assert head.split() == ["SITE", "OWNER", "PHASE", "APPLICATION", "NODE", "ADDRESS", "OPEN", "IDLE", "HOSTS"]
     assert line.split()[:6] == ["b:u:ana:1", "ana", "awake", "demo;port=8080", "n2", "10.77.2.5:8080"]
-    assert agent.asked == [("GET", "/v1/sites", {"owner": "ana"})]
+    assert agent.requests == [("GET", "/v1/sites", {"owner": "ana"})]
     agent.prepare("GET", "/v1/sites", [{**SITE, "next_application": "demo;port=81"}])
     assert "demo;port=8080 (next: demo;port=81)" in fofoca("site", "ls").out
     agent.prepare("GET", "/v1/sites", ApiResponse(200, {"x-fofoca-missing": "n3,n4"}, b"[]"))
@@ -54,7 +54,7 @@ def test_sleep_and_rm_send_requests_with_escaped_key(fofoca: Callable[..., Any],
     agent.prepare("DELETE", "/v1/sites/b:u:ana:1", SITE)
     assert fofoca("site", "sleep", "b:u:ana:1").code == fofoca("site", "rm", "b:u:ana:1").code == 0
     result = fofoca("site", "rm", "../jobs/1")
-    assert agent.asked[-1][1] == "/v1/sites/..%2Fjobs%2F1"
+    assert agent.requests[-1][1] == "/v1/sites/..%2Fjobs%2F1"
     assert result.code != 0
 
 

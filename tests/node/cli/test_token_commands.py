@@ -20,7 +20,7 @@ def test_tokens_are_listed_with_dates_and_revoked_by_id(fofoca: Callable[..., An
     assert head.split() == ["ID", "USER", "ROLE", "ISSUED", "EXPIRES"]
     assert row.split() == ["3fa9c1", "ana", "user", "2023-11-14", "2024-11-13"]
     assert fofoca("token", "revoke", "3fa9c1").code == 0
-    assert agent.asked[-1][:2] == ("DELETE", "/v1/tokens/3fa9c1")
+    assert agent.requests[-1][:2] == ("DELETE", "/v1/tokens/3fa9c1")
 
 
 def test_create_prints_revoke_hint(fofoca: Callable[..., Any], agent: Any, tmp_path: Path) -> None:
@@ -42,7 +42,7 @@ def test_token_can_be_revoked_by_value_and_is_never_echoed(
     path = f"/v1/tokens/{id_of(token)}"
     agent.prepare("DELETE", path, ApiProblem(401, {"detail": "the token has expired"}), TOKEN)
     assert fofoca("token", "revoke", token).code == 0
-    assert [asked[:2] for asked in agent.asked[-2:]] == [("DELETE", path)] * 2
+    assert [asked[:2] for asked in agent.requests[-2:]] == [("DELETE", path)] * 2
     for args in (("token", "revoke", token[:30]), ("job", token), ("token", token), (token,), ("wait", f"x{token}")):
         result = fofoca(*args)
         assert result.code == 2

@@ -1,0 +1,30 @@
+"""Format the reasons why a job is pending, for `fofoca explain` and `submit --test-only`."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from node.base.plain_text import printable
+
+
+def conclusion_lines(response: dict[str, Any]) -> list[str]:
+    """Return one line if the job could not start even in an idle cluster, and otherwise no lines."""
+    reason = response.get("unschedulable")  # released nodes omit this field
+    return [f"Unschedulable: {printable(reason)}."] if reason else []
+
+
+def cause_lines(response: dict[str, Any]) -> list[str]:
+    """Return one line for each cause in the summary, and for each reason that the summary omits."""
+    reasons = [reason_text(each) for each in response.get("reasons") or ()]
+    # A reason can itself contain the semicolon that separates the causes.
+    part = "|".join([*(re.escape(each) for each in reasons if each), "(?!; )."])
+    causes = re.findall(f"((?:{part})+)(?:; )?", response["summary"], re.DOTALL)
+    return [printable(each) for each in (*causes, *(each for each in reasons if each not in response["summary"]))]
+
+
+def reason_text(reason: Any) -> str:
+    """Format a reason as one line. Use the node's `text` field if present, and otherwise list all fields."""
+    if not isinstance(reason, dict):
+        return str(reason)
+    return str(reason.get("text") or ", ".join(f"{key} {value}" for key, value in reason.items()))
