@@ -65,13 +65,13 @@ def _open(browser: Browser, address: str) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="tools/screenshots", description=__doc__)
-    parser.add_argument("folder", type=Path, nargs="?", help="where NODES-VIEW-WIDTH-SHADE.png are written")
+    parser.add_argument("directory", type=Path, nargs="?", help="where NODES-VIEW-WIDTH-SHADE.png are written")
     parser.add_argument("--manual", action="store_true", help="make the pictures of docs/operations/console.md anew")
     options = parser.parse_args()
     if options.manual:
         capture_for_manual()
-    for nodes in (4, 200) if options.folder else ():
-        capture_cluster(options.folder, nodes)
+    for nodes in (4, 200) if options.directory else ():
+        capture_cluster(options.directory, nodes)
 
 
 if __name__ == "__main__":

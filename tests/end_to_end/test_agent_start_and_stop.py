@@ -62,14 +62,16 @@ def test_second_agent_on_same_data_directory_is_refused(agents: Agents, tmp_path
     assert agents["n1"].is_responding()
 
 
-@pytest.mark.parametrize(("table", "kind"), [("api", "the API"), ("gossip", "gossip")])
-def test_port_in_use_is_reported(table: str, kind: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("table", "failure"), [("api", "The API cannot listen"), ("gossip", "Cannot listen for gossip")]
+)
+def test_port_in_use_is_reported(table: str, failure: str, tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         port = taken.getsockname()[1]
         line = startup_error(write_config(tmp_path, **{table: f"port = {port}"}))
-    assert f"{kind} can't listen on 127.0.0.1:{port}" in line
+    assert f"{failure} on 127.0.0.1:{port}" in line
 
 
 @pytest.mark.parametrize(
@@ -77,8 +79,8 @@ def test_port_in_use_is_reported(table: str, kind: str, tmp_path: Path) -> None:
     [
         ({"cluster": 'key_file = "/nonexistent/key"'}, "cluster.key_file"),
         ({"node": 'name = "x"\ndata_dir = "/proc/nowhere"'}, "/proc/nowhere"),
-        ({"gossip": "prt = 1"}, "did you mean `port`?"),
-        ({"api": "port = "}, "expected TOML"),
+        ({"gossip": "prt = 1"}, "Did you mean `port`?"),
+        ({"api": "port = "}, "must be valid TOML"),
         ({"node.labels": "\n".join(f'label{n} = "{"v" * 40}"' for n in range(40))}, "labels"),
     ],
 )
@@ -98,7 +100,7 @@ def test_node_number_used_in_job_ids_cannot_change(tmp_path: Path) -> None:
         home.wait(job)
         home.kill()
         home.config.write_text(config.replace('name = "n1"', 'name = "n1"\nnumber = 7'))
-        assert "node.number: 7 is not valid; expected 1234" in startup_error(home.config)
+        assert "node.number: 7 is not valid. Use 1234" in startup_error(home.config)
     finally:
         agents.end()
 

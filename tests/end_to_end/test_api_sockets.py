@@ -133,12 +133,12 @@ async def test_images_are_streamed_in_both_directions(tmp_path):
         exported = await call(lambda: list(agents.get_stream("/v1/images/busybox:1/export", 10.0)))
         assert sum(map(len, exported)) == 64 * 65_536
         await call(agents.delete, "/v1/images/busybox:1")
-        with pytest.raises(ApiProblem, match="no image"):
+        with pytest.raises(ApiProblem, match="Image busybox:1 not found"):
             await call(agents.delete, "/v1/images/busybox:1")
 
 
 async def test_unreachable_agent_raises_clear_error(tmp_path):
-    with pytest.raises(AgentUnreachable, match="no agent answers at unix://"):
+    with pytest.raises(AgentUnreachable, match="Cannot reach an agent at unix://"):
         await call(make_client(f"unix://{tmp_path}/none.sock").get, "/v1/version")
 
 

@@ -102,9 +102,9 @@ print(opened(bridge="br0"))
     made, *refused = [line for line in output.splitlines() if not line.startswith("br0 ")]
     assert made.startswith("fofoca0")
     assert "10.77.0.1/24" in made
-    assert refused[0].startswith("runtime.bridge is br0, a bridge that has this host's own address 192.0.2.1/24")
-    assert refused[1].startswith("network.networks.storage is br0, a bridge that has")
-    assert refused[2].startswith("runtime.bridge is br0, a bridge that joins this host's own eth7")
+    assert refused[0].startswith("runtime.bridge: Cannot use bridge br0: it has the host address 192.0.2.1/24")
+    assert refused[1].startswith("network.networks.storage: Cannot use bridge br0: it has")
+    assert refused[2].startswith("runtime.bridge: Cannot use bridge br0: it includes the host interface eth7")
 
 
 def test_address_pool_that_overlaps_host_routes_is_refused() -> None:
@@ -117,7 +117,7 @@ sh("ip link delete fofoca0; ip route add 10.77.0.128/25 via 192.0.2.1 table 52")
 print(opened())
 """)
     of_the_lan, beside_a_vpn, of_a_vpn = output.splitlines()
-    assert "runtime.address_pool has 10.77.0.0/24 for containers, but this host reaches 10.77.0.0/16" in of_the_lan
+    assert "runtime.address_pool: The container pool 10.77.0.0/24 overlaps 10.77.0.0/16" in of_the_lan
     assert beside_a_vpn.startswith("fofoca0")
     assert "this host reaches 10.77.0.128/25 by eth7" in of_a_vpn
 
@@ -136,5 +136,5 @@ print(opened())
 """)
     alone, attached, moved, shared, *apart = output.splitlines()
     assert alone.split()[0] == attached.split()[0] == shared.split()[0] == "br0"
-    assert moved == "containers that run are on bridge br0: let it be runtime.bridge until they have ended"
+    assert moved == "Running containers still use bridge br0. Set runtime.bridge to br0 until they have exited."
     assert [line.split()[2:3] for line in sorted(apart)] == [["192.0.2.1/24"], ["10.77.0.1/24"]]

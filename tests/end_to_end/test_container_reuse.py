@@ -198,7 +198,7 @@ async def test_only_identical_tasks_share_container_and_idle_ones_are_removed(
 
 async def test_missing_command_is_reported_in_reused_container(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     exit_status, _ = await run(lxc_runtime, replace(spec(busybox_image, 0, ""), argv=("nothing",)))
-    assert (exit_status.exit_code, exit_status.error) == (127, "the image has no command nothing")
+    assert (exit_status.exit_code, exit_status.error) == (127, "command nothing was not found in the image")
 
 
 async def test_task_in_reused_container_survives_agent_restart(

@@ -303,7 +303,7 @@ def test_exported_image_can_be_imported(fofoca: CommandLine, tmp_path: Path) -> 
         (["image", "import", "BAD NAME", "/var/empty-or-not"], "/var/empty-or-not"),
         (["nodes", "--node-api", "http://127.0.0.1:9"], "127.0.0.1:9"),
         (["lab", "exec", "n9", "--", "true"], "n9"),
-        (["lab", "up"], "already up"),
+        (["lab", "up"], "already running"),
     ],
 )
 def test_user_error_prints_one_line_and_exits_with_code_2(fofoca: CommandLine, words: list[str], said: str) -> None:
@@ -334,7 +334,7 @@ def test_users_see_only_their_own_jobs(fofoca: CommandLine) -> None:
     assert people["bea"].ok("jobs", "--json").json == []
     for words in (["job", job_id], ["logs", job_id], ["cancel", job_id], ["explain", job_id]):
         ran = people["bea"](*words)
-        assert (ran.code, ran.err) == (2, f"fofoca: no job {job_id}\n"), "a foreign job looks like none"
+        assert (ran.code, ran.err) == (2, f"fofoca: Job {job_id} not found.\n"), "a foreign job looks like none"
     assert people["bea"]("image", "rm", "busybox").code == 2
 
 

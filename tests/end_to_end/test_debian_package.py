@@ -206,7 +206,7 @@ def test_installed_package_runs_job_and_can_be_upgraded(host: BootedCopy, packag
     assert packages.present.startswith(version())
     assert host.ok("fofoca version") == f"fofoca {packages.present}\n"
     warning, output = host.ok("fofoca run --image busybox -- echo hello").split("\n", 1)
-    assert warning.startswith("fofoca: warning: the image busybox is ignored:"), "this host allows no containers"
+    assert warning.startswith("fofoca: warning: image busybox is ignored:"), "this host allows no containers"
     assert output == "hello\n"
     assert "1 upgraded" in host.ok(f"apt-get install --dry-run /mnt/{packages.newer}.deb")
 
@@ -253,7 +253,7 @@ def test_removal_with_invalid_configuration_changes_nothing(node: BootedCopy) ->
     node.ok("cp /etc/fofoca/agent.toml /tmp/sound; echo 'unknown = 3' >>/etc/fofoca/agent.toml")
     refused = node("dpkg --remove fofoca")
     node.ok("cp /tmp/sound /etc/fofoca/agent.toml")
-    assert (refused.code, "there is no such setting" in refused.text) == (1, True), refused.text
+    assert (refused.code, "There is no such setting" in refused.text) == (1, True), refused.text
     assert state(node) == "enabled active"
 
 

@@ -101,7 +101,7 @@ def test_another_node_takes_over_for_failed_home_until_it_returns(agents: Agents
         eventually("the stand-in is known", lambda: n2.node("n1")["stand_in"] == "n2")
         assert n2.node("n1")["state"] == "failed"
         assert b'fofoca_members{state="failed"} 1.0' in n2.read("/metrics")
-        assert events_of_n1(n2)[-1] == ("node.lost", "still lost: n2 stands in for its jobs")
+        assert events_of_n1(n2)[-1] == ("node.lost", "still lost: n2 has taken over its jobs")
         assert {job["id"] for job in n2.get("/v1/jobs")} == {elsewhere, held, meanwhile}
         # New jobs get n2's own node number. The failed home's ledger accepts none during failover.
         assert n2.submit(argv=["true"]) % 1000 != held % 1000
@@ -110,7 +110,8 @@ def test_another_node_takes_over_for_failed_home_until_it_returns(agents: Agents
     finally:
         n1.signal(signal.SIGCONT)
     eventually(
-        "n1 hears of it", lambda: "starts anew to take its jobs back" in n1.config.with_suffix(".log").read_text()
+        "n1 hears of it",
+        lambda: "restarting the agent to reclaim its jobs" in n1.config.with_suffix(".log").read_text(),
     )
     eventually("n1 is back", lambda: n1.is_responding() and address_of_n1(n2) == n1.url.removeprefix("http://"))
     assert n1.task(held)["state"] == "succeeded"
@@ -180,7 +181,7 @@ def restart(node: AgentProcess, config: str = "") -> None:
 
 
 def count_migrations(node: AgentProcess) -> int:
-    return node.config.with_suffix(".log").read_text().count("this home's record has moved")
+    return node.config.with_suffix(".log").read_text().count("ledger migrated")
 
 
 def address_of_n1(observer: AgentProcess) -> str:

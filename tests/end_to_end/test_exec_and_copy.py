@@ -75,7 +75,7 @@ def test_cp_round_trips_files(fofoca: CommandLine, task: int, tmp_path: Path) ->
     assert "lead out of the copy: the link back/away\n" in fofoca.ok("cp", f"{task}:/inside", tmp_path / "back").err
     assert (tmp_path / "back" / "data").read_bytes() == (directory / "data").read_bytes()
     assert os.readlink(tmp_path / "back" / "link") == "data"
-    assert "neither a file nor a folder" in fofoca("cp", f"{task}:/dev/null", tmp_path).err
+    assert "not a regular file or directory" in fofoca("cp", f"{task}:/dev/null", tmp_path).err
     missing = fofoca("cp", f"{task}:/missing", tmp_path)
     assert missing.code == 1
     assert "/missing: No such file" in missing.err
@@ -91,9 +91,9 @@ def test_exec_is_refused_until_frozen_task_is_thawed(fofoca: CommandLine, task: 
 
 
 def test_exec_reports_unknown_job_or_task(fofoca: CommandLine, task: int) -> None:
-    assert "no job 99001" in fofoca("exec", 99001, "--", "true").err
+    assert "Job 99001 not found" in fofoca("exec", 99001, "--", "true").err
     assert "no task 7" in fofoca("exec", f"{task}.7", "--", "true").err
-    assert "expected a job's ID" in fofoca("exec", "../x", "--", "true").err
+    assert "is not a valid task" in fofoca("exec", "../x", "--", "true").err
 
 
 @pytest.mark.usefixtures("task")

@@ -79,7 +79,7 @@ def test_task_that_fills_disk_is_stopped_before_others_are_affected(node: SmallN
         min_free = min(min_free, node.free_bytes())
     ended = lab.task(hog)
     assert ended["state"] == "failed", ended
-    assert "more than it asked for to the disk of n1" in ended["reason"]
+    assert "more than it requested to the disk of n1" in ended["reason"]
     assert min_free > RESERVE_BYTES // 2
     eventually("its space is free", lambda: node.free_bytes() > 2 * RESERVE_BYTES, 60)
     lab.ok("wait", lab.submit(*SMALL, "--", "true"), "--timeout", "60s")
@@ -127,7 +127,7 @@ def archive_of(directory: Path, size_bytes: int) -> Path:
 
 def assert_refused(ran: CommandResult) -> None:
     assert ran.code != 0
-    assert "disk of this node" in ran.err, ran.err
+    assert "disk of this node" in ran.err or "this node's disk" in ran.err.lower(), ran.err
 
 
 def accepted_job_id(ran: CommandResult) -> int | None:

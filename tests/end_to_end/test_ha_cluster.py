@@ -73,14 +73,14 @@ def test_lost_host_is_shown_as_failed_and_removable_only_without_jobs(fofoca: Co
     fofoca.ok("lab", "up", "--nodes", 3, "--protected", "--runtime", "process", timeout_s=200)
     held = fofoca.ok("lab", "exec", "n3", "--", "fofoca", "submit", "--hold", *SMALL, "--", "true").out.strip()
     destroy_hosts(fofoca, "n3")
-    eventually("another stands in", lambda: "stands in for its jobs" in fofoca.ok("nodes").out, 60)
-    assert re.search(r"(?m)^n3 +failed .* n[12] stands in for its jobs$", fofoca.ok("nodes").out)
+    eventually("another stands in", lambda: "has taken over its jobs" in fofoca.ok("nodes").out, 60)
+    assert re.search(r"(?m)^n3 +failed .* n[12] has taken over its jobs$", fofoca.ok("nodes").out)
     refused = fofoca("cluster", "remove", "n3")
-    assert (refused.code, f"carries on its jobs, such as {held};" in refused.err) == (1, True)
+    assert (refused.code, f"is still managing its jobs, such as {held}." in refused.err) == (1, True)
     fofoca.ok("cancel", held)
     fofoca.ok("cluster", "remove", "n3")
     eventually("it has left", lambda: fofoca.ok("nodes", "n3", "--json").json["state"] == "left")
-    eventually("all are told", lambda: "removed: all forget it" in fofoca.ok("events", "--since", "1h").out)
+    eventually("all are told", lambda: "removed from the cluster" in fofoca.ok("events", "--since", "1h").out)
 
 
 def test_cluster_recover_restores_service_after_quorum_loss(fofoca: CommandLine) -> None:
@@ -89,7 +89,7 @@ def test_cluster_recover_restores_service_after_quorum_loss(fofoca: CommandLine)
     non_member = next(name for name in fofoca.nodes() if name not in etcd_hosts)
     held = fofoca.ok("lab", "exec", non_member, "--", "fofoca", "submit", "--hold", *SMALL, "--", "true").out.strip()
     refused = fofoca("cluster", "recover", "--yes")
-    assert (refused.code, "nothing has to be recovered" in refused.err) == (2, True)
+    assert (refused.code, "nothing to recover" in refused.err) == (2, True)
     destroy_hosts(fofoca, *etcd_hosts[:2])
     via_non_member = ("lab", "exec", non_member, "--", "fofoca")
     eventually("it says so", lambda: "fofoca cluster recover" in fofoca.ok(*via_non_member, "cluster").out)
@@ -103,7 +103,7 @@ def test_cluster_recover_restores_service_after_quorum_loss(fofoca: CommandLine)
 
 def test_high_availability_is_enabled_and_disabled_while_jobs_run(fofoca: CommandLine, tmp_path: Path) -> None:
     fofoca.ok("lab", "up", "--nodes", 3, "--runtime", "process", timeout_s=200)
-    assert "it is not protected" in fofoca.ok("cluster").out
+    assert "it is not highly available" in fofoca.ok("cluster").out
     runs = fofoca.submit(*SMALL, "--", "sh", "-c", f"while [ ! -e {tmp_path}/end ]; do sleep 0.2; done")
     eventually("it runs", lambda: states(fofoca)[runs] == "running")
     submitting = fofoca.start("lab", "exec", "n2", "--", sys.executable, "-c", SUBMIT)
@@ -121,7 +121,7 @@ def test_high_availability_is_enabled_and_disabled_while_jobs_run(fofoca: Comman
 def test_users_are_warned_that_nodes_without_containers_ignore_images(fofoca: CommandLine) -> None:
     fofoca.ok("lab", "up", "--nodes", 1, "--runtime", "process")
     fofoca.ok("image", "busybox")
-    ignored = "the image busybox is ignored: {} no containers"
+    ignored = "image busybox is ignored: {} no container support"
     at_first, later = ignored.format("the nodes that can take it have"), ignored.format("n1 has")
     taken = fofoca.ok("submit", "--image", "busybox", *SMALL, "--", "true")
     fofoca.ok("wait", taken.out.strip())

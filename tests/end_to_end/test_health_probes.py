@@ -58,7 +58,7 @@ async def test_background_process_does_not_block_command_probe() -> None:
 
 async def test_timed_out_command_is_killed_with_its_descendants(tmp_path: Path) -> None:
     line = f"sleep 300 & echo $! >{tmp_path}/a; sh -c 'sleep 300 & echo $! >{tmp_path}/b; wait' & wait"
-    assert await command("sh", "-c", line, timeout_s=1.5) == "no answer within 1.5 s"
+    assert await command("sh", "-c", line, timeout_s=1.5) == "no response within 1.5 s"
     for name in ("a", "b"):
         pid = int((tmp_path / name).read_text())
         with trio.fail_after(30):
@@ -99,16 +99,16 @@ async def test_http_probe_is_healthy_for_status_in_range(asked: list[bytes]) -> 
     failure = await http(b"HTTP/1.1 503 Busy\r\nA: b\r\n\r\n", asked)
     assert failure == "GET /: status 503 Busy, expected 200 to 399"
     assert await http(b"HTTP/1.1 503 Busy\r\n\r\n", asked, status_min=500, status_max=599) == ""
-    assert "no HTTP answer" in await http(b"SSH-2.0-x\r\n", asked)
-    assert "no HTTP answer" in await http(b"x" * 100_000, asked, hold=True)
+    assert "the response is not HTTP" in await http(b"SSH-2.0-x\r\n", asked)
+    assert "the response is not HTTP" in await http(b"x" * 100_000, asked, hold=True)
 
 
 @pytest.mark.parametrize(
     ("text", "why"),
     [
         (b"HTTP/1.1 404 Not Found\r\n\r\n", None),
-        (b"HTTP/1.0 503 Busy\n\n", "GET /up is answered by 503"),
-        (b"SSH-2.0-x\r\n", "GET /up is not answered by HTTP"),
+        (b"HTTP/1.0 503 Busy\n\n", "GET /up returned status 503"),
+        (b"SSH-2.0-x\r\n", "GET /up got a response that is not HTTP"),
     ],
 )
 async def test_site_is_ready_once_its_path_responds(asked: list[bytes], text: bytes, why: str | None) -> None:
@@ -118,11 +118,11 @@ async def test_site_is_ready_once_its_path_responds(asked: list[bytes], text: by
         failure = await wait_until_ready(LOOPBACK, port, "/up", 1.0)
         nursery.cancel_scope.cancel()
     assert asked[0] == b"GET /up HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n"
-    assert failure == (f"nothing answers at port {port} within 1 s of its start: {why}" if why else "")
+    assert failure == (f"port {port} did not respond within 1 s of the start: {why}" if why else "")
 
 
 async def test_http_probe_times_out_on_incomplete_response(asked: list[bytes]) -> None:
-    assert await http(b"HTTP/1.1 2", asked, hold=True, timeout_s=0.5) == "no answer within 0.5 s"
+    assert await http(b"HTTP/1.1 2", asked, hold=True, timeout_s=0.5) == "no response within 0.5 s"
 
 
 async def test_tcp_probe_requires_accepted_connection() -> None:

@@ -90,9 +90,9 @@ def test_image_stack_is_one_root_with_topmost_available_configuration(fofoca: Co
 
 def test_unrunnable_command_reports_reason_and_is_not_retried(fofoca: CommandLine) -> None:
     for words, code, reason in (
-        (("--image", "layer;app:1", "--", "/opt/extra"), 126, "no permission to be executed"),
-        (("--image", "app:1", "--", "absent"), 127, "has no command absent"),
-        (("--image", "layer"), 127, "has none of its own"),
+        (("--image", "layer;app:1", "--", "/opt/extra"), 126, "no execute permission"),
+        (("--image", "app:1", "--", "absent"), 127, "command absent was not found"),
+        (("--image", "layer"), 127, "has no default command"),
     ):
         task, _ = run(fofoca, *words)
         assert (task["state"], task["exit_code"], task["attempt"]) == ("failed", code, 1), task
@@ -124,7 +124,7 @@ def test_waiting_for_unreachable_image_costs_no_attempt(fofoca: CommandLine, tmp
     fofoca.ok("lab", "cut", "n2")
     eventually("n2 is alone", lambda: fofoca.nodes(at_n2[1])["n1"]["state"] == "failed")
     job_id = fofoca.submit(*at_n2, *SMALL, "--attempts", 1, "--image", "far", "--", "cat", "/opt/far")
-    reason = "n2 could not run it: image far: no node that answers has it"
+    reason = "n2 could not run the task: Image far is not available on any reachable node"
     eventually("it waits for its image", lambda: reason in fofoca.ok("explain", *at_n2, job_id).out)
     fofoca.ok("lab", "heal")
     fofoca.ok("wait", job_id, "--timeout", "60s")
@@ -151,7 +151,7 @@ def test_job_pulls_image_from_registry_after_login(fofoca: CommandLine, tmp_path
         refused = fofoca("submit", "--image", image)
         assert (refused.code, "not" in refused.err, host in refused.err) == (2, True, True), refused
         login = ("registry", "login", host, "--user", USER, "--password-stdin", "--plain-http")
-        eventually("it listens", lambda: "no access" in fofoca(*login, stdin="wrong").err)
+        eventually("it listens", lambda: "denied access" in fofoca(*login, stdin="wrong").err)
         fofoca.ok(*login, stdin=f"{PASSWORD}\n")
         assert [each["user"] for each in fofoca.ok("registry", "ls", "--json").json] == [USER]
         job_id = fofoca.submit(

@@ -82,7 +82,7 @@ def test_key_is_rotated_while_jobs_run_and_node_is_down(cluster: Agents, tmp_pat
     with Submissions(cluster, ["n1", "n2"]) as jobs:
         new = first.ok("keys", "add", "--new").out.strip()
         assert second("keys", "remove", old).code == 2, "it seals"
-        assert "n3 was not asked" in second.ok("keys", "use", new).err
+        assert "n3 was not contacted" in second.ok("keys", "use", new).err
         assert key_ids(cluster, "n1")["n2"] == [new, old]
 
         cluster["n3"].start()
@@ -116,7 +116,7 @@ def test_node_paused_during_key_rotation_catches_up(cluster: Agents) -> None:
     try:
         eventually("n1 misses n3", lambda: state(cluster, "n1", "n3") in ("failed", "down"), 30)
         new = first.ok("keys", "add", "--new").out.strip()
-        assert "n3 was not asked" in first.ok("keys", "use", new).err
+        assert "n3 was not contacted" in first.ok("keys", "use", new).err
     finally:
         cluster["n3"].signal(signal.SIGCONT)
     eventually("n3 has the new key", lambda: key_ids(cluster, "n1").get("n3") == [new, old], 30)

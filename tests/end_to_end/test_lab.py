@@ -51,17 +51,20 @@ def test_lab_commands_report_missing_lab(fofoca: CommandLine) -> None:
         ran = fofoca("lab", *words)
         assert ran.code == 2
         assert "fofoca lab up" in ran.err
-    assert fofoca.ok("lab", "down").out == "there was no lab\n"
+    assert fofoca.ok("lab", "down").out == "There is no lab to remove.\n"
 
 
 def test_lab_up_refuses_second_lab_and_down_is_idempotent(fofoca: CommandLine) -> None:
     assert "1 node is up" in fofoca.ok("lab", "up", "--nodes", 1, "--cpu", "500m", "--memory", "256M").out
     assert fofoca.nodes()["n1"]["allocatable"] == {"cpu_milli": 500, "memory_bytes": 256 << 20}
     refused = fofoca("lab", "up")
-    assert (refused.code, refused.err) == (2, "fofoca: a lab is already up (n1); `fofoca lab down` removes it\n")
+    assert (refused.code, refused.err) == (
+        2,
+        "fofoca: A lab is already running (n1). Remove it with `fofoca lab down`.\n",
+    )
     fofoca.ok("lab", "down")
     assert lab_leftovers(fofoca.lab) == []
-    assert fofoca.ok("lab", "down").out == "there was no lab\n"
+    assert fofoca.ok("lab", "down").out == "There is no lab to remove.\n"
 
 
 @pytest.mark.root
@@ -129,7 +132,7 @@ def test_node_can_be_powered_off_and_on(fofoca: CommandLine) -> None:
     fofoca.ok("lab", "kill", "n1", "--host")
     assert fofoca.ok("lab", "status", "--json").json["nodes"][0]["host"] == "off"
     for words in (["exec", "n1", "--", "true"], ["kill", "n1"]):
-        assert "switched off" in fofoca("lab", *words).err
+        assert "powered off" in fofoca("lab", *words).err
     fofoca.ok("lab", "start", "n1")
     eventually(
         "its ledger is as it was",
@@ -178,7 +181,7 @@ def test_two_lab_commands_do_not_run_concurrently(fofoca: CommandLine) -> None:
         ran = fofoca("lab", "down")
         assert ran.code in (0, 1)
         if ran.code == 1:
-            assert "at work" in ran.err
+            assert "Another lab command is running" in ran.err
         lab_up.communicate(timeout=60)
     finally:
         stop(lab_up)

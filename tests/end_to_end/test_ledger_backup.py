@@ -50,7 +50,7 @@ def test_containers_survive_lost_ledger_and_backup_restores_jobs(agents: Agents,
     assert f"fofoca node repair --config {n2.config}" in refused.err
     preview = command("node", "repair", "--config", n2.config)
     assert preview.code == 1
-    assert "nothing was changed" in preview.out
+    assert "Nothing was changed" in preview.out
     accepted = command("node", "repair", "--accept-loss", "--config", n2.config)
     assert accepted.code == 0, accepted.err
     restored = command("node", "restore", saved, "--config", n2.config)

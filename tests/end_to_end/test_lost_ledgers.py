@@ -164,7 +164,7 @@ def test_node_with_name_or_directory_of_live_node_does_not_start(copied: bool, a
     finally:
         second.kill()
     log_tail = second.log()
-    assert ("it is a copy of node n2's" if copied else "another node of this name is alive") in log_tail
+    assert ("copy of the data directory of node n2" if copied else "Another node with this name is running") in log_tail
     assert output_of(home, job_id) == "mine"
 
 
@@ -190,7 +190,7 @@ def test_clone_that_started_in_isolation_exits_when_it_meets_original(agents: Ag
         for node in (home, runner):
             node.signal(signal.SIGCONT)
         clone.kill()
-    assert "another node of this name is alive" in clone.log()
+    assert "Another node with this name is running" in clone.log()
     assert output_of(home, job_id) == "mine"
 
 
@@ -236,7 +236,7 @@ def test_renamed_host_keeps_node_name_while_peers_run_its_tasks(agents: Agents) 
     home.config.write_text(text.replace('name = "n2"', 'name = "new"'))
     home.start()
     assert eventually("it ends", lambda: home.returncode) == 3
-    assert "node.name: 'new' is not valid; expected n2" in home.log()
+    assert "node.name: 'new' is not valid. Use n2" in home.log()
     home.config.write_text(text.replace('name = "n2"\n', ""))  # default to the host name
     restart(agents)
     home.config.write_text(text)

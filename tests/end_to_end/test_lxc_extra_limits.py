@@ -297,7 +297,7 @@ def test_rlimit_that_cannot_be_raised_is_reported() -> None:
         try:
             set_rlimits([Rlimit(name="nofile", soft=100, hard=200)], [process.pid])
             expected: AbstractContextManager[object] = (
-                nullcontext() if _may_raise() else pytest.raises(PermissionError, match="nofile is 200 at most")
+                nullcontext() if _may_raise() else pytest.raises(PermissionError, match="cannot raise nofile above 200")
             )
             with expected:
                 set_rlimits([Rlimit(name="nofile", soft=100, hard=300)], [process.pid])
@@ -421,13 +421,13 @@ async def test_limits_of_exited_container_cannot_be_updated(lxc_runtime: LxcRunt
     before = spec(busybox_image, argv=("true",), pids_max=9)
     await start_container(lxc_runtime, before)
     await lxc_runtime.wait("1.1.1")
-    with pytest.raises(UpdateError, match="does not run"):
+    with pytest.raises(UpdateError, match="is not running"):
         await lxc_runtime.update(replace(before, pids_max=10))
 
 
 async def test_update_of_missing_cgroup_raises_error(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     wanted = group_limits(spec(busybox_image, pids_max=9))
-    with pytest.raises(CgroupError, match=r"no pids\.max"):
+    with pytest.raises(CgroupError, match=r"cannot set pids\.max to 9: this kernel does not have"):
         lxc_runtime._cgroups.update("9.9.9", group_limits(spec(busybox_image)), wanted)
 
 

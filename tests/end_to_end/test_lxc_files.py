@@ -98,9 +98,9 @@ async def test_read_only_volume_cannot_be_written_or_remounted(inside: Container
 async def test_symlink_out_of_volume_is_refused(inside: ContainerShell, homes: Path, target: str) -> None:
     (homes / "way").symlink_to(target.format(absolute=homes.parent / "beside"))
     for create in (False, True):
-        with pytest.raises(StartError, match="leads out of the volume"):
+        with pytest.raises(StartError, match="points outside the volume"):
             await inside.run("cat /home/ana/secret", files=volume(homes, "way", create=create))
-        with pytest.raises(StartError, match="leads out of the volume"):
+        with pytest.raises(StartError, match="points outside the volume"):
             await inside.run("true", files=volume(homes, "way/deeper", create=create))
     assert not (homes.parent / "beside" / "deeper").exists()
 
@@ -109,10 +109,10 @@ async def test_symlink_to_other_owners_directory_is_refused(inside: ContainerShe
     (homes / "ana").mkdir()
     (homes / "bob").mkdir()
     (homes / "ana" / "way").symlink_to("../bob")
-    with pytest.raises(StartError, match="leads out of the volume"):
+    with pytest.raises(StartError, match="points outside the volume"):
         await inside.run("true", files=volume(homes, "way", by_owner=True))
     (homes / "eve").symlink_to("bob")
-    with pytest.raises(StartError, match="a link where none may be"):
+    with pytest.raises(StartError, match="a symlink where none is allowed"):
         await inside.run("true", files=volume(homes, by_owner=True, owner="eve"))
 
 
@@ -150,7 +150,7 @@ async def test_directory_swapped_for_symlink_is_never_followed_out(inside: Conta
 
 
 async def test_missing_volume_directory_is_reported(inside: ContainerShell, homes: Path) -> None:
-    with pytest.raises(StartError, match="volume homes, folder not/there: there is no such folder"):
+    with pytest.raises(StartError, match="not/there of volume homes: it does not exist"):
         await inside.run("true", files=volume(homes, "not/there"))
 
 
@@ -225,7 +225,7 @@ async def test_large_scratch_is_sparse_until_used(inside: ContainerShell) -> Non
 
 @pytest.mark.skipif(scratch_unavailable_reason() is not None, reason=str(scratch_unavailable_reason()))
 async def test_oversized_scratch_is_refused_with_reason(inside: ContainerShell) -> None:
-    with pytest.raises(StartError, match="a file system of its own"):
+    with pytest.raises(StartError, match="cannot create a file system"):
         await inside.run("true", files=FileMounts(scratch=Scratch(size_bytes=1 << 60)))
 
 
@@ -374,6 +374,6 @@ async def test_symlink_in_volume_is_refused_as_mount_point_or_source(
         if is_file
         else user_volume(homes, "inner", "/app/link/in")
     )
-    with pytest.raises(StartError, match=r"is no (plain file|folder)"):
+    with pytest.raises(StartError, match=r"is not a (regular file|directory)"):
         await inside.run("true", files=FileMounts(volumes=(user_volume(homes, "outer", "/app"), other)))
     assert os.listdir(beside) == ["secret"]

@@ -135,11 +135,11 @@ def test_overlayfs_support_is_probed_without_leftovers(tmp_path: Path, busybox_i
 @pytest.mark.parametrize(
     ("name", "content", "mode", "reason"),
     [
-        ("plain", b"\x7fELF", 0o644, "no permission"),
-        ("script", b"#!/bin/absent\n", 0o755, "it needs /bin/absent, which the image does not have"),
-        ("program", Path("/bin/true").read_bytes(), 0o755, "which the image does not have"),
+        ("plain", b"\x7fELF", 0o644, "no execute permission"),
+        ("script", b"#!/bin/absent\n", 0o755, "it needs /bin/absent, which is not in the image"),
+        ("program", Path("/bin/true").read_bytes(), 0o755, "which is not in the image"),
         ("folder", None, 0o755, "is a directory"),
-        ("windows", b"#!/bin/sh\r\necho hello\r\n", 0o755, "ends as Windows ends lines"),
+        ("windows", b"#!/bin/sh\r\necho hello\r\n", 0o755, "has a Windows line ending"),
     ],
 )
 async def test_unexecutable_file_exits_with_126_and_reason(
@@ -162,7 +162,7 @@ async def test_program_for_other_architecture_is_reported(lxc_runtime: LxcRuntim
     (layer / "opt/foreign").chmod(0o755)
     exit_status, _ = await run(lxc_runtime, spec(("/opt/foreign",), layer))
     assert exit_status.exit_code == 126, exit_status
-    assert "is a program for s390x" in str(exit_status.error)
+    assert "was built for s390x" in str(exit_status.error)
 
 
 async def test_exit_code_255_of_command_is_not_treated_as_error(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
@@ -224,7 +224,6 @@ async def test_missing_working_directory_is_created(
     assert output == f"{workdir.replace('/var/run', '/run')}\n", exit_status
 
 
-@pytest.mark.skipif(scratch_unavailable_reason() is not None, reason=str(scratch_unavailable_reason()))
 async def test_cached_image_inspection_is_dropped_with_image(lxc_runtime: LxcRuntime, layer: Path) -> None:
     """Another image may later be stored at the same path."""
     for name in ("1.1.1", "1.2.1"):
@@ -233,7 +232,7 @@ async def test_cached_image_inspection_is_dropped_with_image(lxc_runtime: LxcRun
     lxc_runtime.forget_rootfs(layer)
     (layer / "tmp").rmdir()
     (layer / "tmp").touch()
-    with pytest.raises(StartError, match="/tmp can't be a directory"):
+    with pytest.raises(StartError, match="Cannot mount a directory at /tmp"):
         await lxc_runtime.prepare(spec("true", layer, name="1.3.1"))
     await lxc_runtime.remove("1.3.1")
 
@@ -263,6 +262,7 @@ async def test_only_slow_steps_run_in_threads(
     assert threaded == ["_clean_and_discard"]
 
 
+@pytest.mark.skipif(scratch_unavailable_reason() is not None, reason=str(scratch_unavailable_reason()))
 async def test_scratch_space_belongs_to_image_user(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     files = FileMounts(scratch=Scratch(size_bytes=16 << 20))
     wanted = spec("echo x > /scratch/x && cat /scratch/x", busybox_image, user=(1234, 50), files=files)

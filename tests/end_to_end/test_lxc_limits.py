@@ -295,7 +295,7 @@ async def test_missing_command_is_reported_by_name(lxc_runtime: LxcRuntime, busy
     await lxc_runtime.start(wanted)
     exit_status = await lxc_runtime.wait("1.1.1")
     assert exit_status.exit_code == 127
-    assert exit_status.error == "the image has no command frobnicate"
+    assert exit_status.error == "command frobnicate was not found in the image"
 
 
 def test_image_symlinks_do_not_resolve_outside_image(tmp_path: Path) -> None:

@@ -147,7 +147,7 @@ def wait_until_served(owners: Owners, node: str, port: int) -> None:
 
 
 def test_unavailable_port_is_refused_with_reason(owners: Owners, server: tuple[str, str, int]) -> None:
-    for port, expected_reason in ((8099, "is taken"), (8642, "is taken"), (80, "allows 1024 to 32767")):
+    for port, expected_reason in ((8099, "is in use"), (8642, "is in use"), (80, "allows only ports 1024 to 32767")):
         job = owners.run("bob", "n1", SLEEP, "--publish", f"{port}:80", "--attempts", "1")
         reason = eventually(
             "it is refused",

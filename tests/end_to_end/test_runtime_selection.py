@@ -39,7 +39,7 @@ async def test_directory_inaccessible_to_mapped_users_is_reported(tmp_path: Path
 async def test_missing_lxc_is_reported_with_fix(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     supervisor.build(tmp_path / "bin")
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert any("install the package lxc" in reason for reason in lxc_problems())
+    assert any("install the lxc package" in reason for reason in lxc_problems())
     with pytest.raises(UnavailableError, match="lxc-execute is not installed"):
         await open_runtime("lxc", tmp_path)
     assert (await open_runtime("auto", tmp_path)).name == "process"
@@ -74,7 +74,7 @@ async def test_agent_never_stops_another_agents_containers(lxc_runtime: LxcRunti
             await runtime.prepare(spec)
             await runtime.start(spec)
         with pytest.raises(
-            UnavailableError, match=rf"of another agent.* {lxc_runtime._root}; set runtime\.cgroup_root"
+            UnavailableError, match=rf"of another agent.* {lxc_runtime._root}\. Set runtime\.cgroup_root"
         ):
             await open_runtime("lxc", directories[0], groups)
         assert await above.recover() == []

@@ -32,7 +32,7 @@ def test_schedule_survives_controller_failure_without_duplicate_runs(lab: Comman
     lab.ok("submit", "--every", "5s", "--name", "tick", "--", "date")
     eventually("it ran", lambda: any(run["state"] == "succeeded" for run in schedule(lab, "tick")["runs"]))
     job = schedule(lab, "tick")["runs"][0]["job"]
-    assert lab.ok("explain", job).out.endswith("a run of the schedule tick\n")
+    assert lab.ok("explain", job).out.endswith("started by schedule tick\n")
     assert {each["schedule"] for each in lab.ok("jobs", "--json").json} == {"tick"}
     lost = schedule(lab, "tick")["keeper"]
     before = schedule(lab, "tick")["runs"][-1]["unix_s"]
@@ -55,10 +55,10 @@ def test_schedule_survives_controller_failure_without_duplicate_runs(lab: Comman
 def test_schedule_usage_errors_are_reported(lab: CommandLine) -> None:
     lab.ok("submit", "--every", "day@03:00", "--timezone", "America/Sao_Paulo", "--", "date")
     for words, expected_error in (
-        (("submit", "--every", "day@03:00", "--", "date"), "schedule date is there already"),
+        (("submit", "--every", "day@03:00", "--", "date"), "Schedule date already exists"),
         (("submit", "--every", "sometimes", "--name", "x", "--", "date"), '--every: "sometimes" is not valid'),
         (("submit", "--every", "day", "--timezone", "Brazil", "--name", "x", "--", "date"), '--timezone: "Brazil"'),
-        (("submit", "--overlap", "skip", "--", "date"), "--overlap goes with --every"),
+        (("submit", "--overlap", "skip", "--", "date"), "--overlap requires --every"),
         (("schedule", "show", "dat"), "no schedule dat; did you mean date?"),
         (("schedule", "create", "x"), "`fofoca submit --every`"),
     ):

@@ -145,7 +145,7 @@ def test_image_health_check_gates_dependents_and_stops_nothing(lab: CommandLine,
 
     never_healthy = CommandLine(lab.lab, {"THEN": "true"})
     ran = never_healthy("service", "deploy", "--file", file)
-    assert (ran.code, "given up: exit code 1; version 1 runs on" in ran.err) == (1, True), ran.err
+    assert (ran.code, "failed: exit code 1. Version 1 is still running" in ran.err) == (1, True), ran.err
 
     lab.ok("exec", first["job"], "--", "touch", "/tmp/unwell")
     eventually("it is unhealthy", lambda: lab.ok("service", "show", "db", "--json").json["instances"][0]["unhealthy"])
@@ -153,7 +153,7 @@ def test_image_health_check_gates_dependents_and_stops_nothing(lab: CommandLine,
     assert lab.task(first["job"])["previous"] == []
 
     ran = never_healthy("service", "deploy", "--file", file, "--project", "other", "--publish", "8090:81")
-    assert (ran.code, "other-db is unhealthy, and runs on: exit code 1" in ran.err) == (1, True), ran.err
+    assert (ran.code, "other-db is unhealthy but still running: exit code 1" in ran.err) == (1, True), ran.err
     assert "other-app" not in lab.ok("service", "ls").out
     lab.ok("service", "rm", "checked-db", "checked-app", "other-db")
 

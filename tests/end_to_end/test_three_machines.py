@@ -98,7 +98,7 @@ class Operator:
             return self._on_all(f"cd /mnt && {line} --yes --no-install-recommends -o DPkg::Options::=--force-unsafe-io")
         if line == "fofoca node check":
             # The machines are containers that do not allow nested ones, which only a trial run reveals.
-            assert all("a container, tried" in names for names in self._in_parallel(fix_errors))
+            assert all("test container" in names for names in self._in_parallel(fix_errors))
             return self._on_all(line)
         if line.startswith("fofoca cluster create"):
             output = first.ok(f"{line} {options(1)}")
@@ -133,7 +133,7 @@ def test_jobs_survive_loss_of_home_without_operator_action(machines: list[Booted
         jobs = json.loads(first.ok("fofoca jobs --name sleep --json 2>/dev/null"))
         return {job["id"]: job["state"] for job in jobs}
 
-    eventually("another stands in", lambda: "stands in" in first.ok("fofoca nodes"), BULK_TIMEOUT_S)
+    eventually("another stands in", lambda: "has taken over" in first.ok("fofoca nodes"), BULK_TIMEOUT_S)
     eventually("all have ended", lambda: set(states().values()) == {"succeeded"}, BULK_TIMEOUT_S)
     assert states().keys() == ids
     eventually("the service is whole", lambda: re.search("healthy +3/3", first.ok("fofoca service ls")), BULK_TIMEOUT_S)

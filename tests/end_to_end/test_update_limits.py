@@ -60,7 +60,7 @@ def test_running_job_is_updated_through_any_node(fofoca: CommandLine, lab: dict[
     assert memory(fofoca, job) == str(32 << 20)
     for pids, node in enumerate(lab["nodes"], 40):
         changed = fofoca.ok("update", "--node-api", node["api"], job, "--memory", f"{pids}M", "--pids", pids)
-        assert changed.out == f"{job}: changed, 1 running task\n"
+        assert changed.out == f"{job}: updated, 1 running task\n"
         assert memory(fofoca, job) == str(pids << 20)
         assert read_limit(fofoca, job, "pids.max") == str(pids)
     fofoca.ok("cancel", job)
@@ -71,7 +71,7 @@ def test_update_beyond_node_capacity_is_refused_and_changes_nothing(fofoca: Comm
     refused = fofoca("update", job, "--memory", "9000G", "--pids", "7")
     assert refused.code != 0
     assert "memory" in refused.err
-    assert "keeps its limits" in refused.err
+    assert "Cannot update job" in refused.err
     assert memory(fofoca, job) == str(32 << 20)
     assert read_limit(fofoca, job, "pids.max") != "7"
     fofoca.ok("cancel", job)
@@ -99,7 +99,7 @@ def test_job_with_unsupported_limits_stays_pending_with_reason(fofoca: CommandLi
     assert "no device nosuch" in explanation
     fofoca.ok("cancel", job)
     other = fofoca.submit(*SMALL, "--swap", "1G", "--", "true")
-    assert "maximum of swap" in fofoca.ok("explain", other).out
+    assert "maximum swap is below" in fofoca.ok("explain", other).out
     fofoca.ok("cancel", other)
 
 

@@ -103,7 +103,7 @@ def test_job_waits_for_node_that_has_its_volume(lab: CommandLine) -> None:
     there = ("lab", "exec", other, "--", "fofoca")
     job = int(lab.ok(*there, "submit", "--image", "busybox", "--volume", "far:/data", "--", "cat", "/data/x").out)
     explanation = lab.ok(*there, "explain", job).out
-    assert f"its volume far lies on {node}" in explanation
+    assert f"its volume far is on {node}" in explanation
     lab.ok("lab", "start", node)
     eventually("it ran", lambda: lab.job(job)["state"] == "succeeded", 60)
     assert lab.ok("logs", job).out == "here\n"
@@ -181,8 +181,8 @@ def test_volume_created_on_both_sides_of_partition_loses_no_files(lab: CommandLi
     finally:
         lab.ok("lab", "heal")
     eventually("both are listed", lambda: {("twice", "n2"), ("twice-on-n1", "n1")} <= volumes(lab).items(), 60)
-    assert "set aside; was twice" in lab.ok("volume", "ls").out
-    eventually("it is told", lambda: "the files on n1 are the volume twice-on-n1 now" in lab.ok("events").out)
+    assert "set aside, formerly twice" in lab.ok("volume", "ls").out
+    eventually("it is told", lambda: "the files on n1 are now volume twice-on-n1" in lab.ok("events").out)
     assert f"used by {job}.0" in lab("volume", "rm", "twice-on-n1").err
     lab.ok("cancel", job)
     assert run_with_volume(lab, "twice", "cat /data/x") == "second\n"
@@ -226,7 +226,7 @@ def test_settings_grant_volume_quota_by_node_and_account(lab: CommandLine) -> No
     there = ("--image", "busybox", "--volume", "new:/data", "--constraint", "node=n3", "--", "true")
     dora.ok("run", *there)
     assert volumes(dora) == {"new": "n3"}
-    assert "operators allow eve no volumes there" in eve("submit", *there).err
+    assert "user eve has no volume quota there" in eve("submit", *there).err
     assert volumes(eve) == {}, "nor is it made where the job could never run"
     lab.ok("settings", "remove", "volumes/few")
     assert "volumes/few" not in lab.ok("settings", "show").out

@@ -99,8 +99,8 @@ def test_allowed_seccomp_profile_and_capability_are_granted(fofoca: CommandLine)
     ("words", "why"),
     [
         (("--volume", "data:/x"), "no writable volume data"),
-        (("--seccomp", "lax"), "no system call filter lax"),
-        (("--cap-add", "sys_admin"), "does not allow the capability sys_admin"),
+        (("--seccomp", "lax"), "no seccomp profile lax"),
+        (("--cap-add", "sys_admin"), "no operator permission for the capability sys_admin"),
     ],
 )
 def test_job_that_no_node_allows_stays_pending_with_reason(

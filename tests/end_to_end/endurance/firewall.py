@@ -50,7 +50,7 @@ class Firewall:
                 reason = next((each["reason"] for each in now["previous"] if each["attempt"] == attempt), "")
                 # by reservations.py, which runs on its own schedule
                 reserved = reason.startswith(f"{self._node} is reserved")
-                if not reserved and not (recently_disturbed and reason == f"{self._node} is lost"):
+                if not reserved and not (recently_disturbed and reason == f"node {self._node} failed"):
                     yield f"task {job}.{index} of {self._node} lost attempt {attempt} by a flush of rules: {reason}"
 
     def _base_chain_rules(self) -> Rules:

@@ -30,9 +30,12 @@ TASKS = {"array": 5, "crowd": 4, "greedy": 3, "gang": 2}
 MAY_FAIL = ("service", "once", "greedy", "gang")
 ENDS = {"succeeded": True, "failed": False, "cancelled": False, "lost": False}
 SLURM_ENDS = {"COMPLETED": True, "FAILED": False, "CANCELLED": False, "NODE_FAIL": False, "TIMEOUT": False}
-DENIAL = re.compile(r"no job \d|no such job|unknown job|invalid job id", re.IGNORECASE)
+DENIAL = re.compile(r"job \S+ not found|no job \d|no such job|unknown job|invalid job id", re.IGNORECASE)
 UNREACHABLE = re.compile(
-    r"it alone knows|can't be reached|no answer|does not answer|unable to contact|is away", re.IGNORECASE
+    r"stored only on that node|unreachable|cannot reach|no response|not respond|timed out"
+    # Released nodes use the following wording.
+    r"|it alone knows|can't be reached|no answer|does not answer|unable to contact|is away",
+    re.IGNORECASE,
 )
 UNKNOWN = 999_999_001
 """An ID that no job gets."""
@@ -128,7 +131,7 @@ class Queries:
 
     def _problems(self, query: Query, result: CommandResult) -> Iterator[str]:
         submission, command = query.submission, query.command
-        if "Traceback" in result.err or "unexpected error" in result.err:
+        if "Traceback" in result.err or "unexpected error" in result.err.lower():
             yield "is answered by an error of the program"
         if DENIAL.search(result.err + result.out) and not (command == "squeue" and self._has_finished(submission)):
             yield "is said not to exist"

@@ -140,7 +140,7 @@ def test_user_cannot_access_other_users_jobs(ana: User, ben: User) -> None:
     ):
         refused = ana(*words)
         assert refused.code != 0
-        assert f"no job {job}" in refused.err
+        assert f"Job {job} not found" in refused.err
     assert ben("cancel", job).code == 0
 
 
@@ -148,7 +148,7 @@ def test_root_cannot_submit_host_script(ana: User) -> None:
     script = ana.write("job.sh", "#!/bin/sh\nid\n")
     refused = ana.fofoca("lab", "exec", "n1", "--", "fofoca", "submit", *SMALL, str(script))
     assert refused.code == 2
-    assert "not as root" in refused.err
+    assert "as root or with a token cannot run on the host's file system" in refused.err
 
 
 def test_host_files_are_read_only_and_host_network_is_visible(ana: User) -> None:

@@ -44,7 +44,7 @@ def test_webhook_and_seff_recommend_resource_requests(ana: User, tmp_path: Path)
     assert lines[:4] == [
         f"Job ID: {job}", "Cluster: fofoca", f"User/Group: {ana.name}/{ana.name}", "State: FAILED (exit code 3)",
     ]  # fmt: skip
-    assert [line for line in (*message_lines, *lines) if "asked for 1G of memory, used" in line][1].startswith(
+    assert [line for line in (*message_lines, *lines) if "requested 1G of memory but used" in line][1].startswith(
         "Advice: "
     )
 

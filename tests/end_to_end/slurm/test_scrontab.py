@@ -49,7 +49,7 @@ def test_invalid_line_is_reported_and_changes_nothing(ana: User, ben: User) -> N
     ana.write("good", "@daily true\n")
     assert ana.shell("scrontab good").code == 0
     for line, expected_error in (
-        ("0 3 * * true", "line 2: expected five fields"),
+        ("0 3 * * true", "line 2: expected five time fields"),
         ("61 3 * * * true", "line 2: every"),
         ("#SCRON --nonsense\n@daily true", "line 2: unrecognized option '--nonsense'"),
         ("@reboot true", "line 2: every"),

@@ -196,7 +196,7 @@ def test_operator_extends_time_limit_of_running_job_on_all_nodes(ana: User) -> N
     update = ("lab", "exec", "n2", "--", f"{ana.commands}/scontrol", "update", f"JobId={job}", "TimeLimit=+30")
     eventually("both nodes have begun", lambda: ana.fofoca(*update).code == 0)
     assert ana.shell(f"squeue -h -j {job} -o %l").out == "30:06\n"
-    assert "only operators may give a running job more time" in ana("update", job, "--time", "1h").err
+    assert "Only operators can extend the time limit of a running job" in ana("update", job, "--time", "1h").err
     assert (ana("wait", job).code, (ana.home / "more").read_text()) == (0, "done\n")
 
 
