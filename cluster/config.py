@@ -134,20 +134,14 @@ class GossipConfig:
             )
         if self.suspicion_min_s < self.probe_interval_s:
             raise InvalidConfig("suspicion_min_s", self.suspicion_min_s, "The value must be at least probe_interval_s.")
-        if self.suspicion_max_factor < 1 or self.silent_factor < 1:
-            raise InvalidConfig(
-                "suspicion_max_factor",
-                self.suspicion_max_factor,
-                "Both suspicion_max_factor and silent_factor must be at least 1.",
-            )
+        for name in ("suspicion_max_factor", "silent_factor"):
+            if getattr(self, name) < 1:
+                raise InvalidConfig(name, getattr(self, name), "The value must be at least 1.")
         if self.rejoin_min_s > self.rejoin_max_s:
             raise InvalidConfig("rejoin_min_s", self.rejoin_min_s, "The value must be at most rejoin_max_s.")
-        if self.forward_jitter_s > self.spread_interval_s or self.forward_again_s > self.spread_interval_s:
-            raise InvalidConfig(
-                "forward_jitter_s",
-                self.forward_jitter_s,
-                "Both forward_jitter_s and forward_again_s must be at most spread_interval_s.",
-            )
+        for name in ("forward_jitter_s", "forward_again_s"):
+            if getattr(self, name) > self.spread_interval_s:
+                raise InvalidConfig(name, getattr(self, name), "The value must be at most spread_interval_s.")
         if not self.protocol_min <= self.protocol_max <= 15:
             raise InvalidConfig("protocol_max", self.protocol_max, "The value must be between protocol_min and 15.")
 

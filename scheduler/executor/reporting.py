@@ -79,7 +79,7 @@ class NodeReporter(Component):
         self.orphans: Callable[[], tuple[tuple[str, int], ...]] = tuple
         self.drain_blockers: Callable[[], str] = str
         """Returns a description of the tasks that block a drain."""
-        self._timers.handle(report=self.on_timer, lacked=self.on_shortage_timer)
+        self._timers.handle(report=self.on_timer, shortage=self.on_shortage_timer)
 
     @property
     def version(self) -> int:
@@ -188,7 +188,7 @@ class NodeReporter(Component):
         """Mention in the report, for a limited time, that a task could not run here for lack of `resource`."""
         self._recent_shortage = resource
         self._changed = True
-        self._timers.set(("lacked", None), fx.now + SHORTAGE_REPORTED_S)
+        self._timers.set(("shortage", None), fx.now + SHORTAGE_REPORTED_S)
 
     def on_shortage_timer(self, fx: Effects) -> None:
         self._recent_shortage = ""

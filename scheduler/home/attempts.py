@@ -55,10 +55,10 @@ class Attempts(Component):
         self._by_node: dict[str, dict[AllocationId, None]] = {}
         self._overdue: dict[str, frozenset[AllocationId]] = {}
         self._options: dict[AllocationId, AdmitOptions] = {}
-        self._admit_requests = self._retransmitter("asks", self._send_admit_requests, QUICK_RETRY_S)
+        self._admit_requests = self._retransmitter("admit_requests", self._send_admit_requests, QUICK_RETRY_S)
         # A lost message is resent after at most two timeouts, before half of the nodes' reservation time has passed.
         waits_s = min(QUICK_RETRY_S, self._config.reserve_s / 10), self._config.reserve_s / 5
-        self._gang_admit_requests = self._retransmitter("gang_asks", self._send_admit_requests, *waits_s)
+        self._gang_admit_requests = self._retransmitter("gang_admit_requests", self._send_admit_requests, *waits_s)
         self._stops = self._retransmitter("stops", self._send_stops, QUICK_RETRY_S)
         self._timers.handle(reconcile=self.on_reconcile_timer)
 
@@ -83,13 +83,13 @@ class Attempts(Component):
         if options != DEFAULT_OPTIONS:
             self._options[id_] = options
         (self._gang_admit_requests if options.reserve_s or options.gang_nodes else self._admit_requests).send(node, id_)
-        self._timers.set_if_unset(("unanswered", node), self._response_deadline_s(fx))
+        self._timers.set_if_unset(("response_timeout", node), self._response_deadline_s(fx))
 
     def rebind(self, fx: Effects, id_: AllocationId, node: str) -> None:
         """Bind an attempt after a restart and repeat its admission request. The node may already have the attempt."""
         self.track(fx, id_, node)
         self._admit_requests.send(node, id_)
-        self._timers.set_if_unset(("unanswered", node), self._response_deadline_s(fx))
+        self._timers.set_if_unset(("response_timeout", node), self._response_deadline_s(fx))
 
     def track(self, fx: Effects, id_: AllocationId, node: str) -> None:
         """Bind an attempt to a node without sending an admission request."""
@@ -119,7 +119,7 @@ class Attempts(Component):
         before = self._overdue.pop(node, frozenset())
         if not requested:
             return []
-        self._timers.set(("unanswered", node), self._response_deadline_s(fx))
+        self._timers.set(("response_timeout", node), self._response_deadline_s(fx))
         owed = frozenset(
             id_ for id_ in requested if self.owes_response(node, id_.index not in self._jobs[id_.job].resumed)
         )

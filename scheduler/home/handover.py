@@ -118,7 +118,7 @@ class Handovers(HomeComponent):
         return allowed and not job.pending_reasons and not record.leaving and phase_of(record) is Phase.RUNNING
 
     def find_other_nodes(self, fx: Effects, job: Job, node: str) -> list[str]:
-        """Return other nodes with room for the job now: one, or as many as a gang needs. Empty if there are too few."""
+        """Return other nodes that have capacity for the job or its whole gang now, or none if there are too few."""
         spec = job.spec
         required, images = self._job_policy.constraints(spec, fx.now), image_prefixes(spec.image_digest)
         count, per_node = (spec.gang.nodes, spec.gang.tasks_per_node) if spec.gang is not None else (1, 1)

@@ -108,7 +108,7 @@ class Home(Component):
         self.node_responses = NodeResponses(
             actions, self.handovers, self.gangs, self._restarts, self._fast_path, self.queue_client, self.ranges
         )
-        self._timers.handle(node_grace=self.on_node_grace_expired, unanswered=self.on_response_timeout)
+        self._timers.handle(node_grace=self.on_node_grace_expired, response_timeout=self.on_response_timeout)
         self._timers.handle(retry=self.on_retry_timer, eligibility=self.on_eligibility_timer)
         self._timers.handle(unfit_nodes=self.on_unfit_nodes_timer, singletons=self.on_singletons_timer)
         self._timers.handle(charges=self.send_charges, lease_expiry=self.on_lease_expired)

@@ -69,7 +69,7 @@ class HomeRanges(HomeComponent):
         self._restarts = restarts
         self._bound: dict[RangeId, BoundRange] = {}
         self._numbers = count(1)
-        self._requests = self._retransmitter("range_orders", self._send_requests, QUICK_RETRY_S)
+        self._requests = self._retransmitter("range_requests", self._send_requests, QUICK_RETRY_S)
         self._timers.handle(range_check=self.on_check_timer)
 
     def restore(self, fx: Effects, rows: Rows) -> None:

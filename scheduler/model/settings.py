@@ -168,7 +168,7 @@ def check_setting(name: str, value: AnySetting | None) -> None:
         _NAME.fullmatch(short_name),
         "name",
         short_name,
-        "1 to 63 letters, digits, '.', '_' or '-', not starting with '.' or '-'",
+        "Use 1 to 63 letters, digits, '.', '_' or '-'. The name must not start with '.' or '-'.",
     )
     require(
         short_name != EVERYONE or kind == "user",

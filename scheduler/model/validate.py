@@ -40,7 +40,7 @@ The spec is sent with every admission request, and one message holds many reques
 """
 AMOUNT_MAX = 1 << 60
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
-NAME_EXPECTED = "1 to 63 letters, digits, '.', '_' or '-', starting with a letter or digit"
+NAME_EXPECTED = "Use 1 to 63 letters, digits, '.', '_' or '-', starting with a letter or digit."
 _PLAIN = JobSpec(name="plain", argv=("true",), request=Resources(1, MEMORY_BYTES_MIN))
 _LABEL = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/-]{0,62}")
 

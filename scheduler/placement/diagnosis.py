@@ -59,10 +59,12 @@ class DisabledNodes(msgspec.Struct, frozen=True):
     def __str__(self) -> str:
         names = ", ".join(self.names) if len(self.names) == self.nodes else ""
         details = ", ".join(filter(None, (names, self.trouble)))
-        return f"{self.nodes} node{'s' * (self.nodes != 1)} {self.why}{f': {details}' if details else ''}"
+        why = "unreachable" if self.why == UNREACHABLE else self.why
+        return f"{self.nodes} node{'s' * (self.nodes != 1)} {why}{f': {details}' if details else ''}"
 
 
 CORDONED, UNFIT, UNREACHABLE, STARTING, RESERVED = "cordoned", "unfit", "not in reach", "starting", "reserved"
+"""The values of `DisabledNodes.why`. Nodes of all releases exchange them, so they must not change."""
 ReservedNodeMap = Mapping[str, str]
 """Maps each node that is reserved for other users to a description of its reservation."""
 NO_RESERVED_NODES: ReservedNodeMap = {}

@@ -85,7 +85,7 @@ class QueueLeader(Component):
         self.epoch = 0
         self.epoch_seen = 0
         self._timers.handle(election=self.on_election_timer, sync_timeout=self.on_sync_timeout)
-        self._timers.handle(order_timeout=self.on_directive_timeout, hold_renewal=self.on_hold_renewal_timer)
+        self._timers.handle(directive_timeout=self.on_directive_timeout, hold_renewal=self.on_hold_renewal_timer)
         self._timers.handle(publish=self.on_publish_timer, preemption_retry=self.on_preemption_retry_timer)
         self._timers.handle(rerank=lambda _fx: None)  # `flush` does the work.
         self._timers.handle(scheduling_pass=self.on_pass_timer)

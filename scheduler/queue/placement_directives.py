@@ -40,7 +40,9 @@ class PlacementDirectives(Component):
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared)
         self._directives: dict[int, Directive] = {}
-        self._messages = self._retransmitter("orders", self._send_pending, QUICK_RETRY_S, self._config.go_timeout_s / 5)
+        self._messages = self._retransmitter(
+            "directives", self._send_pending, QUICK_RETRY_S, self._config.go_timeout_s / 5
+        )
         self.numbers = count(1)
         self.epoch = 0
 
@@ -52,7 +54,7 @@ class PlacementDirectives(Component):
         directive = self._directives[number] = Directive(job, units, request, dict(placements), fx.now + estimate_s)
         for node, tasks in directive.placements.items():
             self._view.claim(self._key(number, node), node, request * tasks, directive.end_s)
-        self._timers.set(("order_timeout", number), fx.now + self._config.go_timeout_s)
+        self._timers.set(("directive_timeout", number), fx.now + self._config.go_timeout_s)
         return number
 
     def on_processed(self, number: int, node: str, tasks: int) -> None:
@@ -115,7 +117,7 @@ class PlacementDirectives(Component):
         if directive is not None:
             for node in directive.placements:
                 self._view.release(self._key(number, node))
-            self._timers.cancel(("order_timeout", number))
+            self._timers.cancel(("directive_timeout", number))
         return directive
 
     def _send_pending(self, fx: Effects, home: str, numbers: list[int]) -> None:

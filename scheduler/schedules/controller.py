@@ -95,7 +95,7 @@ class ScheduleController(Component):
         self._manual_runs: Counter[str] = Counter()
         """How often each schedule was started manually in the second `_manual_unix_s`."""
         self._settled_s = 0.0
-        self._timers.handle(schedule=self.on_timer, schedule_keeper=self.definitions.take_over)
+        self._timers.handle(schedule=self.on_timer, schedule_failover=self.definitions.take_over)
 
     def restore(self, fx: Effects, rows: Rows, jobs: Iterable[Job]) -> None:
         """Restore the votes, runs and schedules from the ledger."""

@@ -97,12 +97,12 @@ class ScheduleRequests(Component):
         """Pause, resume, run or remove a schedule. Its existing jobs are not affected."""
         schedule = self._definitions.require(event.key)
         if schedule.paused_by_operator and not event.operator and event.step in _STARTING_STEPS:
-            raise OperatorRequired(f"schedule {schedule.name} was paused by an operator; ask an operator to resume it")
+            raise OperatorRequired(f"Schedule {schedule.name} was paused by an operator. Ask an operator to resume it.")
         match event.step:
             case ScheduleStep.RUN:
                 run = self._controller.start_manually(fx, schedule, int(event.unix_s))
                 if not run.job:
-                    raise OperationNotAllowed(f"Cannot run schedule {schedule.name}: {run.why}")
+                    raise OperationNotAllowed(f"Cannot run schedule {schedule.name}: {run.why.removesuffix('.')}.")
                 new = replace(schedule, runs=(*schedule.runs, run)[-RUN_HISTORY_MAX:])
             case ScheduleStep.REMOVE:
                 view = self.view(event.key, event.unix_s)
@@ -134,7 +134,7 @@ class ScheduleRequests(Component):
         return ScheduleView(schedule, times.next(unix_s), activity)
 
     def views(self, owner: str, unix_s: float) -> Iterator[ScheduleView]:
-        """Return the schedules of a user ("": of all), sorted by key.
+        """Return `owner`'s schedules, or all schedules if `owner` is empty, sorted by key.
 
         A view takes about a millisecond, so each is computed on demand from a snapshot. The caller may handle other
         events between two views.

@@ -38,7 +38,10 @@ class ScheduleTimes:
     """The run times of a schedule, in whole Unix seconds. Intervals are counted from `created`."""
 
     def __init__(self, every: str, timezone: str, created: int) -> None:
-        """Raises InvalidSpec. Accepts all that any release has stored, so check new input with `canonical` first."""
+        """Parse a schedule's times. Raises InvalidSpec.
+
+        This accepts every form that any release has stored, so check new input with `canonical` first.
+        """
         from zoneinfo import ZoneInfo  # slow to import, and few agents need them
 
         from cronsim import CronSim, CronSimError

@@ -87,7 +87,7 @@ class ServiceController(Component):
         self._dirty: dict[str, bool] = {}
         """The services to reconcile, and whether each has a change to publish."""
         executor.instances.peers = self.definitions.peers
-        self._timers.handle(service=self.on_timer, service_keeper=self.on_failover_timer)
+        self._timers.handle(service=self.on_timer, service_failover=self.on_failover_timer)
         self._timers.handle(instances_settled=self.on_settled_timer)
 
     def restore(self, fx: Effects, jobs: Iterable[Job]) -> None:

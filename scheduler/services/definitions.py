@@ -82,10 +82,10 @@ class DefinitionKind(NamedTuple):
 
 
 SERVICE_KIND = DefinitionKind(
-    SERVICES, "service_keeper", SERVICES_MAX, ServiceEntry, ServiceVersions, ServiceUpdate, UnknownService
+    SERVICES, "service_failover", SERVICES_MAX, ServiceEntry, ServiceVersions, ServiceUpdate, UnknownService
 )
 SCHEDULE_KIND = DefinitionKind(
-    SCHEDULES, "schedule_keeper", SCHEDULES_MAX, ScheduleEntry, ScheduleVersions, ScheduleUpdate, UnknownSchedule
+    SCHEDULES, "schedule_failover", SCHEDULES_MAX, ScheduleEntry, ScheduleVersions, ScheduleUpdate, UnknownSchedule
 )
 
 

@@ -228,8 +228,8 @@ class ServiceRequests(Component):
                 for each in version.spec.networking.publish if version.number == other.version else ():
                     if (each.protocol, each.host_port) in wanted:
                         raise OperationNotAllowed(
-                            f"port {each.host_port}/{each.protocol.value} is already published by "
-                            f"{_as_visible_to(event, other)}; choose another with --publish PORT:CONTAINER_PORT"
+                            f"Port {each.host_port}/{each.protocol.value} is already published by "
+                            f"{_as_visible_to(event, other)}. Choose another with --publish PORT:CONTAINER_PORT."
                         )
 
     def _warnings(self, old: Service | None, service: Service) -> tuple[str, ...]:

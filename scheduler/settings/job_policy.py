@@ -42,17 +42,19 @@ class JobPolicy:
         self.volumes: dict[str, str] = {}
         """The node that stores each personal volume, by OWNER/NAME."""
         self.suspended: frozenset[str] = frozenset()
-        """The users for whom nothing may start."""
+        """The suspended users, whose jobs must not start."""
 
     # --- At submission
 
     def apply(self, owner: str, spec: JobSpec, unix_s: float) -> JobSpec:
-        """Return the job as it is to be queued; InvalidSpec for what this owner may not have.
+        """Return the spec with the cluster's settings applied, ready for the queue.
 
-        Raises OperationNotAllowed if the owner is suspended.
+        Raises InvalidSpec if the settings do not permit the request, and OperationNotAllowed if the owner is suspended.
         """
         if owner in self.suspended:
-            raise OperationNotAllowed(f"{OWNER_SUSPENDED}; an operator can undo this with `fofoca user resume`")
+            raise OperationNotAllowed(
+                f"Cannot accept the job: {OWNER_SUSPENDED}. An operator can undo this with `fofoca user resume`."
+            )
         spec = self.pin_to_volumes(owner, spec)
         queueing = spec.queueing
         account = self._account(owner, queueing.account, allow_label=spec.script is not None)

@@ -222,7 +222,7 @@ class SiteController(Component):
             self._steps.arm(state)
 
     def on_suspensions(self, fx: Effects, users: frozenset[str]) -> None:
-        """Stop the sites of those of these users who are now suspended, and start the others' always-on sites."""
+        """Stop the sites of users who were suspended, and start the always-on sites of users who were resumed."""
         for state in self._sites.values():
             if state.site.owner not in users:
                 continue

@@ -80,11 +80,11 @@ class Violation:
     """A violated guarantee, with the virtual time, the guarantee's name and a description."""
 
     at_s: float
-    promise: str
+    guarantee: str
     text: str
 
     def __str__(self) -> str:
-        return f"{self.at_s:9.3f}  {self.promise}: {self.text}"
+        return f"{self.at_s:9.3f}  {self.guarantee}: {self.text}"
 
 
 class Checkers:
@@ -125,9 +125,9 @@ class Checkers:
         """The number of scheduled runs that were started."""
         return len(self._runs)
 
-    def report_violation(self, promise: str, text: str) -> None:
-        self._world.note("world", f"VIOLATION of {promise}: {text}")
-        self.violations.append(Violation(self._world.kernel.now, promise, text))
+    def report_violation(self, guarantee: str, text: str) -> None:
+        self._world.note("world", f"VIOLATION of {guarantee}: {text}")
+        self.violations.append(Violation(self._world.kernel.now, guarantee, text))
 
     # --- Ledger writes
 
@@ -154,7 +154,7 @@ class Checkers:
         record = msgspec.msgpack.decode(change.value, type=RangeRecord)
         row = disk[JOBS].get(str(record.id.job))
         if change.key not in disk[META] and row is not None and _job.decode(row).held:
-            self.report_violation("what is held does not start", f"{node} assigns {change.key} of a held job")
+            self.report_violation("held jobs do not start", f"{node} assigns {change.key} of a held job")
         self._bound.update((record.id.job, index) for index in RangeSequence(record.indices))
 
     def _job_dropped(self, node: str, key: str, disk: Disk) -> None:
@@ -167,10 +167,12 @@ class Checkers:
             record.cancelled or doomed or len(rows) + size(record.cancelled_tasks) == len(record.spec.indices())
         )
         if not all(row.state.final for row in rows) or not is_complete:
-            self.report_violation("acknowledged is durable", f"{node} deletes job {key}, which has not finished")
+            self.report_violation(
+                "acknowledged changes are durable", f"{node} deletes job {key}, which has not finished"
+            )
         if not self._has_short_history():
             self.report_violation(
-                "acknowledged is durable", f"{node} deletes job {key} although its history is not full"
+                "acknowledged changes are durable", f"{node} deletes job {key} although its history is not full"
             )
 
     def on_isolated_job_write(self, node: str, change: Put, disk: Disk) -> None:
@@ -188,17 +190,20 @@ class Checkers:
         name = JobIdentity(node, record.owner, record.spec.name, record.submitted_unix_s)
         if self._identities.setdefault(record.id, name) != name:
             self.report_violation(
-                "an id names one job for ever",
+                "job IDs are never reused",
                 f"ID {record.id} is assigned to {name}, but was already assigned to {self._identities[record.id]}",
             )
             self._identities[record.id] = name
         schedule, scheduled_time = parse_run_key(record.key)
         scheduled = schedule and record.key == run_key(schedule, scheduled_time)  # Manual runs may share a second.
         if scheduled and self._runs.setdefault((record.owner, schedule, scheduled_time), record.id) != record.id:
-            self.report_violation("one run a moment", f"{node} starts a second run of {schedule} for {scheduled_time}")
+            self.report_violation(
+                "each scheduled time has at most one run",
+                f"{node} starts a second run of {schedule} for {scheduled_time}",
+            )
         old = disk[JOBS].get(change.key)
         if old is not None and _job.decode(old).cancelled and not _job.decode(change.value).cancelled:
-            self.report_violation("acknowledged is durable", f"the cancellation of job {change.key} is undone")
+            self.report_violation("acknowledged changes are durable", f"the cancellation of job {change.key} is undone")
 
     def _task_written(self, node: str, change: Put, disk: Disk) -> None:
         job, index = parse_task_key(change.key)
@@ -207,16 +212,18 @@ class Checkers:
         old = _task.decode(raw) if raw is not None else TaskRecord()
         if old.state.final and old != _without_late_results(old, new):
             self.report_violation(
-                "one attempt counts", f"task {change.key} changes from {old} to {new} after it has finished"
+                "only the latest attempt is recorded",
+                f"task {change.key} changes from {old} to {new} after it has finished",
             )
         if not old.attempt <= new.attempt <= old.attempt + 1:
             self.report_violation(
-                "one attempt counts", f"the attempt number of {change.key} changes from {old.attempt} to {new.attempt}"
+                "only the latest attempt is recorded",
+                f"the attempt number of {change.key} changes from {old.attempt} to {new.attempt}",
             )
         ran = self._results.get(AllocationId(job, index, old.attempt))
         if ran is not None and ran.unfit and new.tries > old.tries and new.reason == ran.describe():
             self.report_violation(
-                "what a node lacks costs no try",
+                "an unfit node does not consume a retry",
                 f"task {change.key} loses a retry because its node was ineligible: {new}",
             )
         row = disk[JOBS].get(str(job))
@@ -225,7 +232,7 @@ class Checkers:
         is_reported_late = new.attempt == FIRST_ATTEMPT and (job, index) in self._bound
         if new.attempt > old.attempt and not is_reported_late and row is not None and _job.decode(row).held:
             self.report_violation(
-                "what is held does not start", f"{node} starts an attempt of task {change.key}, whose job is held"
+                "held jobs do not start", f"{node} starts an attempt of task {change.key}, whose job is held"
             )
         self._newest[(job, index)] = max(new.attempt, self._newest.get((job, index), 0))
         if new.state in (State.SUCCEEDED, State.FAILED):
@@ -235,10 +242,10 @@ class Checkers:
         """Check that a preemption spares the highest tier, stays within the limit and does not consume a retry."""
         self.preempted += 1
         if self._world.plan.features.freezing:
-            self.report_violation("what is frozen loses nothing", f"task {key} is stopped for a higher tier")
+            self.report_violation("freezing loses no work", f"task {key} is stopped for a higher tier")
         queueing = _job.decode(row).spec.queueing if row is not None else Queueing()
         if PARTITIONS.get(queueing.partition, 0) == max(PARTITIONS.values()):
-            self.report_violation("only lower tiers give way", f"task {key} of the highest tier is preempted")
+            self.report_violation("only lower tiers are preempted", f"task {key} of the highest tier is preempted")
         if not old.preempted < new.preempted <= PREEMPTED_MAX:
             self.report_violation(
                 "preemptions are bounded",
@@ -246,24 +253,29 @@ class Checkers:
             )
         may_rerun = row is None or _job.decode(row).spec.on_lost is not OnLost.FAIL
         if new.again != may_rerun or new.tries != old.tries:
-            self.report_violation("preempted tasks rerun as on_lost says, without using a try", f"{key}: {new}")
+            self.report_violation("preemption follows on_lost and consumes no retry", f"{key}: {new}")
 
     def _result_written(self, id_: AllocationId, record: TaskRecord) -> None:
         real = self._results.get(id_)
         if id_ in self._ran and self._ran[id_] != self._identities[id_.job]:
             self.report_violation(
-                "nobody sees what is not theirs",
+                "results go only to their own job",
                 f"{self._identities[id_.job]} receives the result of {id_}, which ran for {self._ran[id_]}",
             )
         if id_.attempt != self._newest[(id_.job, id_.index)]:
-            self.report_violation("one attempt counts", f"the result of the outdated attempt {id_} is accepted")
+            self.report_violation(
+                "only the latest attempt is recorded", f"the result of the outdated attempt {id_} is accepted"
+            )
         unseen = real is None and id_.job in self._rolled_back
         if record.state is State.SUCCEEDED and not unseen and (real is None or not real.success):
             self.report_violation(
-                "one attempt counts", f"{id_} is recorded as succeeded, but its container's result is {real}"
+                "only the latest attempt is recorded",
+                f"{id_} is recorded as succeeded, but its container's result is {real}",
             )
         if record.state is State.FAILED and real is not None and real.success:
-            self.report_violation("one attempt counts", f"{id_} is recorded as failed, but its container succeeded")
+            self.report_violation(
+                "only the latest attempt is recorded", f"{id_} is recorded as failed, but its container succeeded"
+            )
 
     # --- Messages
 
@@ -273,7 +285,9 @@ class Checkers:
             if isinstance(item, Admit):
                 self._check_admit(node, item, disk)
             elif isinstance(item, BindRange) and f"{RANGE}{item.id}" not in disk[META] and not self._was_bound(item):
-                self.report_violation("one attempt counts", f"{node} assigns range {item.id} before it is durable")
+                self.report_violation(
+                    "only the latest attempt is recorded", f"{node} assigns range {item.id} before it is durable"
+                )
             elif isinstance(item, EndedAck):
                 self._check_ended_ack(node, item, disk)
 
@@ -286,7 +300,7 @@ class Checkers:
     def _check_admit(self, node: str, item: Admit, disk: Disk) -> None:
         if str(item.job) not in disk[JOBS] and not self._has_short_history():
             self.report_violation(
-                "acknowledged is durable", f"{node} requests admission for job {item.job} before it is durable"
+                "acknowledged changes are durable", f"{node} requests admission for job {item.job} before it is durable"
             )
         for index, attempt in item.tasks:
             raw = disk[TASKS].get(f"{item.job}.{index}")
@@ -294,7 +308,7 @@ class Checkers:
                 raw is not None and _task.decode(raw).attempt < attempt
             ):
                 self.report_violation(
-                    "one attempt counts",
+                    "only the latest attempt is recorded",
                     f"{node} requests admission for {item.job}.{index}.{attempt} before it is durable",
                 )
 
@@ -306,7 +320,7 @@ class Checkers:
             record = _task.decode(raw)
             if record.attempt == id_.attempt and record.state is State.PENDING and record.node:
                 self.report_violation(
-                    "acknowledged is durable", f"{node} acknowledges the result of {id_} before it is durable"
+                    "acknowledged changes are durable", f"{node} acknowledges the result of {id_} before it is durable"
                 )
 
     def _has_short_history(self) -> bool:
@@ -320,7 +334,7 @@ class Checkers:
             clashes = epoch % NODE_NUMBER_RADIX in self.clashed  # Real boot epochs are timestamps, not small counters.
             if holder != (node, boot_epoch) and not clashes:
                 self.report_violation(
-                    "no epoch twice",
+                    "epochs are never reused",
                     f"{node} (boot {boot_epoch}) leads with epoch {epoch}, which {holder} already used",
                 )
 
@@ -352,7 +366,8 @@ class Checkers:
         self.in_ranges += in_range
         if id_ in self.started and id_.job not in self._rolled_back:
             self.report_violation(
-                "one attempt counts", f"{id_} starts on {node}, but it started on {self.started[id_]} already"
+                "only the latest attempt is recorded",
+                f"{id_} starts on {node}, but it started on {self.started[id_]} already",
             )
         self.started[id_] = node
         if allocation.spec.on_lost is OnLost.SINGLE:
@@ -365,10 +380,10 @@ class Checkers:
         if id_.job in self._identities:
             self._ran[id_] = self._identities[id_.job]
         if not in_range and str(id_) not in self._world.hosts[node].disk[ALLOCATIONS]:
-            self.report_violation("nothing leaks", f"{id_} starts on {node} without a durable allocation")
+            self.report_violation("no resources leak", f"{id_} starts on {node} without a durable allocation")
         if allocation.spec.files == VOLUME and node not in self._world.volumes.values():
             self.report_violation(
-                "nothing moves away from its data", f"{id_} starts on {node}, which does not have its volume"
+                "tasks run on the node of their volume", f"{id_} starts on {node}, which does not have its volume"
             )
         queueing = allocation.spec.queueing
         met = [self._is_satisfied(each, id_.index) for each in queueing.after]
@@ -391,18 +406,17 @@ class Checkers:
         row = self._world.hosts[node].disk[ALLOCATIONS].get(str(id_))
         if row is None or _held.decode(row).frozen_for is None:
             self.report_violation(
-                "nobody stands for nobody", f"{id_} is frozen on {node}, but the node's ledger does not record this"
+                "every frozen container is tracked",
+                f"{id_} is frozen on {node}, but the node's ledger does not record this",
             )
         preemptor = self._world.spec(job)
         if preemptor is not None and _tier(preemptor) <= _tier(spec):
             self.report_violation(
-                "only lower tiers give way", f"{id_} is frozen for job {job}, which is not in a higher tier"
+                "only lower tiers are preempted", f"{id_} is frozen for job {job}, which is not in a higher tier"
             )
         is_freezable = spec.gang is None and spec.kind is JobKind.BATCH and spec.on_lost is not OnLost.SINGLE
         if not is_freezable or spec.time_limit_s is not None:
-            self.report_violation(
-                "what is frozen loses nothing", f"{id_} is frozen although it is not eligible for freezing"
-            )
+            self.report_violation("freezing loses no work", f"{id_} is frozen although it is not eligible for freezing")
         self._count(node, id_, Resources(0, spec.request.memory_bytes, spec.request.extra))
 
     def asleep(self, node: str, allocation: Allocation) -> None:
@@ -421,7 +435,7 @@ class Checkers:
         short = shortage(self._load[node], self._world.permitted(node) + WHOLE)
         if short is not None:
             self.report_violation(
-                "a node is the authority",
+                "nodes never exceed their capacity",
                 f"{node} has committed {short.need} of {short.dimension}, but permits only {short.free}",
             )
 
@@ -481,7 +495,9 @@ class Checkers:
             self.report_violation("containers outlive agents", f"{node} removes {id_}, which is still running")
         raw = self._world.hosts[node].disk[ALLOCATIONS].get(str(id_))
         if raw is not None and _held.decode(raw).result is None:
-            self.report_violation("acknowledged is durable", f"{node} removes {id_} before its result is durable")
+            self.report_violation(
+                "acknowledged changes are durable", f"{node} removes {id_} before its result is durable"
+            )
 
     # --- Checks after all faults have healed and gossip has had time to converge
 
@@ -495,7 +511,7 @@ class Checkers:
                     and self._is_outdated(container.allocation)
                 ):
                     self.report_violation(
-                        "one attempt counts", f"{id_} still runs on {host.name}, though it is outdated"
+                        "only the latest attempt is recorded", f"{id_} still runs on {host.name}, though it is outdated"
                     )
 
         self._check_gangs()
@@ -508,7 +524,8 @@ class Checkers:
             for id_, container in host.containers.items():
                 if container.frozen and id_ not in known:
                     self.report_violation(
-                        "nobody stands for nobody", f"{id_} is frozen on {host.name}, but the agent does not track it"
+                        "every frozen container is tracked",
+                        f"{id_} is frozen on {host.name}, but the agent does not track it",
                     )
 
     def _check_gangs(self) -> None:
@@ -533,7 +550,7 @@ class Checkers:
             started |= {rank for rank, raw in rows.items() if raw is not None and _task.decode(raw).state.final}
             if started != members:
                 self.report_violation(
-                    "gangs start whole or not at all", f"only ranks {sorted(started)} of job {job} are running"
+                    "gangs start atomically", f"only ranks {sorted(started)} of job {job} are running"
                 )
 
     def _is_outdated(self, allocation: Allocation) -> bool:
@@ -563,18 +580,18 @@ class Checkers:
         for id_, container in host.containers.items():
             is_unclaimable = container.result is not None and id_.job in self.lost
             if not is_unclaimable and not self._world.hosts[container.allocation.home].lost:
-                self.report_violation("nothing leaks", f"container {id_} is left on {host.name}")
+                self.report_violation("no resources leak", f"container {id_} is left on {host.name}")
         for key, row in host.disk[ALLOCATIONS].items():
             held = _held.decode(row)
             is_unclaimable = held.result is not None and held.allocation.id.job in self.lost
             if not is_unclaimable and not self._world.hosts[held.allocation.home].lost:
-                self.report_violation("nothing leaks", f"allocation {key} is left in the ledger of {host.name}")
+                self.report_violation("no resources leak", f"allocation {key} is left in the ledger of {host.name}")
         for work in (each.work for each in host.workers.ranges.values()):
             if work.id.job not in self.lost and not self._world.hosts[work.home].lost:
-                self.report_violation("nothing leaks", f"range {work.id} is left on {host.name}")
+                self.report_violation("no resources leak", f"range {work.id} is left on {host.name}")
         for key in host.disk[META]:
             if key.startswith(RANGE):
-                self.report_violation("nothing leaks", f"{key} is left in the ledger of {host.name}")
+                self.report_violation("no resources leak", f"{key} is left in the ledger of {host.name}")
         self._check_agent(host.name)
 
     def has_unfinished_jobs(self) -> bool:
@@ -600,9 +617,9 @@ class Checkers:
             committed = node.report.committed if node.report is not None else Resources()
             excused = self._world.hosts[node.name].lost or self._has_orphans(node.name)
             if any(amount for _, amount in committed.items()) and not excused:
-                self.report_violation("nothing leaks", f"{name} still sees {committed} committed on {node.name}")
+                self.report_violation("no resources leak", f"{name} still sees {committed} committed on {node.name}")
         for claim in agent.claims():
-            self.report_violation("nothing leaks", f"{name} still claims {claim}")
+            self.report_violation("no resources leak", f"{name} still claims {claim}")
 
     def _has_orphans(self, node: str) -> bool:
         """Return whether the node runs containers of a lost home. Such containers may keep running."""
@@ -614,15 +631,19 @@ class Checkers:
         job = self._view(job_id, node)
         if job is None:
             if not self._has_short_history() or str(job_id) in host.disk[JOBS]:
-                self.report_violation("acknowledged is durable", f"{node} has lost job {job_id}")
+                self.report_violation("acknowledged changes are durable", f"{node} has lost job {job_id}")
             return
         for task in job.tasks:
             name = f"{job_id}.{task.index}.{task.attempt}"
             if task.state.final:
                 continue
             if job_id in self.cancelled:
-                self.report_violation("acknowledged is durable", f"{name} is {task.state}, though its job is cancelled")
+                self.report_violation(
+                    "acknowledged changes are durable", f"{name} is {task.state}, though its job is cancelled"
+                )
             elif self._world.is_runnable(job.spec):
-                self.report_violation("everything ends", f"{name} on {task.node!r} is {task.state}: {task.reason}")
+                self.report_violation(
+                    "every runnable job finishes", f"{name} on {task.node!r} is {task.state}: {task.reason}"
+                )
             elif not task.reason:
-                self.report_violation("nothing waits without a reason", f"{name} is pending without a reason")
+                self.report_violation("every pending task has a reason", f"{name} is pending without a reason")

@@ -60,7 +60,7 @@ class _Search:
 
     def __init__(self, broken: WorldResult, runs_max: int) -> None:
         self.plan = broken.plan
-        self.guarantee = broken.violations[0].promise
+        self.guarantee = broken.violations[0].guarantee
         self.runs = 0
         self._runs_max = runs_max
 
@@ -82,7 +82,7 @@ class _Search:
             return False
         self.runs += 1
         violations = run_world(plan.seed, plan=plan).violations
-        if any(violation.promise == self.guarantee for violation in violations):
+        if any(violation.guarantee == self.guarantee for violation in violations):
             self.plan = plan
             return True
         return False
@@ -203,7 +203,7 @@ def describe_step(step: Step, number: int) -> str:
 
 def _excerpt(result: WorldResult, guarantee: str) -> Iterator[str]:
     """Yield the trace up to the first violation of the guarantee. The middle of a long trace is omitted."""
-    first = next(each for each in result.violations if each.promise == guarantee)
+    first = next(each for each in result.violations if each.guarantee == guarantee)
     lines = [line for line in result.trace if float(line.split(maxsplit=1)[0]) <= first.at_s]
     omitted = len(lines) - TRACE_SHOWN
     if omitted > 0:

@@ -405,7 +405,9 @@ def run_world(
         world.run()
     except Exception as error:  # noqa: BLE001  report any bug with its seed
         where = traceback.format_exc(limit=-6)
-        world.checks.report_violation("illegal events change nothing", f"{type(error).__name__}: {error}\n{where}")
+        world.checks.report_violation(
+            "the state machine raises no unexpected error", f"{type(error).__name__}: {error}\n{where}"
+        )
     return WorldResult(world.plan, tuple(world.checks.violations), world.figures(), tuple(world.trace or ()))
 
 

@@ -217,7 +217,7 @@ def parse_node_type(text: str) -> NodeType:
     try:
         node = msgspec.convert(fields, NodeType, strict=False)
     except msgspec.ValidationError as error:
-        raise ValueError(_describe_error(error)) from None
+        raise ValueError(f"{_describe_error(error).removesuffix('.')}.") from None
     if min(node.cpu_milli, node.memory_bytes) <= 0:
         raise ValueError("cpu and memory must be greater than 0.")
     return node

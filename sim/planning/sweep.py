@@ -46,21 +46,34 @@ def read_results(path: str | Path) -> dict[str, Mapping[str, Any]]:
     """
     results: dict[str, Mapping[str, Any]] = {}
     try:
-        lines = Path(path).read_text(encoding="utf-8").splitlines()
+        text = Path(path).read_text(encoding="utf-8")
     except FileNotFoundError:
         return results
     except (OSError, UnicodeDecodeError) as error:
         raise BadTrace(str(path), f"cannot read the file: {error}") from None
+    lines = text.splitlines()
     for number, line in enumerate(lines, 1):
         try:
             entry = parse_json(line)
             results[key(entry["run"])] = entry["figures"]
         except (BadText, TypeError, KeyError):
-            if number < len(lines) or len(lines) == 1:
+            is_truncated = number == len(lines) and (bool(results) or _is_truncated_result(text))
+            if not is_truncated:
                 raise BadTrace(
                     str(path), "the line is not a sweep result; choose another output file", number
                 ) from None
     return results
+
+
+def _is_truncated_result(text: str) -> bool:
+    """Return whether `text` is the start of a line from `write_result`, rather than an unrelated file."""
+    if text.endswith("\n") or not text.startswith('{"run":{'):
+        return False
+    try:
+        parse_json(text)
+    except BadText:
+        return True
+    return False
 
 
 def truncate_partial_line(path: str | Path) -> None:

@@ -238,7 +238,7 @@ def _parse_localized(text: str) -> float:
 
 
 def write_swf(out: IO[str], workload: Workload, processors: int, starts: Iterable[float | None]) -> None:
-    """Write a workload as SWF with the given starts; jobs that never started have a wait of -1 and status 5."""
+    """Write a workload as SWF with the given start times. Jobs that never started have a wait of -1 and status 5."""
     out.write(f"; Version: 2.2\n; Computer: {workload.name}\n; MaxJobs: {len(workload)}\n; MaxProcs: {processors}\n")
     lines = []
     for (job, submit_s, run_s, estimate_s, need, user), start_s in zip(workload, starts, strict=True):

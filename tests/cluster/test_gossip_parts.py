@@ -219,3 +219,9 @@ def test_inconsistent_config_is_rejected(wrong: dict[str, float]) -> None:
 def test_rumour_budget_never_exceeds_memberlist() -> None:
     for members in (1, 5, 10, 30, 60, 100, 1000, 5000):
         assert CONFIG.retransmissions(members) <= GossipConfig.memberlist_like().retransmissions(members)
+
+
+@pytest.mark.parametrize(("name", "value"), [("silent_factor", 0.5), ("forward_again_s", 50.0)])
+def test_config_error_names_the_invalid_setting(name: str, value: float) -> None:
+    with pytest.raises(InvalidConfig, match=f"^{name}: {value}"):
+        GossipConfig(**{name: value})

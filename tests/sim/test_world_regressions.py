@@ -38,12 +38,12 @@ def trust_old_quota_usage(patch: pytest.MonkeyPatch) -> None:
 
 
 BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], str]] = {
-    "epoch-reused-20110": (omit_boot_from_epochs, "no epoch twice"),
-    "epoch-reused-30195": (omit_boot_from_epochs, "no epoch twice"),
-    "epoch-reused-30550": (omit_boot_from_epochs, "no epoch twice"),
-    "job-id-reused-20544": (continue_ids_without_a_gap, "an id names one job for ever"),
-    "gang-stuck-20115": (skip_repair_of_gangs, "everything ends"),
-    "licence-leaked-30377": (trust_old_quota_usage, "everything ends"),
+    "epoch-reused-20110": (omit_boot_from_epochs, "epochs are never reused"),
+    "epoch-reused-30195": (omit_boot_from_epochs, "epochs are never reused"),
+    "epoch-reused-30550": (omit_boot_from_epochs, "epochs are never reused"),
+    "job-id-reused-20544": (continue_ids_without_a_gap, "job IDs are never reused"),
+    "gang-stuck-20115": (skip_repair_of_gangs, "every runnable job finishes"),
+    "licence-leaked-30377": (trust_old_quota_usage, "every runnable job finishes"),
 }
 """For each plan, a function that restores the bug, and the guarantee that the bug violates."""
 
@@ -62,4 +62,4 @@ def test_a_stored_plan_still_reaches_its_bug(name: str, monkeypatch: pytest.Monk
     plan = replace(stored_plans.load(name), recovery_max_s=SETTLE_S)
     assert run_world(plan.seed, plan=plan).passed
     restore_bug(monkeypatch)
-    assert guarantee in {each.promise for each in run_world(plan.seed, plan=plan).violations}
+    assert guarantee in {each.guarantee for each in run_world(plan.seed, plan=plan).violations}

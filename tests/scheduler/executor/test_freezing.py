@@ -411,7 +411,7 @@ def test_checker_detects_grace_period_for_cancelled_frozen_task(monkeypatch: pyt
     cluster.run(5)
     cluster.host.request(CancelJob(low, 0.0), lambda _: None)
     cluster.world.run_until(cluster.world.kernel.now + 0.5)
-    assert [each.promise for each in cluster.world.checks.violations] == ["a node is the authority"]
+    assert [each.guarantee for each in cluster.world.checks.violations] == ["nodes never exceed their capacity"]
 
 
 def test_limits_of_frozen_task_cannot_be_updated() -> None:

@@ -60,6 +60,8 @@ def test_file_name_placeholders_expand_as_in_slurm(pattern: str, name: str) -> N
         ({"script": Script(text=TEXT, umask=0o1000)}, "script.umask"),
         ({"script": Script(text=TEXT, tasks=0)}, "script.tasks"),
         ({"script": Script(text=TEXT, stdout="x")}, "script.stdout"),
+        ({"script": Script(text=TEXT, stdin="x")}, "script.stdin"),
+        ({"script": Script(text=TEXT, stderr="x")}, "script.stderr"),
         ({"argv": ("true",)}, "argv"),
         ({"script": Script()}, "argv"),
         ({"script": Script(), "image": "host", "user": ANA}, "argv"),

@@ -41,7 +41,7 @@ def test_no_two_attempts_of_single_job_run_at_once(batch: int) -> None:
 
 
 def violated_guarantees(seeds: range) -> set[str]:
-    return {each.promise for seed in seeds for each in run_world(seed, plan=plan(seed)).violations}
+    return {each.guarantee for seed in seeds for each in run_world(seed, plan=plan(seed)).violations}
 
 
 def test_two_attempts_overlap_without_waiting_for_lease(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -28,11 +28,12 @@ def test_soak_resumes_where_it_stopped(tmp_path: Path) -> None:
 def test_failed_seed_in_file_is_reported_with_shrink_command(tmp_path: Path) -> None:
     file = tmp_path / "soak.jsonl"
     file.write_text(
-        '{"run":{"seed":7,"gossip":false},"figures":{"broken":["everything ends: job 3"],"again":"fofoca sim world"}}\n'
+        '{"run":{"seed":7,"gossip":false},"figures":{"broken":["every runnable job finishes: job 3"],"again":"fofoca '
+        'sim world"}}\n'
     )
     result = soak("--seeds", "1", "--from", "7", "--file", str(file))
     assert result.returncode == 1
-    assert "fofoca sim world --shrink\n  everything ends: job 3" in result.stdout
+    assert "fofoca sim world --shrink\n  every runnable job finishes: job 3" in result.stdout
 
 
 def test_unrelated_file_is_not_overwritten(tmp_path: Path) -> None:

@@ -43,7 +43,7 @@ def noop(*_: Any, **__: Any) -> None:
 def is_violated(guarantee: str, features: FaultKinds = CRASHES) -> bool:
     """Return whether any world with these kinds of faults violates the guarantee."""
     return any(
-        violation.promise == guarantee for seed in range(SEEDS_MAX) for violation in _world(seed, features).violations
+        violation.guarantee == guarantee for seed in range(SEEDS_MAX) for violation in _world(seed, features).violations
     )
 
 
@@ -54,7 +54,7 @@ def _world(seed: int, features: FaultKinds) -> WorldResult:
 
 def test_detects_node_that_skips_capacity_check(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "shortage", noop)
-    assert is_violated("a node is the authority")
+    assert is_violated("nodes never exceed their capacity")
 
 
 def test_detects_home_that_accepts_results_of_outdated_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -62,18 +62,19 @@ def test_detects_home_that_accepts_results_of_outdated_attempts(monkeypatch: pyt
         return id_.index in self.tasks and phase_of(self.tasks[id_.index]) in LIVE
 
     monkeypatch.setattr(jobs.Job, "is_current", any_attempt)
-    assert is_violated("one attempt counts", PARTITIONS)
+    assert is_violated("only the latest attempt is recorded", PARTITIONS)
 
 
 def test_detects_home_that_does_not_stop_outdated_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(task_actions.TaskActions, "stop_outdated", noop)
-    assert is_violated("one attempt counts", PARTITIONS)
+    assert is_violated("only the latest attempt is recorded", PARTITIONS)
 
 
 def test_detects_node_that_restarts_finished_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission.Admission, "raise_fence", noop)
     assert is_violated(
-        "one attempt counts", FaultKinds(loss=True, duplicates=True, delays=True, arrays=True, agent_crashes=True)
+        "only the latest attempt is recorded",
+        FaultKinds(loss=True, duplicates=True, delays=True, arrays=True, agent_crashes=True),
     )
 
 
@@ -90,7 +91,7 @@ def test_detects_home_that_writes_another_homes_job(monkeypatch: pytest.MonkeyPa
 
 def test_detects_home_that_sends_before_persisting(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(task_actions, "put_task", noop)
-    assert is_violated("one attempt counts")
+    assert is_violated("only the latest attempt is recorded")
 
 
 def test_detects_home_that_acknowledges_unrecorded_result(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -98,47 +99,47 @@ def test_detects_home_that_acknowledges_unrecorded_result(monkeypatch: pytest.Mo
         fx.send(node, EndedAck((ended.id,)))
 
     monkeypatch.setattr(NodeResponses, "on_ended", careless)
-    assert is_violated("acknowledged is durable")
+    assert is_violated("acknowledged changes are durable")
 
 
 def test_detects_job_that_is_not_persisted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(intake, "put_job", lambda _fx, _record: 0)
-    assert is_violated("acknowledged is durable")
+    assert is_violated("acknowledged changes are durable")
 
 
 def test_detects_message_that_is_never_retransmitted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retransmit.Retransmitter, "on_timeout", noop)
-    assert is_violated("everything ends")
+    assert is_violated("every runnable job finishes")
 
 
 def test_detects_failed_node_whose_tasks_are_never_rescheduled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(home.Home, "on_node_grace_expired", noop)
-    assert is_violated("everything ends", FaultKinds(host_losses=True, arrays=True))
+    assert is_violated("every runnable job finishes", FaultKinds(host_losses=True, arrays=True))
 
 
 def test_detects_home_that_never_reconciles_with_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attempts.Attempts, "on_reconcile_timer", noop)
-    assert is_violated("everything ends", FaultKinds(disk_losses=True, arrays=True))
+    assert is_violated("every runnable job finishes", FaultKinds(disk_losses=True, arrays=True))
 
 
 def test_detects_home_that_never_reports_pending_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue_client.QueueClient, "_send", noop)
-    assert is_violated("everything ends")
+    assert is_violated("every runnable job finishes")
 
 
 def test_detects_claim_that_is_never_released(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ClusterView, "release", noop)
-    assert is_violated("nothing leaks")
+    assert is_violated("no resources leak")
 
 
 def test_detects_container_that_is_never_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(executor, "RemoveContainer", lambda id_: None)
-    assert is_violated("nothing leaks")
+    assert is_violated("no resources leak")
 
 
 def test_detects_attempt_that_is_never_cleared(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attempts.Attempts, "on_response", noop)
-    assert is_violated("nothing leaks")
+    assert is_violated("no resources leak")
 
 
 def test_detects_two_leaders_in_one_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -150,12 +151,12 @@ def test_detects_two_leaders_in_one_epoch(monkeypatch: pytest.MonkeyPatch) -> No
         original(self, fx)
 
     monkeypatch.setattr(leader.QueueLeader, "_begin_epoch", reign)
-    assert is_violated("no epoch twice")
+    assert is_violated("epochs are never reused")
 
 
 def test_detects_unsynced_tasks_after_power_loss(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk, "HOST_LOCAL_TABLES", frozenset({ALLOCATIONS, JOBS, TASKS}))
-    assert is_violated("acknowledged is durable", FaultKinds(host_crashes=True, arrays=True))
+    assert is_violated("acknowledged changes are durable", FaultKinds(host_crashes=True, arrays=True))
 
 
 FREEZING = FaultKinds(preemption=True, freezing=True, wide_load=True, agent_crashes=True, cancels=True)
@@ -170,7 +171,7 @@ def test_detects_node_that_lends_cpu_before_task_is_frozen(monkeypatch: pytest.M
             self._reserve_cpu(self._frozen[id_], 0)
 
     monkeypatch.setattr(freezing.PreemptionFreezer, "freeze", hasty)
-    assert is_violated("a node is the authority", FREEZING)
+    assert is_violated("nodes never exceed their capacity", FREEZING)
 
 
 def test_detects_node_that_thaws_before_cpu_is_free(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -180,12 +181,12 @@ def test_detects_node_that_thaws_before_cpu_is_free(monkeypatch: pytest.MonkeyPa
                 self._thaw(fx, each)
 
     monkeypatch.setattr(freezing.PreemptionFreezer, "return_cpu", eager)
-    assert is_violated("a node is the authority", FREEZING)
+    assert is_violated("nodes never exceed their capacity", FREEZING)
 
 
 def test_detects_node_that_never_thaws(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(freezing.PreemptionFreezer, "return_cpu", noop)
-    assert is_violated("everything ends", FREEZING)
+    assert is_violated("every runnable job finishes", FREEZING)
 
 
 def test_detects_node_that_freezes_without_persisting(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -197,12 +198,12 @@ def test_detects_node_that_freezes_without_persisting(monkeypatch: pytest.Monkey
             original(self, *arguments)
 
     monkeypatch.setattr(freezing.PreemptionFreezer, "freeze", forgetful)
-    assert is_violated("nobody stands for nobody", FREEZING)
+    assert is_violated("every frozen container is tracked", FREEZING)
 
 
 def test_detects_node_that_freezes_unfreezable_task(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(freezing, "_may_freeze", lambda _: True)
-    assert is_violated("what is frozen loses nothing", replace(FREEZING, time_limits=True, gangs=True))
+    assert is_violated("freezing loses no work", replace(FREEZING, time_limits=True, gangs=True))
 
 
 def test_detects_home_that_counts_node_fault_as_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -213,7 +214,7 @@ def test_detects_home_that_counts_node_fault_as_attempt(monkeypatch: pytest.Monk
             self._task_actions.advance(fx, job, index, Step.FAIL, reason=why, result=result)
 
     monkeypatch.setattr(RestartPolicy, "node_unfit", strict)
-    assert is_violated("what a node lacks costs no try", FaultKinds(absent_images=True, arrays=True))
+    assert is_violated("an unfit node does not consume a retry", FaultKinds(absent_images=True, arrays=True))
 
 
 def test_detects_home_that_trusts_report_of_node_with_same_name(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -229,24 +230,24 @@ def is_violated_with_lost_ledgers(guarantee: str) -> bool:
     for seed in (6, 26, *range(60)):  # the first two seeds are likely to violate it
         plan = draw_plan(seed, 2, 1, 60, FaultKinds(lost_ledgers=True, loss=True, delays=True))
         result = run_world(seed, plan=replace(plan, run_mean_s=3.0, recovery_max_s=60.0))
-        if any(violation.promise == guarantee for violation in result.violations):
+        if any(violation.guarantee == guarantee for violation in result.violations):
             return True
     return False
 
 
 def test_detects_schedule_controller_that_acts_without_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ScheduleController, "_voters", lambda *_: 1)
-    assert is_violated("one run a moment", FaultKinds(partitions=True, schedules=True))
+    assert is_violated("each scheduled time has at most one run", FaultKinds(partitions=True, schedules=True))
 
 
 def test_detects_home_that_ignores_volume_locations(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(JobPolicy, "pin_to_volumes", lambda self, owner, spec: spec)
-    assert is_violated("nothing moves away from its data", FaultKinds(volumes=True))
+    assert is_violated("tasks run on the node of their volume", FaultKinds(volumes=True))
 
 
 def test_detects_home_that_reuses_job_ids(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(StartEvidence, "new_timeline_reason", lambda _: "")
-    assert is_violated_with_lost_ledgers("an id names one job for ever")
+    assert is_violated_with_lost_ledgers("job IDs are never reused")
 
 
 def test_detects_node_that_mistakes_new_job_for_old_one(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -255,7 +256,7 @@ def test_detects_node_that_mistakes_new_job_for_old_one(monkeypatch: pytest.Monk
     monkeypatch.setattr(executor, "_matches_request", lambda allocation, home, _: allocation.home == home)
     monkeypatch.setattr(Orphans, "is_claimed", lambda *_: True)
     monkeypatch.setattr(JobIds, "has_issued", lambda *_: True)
-    assert is_violated_with_lost_ledgers("nobody sees what is not theirs")
+    assert is_violated_with_lost_ledgers("results go only to their own job")
 
 
 PROTECTED = FaultKinds(protected=True, singles=True)
@@ -267,7 +268,7 @@ def test_detects_failover_without_newest_rows(monkeypatch: pytest.MonkeyPatch) -
             self._host.disk[table] = dict(list(other._host.disk[table].items())[:-1])
 
     monkeypatch.setattr(HostLedger, "take_over", half)
-    assert is_violated("acknowledged is durable", PROTECTED)
+    assert is_violated("acknowledged changes are durable", PROTECTED)
 
 
 def test_detects_home_that_does_not_wait_for_leases_of_failed_hosts(monkeypatch: pytest.MonkeyPatch) -> None:

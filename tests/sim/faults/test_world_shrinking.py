@@ -26,7 +26,7 @@ def first_violating_world(guarantee: str) -> WorldResult:
     for seed in range(25):
         plan = draw_plan(seed, nodes=3, homes=2, jobs=10, features=FAULTS)
         result = run_world(seed, plan=replace(plan, run_mean_s=8.0, recovery_max_s=60.0))
-        if result.violations and result.violations[0].promise == guarantee:
+        if result.violations and result.violations[0].guarantee == guarantee:
             return result
     raise AssertionError(f"no seed broke '{guarantee}'")
 
@@ -35,29 +35,29 @@ def test_skipped_capacity_check_shrinks_to_few_steps(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(admission, "shortage", noop)
-    broken = first_violating_world("a node is the authority")
+    broken = first_violating_world("nodes never exceed their capacity")
     shrunk = shrink(broken)
     assert shrunk.steps <= 6 < shrunk.steps_before, format_shrunk(shrunk)
-    assert any(each.promise == shrunk.guarantee for each in shrunk.result.violations)
+    assert any(each.guarantee == shrunk.guarantee for each in shrunk.result.violations)
 
 
 def test_unpersisted_job_shrinks_to_few_steps_deterministically(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(intake, "put_job", lambda _fx, _record: 0)
-    broken = first_violating_world("acknowledged is durable")
+    broken = first_violating_world("acknowledged changes are durable")
     shrunk = shrink(broken)
     text = format_shrunk(shrunk)
     assert shrunk.steps <= 5, text
     assert "submit job" in text
-    assert "acknowledged is durable: " in text.splitlines()[-1]
+    assert "acknowledged changes are durable: " in text.splitlines()[-1]
     assert len(text.splitlines()) < 200
     assert format_shrunk(shrink(broken)) == text
 
 
 def test_shrinking_respects_run_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(intake, "put_job", lambda _fx, _record: 0)
-    assert shrink(first_violating_world("acknowledged is durable"), runs_max=3).runs == 3
+    assert shrink(first_violating_world("acknowledged changes are durable"), runs_max=3).runs == 3
 
 
 def test_world_without_violations_cannot_be_shrunk() -> None:
@@ -74,4 +74,4 @@ def test_command_prints_shrunk_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(intake, "put_job", lambda _fx, _record: 0)
     result = CliRunner().invoke(world, ["--nodes", "3", "--jobs", "5", "--seed", "0", "--shrink"])
     assert result.exit_code == 1
-    assert "steps still break 'acknowledged is durable'" in result.output
+    assert "steps still break 'acknowledged changes are durable'" in result.output

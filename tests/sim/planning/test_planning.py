@@ -205,3 +205,13 @@ def test_file_that_is_not_sweep_output_is_rejected(tmp_path: Path) -> None:
     path = write(tmp_path, CLUSTER)
     with pytest.raises(BadTrace, match="no line of a sweep"):
         read_results(path)
+
+
+def test_result_file_whose_only_line_is_truncated_is_resumed(tmp_path: Path) -> None:
+    path = tmp_path / "results.jsonl"
+    path.write_text('{"run":{"a":1},"figu')
+    assert read_results(path) == {}
+    for unrelated in ("notes", '{"run":{"a":1}}'):
+        path.write_text(unrelated)
+        with pytest.raises(BadTrace, match="not a sweep result"):
+            read_results(path)
