@@ -9,8 +9,12 @@ file.
 from __future__ import annotations
 
 import re
+import shutil
+import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
+
+from tests.end_to_end.command_line import COMMAND_TIMEOUT_S, FOFOCA, TIMEOUT_FACTOR
 
 ROOT = Path(__file__).parents[2]
 ID_DIGITS_MIN = 4
@@ -34,6 +38,25 @@ def run_transcript(page: str, run: Callable[[str], str], write: Callable[[str, s
         numbers = zip(re.findall(r"\d+", "\n".join(expected)), seen.groups(), strict=True)
         ids |= {written: given for written, given in numbers if len(written) >= ID_DIGITS_MIN}
     return len(steps)
+
+
+def run_example(name: str, directory: Path, environment: dict[str, str]) -> str:
+    """Run the README of an example in a copy of the example in `directory`, and return the output of all commands."""
+    shutil.copytree(ROOT / "examples" / name, directory, dirs_exist_ok=True)
+    environment = {**environment, "PATH": f"{Path(FOFOCA).parent}:{environment['PATH']}"}
+    outputs = []
+
+    def run(line: str) -> str:
+        result = subprocess.run(
+            ["sh", "-c", line], cwd=directory, env=environment, stdin=subprocess.DEVNULL, capture_output=True,
+            text=True, check=False, timeout=COMMAND_TIMEOUT_S * TIMEOUT_FACTOR,
+        )  # fmt: skip
+        assert result.returncode == 0, (line, result.stderr)
+        outputs.append(result.stdout)
+        return result.stdout
+
+    run_transcript(f"examples/{name}/README.md", run, lambda file, text: (directory / file).write_text(text))
+    return "".join(outputs)
 
 
 def commands_of(page: str, section: str) -> list[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import doctest
 import importlib
+import os
 import pkgutil
 import re
 from pathlib import Path
@@ -15,6 +16,7 @@ import sim
 from sim.replay.backfill import PLANNERS
 from sim.replay.policies import POLICIES
 from sim.results.measures import Summary
+from tests.end_to_end.transcript import run_example
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = (DOCS / "reference/simulator.md").read_text()
@@ -65,3 +67,10 @@ def test_tour_passes_as_doctest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     output: list[str] = []
     assert doctest.DocTestRunner().run(tour, out=output.append).failed == 0, "".join(output)
     assert len(tour.examples) > 20
+
+
+@pytest.mark.slow
+def test_capacity_plan_example_finds_documented_cluster(tmp_path: Path) -> None:
+    output = run_example("capacity-plan", tmp_path, dict(os.environ))
+    assert "\n2 large, 7 " in output
+    assert re.findall(r"p95_wait_s +(\d+)", output) == ["33842", "3048"]
