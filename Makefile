@@ -1,5 +1,6 @@
 # make demo   run a guided tour: three local nodes run jobs, survive an agent crash and a host failure, and are removed
 # make test   run all checks (ruff, mypy) and all tests
+# make docs   build the manual as a searchable site in site/, and check its links
 # make test-references   verify tests/*/reference against real Slurm and Docker (needs root and the packages listed in the scripts there)
 # make test-guest   run the container tests in a QEMU guest that has only cgroup v2 (takes over an hour)
 # Each target first creates a virtual environment in .venv. As root on Debian or Ubuntu, it also installs LXC and related packages.
@@ -10,7 +11,7 @@ STAMP := $(VENV)/.complete
 # Distribute tests by file, because a file's tests share a lab. pytest-xdist's groups have no effect with pytest 9.2.
 PYTEST_ARGUMENTS ?= -n auto --dist loadfile --no-loadscope-reorder
 
-.PHONY: setup demo test test-references host-for-tests test-guest check requirements deb clean
+.PHONY: setup demo test test-references host-for-tests test-guest check docs requirements deb clean
 
 setup: $(STAMP)
 	@tools/prepare-host
@@ -26,7 +27,7 @@ demo: setup
 
 # The checks do not need the system packages for the tests, which can take minutes to install.
 test:
-	@$(MAKE) --no-print-directory --jobs=2 check host-for-tests
+	@$(MAKE) --no-print-directory --jobs=2 check docs host-for-tests
 	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS)
 
 host-for-tests: setup
@@ -45,6 +46,13 @@ check: setup
 	@$(BIN)/ruff format --check .
 	@$(BIN)/mypy
 
+docs: $(VENV)/.docs
+	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build
+
+$(VENV)/.docs: requirements/docs.txt $(STAMP)
+	@$(BIN)/python -m pip --disable-pip-version-check --quiet install --require-hashes -r requirements/docs.txt
+	@touch $@
+
 # Pin every dependency with its file hashes. The output must not name a registry, which a test verifies.
 requirements: setup
 	@tools/pin-requirements
@@ -54,4 +62,4 @@ deb: setup
 	@tools/make-deb
 
 clean:
-	rm -rf $(VENV) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf $(VENV) build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis
