@@ -40,7 +40,7 @@ TRANSITIONS: Final[dict[tuple[Status | None, Status | None], str]] = {
     (Status.ALIVE, Status.LEFT): "leaves",
     (Status.SUSPECT, Status.ALIVE): "refutes",
     (Status.SUSPECT, Status.DOWN): _REFUSED,
-    (Status.SUSPECT, Status.FAILED): "time-out",
+    (Status.SUSPECT, Status.FAILED): "timeout",
     (Status.SUSPECT, Status.LEFT): "leaves",
     (Status.DOWN, Status.ALIVE): "restarts, or refutes",
     (Status.DOWN, Status.FAILED): "timeout, two others confirm",

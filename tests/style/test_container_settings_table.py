@@ -33,7 +33,9 @@ def test_every_container_field_is_in_tables() -> None:
 
 
 def test_every_row_names_existing_test() -> None:
-    files = {path.stem: path.read_text() for path in (ROOT / "tests").rglob("test_*.py")}
+    files: dict[str, str] = {}
+    for path in (ROOT / "tests").rglob("test_*.py"):  # Files in different directories can have the same name.
+        files[path.stem] = files.get(path.stem, "") + path.read_text()
     for row in ROWS:
         named = PROOF.findall(row)
         assert named, row

@@ -12,6 +12,7 @@ from node.cli import manual
 from node.cli.program import program
 
 ROOT = Path(__file__).parents[2]
+PAGES = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "examples").rglob("*.md")]
 FRONT = (
     "docs/quickstart.md",
     "docs/concepts.md",
@@ -57,9 +58,10 @@ def extra_arguments(command: click.Command, typed: list[str]) -> list[str]:
 
 def test_every_documented_command_exists_with_its_options() -> None:
     problems = []
-    for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md")):
-        for line in re.findall(r"(?:^ +|`|\$ |bin/)fofoca ([a-z][^`\n]*)", page.read_text(), re.MULTILINE):
-            words = re.split(r" {2,}|[;|&]| [<>] ", line)[0].split()
+    for page in PAGES:
+        text = page.read_text().replace("\\\n", " ")
+        for line in re.findall(r"(?:^ *|`|\$ |\$\(|bin/)fofoca ([a-z][^`\n]*)", text, re.MULTILINE):
+            words = re.split(r" #|[;|&]| [<>]", re.sub(r"'[^']*'|\"[^\"]*\"", "QUOTED", line))[0].split()
             command: click.Command = program
             while isinstance(command, click.Group) and words and not words[0].startswith("-"):
                 subcommand = command.get_command(click.Context(command), words.pop(0))
@@ -83,7 +85,7 @@ def test_ci_runs_readme_test_command() -> None:
 
 def test_links_between_documents_resolve() -> None:
     problems = []
-    for page in [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]:
+    for page in PAGES:
         for target in re.findall(r"\]\(([^)#\s]+)[^)]*\)", page.read_text()):
             if "://" not in target and not (page.parent / target).exists():
                 problems.append(f"{page.relative_to(ROOT)} -> {target}")
@@ -105,7 +107,7 @@ def anchors(page: Path) -> set[str]:
 
 def test_links_to_headings_resolve() -> None:
     problems = []
-    for page in [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]:
+    for page in PAGES:
         for target, anchor in re.findall(r"\]\(([^)#\s]*)#([^)\s]+)\)", page.read_text()):
             if "://" not in target and anchor not in anchors(page.parent / target if target else page):
                 problems.append(f"{page.relative_to(ROOT)} -> {target}#{anchor}")

@@ -23,6 +23,8 @@ def test_mentioned_modules_exist() -> None:
     missing = []
     for file in (file for package in PACKAGES for file in (ROOT / package).rglob("*.py")):
         for name in MODULE.findall(" ".join(map("".join, PROSE.findall(file.read_text())))):
+            if name.endswith(".py"):  # The next test checks file names.
+                continue
             module_path = ROOT.joinpath(*name.split("."))
             holder = module_path.parent.with_suffix(".py")
             exists = module_path.is_dir() or module_path.with_suffix(".py").exists()

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-PAGES = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]
-NO_PROSE = re.compile(r"^```.*?^```|^(?:    |- `[^`\n]*`$)[^\n]*", re.MULTILINE | re.DOTALL)
-"""Matches code blocks, and the messages that docs/operations/messages.md lists."""
+PAGES = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "examples").rglob("*.md")]
+NO_PROSE = re.compile(r"^```.*?^```|^    [^\n]*", re.MULTILINE | re.DOTALL)
+"""Matches fenced and indented code blocks."""
 QUOTED = re.compile(r"`[^`]*`|'\w+;[\w;]+'")
 END = re.compile(r"(?<=[.?!])[*)]*\s|\||\n\n|\n\s*(?:-|\d+\.) ")
 NAMELESS = re.compile(r"(?<![\w-])(?:whoever|somebody|(?:for|to|of|meanwhile) who|he|him|his)(?![\w-])", re.IGNORECASE)

@@ -16,8 +16,8 @@ PASSWORD_BYTES_MAX = 4_096
 class LedgerSection(
     Section,
     name="ledger",
-    about="Where this node stores the records of its jobs. See [High "
-    "availability](../operations/high-availability.md).",
+    about="Where this node stores the records of its jobs. See "
+    "[High availability](../operations/high-availability.md).",
 ):
     kind: str = setting(
         "sqlite",

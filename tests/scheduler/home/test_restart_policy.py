@@ -102,4 +102,4 @@ def test_transition_table_covers_every_exit_and_workload() -> None:
 def test_manual_contains_transition_table() -> None:
     page = (Path(__file__).parents[3] / "docs/operations/scheduling-policy.md").read_text()
     for ended in AttemptOutcome:
-        assert f"| {ended} | {' | '.join(RESTART_RULES[ended, work] for work in WorkloadKind)} |" in page
+        assert f"| {ended.capitalize()} | {' | '.join(RESTART_RULES[ended, work] for work in WorkloadKind)} |" in page

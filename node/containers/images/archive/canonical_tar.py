@@ -9,7 +9,7 @@ with it:
   number that is negative or exceeds 7 or 11 octal digits, or a capability.
 - Pax records are sorted by key.
 - The archive ends with two zero blocks and has no further padding.
-- An image with a run configuration (`image_config.py`) begins with a global pax header that contains only that record.
+- An image with a run configuration (`config.py`) begins with a global pax header that contains only that record.
   Other tools ignore it.
 
 Only `CanonicalTar.stream` performs I/O, to read the content of files.
