@@ -15,7 +15,9 @@ groups are therefore handled only by number.
 """
 
 import ctypes
+import errno
 import os
+import shutil
 import stat
 import sys
 import tarfile
@@ -63,16 +65,69 @@ def _filter_entry(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
     return entry if entry.isreg() or entry.isdir() or entry.issym() or entry.islnk() else None
 
 
+class StrictEntry(tarfile.TarInfo):
+    """An entry that requires the end-of-archive marker. By default, any unreadable header ends an archive silently."""
+
+    @classmethod
+    def fromtarfile(cls, tar: tarfile.TarFile) -> "StrictEntry":
+        try:
+            return super().fromtarfile(tar)
+        except tarfile.HeaderError as error:
+            if tar.offset == 0 or isinstance(error, tarfile.EOFHeaderError):  # type: ignore[attr-defined]
+                raise
+            raise tarfile.ReadError(f"the archive is truncated or damaged at byte {tar.offset}") from None
+
+
 def put(path: str) -> None:
     """Extract a tar with one top-level entry from stdin: into `path` if it is a directory, and otherwise as `path`."""
     directory, name = (path, "") if _is_directory(path) or path.endswith("/") else os.path.split(path)
-    with tarfile.open(fileobj=sys.stdin.buffer, mode="r|", bufsize=BLOCK_BYTES) as tar:
+    with tarfile.open(fileobj=sys.stdin.buffer, mode="r|", bufsize=BLOCK_BYTES, tarinfo=StrictEntry) as tar:
         for entry in tar:
             if name:
                 _, slash, below = entry.name.partition("/")
                 entry.name = name + slash + below
-            _remove_symlink(os.path.join(directory, entry.name), entry)
-            _extract(tar, entry, directory or "/")
+                if entry.islnk():
+                    entry.linkname = f"{name}/{entry.linkname.partition('/')[2]}"
+            _replace(tar, entry, directory or "/")
+
+
+def _replace(tar: tarfile.TarFile, entry: tarfile.TarInfo, directory: str) -> None:
+    """Extract an entry under a temporary name, and rename it when it is complete.
+
+    A failed copy thus leaves the old file intact, other hard links keep their content, and a symlink is replaced
+    instead of followed.
+    """
+    name = entry.name.lstrip("/")
+    target = os.path.join(directory, name)
+    if entry.isdir() or not _is_replaceable(target):
+        _extract(tar, entry, directory)
+        return
+    entry.name = os.path.join(os.path.dirname(name), f".fofoca-copy-{os.urandom(8).hex()}")
+    temporary = os.path.join(directory, entry.name)
+    try:
+        _extract(tar, entry, directory)
+        _rename(temporary, target)
+    except tarfile.TarError as error:
+        raise tarfile.TarError(str(error).replace(os.path.basename(temporary), os.path.basename(name))) from None
+    finally:
+        if os.path.lexists(temporary):
+            os.unlink(temporary)
+
+
+def _is_replaceable(path: str) -> bool:
+    """Return False for a device or a pipe, and for a file in a read-only directory. These are written in place."""
+    if os.path.islink(path) or not os.path.exists(path):
+        return True
+    return os.path.isfile(path) and os.access(os.path.dirname(path), os.W_OK)
+
+
+def _rename(source: str, target: str) -> None:
+    try:
+        os.replace(source, target)
+    except OSError as error:
+        if error.errno not in (errno.EBUSY, errno.EPERM) or os.path.islink(source) or os.path.islink(target):
+            raise
+        shutil.copyfile(source, target)  # The target is a mount point, or another user's file in a sticky directory.
 
 
 def _extract(tar: tarfile.TarFile, entry: tarfile.TarInfo, directory: str) -> None:
@@ -89,12 +144,6 @@ def _extract(tar: tarfile.TarFile, entry: tarfile.TarInfo, directory: str) -> No
     if os.path.commonpath((top, path)) != top:
         raise tarfile.TarError(f"{entry.name} would be extracted to {path}, which is outside the destination")
     tar.extract(entry, directory)
-
-
-def _remove_symlink(path: str, entry: tarfile.TarInfo) -> None:
-    """Remove a symlink at the target, so that the entry replaces the link instead of following it."""
-    if os.path.islink(path) and not entry.isdir():
-        os.unlink(path)
 
 
 def _is_directory(path: str) -> bool:

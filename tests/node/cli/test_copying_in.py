@@ -96,3 +96,46 @@ def test_extraction_strips_set_id_bits_and_stays_inside_target(tmp_path: Path, m
         put(target, monkeypatch, tarfile.TarInfo("../out"))
     put(target, monkeypatch, tarfile.TarInfo("/absolute"))
     assert sorted(path.name for path in tmp_path.rglob("*")) == ["absolute", "target", "tool"]
+
+
+def archive(**files: bytes) -> bytes:
+    stream = BytesIO()
+    with tarfile.open(fileobj=stream, mode="w") as tar:
+        for name, content in files.items():
+            entry = tarfile.TarInfo(name)
+            entry.size = len(content)
+            tar.addfile(entry, BytesIO(content))
+    return stream.getvalue()
+
+
+def extract(target: Path, monkeypatch: pytest.MonkeyPatch, data: bytes) -> dict[str, bytes]:
+    monkeypatch.setattr(copy_files.sys, "stdin", SimpleNamespace(buffer=BytesIO(data)))
+    copy_files.put(str(target))
+    return {each.name: each.read_bytes() for each in target.iterdir()}
+
+
+@pytest.mark.usefixtures("filters")
+def test_file_is_replaced_only_when_complete_and_its_links_keep_their_content(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "a").write_bytes(b"old")
+    (tmp_path / "hard").hardlink_to(tmp_path / "a")
+    with pytest.raises(tarfile.TarError, match="unexpected end"):
+        extract(tmp_path, monkeypatch, archive(a=bytes(300_000))[:100_000])
+    assert extract(tmp_path, monkeypatch, archive()) == {"a": b"old", "hard": b"old"}
+    assert extract(tmp_path, monkeypatch, archive(a=b"new")) == {"a": b"new", "hard": b"old"}
+
+
+@pytest.mark.usefixtures("filters")
+def test_archive_with_hard_links_can_be_extracted_twice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    link = tarfile.TarInfo("b")
+    link.type, link.linkname = tarfile.LNKTYPE, "a"
+    for content in (b"first", b"second"):
+        data = archive(a=content)[:1024] + link.tobuf() + archive()
+        assert extract(tmp_path, monkeypatch, data) == {"a": content, "b": content}
+
+
+@pytest.mark.parametrize("rest", [b"", b"b", b"x" * 2048], ids=["nothing", "part of a header", "no header"])
+def test_archive_without_end_marker_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rest: bytes) -> None:
+    with pytest.raises(tarfile.TarError, match="truncated or damaged at byte 1024"):
+        extract(tmp_path, monkeypatch, archive(a=b"a", b=b"b")[:1024] + rest)
