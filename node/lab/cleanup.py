@@ -14,11 +14,18 @@ import signal
 import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from node.base.host import cgroups
 from node.base.host.cgroups.files import write
+from node.base.lazy_module import lazy_module
 from node.containers.runtime.lxc.paths import LXC_LOCKS
 from node.lab import layout, network
+
+if TYPE_CHECKING:
+    import psutil
+else:
+    psutil = lazy_module("psutil")  # commands that only import this module should start quickly
 
 KILL_TIMEOUT_S = 10.0
 POLL_S = 0.02
@@ -140,17 +147,9 @@ def _signal_all(pids: Iterable[int], number: signal.Signals) -> None:
 
 
 def descendants_of(roots: set[int]) -> set[int]:
-    children: dict[int, list[int]] = {}
-    for pid in _pids():
-        children.setdefault(_parent(pid), []).append(pid)
+    """Return the roots that are still running, and all their descendants."""
     alive = {pid for pid in roots if _is_alive(pid)}
-    waiting = list(alive)
-    while waiting:
-        for child in children.get(waiting.pop(), []):
-            if child not in alive:
-                alive.add(child)
-                waiting.append(child)
-    return alive
+    return alive.union(*(children(pid, recursive=True) for pid in alive))
 
 
 def _in_namespaces(names: Iterable[str]) -> Iterator[int]:
@@ -160,7 +159,7 @@ def _in_namespaces(names: Iterable[str]) -> Iterator[int]:
             wanted.add((layout.NETNS_DIRECTORY / name).stat().st_ino)
     if not wanted:
         return
-    for pid in _pids():
+    for pid in psutil.pids():
         with contextlib.suppress(OSError):
             if Path(f"/proc/{pid}/ns/net").stat().st_ino in wanted and pid != os.getpid():
                 yield pid
@@ -185,17 +184,17 @@ def descendants(pid: int) -> set[int]:
     return descendants_of({pid}) - {pid}
 
 
-def children(pid: int) -> list[int]:
-    return [other for other in _pids() if _parent(other) == pid]
-
-
-def _pids() -> list[int]:
-    return [int(name) for name in os.listdir("/proc") if name.isdigit()]
+def children(pid: int, recursive: bool = False) -> list[int]:
+    """Return the PIDs of a process's children, or an empty list if it has exited."""
+    try:
+        return [child.pid for child in psutil.Process(pid).children(recursive)]
+    except psutil.NoSuchProcess:
+        return []
 
 
 def _own_pids() -> Iterator[int]:
     uid = os.geteuid()
-    for pid in _pids():
+    for pid in psutil.pids():
         with contextlib.suppress(OSError):
             if Path(f"/proc/{pid}").stat().st_uid == uid:
                 yield pid
@@ -208,16 +207,8 @@ def command_line(pid: int) -> list[bytes]:
         return []
 
 
-def _parent(pid: int) -> int:
-    return int(_stat_field(pid, 1, "0"))
-
-
 def _is_alive(pid: int) -> bool:
-    return _stat_field(pid, 0, "X") not in "ZX"
-
-
-def _stat_field(pid: int, index: int, missing: str) -> str:
     try:
-        return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()[index]
-    except OSError:
-        return missing
+        return psutil.Process(pid).status() not in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
+    except psutil.NoSuchProcess:
+        return False

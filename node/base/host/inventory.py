@@ -1,7 +1,7 @@
 """Measure the host's capacity, usage and resource pressure.
 
-A sample takes about 0.1 ms, so it can run on the event loop. Sampling is continuous, so the kernel's files are read
-with low-level calls.
+A sample takes about 0.1 ms, so it can run on the event loop. psutil reads the CPU and memory counters. It has no
+reader for pressure, so this module parses those files.
 
 Usage here covers the whole host, including other programs. The usage of the node's containers comes from their cgroups
 instead. Pressure stall information (PSI) is described in the kernel's Documentation/accounting/psi.rst.
@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
+import psutil
 
 from node.base.host.agent_limits import AgentLimits, read_agent_limits
 from node.base.host.errors import HostError
@@ -41,10 +42,8 @@ class Pressure:
     io: float
 
 
-MEMINFO, STAT, PRESSURE = Path("/proc/meminfo"), Path("/proc/stat"), Path("/proc/pressure")
-FILE_BYTES = 16_384
-"""The read size for these files. It covers all the lines that are needed."""
-CLOCK_TICKS = os.sysconf("SC_CLK_TCK")
+PRESSURE = Path("/proc/pressure")
+PRESSURE_FILE_BYTES = 256
 
 
 def take_inventory(
@@ -61,7 +60,7 @@ def take_inventory(
     agent_limits = agent_limits or read_agent_limits()
     capacity = Resources(
         configured.cpu_milli or _apply_limit(len(os.sched_getaffinity(0)) * 1000, agent_limits.cpu_milli),
-        configured.memory_bytes or _apply_limit(_memory_bytes()["MemTotal"], agent_limits.memory_bytes),
+        configured.memory_bytes or _apply_limit(psutil.virtual_memory().total, agent_limits.memory_bytes),
         tuple(sorted((name, amount) for name, amount in extra.items() if amount)),
     )
     allocatable = capacity - reserve
@@ -93,8 +92,8 @@ class UsageSampler:
 
     def sample(self) -> Resources:
         """Return the current usage. CPU is the average since the previous sample."""
-        memory = _memory_bytes()
-        return Resources(self._sample_cpu_milli(), memory["MemTotal"] - memory["MemAvailable"])
+        memory = psutil.virtual_memory()
+        return Resources(self._sample_cpu_milli(), memory.total - memory.available)
 
     def _sample_cpu_milli(self) -> int:
         busy_s, at_s = _busy_s(), time.monotonic()
@@ -115,24 +114,18 @@ def read_pressure(directory: Path = PRESSURE, suffix: str = "") -> Pressure | No
 
 def swap_bytes() -> int:
     """Return the host's total swap space."""
-    return _memory_bytes()["SwapTotal"]
+    return int(psutil.swap_memory().total)
 
 
-def available_bytes(meminfo: Path = MEMINFO) -> int:
+def available_bytes() -> int:
     """Return the host's available memory plus its free swap."""
-    memory = _memory_bytes(meminfo)
-    return memory["MemAvailable"] + memory["SwapFree"]
-
-
-def _memory_bytes(meminfo: Path = MEMINFO) -> dict[str, int]:
-    fields = (line.split() for line in _read(meminfo).splitlines())
-    return {field[0][:-1]: int(field[1]) << 10 for field in fields}
+    return int(psutil.virtual_memory().available + psutil.swap_memory().free)
 
 
 def _busy_s() -> float:
-    """Return the total busy time of the host's CPUs, including time spent running guests."""
-    user, nice, system, _idle, _waiting, *interrupts = map(int, _read(STAT).partition("\n")[0].split()[1:9])
-    return (user + nice + system + sum(interrupts)) / CLOCK_TICKS
+    """Return the total busy time of the host's CPUs. The kernel includes time spent running guests in `user`."""
+    times = psutil.cpu_times()
+    return float(times.user + times.nice + times.system + times.irq + times.softirq + times.steal)
 
 
 def _some_avg10(path: str) -> float:
@@ -140,9 +133,9 @@ def _some_avg10(path: str) -> float:
     return float(_read(path).split(maxsplit=2)[1].removeprefix("avg10="))
 
 
-def _read(path: str | Path) -> str:
+def _read(path: str) -> str:
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        return os.read(descriptor, FILE_BYTES).decode("ascii")
+        return os.read(descriptor, PRESSURE_FILE_BYTES).decode("ascii")
     finally:
         os.close(descriptor)

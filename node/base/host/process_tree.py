@@ -1,4 +1,9 @@
-"""Find processes by command line, kill process trees, and reap child processes."""
+"""Find processes by command line, kill process trees, and reap child processes.
+
+Searches of the whole host use psutil. The children of one process are read from the kernel's `children` files instead,
+because that happens on the event loop. It takes 0.05 ms, whereas psutil scans every process, which takes 4 ms for 120
+processes and grows with their number.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +13,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+import psutil
+
 from node.base.host.durable_file import read_text_or_empty
 
 TREE_MAX = 4096
@@ -16,29 +23,31 @@ STOP_ROUNDS_MAX = 20
 
 def find_by_command_prefix(arguments: Sequence[str]) -> Iterator[int]:
     """Yield the pids of processes whose command line starts with these arguments."""
-    start = "".join(f"{word}\0" for word in arguments).encode()
-    for directory in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):
-            if (directory / "cmdline").read_bytes().startswith(start):
-                yield int(directory.name)
+    prefix = list(arguments)
+    return (pid for pid, words in _command_lines() if words[: len(prefix)] == prefix)
 
 
-def is_child_of(pid: int, argument: str) -> bool:
-    """Return whether the command line of the process's parent contains this argument."""
+def is_child_of(pid: int, script_name: str) -> bool:
+    """Return whether the process's parent has a file with this name as an argument.
+
+    The directory is ignored, because the parent may have been started by a release that stored the file elsewhere.
+    """
     try:
-        parent = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1].decode()
-        return os.fsencode(argument) in Path(f"/proc/{parent}/cmdline").read_bytes().split(b"\0")
-    except OSError:
+        words = psutil.Process(psutil.Process(pid).ppid()).cmdline()
+    except psutil.Error:
         return False
+    return any(os.path.basename(word) == script_name for word in words)
 
 
 def find_by_path_argument(directory: Path) -> Iterator[int]:
     """Yield the pids of processes that have a path below `directory` as an argument."""
-    start = os.fsencode(f"{directory}/")
-    for process in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):
-            if any(word.startswith(start) for word in (process / "cmdline").read_bytes().split(b"\0")):
-                yield int(process.name)
+    return (pid for pid, words in _command_lines() if any(word.startswith(f"{directory}/") for word in words))
+
+
+def _command_lines() -> Iterator[tuple[int, list[str]]]:
+    """Yield the pid and arguments of each process. Unreadable processes and zombies have no arguments."""
+    for process in psutil.process_iter(["cmdline"]):
+        yield process.pid, process.info["cmdline"] or []
 
 
 def kill_tree(pid: int) -> None:
@@ -58,8 +67,7 @@ def kill_tree(pid: int) -> None:
 def _tree(pid: int) -> list[int]:
     pids = [pid]
     for parent in pids:
-        with suppress(OSError):
-            pids += [int(word) for word in Path(f"/proc/{parent}/task/{parent}/children").read_text().split()]
+        pids += _children(parent)
         if len(pids) > TREE_MAX:
             break
     return pids
@@ -71,10 +79,17 @@ def _signal(pid: int, number: signal.Signals) -> None:
 
 
 def child_pids() -> set[int]:
-    """Return the pids of this process's children, across all of its threads."""
-    return {
-        int(word) for path in Path("/proc/self/task").glob("*/children") for word in read_text_or_empty(path).split()
-    }
+    """Return the pids of this process's children."""
+    return set(_children("self"))
+
+
+def _children(pid: int | str) -> list[int]:
+    """Return the children of all threads of a process, or an empty list if it has exited."""
+    try:
+        threads = list(Path(f"/proc/{pid}/task").iterdir())
+    except OSError:
+        return []
+    return [int(word) for thread in threads for word in read_text_or_empty(thread / "children").split()]
 
 
 def reap(pid: int) -> bool:

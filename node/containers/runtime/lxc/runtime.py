@@ -494,8 +494,8 @@ class LxcRuntime(Runtime):
 
     def _recover(self) -> list[RecoveredContainer]:
         for pid in find_by_command_prefix(self._attach):
-            if not is_child_of(pid, session_holder.__file__):  # its client was lost with the previous agent
-                kill_tree(pid)
+            if not is_child_of(pid, Path(session_holder.__file__).name):
+                kill_tree(pid)  # its client was lost with the previous agent
         containers = super()._recover()
         for spec in filter(None, (each.spec for each in containers)):
             self._shared_networks.register(spec)

@@ -143,8 +143,8 @@ def test_sample_is_cheap_and_plausible() -> None:
 
 def test_cpu_busy_time_excludes_idle_and_iowait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     stat, now_s = tmp_path / "stat", [1000.0]
-    monkeypatch.setattr("node.base.host.inventory.STAT", stat)
-    monkeypatch.setattr("node.base.host.inventory.CLOCK_TICKS", 100)
+    (tmp_path / "meminfo").symlink_to("/proc/meminfo")
+    monkeypatch.setattr(psutil, "PROCFS_PATH", str(tmp_path))
     monkeypatch.setattr("node.base.host.inventory.time.monotonic", lambda: now_s[0])
     stat.write_text("cpu  0 0 0 0 0 0 0 0 0 0\ncpu0 7 7 7 7 7 7 7 7 7 7\n")
     sampler = UsageSampler()
