@@ -236,3 +236,11 @@ def shorten(value: object, *, quoted: bool = False) -> str:
         return text
     head = (SHOWN_LENGTH_MAX - 3) // 2
     return f"{text[:head]}...{text[head + 3 - SHOWN_LENGTH_MAX :]}"
+
+
+def first_message(error: BaseException) -> str:
+    """Return the first non-empty message in an exception chain. TLS errors often have one only in their cause."""
+    cause: BaseException | None = error
+    while cause is not None and not str(cause):
+        cause = cause.__cause__ or cause.__context__
+    return str(cause or type(error).__name__)

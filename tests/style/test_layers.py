@@ -40,7 +40,7 @@ PURE = ("scheduler", "cluster")
 IMPURE_NAMES = """asyncio fcntl http httpx logging multiprocessing os pathlib psutil secrets select selectors signal
 socket ssl subprocess sys tempfile threading time trio urllib"""
 IMPURE = frozenset(IMPURE_NAMES.split())
-ONLY_USERS = {"httpx": {"node/containers/images/registry/client.py"}}
+ONLY_USERS = {"httpx": {"node/containers/images/registry/client.py", "node/ledger/etcd/connection.py"}}
 
 
 def modules(package: str) -> list[Path]:

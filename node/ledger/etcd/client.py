@@ -112,8 +112,8 @@ class EtcdClient:
         raise last
 
     async def close(self) -> None:
-        """Close the idle connections."""
-        self._connections.close()
+        """Close the connections."""
+        await self._connections.close()
         if self._grpc is not None:
             self._grpc.close()
 

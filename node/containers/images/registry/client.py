@@ -15,6 +15,7 @@ import msgspec
 import trio
 
 from node.base import logs
+from node.base.errors import first_message
 from node.base.http.trust import client_tls_context
 from node.base.lazy_module import lazy_module
 from node.base.plain_text import printable
@@ -104,7 +105,7 @@ class RegistryClient:
                     skipped = max(0, skipped - len(chunk))
             except httpx.HTTPError as error:
                 raise RegistryUnavailable(
-                    f"The download from registry {origin.host} failed: {_error_message(error)}."
+                    f"The download from registry {origin.host} failed: {first_message(error)}."
                 ) from error
 
     # --- requests
@@ -171,7 +172,7 @@ class RegistryClient:
         try:
             return await client.send(client.build_request(method, url, headers=headers), stream=True)
         except httpx.HTTPError as error:
-            reason, host = _error_message(error), registry.host
+            reason, host = first_message(error), registry.host
             if "CERTIFICATE_VERIFY_FAILED" in reason:
                 hint = f"To trust a private CA, run `fofoca registry allow {host} --registry-ca FILE`."
                 raise RegistryRefused(f"Cannot verify the certificate of registry {host}: {reason}. {hint}") from error
@@ -331,14 +332,6 @@ async def _read(response: httpx.Response, bytes_max: int) -> bytes:
                 raise RegistryRefused(f"The response from registry {response.url.host} exceeds {bytes_max} bytes.")
     except httpx.HTTPError as error:
         raise RegistryUnavailable(
-            f"Cannot read the response from registry {response.url.host}: {_error_message(error)}."
+            f"Cannot read the response from registry {response.url.host}: {first_message(error)}."
         ) from error
     return bytes(content)
-
-
-def _error_message(error: BaseException) -> str:
-    """Return the first non-empty message in an exception chain. TLS errors often have one only in their cause."""
-    cause: BaseException | None = error
-    while cause is not None and not str(cause):
-        cause = cause.__cause__ or cause.__context__
-    return str(cause or type(error).__name__)
