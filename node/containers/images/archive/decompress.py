@@ -1,19 +1,15 @@
 """Decompress archives, with limits that protect against decompression bombs.
 
-The format is detected by its magic number. Both the compression ratio and the decoder's memory are limited. zstd
-support comes from the standard library (Python 3.14 and later) or from the `zstd` program.
+The format is detected by its magic number. Both the compression ratio and the decoder's memory are limited.
 """
 
 from __future__ import annotations
 
 import bz2
 import gzip
-import importlib
 import lzma
-import os
 import re
-import shutil
-import subprocess
+import sys
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -24,11 +20,18 @@ from node.containers.images.archive.entries import ArchiveLimits
 from node.containers.images.archive.tar_reader import ByteSource
 from node.containers.images.errors import ArchiveError
 
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
+
 XZ_MEMORY_BYTES_MAX = 256 * 2**20
+ZSTD_WINDOW_LOG_MAX = 28
+"""Limits the zstd decoder's window to 256 MiB."""
 ZSTD = re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")
 """Matches a zstd frame or a skippable frame. The output of pzstd begins with a skippable frame."""
 _INPUT_CHUNK_BYTES = 64 * 1024
-_CORRUPTION_ERRORS = (EOFError, zlib.error, lzma.LZMAError, gzip.BadGzipFile)
+_CORRUPTION_ERRORS = (EOFError, zlib.error, lzma.LZMAError, gzip.BadGzipFile, zstd.ZstdError)
 
 
 class _Decompressor(Protocol):
@@ -136,67 +139,8 @@ def _open_by_magic(compressed: IO[bytes], magic: bytes) -> Iterator[ByteSource]:
     elif magic.startswith(b"BZh"):
         yield _ConcatenatedStreams(compressed, bz2.BZ2Decompressor)
     elif ZSTD.match(magic):
-        with _zstd(compressed) as content:
+        options: dict[int, int] = {zstd.DecompressionParameter.window_log_max: ZSTD_WINDOW_LOG_MAX}
+        with zstd.ZstdFile(compressed, options=options) as content:
             yield content
     else:
         yield compressed
-
-
-@contextmanager
-def _zstd(compressed: IO[bytes]) -> Iterator[ByteSource]:
-    try:
-        module = importlib.import_module("compression.zstd")
-    except ImportError:
-        program = shutil.which("zstd")
-        if program is None:
-            raise ArchiveError(
-                "The archive is compressed with zstd, which this host cannot read. "
-                "Install the zstd package, or compress the archive with gzip or xz."
-            ) from None
-        with _zstd_program(program, compressed) as content:
-            yield content
-    else:
-        with module.ZstdFile(compressed) as content:
-            yield _StdlibZstdReader(content, module.ZstdError)
-
-
-class _StdlibZstdReader:
-    """Wraps the standard library's zstd reader and converts `ZstdError`, which older Pythons lack, to EOFError."""
-
-    def __init__(self, inner: ByteSource, error_type: type[Exception]) -> None:
-        self._inner = inner
-        self._error_type = error_type
-
-    def read(self, size: int, /) -> bytes:
-        try:
-            return self._inner.read(size)
-        except self._error_type as error:
-            raise EOFError(str(error)) from error
-
-
-class _ProgramOutput:
-    """The output of a decompression program. A failure of the program raises EOFError at the end of the output."""
-
-    def __init__(self, program: subprocess.Popen[bytes]) -> None:
-        self._program = program
-
-    def read(self, size: int, /) -> bytes:
-        assert self._program.stdout is not None
-        content = self._program.stdout.read(size)
-        if len(content) < size and self._program.wait() != 0:
-            raise EOFError("zstd could not decompress it")
-        return content
-
-
-@contextmanager
-def _zstd_program(path: str, compressed: IO[bytes]) -> Iterator[ByteSource]:
-    os.lseek(compressed.fileno(), 0, os.SEEK_SET)  # undo the read-ahead of Python's buffer
-    command = [path, "--decompress", "--stdout", "--quiet", "--memory=256MB"]
-    program = subprocess.Popen(command, stdin=compressed, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
-    try:
-        yield _ProgramOutput(program)
-    finally:
-        program.kill()
-        program.wait()
-        assert program.stdout is not None
-        program.stdout.close()

@@ -11,7 +11,6 @@ import lzma
 import os
 import shutil
 import struct
-import subprocess
 import tarfile
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
@@ -19,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from node.containers.images.archive.decompress import zstd
 from node.containers.images.archive.entries import ArchiveLimits
 from node.containers.images.errors import ArchiveError
 from node.containers.images.store import ImageStore
@@ -136,10 +136,15 @@ COMPRESSORS: dict[str, Callable[[bytes], bytes]] = {
     "gzip": gzip.compress,
     "bzip2": bz2.compress,
     "xz": lzma.compress,
-    "zstd": lambda content: subprocess.run(["zstd", "-q", "-c"], input=content, capture_output=True, check=True).stdout,
+    "zstd": lambda content: zstd.compress(content, options={zstd.CompressionParameter.checksum_flag: 1}),
 }
-needs_zstd = pytest.mark.skipif(shutil.which("zstd") is None, reason="no zstd on this host")
-KINDS = ["gzip", "bzip2", "xz", pytest.param("zstd", marks=needs_zstd)]
+KINDS = list(COMPRESSORS)
+
+
+async def test_zstd_archive_that_needs_huge_window_is_rejected(tmp_path: Path) -> None:
+    compressor = zstd.ZstdCompressor(options={zstd.CompressionParameter.window_log: 29})
+    archive = compressor.compress(tar(FILE)) + compressor.flush()
+    assert "too much memory" in await import_error(tmp_path, archive)
 
 
 @pytest.mark.parametrize("kind", KINDS)
