@@ -14,6 +14,7 @@ import enum
 from collections.abc import Sequence
 from typing import Annotated, Final, TypeAlias
 
+import msgpack
 import msgspec
 
 from cluster.config import ENTRY_BYTES_MAX, KEY_CHARS_MAX, MEMBERS_MAX, NAME_CHARS_MAX, STATE_KEYS_MAX
@@ -204,15 +205,14 @@ _encoder = msgspec.msgpack.Encoder()
 _Messages: TypeAlias = Annotated[list[Datagram], msgspec.Meta(max_length=MESSAGES_MAX)]
 _datagram_decoder: msgspec.msgpack.Decoder[list[Datagram]] = msgspec.msgpack.Decoder(_Messages)
 _frame_decoder: msgspec.msgpack.Decoder[Frame] = msgspec.msgpack.Decoder(Frame)
+_pack_array_header = msgpack.Packer().pack_array_header
 
 encode = _encoder.encode
 
 
 def join(parts: Sequence[bytes]) -> bytes:
     """Join at most `MESSAGES_MAX` encoded messages into a datagram payload."""
-    count = len(parts)
-    head = bytes((0x90 | count,)) if count < 16 else b"\xdc" + count.to_bytes(2, "big")
-    return head + b"".join(parts)
+    return b"".join((_pack_array_header(len(parts)), *parts))
 
 
 def decode_datagram(data: bytes) -> list[Datagram]:
