@@ -34,12 +34,12 @@ from typing import Any, NamedTuple
 
 import psutil
 import trio
-from proxies import all_of_them, anew, once, open_to
-from sleeping import Rest, measure
+from proxies import connect, run_proxies, time_new_connection, time_request
+from sleeping import IdleUsage, measure
 
 sys.path += [str(Path(__file__).parents[1] / "runtime"), str(Path(__file__).parents[1] / "queue")]
 from lab import lab, percentile
-from start_overhead import for_lxc_alone, make_image
+from start_overhead import make_image, raw_lxc_runtime
 
 from node.base.host.cgroups import remove_tree
 from node.containers.network.bridges import ensure_bridge, remove_interface
@@ -89,11 +89,14 @@ def main() -> None:
 
 def warm(rounds: int) -> Times:
     times: Times = {}
-    with all_of_them() as ports:
-        connections = {name: open_to(port) for name, port in ports.items()}
+    with run_proxies() as ports:
+        connections = {name: connect(port) for name, port in ports.items()}
         for number in range(rounds + WARM_UP):
             for name, port in ports.items():
-                took = {f"{name}, kept connection": once(connections[name]), f"{name}, new connection": anew(port)}
+                took = {
+                    f"{name}, kept connection": time_request(connections[name]),
+                    f"{name}, new connection": time_new_connection(port),
+                }
                 for key, took_ms in took.items():
                     if number >= WARM_UP:
                         times.setdefault(key, []).append(took_ms)
@@ -115,7 +118,7 @@ def cold(starts: int, count: int) -> tuple[Times, dict[str, Any]]:
         # delay would dominate the measured start time.
         Path(f"/proc/sys/net/ipv4/neigh/{BRIDGE}/retrans_time_ms").write_text("5")
         stack.callback(remove_interface, BRIDGE)
-        runtime = for_lxc_alone(top / "run", build(top / "bin"), f"fofoca-bench-{os.getpid()}")
+        runtime = raw_lxc_runtime(top / "run", build(top / "bin"), f"fofoca-bench-{os.getpid()}")
         stack.callback(lambda: trio.run(runtime.purge))
         stack.enter_context(lab(3, 4, "lxc"))
         run_client("cold", 2)  # Distribute the image to the nodes.
@@ -210,7 +213,7 @@ class Target(NamedTuple):
 
 
 def evaluate_targets(
-    times: Times, statuses: dict[str, Any], rest: tuple[Rest, Rest] | None, sites: int
+    times: Times, statuses: dict[str, Any], rest: tuple[IdleUsage, IdleUsage] | None, sites: int
 ) -> Iterator[Target]:
     """Compare the measurements with the targets."""
     p50 = {name: percentile(values, 0.5) for name, values in times.items()}

@@ -11,17 +11,17 @@
 
 from __future__ import annotations
 
+import argparse
 import http.client
 import json
 import os
-import sys
 import threading
 import time
 import urllib.request
 from collections import Counter
 from typing import Any
 
-GATEWAY = os.environ["FOFOCA_DOOR"].removeprefix("http://")
+GATEWAY = os.environ.get("FOFOCA_DOOR", "").removeprefix("http://")
 USERS = 4
 TIMEOUT_S = 60.0
 SETTLE_S = 0.6
@@ -115,6 +115,14 @@ def at_once(count: int) -> dict[str, Any]:
     return {"answers": Counter(status for status, _ in responses), "times_ms": times}
 
 
+def main() -> None:
+    modes = {"cold": cold, "cold-spans": cold_spans, "thaw": thaw, "at-once": at_once}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("mode", choices=modes)
+    parser.add_argument("count", type=int, help="Number of rounds or sites.")
+    options = parser.parse_args()
+    print(json.dumps(modes[options.mode](options.count)))
+
+
 if __name__ == "__main__":
-    verb, number = sys.argv[1], int(sys.argv[2])
-    print(json.dumps({"cold": cold, "cold-spans": cold_spans, "thaw": thaw, "at-once": at_once}[verb](number)))
+    main()

@@ -9,6 +9,7 @@ client is a plain socket.
 
 from __future__ import annotations
 
+import argparse
 import shutil
 import socket
 import subprocess
@@ -178,8 +179,13 @@ async def _backend(stream: trio.SocketStream) -> None:
 
 
 def main() -> None:
-    role, port, backend = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
-    if role == "backend":
+    parser = argparse.ArgumentParser(description="Run the backend or Fofoca's gateway for the proxy comparison.")
+    parser.add_argument("role", help="`backend`, or any other name for the gateway.")
+    parser.add_argument("port", type=int, help="Port to listen on.")
+    parser.add_argument("backend", type=int, help="Port of the backend.")
+    options = parser.parse_args()
+    port, backend = options.port, options.backend
+    if options.role == "backend":
         trio.run(trio.serve_tcp, _backend, port)
     else:
         trio.run(serve, ("127.0.0.1", port), GatewaySection(), OneSite(backend), Catalogue())

@@ -9,6 +9,7 @@ sites are loaded from disk, and measures the agent while it is idle.
 
 from __future__ import annotations
 
+import argparse
 import http.client
 import json
 import socket
@@ -134,4 +135,6 @@ def main(count: int) -> None:
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]) if len(sys.argv) > 1 else COUNT)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("count", type=int, nargs="?", default=COUNT, help="Number of sleeping sites.")
+    main(parser.parse_args().count)

@@ -26,8 +26,8 @@ import time
 from collections.abc import Callable
 
 from lab import Client, command, job, lab, percentile
-from single import dated
-from submissions import WAITING, accepted, send
+from single import time_process_start
+from submissions import WAITING, measure_array, send
 
 Row = dict[str, float]
 ARRAY = 100_000
@@ -66,13 +66,13 @@ def measure(client: Client, jobs: int, connections: int) -> Row:
     request = client.request("POST", "/v1/jobs", body)
     lone = [took_ms(lambda: client.exchange(request)) for _ in range(jobs // 10)]
     several_ms = took_ms(lambda: send(body, jobs, connections))
-    starts = [dated(client) for _ in range(STARTS)]
+    starts = [time_process_start(client) for _ in range(STARTS)]
     array_ms = took_ms(lambda: client.wait(client.submit(job(["/bin/true"], array=f"0-{SHORT - 1}"))))
     return {
         "lone, ms": statistics.median(lone),
         "lone, p90 ms": percentile(lone, 0.9),
         "several, jobs/s": jobs / several_ms * 1000,
-        f"array of {ARRAY:,} accepted, ms": accepted(ARRAY, 3)["accepted_ms"],
+        f"array of {ARRAY:,} accepted, ms": measure_array(ARRAY, 3)["accepted_ms"],
         "start, ms": statistics.median(starts),
         "short tasks, 1/s": SHORT / array_ms * 1000,
     }

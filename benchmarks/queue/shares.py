@@ -35,7 +35,7 @@ import throughput
 from lab import agents, lab
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "gateway"))
-from compare import front_end
+from compare import run_client
 
 SAMPLE_MS = 0.5
 SMALL_MS = 0.05
@@ -111,8 +111,8 @@ def show(title: str, shares: dict[str, float]) -> None:
 
 
 def elements(jobs: int) -> None:
-    with steps.ours(throughput.SBATCH_NODES, throughput.CPUS) as (run, directory):
-        sbatch = throughput.array_of_nothing(directory, jobs)
+    with steps.fofoca_lab(throughput.SBATCH_NODES, throughput.CPUS) as (run, directory):
+        sbatch = throughput.empty_array_command(directory, jobs)
         run(sbatch)
         with profiled("sbatch --array", jobs, [*agents(), psutil.Process()]):
             run(sbatch)
@@ -127,9 +127,9 @@ def own_containers(jobs: int) -> None:
 
 def sites() -> None:
     with lab(3, 4, "lxc"):
-        front_end("cold", 2)  # Distribute the image to the nodes.
+        run_client("cold", 2)  # Distribute the image to the nodes.
         with recorded(agents()) as events:
-            spans = front_end("cold-spans", SITES)
+            spans = run_client("cold-spans", SITES)
     rounds = []
     for begin_s, end_s in spans:
         started = (each for each in events if each.starts and begin_s <= each.at_s <= end_s)

@@ -29,8 +29,8 @@ from goals import Goal, as_json, show
 from lab import Client, job, lab, percentile
 
 sys.path.append(str(Path(__file__).parents[1] / "runtime"))
-from rivals import make_stamp_image, timed
-from start_overhead import for_lxc_alone, spec
+from other_runtimes import make_stamp_image, timed
+from start_overhead import raw_lxc_runtime, spec
 
 from node.base.host.cgroups import remove_tree
 from node.containers.runtime.lxc.runtime import LxcRuntime
@@ -99,7 +99,7 @@ def containers(rounds: int) -> Times:
         client = stack.enter_context(lab(3, 16, "lxc"))
         command = shutil.which("fofoca") or str(Path(__file__).parents[2] / ".venv/bin/fofoca")
         subprocess.run([command, "image", "import", "stamp", image], check=True, stdout=subprocess.DEVNULL)
-        runtime = for_lxc_alone(top / "run", build(top / "bin"), f"fofoca-bench-{top.name[-8:]}")
+        runtime = raw_lxc_runtime(top / "run", build(top / "bin"), f"fofoca-bench-{top.name[-8:]}")
         stack.callback(lambda: trio.run(runtime.purge))
         numbers = iter(range(10**6))
         variants = {

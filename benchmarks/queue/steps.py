@@ -65,7 +65,7 @@ def main() -> None:
         print(f"skipping Slurm: {reason}", file=sys.stderr)
     else:
         with slurm.slurm(1, CPUS) as slurm_cluster:
-            rows["slurm"] = measure(slurm_cluster.run, slurm_cluster.folder, options)
+            rows["slurm"] = measure(slurm_cluster.run, slurm_cluster.directory, options)
     report(rows, options.json)
 
 

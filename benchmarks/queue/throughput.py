@@ -50,7 +50,7 @@ from node.containers.runtime.spec import ContainerSpec
 from node.containers.runtime.supervisor import build
 
 sys.path.append(str(Path(__file__).parents[1] / "runtime"))
-from start_overhead import for_lxc_alone, make_image, spec
+from start_overhead import make_image, raw_lxc_runtime, spec
 
 NODES, SBATCH_NODES, CPUS = 8, 4, 16
 AT_ONCE = 8
@@ -141,7 +141,7 @@ def ours(runtime: str, jobs: int, rounds: int) -> dict[str, Row]:
 
 
 def measure_sbatch(jobs: int, rounds: int) -> dict[str, Row]:
-    with steps.ours(SBATCH_NODES, CPUS) as (run, directory):
+    with steps.fofoca_lab(SBATCH_NODES, CPUS) as (run, directory):
         sbatch = empty_array_command(directory, jobs)
         return {"fofoca, sbatch": summary([jobs * 1000 / took_ms for took_ms in steps.times_ms(run, rounds, sbatch)])}
 
@@ -186,7 +186,7 @@ def raw_lxc(rounds: int, watched: Watched = nullcontext) -> Row:
 
 async def _raw_rounds(top: Path, rounds: int, watched: Watched) -> list[tuple[float, float]]:
     image = make_image(top / "image")
-    runtime = for_lxc_alone(top / "run", build(top / "bin"), f"fofoca-bench-{os.getpid()}")
+    runtime = raw_lxc_runtime(top / "run", build(top / "bin"), f"fofoca-bench-{os.getpid()}")
     try:
         return [await _raw_round(runtime, image, number, watched) for number in range(rounds)]
     finally:

@@ -42,8 +42,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import trio
-from rivals import RIVALS, Run, Took, make_stamp_image, timed
-from start_overhead import for_lxc_alone, percentile, spec
+from other_runtimes import OTHER_RUNTIMES, Run, Timing, make_stamp_image, timed
+from start_overhead import percentile, raw_lxc_runtime, spec
 
 from node.base.host.cgroups import remove_tree
 from node.containers.runtime.lxc.runtime import LxcRuntime
@@ -52,7 +52,7 @@ from node.containers.runtime.supervisor import build
 CONCURRENCY = 8
 WARM_UP = 2
 RAW, RUNTIME, AGENTS = "lxc-execute", "fofoca-runtime", "fofoca-agents"
-PROGRAMS = {name: name.replace("docker", "dockerd") for name in RIVALS}
+PROGRAMS = {name: name.replace("docker", "dockerd") for name in OTHER_RUNTIMES}
 Figures = dict[str, dict[str, float]]
 
 
@@ -60,7 +60,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--many", type=int, default=48)
-    parser.add_argument("--ways", default=",".join((AGENTS, RUNTIME, RAW, *RIVALS)))
+    parser.add_argument("--ways", default=",".join((AGENTS, RUNTIME, RAW, *OTHER_RUNTIMES)))
     parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     options = parser.parse_args()
     wanted = options.ways.split(",")
@@ -77,15 +77,15 @@ def main() -> None:
             from submit_to_running import agents  # Needs a lab's dependencies.
 
             ways[AGENTS] = stack.enter_context(agents(image))
-        for name in RIVALS:
+        for name in OTHER_RUNTIMES:
             if name in wanted and name not in missing:
-                ways[name] = stack.enter_context(RIVALS[name](top, image))
+                ways[name] = stack.enter_context(OTHER_RUNTIMES[name](top, image))
         figures = measure({name: ways[name] for name in wanted if name in ways}, options.rounds, options.many)
     report(figures, missing, options.json)
 
 
 def measure(ways: dict[str, Run], rounds: int, many: int) -> Figures:
-    took: dict[str, list[Took]] = {name: [] for name in ways}
+    took: dict[str, list[Timing]] = {name: [] for name in ways}
     for number in range(rounds + WARM_UP):
         for name, run in ways.items():
             times = run(number)
@@ -98,7 +98,7 @@ def measure(ways: dict[str, Run], rounds: int, many: int) -> Figures:
     return figures
 
 
-def one_by_one(took: list[Took]) -> dict[str, float]:
+def one_by_one(took: list[Timing]) -> dict[str, float]:
     running, ended = [each.running_ms for each in took], [each.exit_ms for each in took]
     return {
         "running_p50_ms": percentile(running, 0.5),
@@ -145,7 +145,7 @@ class Loop:
 @contextmanager
 def ours(top: Path, image: Path) -> Iterator[dict[str, Run]]:
     runtime = LxcRuntime(top / "run", build(top / "bin"), f"fofoca-bench-{os.getpid()}")
-    raw = for_lxc_alone(top / "raw", build(top / "bin"), f"fofoca-bench-raw-{os.getpid()}")
+    raw = raw_lxc_runtime(top / "raw", build(top / "bin"), f"fofoca-bench-raw-{os.getpid()}")
     loop = Loop()
     try:
         yield {RUNTIME: RuntimeRunner(runtime, loop, image), RAW: RawLxcRunner(raw, loop, image)}
@@ -161,10 +161,10 @@ class RuntimeRunner:
     def __init__(self, runtime: LxcRuntime, loop: Loop, image: Path) -> None:
         self._runtime, self._loop, self._image = runtime, loop, image
 
-    def __call__(self, number: int) -> Took:
+    def __call__(self, number: int) -> Timing:
         return self._loop.run(self._run, number)  # type: ignore[return-value]
 
-    async def _run(self, number: int) -> Took:
+    async def _run(self, number: int) -> Timing:
         container = spec(f"o.{number}", self._image, network=False, argv=("/bin/stamp",))
         begin = time.monotonic_ns()
         await self._runtime.prepare(container)
@@ -174,7 +174,7 @@ class RuntimeRunner:
         assert ending.exit_code == 0, ending
         stamp = int(self._runtime.read_log(container.name, "stdout", 0, 100).data)
         await self._runtime.remove(container.name)
-        return Took((stamp - begin) / 1e6, (end - begin) / 1e6)
+        return Timing((stamp - begin) / 1e6, (end - begin) / 1e6)
 
 
 class RawLxcRunner:
@@ -195,7 +195,7 @@ class RawLxcRunner:
             self._loop.run(self._runtime.prepare, self._spec(number))
             self._prepared.add(number)
 
-    def __call__(self, number: int) -> Took:
+    def __call__(self, number: int) -> Timing:
         container = self._spec(number)
         if number not in self._prepared:
             self._loop.run(self._runtime.prepare, container)

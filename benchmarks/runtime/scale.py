@@ -27,7 +27,7 @@ from itertools import count
 from pathlib import Path
 
 import trio
-from start_overhead import BRIDGE, for_lxc_alone, make_image, spec
+from start_overhead import BRIDGE, make_image, raw_lxc_runtime, spec
 
 from node.base.host.cgroups import remove_tree
 from node.containers.network.bridges import ensure_bridge, remove_interface
@@ -80,7 +80,7 @@ def main() -> None:
 
 async def measure(top: Path, containers: int, rounds: int, network: bool) -> Figures:
     runtime = LxcRuntime(top / "run", build(top / "bin"), f"fofoca-bench-{os.getpid()}")
-    raw_runtime = for_lxc_alone(top / "raw", build(top / "bin"), f"fofoca-bench-raw-{os.getpid()}")
+    raw_runtime = raw_lxc_runtime(top / "raw", build(top / "bin"), f"fofoca-bench-raw-{os.getpid()}")
     race = Race(runtime, raw_runtime, make_image(top / "image"), network)
     running: list[ContainerSpec] = []
     figures: Figures = {}

@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from rivals import Run, Took, make_stamp_image
+from other_runtimes import Run, Timing, make_stamp_image
 from start_overhead import percentile
 
 from node.lab import state
@@ -61,7 +61,7 @@ def agents(image: Path, network: str = "none") -> Iterator[Run]:
         subprocess.run([command, "image", "import", "stamp", image], check=True, stdout=subprocess.DEVNULL)
         clients = threading.local()
 
-        def run(number: int) -> Took:
+        def run(number: int) -> Timing:
             if not hasattr(clients, "agent"):
                 clients.agent = Agent()
             return through_agents(clients.agent, network)
@@ -91,7 +91,7 @@ class Agent:
         return data if "/logs" in path else json.loads(data)
 
 
-def through_agents(agent: Agent, network: str) -> Took:
+def through_agents(agent: Agent, network: str) -> Timing:
     job = {
         "name": "stamp",
         "argv": ["/bin/stamp"],
@@ -107,7 +107,7 @@ def through_agents(agent: Agent, network: str) -> Took:
     end = time.monotonic_ns()
     assert done["state"] == "succeeded", done
     stamp = int(agent.call("GET", f"/v1/jobs/{job_id}/logs?stream=stdout"))
-    return Took((stamp - begin) / 1e6, (end - begin) / 1e6)
+    return Timing((stamp - begin) / 1e6, (end - begin) / 1e6)
 
 
 def jobs_per_s(count: int) -> float:
