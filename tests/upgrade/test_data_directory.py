@@ -208,7 +208,7 @@ def test_released_ledger_migrates_to_etcd_and_back_intact(stored: Stored, tmp_pa
         for moves, kind in enumerate(("etcd", "sqlite"), start=1):
             agent.config.write_text(f'{before}[ledger]\nkind = "{kind}"\netcd_urls = ["{etcd.url}"]\n')
             restart_as_current(agent, signal.SIGTERM)
-            eventually("it has moved", lambda: log.read_text().count("record has moved") == moves)  # noqa: B023
+            eventually("it has moved", lambda: log.read_text().count("ledger migrated") == moves)  # noqa: B023
             assert settled_differences(stored) == []
     finally:
         agent.config.write_text(before)

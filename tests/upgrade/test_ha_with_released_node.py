@@ -42,7 +42,8 @@ def lab(released_code: Path, tmp_path: Path) -> Iterator[MixedLab]:
 def test_no_job_is_lost_when_host_is_lost_with_its_disk(lab: MixedLab) -> None:
     eventually("all nodes see each other", lab.has_converged, 60)
     output = lab.fofoca.ok("cluster", "protect", "--node-api", lab.url("n1"), timeout_s=200).out
-    assert "records are on n1, n2, n3; those submitted through n4 are still lost with their host" in output
+    assert "n1, n2, n3" in output
+    assert "Jobs submitted through n4 are not replicated" in output
     jobs = {
         home: [lab.submit(home, argv=["sleep", "1"], cpu_milli=300) for _ in range(JOBS_EACH)] for home in lab.nodes
     }

@@ -135,7 +135,7 @@ def test_time_limit_is_extended_or_refused_if_node_is_too_old(
     job = lab.submit("n1", argv=["sleep", "1000"], constraints=["node=n2"], time_limit_s=600)
     try:
         eventually("it runs", lambda: lab.job("n1", job)["state"] == "running")
-        refused = pytest.raises(ApiProblem, match="runs on n2, whose release can't change the time limit")
+        refused = pytest.raises(ApiProblem, match=r"runs on (node )?n2, whose release (can't|does not support)")
         with nullcontext() if "n2" in lab.present or released_code.name in COMMITS[2:] else refused:
             lab.client("n1").patch(f"/v1/jobs/{job}", {"time_limit_s": 900})
     finally:
@@ -146,7 +146,7 @@ def test_any_node_explains_hides_and_cancels_other_nodes_jobs(lab: MixedLab, wor
     for home, via_node in itertools.permutations(NODES, 2):
         job = lab.submit(home, argv=["sleep", "1000"], cpu_milli=1900, time_limit_s=2000)
         assert lab.explain(via_node, job), "it waits, and any node knows why"
-        with pytest.raises(ApiProblem, match=f"no job {job}"):
+        with pytest.raises(ApiProblem, match=f"no job {job}|Job {job} not found"):  # released and current text
             lab.client(via_node, lab.bob).get(f"/v1/jobs/{job}")
         lab.client(via_node, lab.ana).delete(f"/v1/jobs/{job}")
         assert lab.job(home, job)["state"] == "cancelled"
