@@ -1,0 +1,5 @@
+"""The lowest layer of `node`: errors, logging, configuration, security and access to the host.
+
+Start reading at `errors.py`, which defines the errors that users see. Every command loads parts of this package, so
+its `__init__.py` files import nothing.
+"""

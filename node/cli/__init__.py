@@ -1,15 +1,11 @@
-"""The command line: `fofoca`.
+"""The `fofoca` command.
 
-    program.py    the table of commands
-    error_handling.py      what happens with errors: one line, an exit code
-    quick.py      the few commands that are asked all the time, started in half the time
-    connect.py    which cluster is meant, and how to reach it
-    output.py     tables, amounts and JSON on a terminal or in a pipe
-    streams.py    escapes control characters in everything that is printed
-    commands/     one module a command or family, imported only when it is used
+Start reading at `program.py`, which has the table of commands. The commands are in `commands/`, and each is imported
+only when it is used. `connect.py` selects the cluster, `output.py` prints tables and JSON, and `error_handling.py`
+converts errors into a message and an exit code. `quick.py` runs the most frequently polled commands without loading
+click.
 
-A command that is polled by scripts must start fast, so that modules at this level import only the standard library and
-click, and heavy ones (rich, trio, the agent) are imported inside the commands that need them.
+Commands must start quickly. Import heavy modules (rich, trio, the agent) inside the functions that need them.
 """
 
 from __future__ import annotations

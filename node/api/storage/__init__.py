@@ -1,0 +1,4 @@
+"""API handlers for images, registries and volumes.
+
+Each module serves one resource. Start reading at `images.py`.
+"""

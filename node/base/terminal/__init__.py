@@ -1,0 +1,5 @@
+"""Safe terminal output for the command-line programs.
+
+Start reading at `EscapedOutput` in `streams.py`, which escapes control characters. `encoding.py` handles the
+terminal's character encoding.
+"""
