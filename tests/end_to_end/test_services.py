@@ -194,7 +194,7 @@ def test_quick_start_works_as_documented(type_line: Callable[[str], str]) -> Non
     def run(line: str) -> str:
         output = type_line(line)
         if "--host" in line:
-            eventually("its instance is elsewhere", lambda: "n2 is lost" in type_line("fofoca service show web"))
+            eventually("its instance is elsewhere", lambda: "node n2 failed" in type_line("fofoca service show web"))
             eventually("all is well", lambda: "healthy" in type_line("fofoca service show web"))
         return output
 
