@@ -129,11 +129,14 @@ def differences(old: Any, new: Any, path: str = "") -> Iterator[str]:
 
 
 def is_equivalent(old: Any, new: Any, field: str) -> bool:
-    """Return whether two values match. Start times may differ slightly, and reasons may have gained a suffix."""
+    """Return whether two values match.
+
+    Start times may differ slightly. A reason may have gained a suffix, and its advice in parentheses may be reworded.
+    """
     return bool(
         old == new
         or (field == "started_unix_s" and abs(new - old) < START_TOLERANCE_S)
-        or (field == "why" and str(new).startswith(old))
+        or (field == "why" and str(new).startswith(str(old).partition(" (")[0]))
     )
 
 
