@@ -56,6 +56,7 @@ class OneSite:
 
     def __init__(self, port: int) -> None:
         self._view = SiteView("b:u:bench:1", "bench", SitePhase.AWAKE, "n1", (HOST,), port=port, address="127.0.0.1")
+        self.uses = self
 
     async def ensure_awake(self, site: Site, wait_s: float) -> SiteView:
         return self._view
@@ -69,10 +70,10 @@ class OneSite:
     def cached_phase(self, key: str) -> SitePhase | None:
         return SitePhase.AWAKE
 
-    def began(self, view: SiteView) -> None:
+    def request_started(self, view: SiteView) -> None:
         """Do nothing. The benchmark does not count requests."""
 
-    def ended(self, view: SiteView) -> None:
+    def request_finished(self, view: SiteView) -> None:
         """Do nothing. The benchmark does not count requests."""
 
     async def report_unready(self, key: str, controller: str, reason: str) -> SiteView:
