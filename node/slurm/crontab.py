@@ -1,4 +1,4 @@
-"""Reads a crontab with `#SCRON` lines, as `scrontab` has it.
+"""Parse a crontab with `#SCRON` lines, in the format of `scrontab`.
 
 Both Slurm's crontabs and plain ones work. As in Slurm, `$NAME` in a command is replaced by the crontab's variable, and
 an unescaped `%` is an ordinary character. As in cron, variables are exported, SHELL selects the shell, and a backslash

@@ -91,9 +91,8 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
         else:
             rules |= pairs
     if not site.nodes:
-        raise InvalidValue(
-            "slurm.conf", "", "; ".join(["The file must contain at least one NodeName= line", *site.not_taken])
-        )
+        skipped = f" Not imported: {'; '.join(site.not_taken)}." if site.not_taken else ""
+        raise InvalidValue("slurm.conf", "", f"The file must contain at least one NodeName= line.{skipped}")
     site.nodes = _merge_identical(site.nodes)
     site.name = rules.get("clustername", "")
     site.counts_memory = "memory" in rules.get("selecttypeparameters", "").lower()

@@ -152,11 +152,10 @@ def _day(unix_s: float) -> str:
 @click.argument("ids", type=TOKEN, metavar="ID...", nargs=-1, required=True)
 @connect.connection_options
 def token_revoke(ids: tuple[str, ...]) -> None:
-    """Have tokens open nothing any more, on all nodes at once: by their ids, which `create` tells and `list` shows, or
-    by the tokens themselves.
+    """Revoke tokens on all nodes. Specify each token by its ID, as shown by `fofoca token list`, or by its value.
 
-    Nodes that are away hear of it when they are back. The user's schedules, services, sites and jobs keep running, and
-    are listed. `fofoca user suspend` stops them.
+    Unreachable nodes receive the revocation when they return. The user's schedules, services, sites and jobs keep
+    running, and the command lists them. To stop them, run `fofoca user suspend`.
     """
     for each in ids:
         response = _revoke(each, connect.agents())

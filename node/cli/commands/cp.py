@@ -32,8 +32,9 @@ BLOCK_BYTES = 64 * 1024
 def cp(source: str, target: str) -> None:
     """Copy a file or directory to or from a running task. Use `-` for a tar stream on standard input or output.
 
-    If TARGET is a directory, the copy is created inside it. Otherwise the copy is named TARGET. Inside the task, owners
-    are preserved by numeric ID. Symbolic links that point outside the copied directory are not copied from the task.
+    If TARGET is a directory, the copy is created inside it. Otherwise the copy is named TARGET. Local owners are not
+    preserved, but a tar on standard input keeps its numeric owners. Symbolic links that point outside the copied
+    directory are not copied from the task.
 
     \b
     fofoca cp notes.txt 12001:/tmp/
@@ -135,7 +136,7 @@ def _get(session: ExecSession, target: str) -> None:
         raise CommandError(f"{target}: {extractor.failed}", TASK_FAILED)
     if extractor.skipped_links:
         links = abbreviate_list(extractor.skipped_links, 1)
-        click.echo(f"fofoca: left out, for it would lead out of the copy: the link {printable(links)}", err=True)
+        click.echo(f"fofoca: Skipped links that point outside the copied directory: {printable(links)}", err=True)
 
 
 class TarExtractor(threading.Thread):

@@ -49,7 +49,7 @@ def read_documents(path: str, overrides: Sequence[str]) -> tuple[Any, Table]:
         first = {VARIABLES: [str(Path(path).with_name(".env"))], **document}
         document = _merge("", first, other)
     if len(services) > SERVICES_MAX:
-        raise CommandError(f"{path}: has {len(services):,} services, and the limit is {SERVICES_MAX:,}")
+        raise CommandError(f"{path}: The file has {len(services):,} services, and the limit is {SERVICES_MAX:,}.")
     return document, services
 
 
@@ -62,7 +62,7 @@ class _Reader:
         self._size = Size(0, 0)
 
     def document(self, path: str, ancestors: tuple[str, ...] = ()) -> Table:
-        """Return a file merged with the files that it includes. `before` is the chain of including files."""
+        """Return a file merged with the files that it includes. `ancestors` is the chain of including files."""
         if path not in self._documents:
             self._documents[path] = self._with_includes(path, self._read(path), ancestors)
         return self._documents[path]
@@ -70,7 +70,7 @@ class _Reader:
     def _read(self, path: str) -> Table:
         self._paths.add(path)
         if len(self._paths) > FILES_MAX:
-            raise CommandError(f"{path}: the deploy reads more than {FILES_MAX} Compose files, which is the limit")
+            raise CommandError(f"{path}: The deploy reads more than {FILES_MAX} Compose files, which is the limit.")
         try:
             document, size = parse_yaml(read_text(path))
         except BadText as error:
@@ -88,7 +88,7 @@ class _Reader:
             return original
         if len(ancestors) >= CHAIN_MAX:
             raise CommandError(
-                f"{ancestors[0]}: include: the chain has more than {CHAIN_MAX} steps, which is the limit"
+                f"{ancestors[0]}: include: The chain has more than {CHAIN_MAX} steps, which is the limit."
             )
         document = _with_tags_of(original, {key: each for key, each in original.items() if key != "include"})
         variables = [str(Path(path).with_name(".env"))]
@@ -113,7 +113,7 @@ class _Reader:
         """Return the services of a file, each merged with the service that it extends."""
         services = document.get("services") or {}
         if required and not services:
-            raise CommandError(f"{path}: expected a Compose file, with `services`")
+            raise CommandError(f"{path}: This is not a Compose file, because it defines no `services`.")
         return _with_tags_of(services, {name: self._resolve_extends(path, services, name, ()) for name in services})
 
     def _resolve_extends(self, path: str, services: Table, name: str, ancestors: tuple[tuple[str, str], ...]) -> Any:
@@ -123,16 +123,16 @@ class _Reader:
         field, original = f"{path}: services.{name}.extends", service["extends"]
         other = original if isinstance(original, dict) else {"service": original}
         if other.keys() - {"file", "service"}:
-            raise CommandError(f"{field}: {other!r} is not valid; expected only the keys `service` and `file`")
+            raise CommandError(f"{field}: {other!r} is not valid. Use only the keys `service` and `file`.")
         other_path = os.path.normpath(Path(path).parent / str(other["file"])) if other.get("file") else path
         base = str(other.get("service"))
         if (other_path, base) in (*ancestors, (path, name)):
-            raise CommandError(f"{field}: services extend each other in a circle")
+            raise CommandError(f"{field}: The services extend each other in a cycle.")
         if len(ancestors) >= CHAIN_MAX:
-            raise CommandError(f"{field}: the chain has more than {CHAIN_MAX} steps, which is the limit")
+            raise CommandError(f"{field}: The chain has more than {CHAIN_MAX} steps, which is the limit.")
         known = services if other_path == path else self.document(other_path).get("services") or {}
         if not isinstance(known.get(base), dict):
-            raise CommandError(f"{field}: {other_path} has no service {base}")
+            raise CommandError(f"{field}: {other_path} has no service {base}.")
         self._count(path, size_of(known[base]))
         override = _with_tags_of(service, {key: value for key, value in service.items() if key != "extends"})
         directory = os.path.relpath(Path(other_path).parent, Path(path).parent)
@@ -147,19 +147,19 @@ def _checked(path: str, document: Any) -> Table:
     """Return a document whose top-level keys are those of a Compose file. Raises CommandError for any other."""
     if isinstance(document, dict) and "apiVersion" in document:
         if document.get("kind") != "CronJob":
-            raise CommandError(f"{path}: is for Kubernetes; expected a Compose file, with `services`")
+            raise CommandError(f"{path}: This is a Kubernetes manifest. Use a Compose file with `services`.")
         spec = document.get("spec")
         times = (isinstance(spec, dict) and spec.get("schedule")) or "day@03:00"
         raise CommandError(
-            f"{path}: is for Kubernetes; for a CronJob there is `fofoca submit --every '{times}' -- COMMAND`"
+            f"{path}: This is a Kubernetes manifest. For a CronJob, use `fofoca submit --every '{times}' -- COMMAND`."
         )
     if not isinstance(document, dict) or not any(key in TOP_LEVEL or str(key).startswith("x-") for key in document):
-        raise CommandError(f"{path}: expected a Compose file, with `services`")
+        raise CommandError(f"{path}: This is not a Compose file, because it defines no `services`.")
     for key, value in document.items():
         if key == VARIABLES or (key not in TOP_LEVEL and not str(key).startswith("x-")):
-            raise CommandError(f"{path}: {key!r} is not valid; {unknown_key(str(key), TOP_LEVEL)}")
+            raise CommandError(f"{path}: {key!r} is not valid. {unknown_key(str(key), TOP_LEVEL)}")
         if key in ("services", *SECTIONS) and not isinstance(value, dict | None):
-            raise CommandError(f"{path}: {key} is not valid; expected a table with one entry for each name")
+            raise CommandError(f"{path}: {key} is not valid. Use a mapping with one entry for each name.")
     return document
 
 
@@ -203,7 +203,7 @@ def _rebase_mount(directory: str, mount: Any) -> Any:
 
 def _with_tags_of(original: Table, changed: Table) -> Table:
     table = TaggedTable(changed)
-    table.instead = getattr(original, "instead", table.instead)
+    table.replaced = getattr(original, "replaced", table.replaced)
     return table
 
 
@@ -212,7 +212,7 @@ def _merge(name: str, base: Any, override: Any) -> Any:
     if name in MAPPING_FIELDS:
         base, override = _table(base), _table(override)
     if isinstance(base, dict) and isinstance(override, dict):
-        base = {key: each for key, each in base.items() if key not in getattr(override, "instead", ())}
+        base = {key: each for key, each in base.items() if key not in getattr(override, "replaced", ())}
         return base | {key: _merge(key, base[key], each) if key in base else each for key, each in override.items()}
     if name == "volumes" and isinstance(base, list):
         return [*{_target(each): each for each in (*base, *list_of(override))}.values()]

@@ -58,7 +58,8 @@ _HINTS = {
 
 
 def check_field(path: str, value: Any, file: ComposeFile, shown: str = "") -> None:
-    """Check the tables in one field of a service. Raises Wrong. `shown` is the path with names in place of `*`."""
+    """Check the tables in one field of a service. Raises ComposeFieldError. `shown` is the path with names in place
+    of `*`."""
     shown = shown or path
     for table in value if isinstance(value, list) else [value]:
         if not isinstance(table, dict):
@@ -71,7 +72,7 @@ def check_field(path: str, value: Any, file: ComposeFile, shown: str = "") -> No
 
 
 def check_declaration(section: str, name: str, table: Mapping[str, Any], file: ComposeFile) -> None:
-    """Check an entry of the top-level volumes, networks, secrets or configs. Raises Wrong."""
+    """Check an entry of the top-level volumes, networks, secrets or configs. Raises ComposeFieldError."""
     file.ignored += _left_out(f"{section}.{name}", table, TOP_LEVEL_KEYS[section])
 
 

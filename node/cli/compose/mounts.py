@@ -43,7 +43,7 @@ class Mount(NamedTuple):
 
 
 def declaration(section: str, name: str, file: ComposeFile) -> Table:
-    """Return a checked entry of the top-level volumes, networks, secrets or configs. Raises Wrong."""
+    """Return a checked entry of the top-level volumes, networks, secrets or configs. Raises ComposeFieldError."""
     table = table_of(interpolate((file.document.get(section) or {}).get(name) or {}, file.variables))
     check_declaration(section, name, table, file)
     return table
@@ -80,11 +80,11 @@ def _check_options(mount: Mount, file: ComposeFile) -> None:
         if option in _LEFT_OUT_OPTIONS:
             file.ignored.append(f"the option {option} of {mount.target}")
         elif option not in _HONOURED_OPTIONS:
-            raise ComposeFieldError(f"{mount.target}: the mount option {option!r} is not supported; expected ro or rw")
+            raise ComposeFieldError(f"{mount.target}: The mount option {option!r} is not supported. Use ro or rw.")
     if mount.kind == "tmpfs" and (mount.read_only or mount.source):
-        raise ComposeFieldError(f"{mount.target}: a tmpfs cannot be read-only or have a source")
+        raise ComposeFieldError(f"{mount.target}: A tmpfs cannot be read-only or have a source.")
     if mount.settings.get("subpath") and not mount.source:
-        raise ComposeFieldError(f"{mount.target}: volume.subpath needs a named volume as its source")
+        raise ComposeFieldError(f"{mount.target}: volume.subpath needs a named volume as its source.")
 
 
 def _named_volume(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
@@ -92,7 +92,7 @@ def _named_volume(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
     key, slash, _ = mount.source.partition("/")
     declared = declaration("volumes", key, file)
     if (declared.get("driver") or "local") != "local":
-        raise ComposeFieldError(f"volumes.{key}.driver: {declared['driver']!r} is not supported; expected local")
+        raise ComposeFieldError(f"volumes.{key}.driver: {declared['driver']!r} is not supported. Use local.")
     external = declared.get("external") or "false"
     older_name = external.get("name") if isinstance(external, dict) else None  # Compose 2 had `external: {name: x}`
     is_external = isinstance(external, dict) or parse_bool(external)
@@ -100,13 +100,14 @@ def _named_volume(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
         name = str(older_name or declared.get("name") or key)
         if _VOLUME_NAME.fullmatch(name) is None:
             raise ComposeFieldError(
-                f"volumes.{key}.name: {name!r} is not valid; expected up to 100 letters, digits, _ . and -"
+                f"volumes.{key}.name: {name!r} is not valid. Use up to 100 letters, digits, periods, underscores or "
+                "hyphens."
             )
         yield "named-volume", f"{key}={name}{':external' if is_external else ''}"
     subpath = os.path.normpath(str(mount.settings.get("subpath") or "."))
     if subpath.split("/")[0] in ("", "..") or ":" in subpath or (slash and subpath != "."):
         raise ComposeFieldError(
-            f"{mount.target}: volume.subpath: {subpath!r} is not valid; expected a path inside the volume"
+            f"{mount.target}: volume.subpath: {subpath!r} is not valid. Use a path inside the volume."
         )
     yield "volume", f"{mount.source}{'' if subpath == '.' else f'/{subpath}'}:{mount.destination}"
 
@@ -182,7 +183,7 @@ def _volume_name(path: str) -> str:
 
 
 def _mount(entry: Any) -> Mount:
-    """Parse the short or the long syntax. Raises Wrong."""
+    """Parse the short or the long syntax. Raises ComposeFieldError."""
     if not isinstance(entry, dict):
         source, _, rest = str(entry).partition(":")
         target, _, options = rest.partition(":")
@@ -192,9 +193,9 @@ def _mount(entry: Any) -> Mount:
     source, target = str(entry.get("source") or ""), _strip_trailing_slash(str(entry.get("target") or ""))
     kind = entry.get("type") or _kind(source)
     if kind not in ("volume", "bind", "tmpfs"):
-        raise ComposeFieldError(f"{target}: type: {kind!r} is not supported; expected volume, bind or tmpfs")
+        raise ComposeFieldError(f"{target}: type: {kind!r} is not supported. Use volume, bind or tmpfs.")
     if not target or (kind == "bind" and not source):
-        raise ComposeFieldError(f"{entry!r} is not valid; expected a {'source' if target else 'target'}")
+        raise ComposeFieldError(f"{entry!r} is not valid. Specify a {'source' if target else 'target'}.")
     if other := next((each for each in ("volume", "bind", "tmpfs") if each != kind and entry.get(each)), None):
         raise ComposeFieldError(f"{target}: `{other}` does not apply to a mount of type {kind}")
     settings = table_of(entry.get(kind) or {})
@@ -238,7 +239,7 @@ def configs(value: Any, file: ComposeFile) -> Table:
     for name, target in _references(value):
         key, text = _source("configs", name, ("file", "content", "environment"), file)
         if key == "environment" and file.variables.get(text) is None:
-            raise ComposeFieldError(f"{name}: the variable {text} is not set, here or in .env")
+            raise ComposeFieldError(f"{name}: The variable {text} is not set in the environment or in .env.")
         if key == "file":
             source = f"@{file.directory / os.path.expanduser(text)}"
         else:
@@ -251,10 +252,10 @@ def _source(section: str, name: str, keys: tuple[str, ...], file: ComposeFile) -
     """Return the one key that gives a secret or config its content, and the key's value."""
     declared = declaration(section, name, file)
     given = [key for key in keys if declared.get(key) is not None]
-    expected = f"expected one with exactly one of {', '.join(f'`{key}`' for key in keys)} in the top-level `{section}`"
+    expected = f"Declare it in the top-level `{section}` with exactly one of {', '.join(f'`{key}`' for key in keys)}."
     external = declared.get("external") or "false"
     if isinstance(external, dict) or parse_bool(external):
-        raise ComposeFieldError(f"{name}: {expected}. Fofoca has no store for external {section}.")
+        raise ComposeFieldError(f"{name}: Fofoca has no store for external {section}. {expected}")
     if len(given) != 1:
         raise ComposeFieldError(f"{name}: {expected}")
     return given[0], str(declared[given[0]])

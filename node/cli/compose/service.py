@@ -261,7 +261,7 @@ def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
     if file.ignored:
         # Ofelia and swarm-cronjob use labels to schedule a service.
         schedule_hint = (
-            " To run a job on a schedule, use `fofoca submit --every`." if ".schedule" in str(service) else ""
+            ". To run a job on a schedule, use `fofoca submit --every`." if ".schedule" in str(service) else ""
         )
         print(
             f"fofoca: {path}: left out of {name}: {', '.join(dict.fromkeys(file.ignored))}{schedule_hint}",
@@ -455,7 +455,7 @@ def _resources(declared: Table) -> Table:
     limits, reservations = (table_of(declared.get(name) or {}) for name in ("limits", "reservations"))
     devices = reservations.get("devices") or ()
     if any("gpu" not in (each.get("capabilities") or ()) for each in devices):
-        raise ComposeFieldError("only GPUs can be reserved as devices; expected `capabilities: [gpu]`")
+        raise ComposeFieldError("Only GPUs can be reserved as devices. Use `capabilities: [gpu]`.")
     amounts = {
         "limit-cpu": limits.get("cpus"),
         "limit-memory": limits.get("memory"),
@@ -508,7 +508,7 @@ def _check_networks(file: ComposeFile) -> None:
         declared = declaration("networks", name, file)
         if (declared.get("driver") or "bridge") not in ("bridge", "overlay"):
             raise ComposeFieldError(
-                f"networks.{name}.driver: {declared['driver']!r} is not supported; expected bridge or overlay"
+                f"networks.{name}.driver: {declared['driver']!r} is not supported. Use bridge or overlay."
             )
         if parse_bool(declared.get("internal") or "false"):
             file.warnings.append(f"the network {name} is declared internal, but the service is not isolated by it.")

@@ -22,7 +22,7 @@ from node.cli.exit_codes import CommandError
 def shared_fields(path: str, name: str, service: Any, variables: Mapping[str, str | None]) -> Table:
     """Return the shared fields of a service, interpolated and each in one form. Raises CommandError."""
     if not isinstance(service, dict):
-        raise CommandError(f"{path}: services.{name}: {service!r} is not valid; expected a table with `image`")
+        raise CommandError(f"{path}: services.{name}: {service!r} is not valid. Use a mapping with `image`.")
     fields = {}
     for key, normalize in SHARED_FIELDS.items():
         try:
@@ -35,7 +35,7 @@ def shared_fields(path: str, name: str, service: Any, variables: Mapping[str, st
 
 def _text(value: Any) -> str:
     if not isinstance(value, str):
-        raise ComposeFieldError(f"{value!r} is not valid; expected a single value")
+        raise ComposeFieldError(f"{value!r} is not valid. Use a single value.")
     return value
 
 
@@ -73,7 +73,7 @@ def _restart_mode(value: Any) -> str:
 
 def one_of(value: Any, choices: tuple[str, ...]) -> str:
     if value not in choices:
-        raise ComposeFieldError(f"{value!r} is not valid; expected one of {', '.join(choices)}")
+        raise ComposeFieldError(f"{value!r} is not valid. Use one of {', '.join(choices)}.")
     return str(value)
 
 

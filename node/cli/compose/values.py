@@ -74,7 +74,7 @@ def parse_bool(value: Any) -> bool:
 def interpolate(value: Any, known: Mapping[str, str | None], *, blank: bool = False) -> Any:
     """Interpolate variables as Compose does. An unset variable is empty, and causes a warning unless `blank` is set.
 
-    Raises Wrong if a required variable is missing, a brace is not closed, or a limit is exceeded.
+    Raises ComposeFieldError if a required variable is missing, a brace is not closed, or a limit is exceeded.
     """
     inserted = 0
 

@@ -34,13 +34,14 @@ class Size(NamedTuple):
 
 
 class TaggedTable(dict[Any, Any]):
-    """`instead`: names whose values in another file or service don't count, by their tags."""
+    """A YAML mapping that records the merge tags of its values."""
 
-    instead: frozenset[str] = frozenset()
+    replaced: frozenset[str] = frozenset()
+    """The keys tagged `!reset` or `!override`, whose values are not merged with those of the base file or service."""
 
 
-class _Texts(yaml.SafeLoader):
-    """Reads every plain word as a text, and no name twice in one table.
+class _StringLoader(yaml.SafeLoader):
+    """A YAML loader that reads scalars as strings and rejects duplicate keys.
 
     An alias shares its anchor's node, so a small file can describe a huge document. The loader therefore measures each
     node as if its aliases were expanded, and stops at the limits before any value is constructed.
@@ -85,11 +86,11 @@ class _Texts(yaml.SafeLoader):
         names: set[str] = set()
         for name in (key.value for key, _ in node.value if isinstance(key, yaml.ScalarNode) and key.value != "<<"):
             if name in names:
-                raise yaml.constructor.ConstructorError(None, None, f"{name!r} is there twice", node.start_mark)
+                raise yaml.constructor.ConstructorError(None, None, f"duplicate key {name!r}", node.start_mark)
             names.add(name)
         table = TaggedTable(super().construct_mapping(node, deep))
         tags = {key.value: value.tag for key, value in node.value if value.tag in (RESET, OVERRIDE)}
-        table.instead = frozenset(tags)
+        table.replaced = frozenset(tags)
         for name in (name for name, tag in tags.items() if tag == RESET):
             table.pop(name, None)
         return table
@@ -101,10 +102,10 @@ class _Texts(yaml.SafeLoader):
 
 
 for _tag in (RESET, OVERRIDE, *(_STANDARD + name for name in ("map", "int", "float", "bool", "timestamp"))):
-    _Texts.add_constructor(_tag, _Texts.construct_plain)
+    _StringLoader.add_constructor(_tag, _StringLoader.construct_plain)
 for _tag in ("binary", "omap", "pairs", "set"):
-    del _Texts.yaml_constructors[_STANDARD + _tag]  # add_constructor has given this class its own table
-_Texts.yaml_implicit_resolvers = {
+    del _StringLoader.yaml_constructors[_STANDARD + _tag]  # add_constructor has given this class its own table
+_StringLoader.yaml_implicit_resolvers = {
     first: [(tag, pattern) for tag, pattern in known if tag.endswith((":merge", ":null"))]
     for first, known in yaml.SafeLoader.yaml_implicit_resolvers.items()
 }
@@ -127,7 +128,7 @@ def parse_yaml(text: str) -> tuple[Any, Size]:
     A deploy reads the file once for each service, so the result is cached. Callers must not modify it.
     """
     try:
-        loader = _Texts(text)
+        loader = _StringLoader(text)
         return loader.get_single_data(), loader.size
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, error.position) + 1

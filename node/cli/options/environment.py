@@ -44,8 +44,11 @@ def variables(files: Iterable[str], pairs: Iterable[str]) -> dict[str, str]:
 
 
 def read_variables(path: str, fill: Fill = lambda value, values: value) -> dict[str, str | None]:
-    """Return what a file says, None for a name without a value; CommandError. `fill` puts into a value what it names,
-    from those that came before it; what is in single quotation marks stays as it is. `fill` may raise BadText."""
+    """Parse a variable file. A name without a value maps to None. Raises CommandError for an invalid file.
+
+    `fill` interpolates a value, given the variables on earlier lines, and may raise BadText. It is not applied to
+    single-quoted values.
+    """
     text = _text(path)
     values: dict[str, str | None] = {}
     position = characters = 0
@@ -57,7 +60,7 @@ def read_variables(path: str, fill: Fill = lambda value, values: value) -> dict[
     while position < len(text):
         match = _BLANK_OR_COMMENT.match(text, position) or _QUOTED.match(text, position) or _PLAIN.match(text, position)
         if match is None:
-            raise refusal("is not valid; expected NAME=VALUE, with a quotation mark at both ends or at none")
+            raise refusal("is not valid. Use NAME=VALUE, and close any quotation marks.")
         if match.re is not _BLANK_OR_COMMENT:
             try:
                 values[match[1]] = value = _value(match, fill, values)

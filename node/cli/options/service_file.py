@@ -1,6 +1,6 @@
 """Read a service file, whose values become defaults for the command-line options.
 
-Compose files are translated by `service.py`. A TOML file uses the option names of `fofoca service deploy`:
+Compose files are translated by `node.cli.compose`. A TOML file uses the option names of `fofoca service deploy`:
 
     name = "web"
     image = "busybox"
@@ -97,7 +97,9 @@ def _words(path: str, command: Any) -> tuple[str, ...]:
         try:
             return tuple(shlex.split(command))
         except ValueError as error:
-            raise CommandError(f"{path}: command: {command!r} is not valid; expected shell words ({error})") from None
+            raise CommandError(
+                f"{path}: command: {command!r} is not valid. Use shell syntax for the arguments ({error})."
+            ) from None
     if isinstance(command, list | tuple) and all(isinstance(word, str) for word in command):
         return tuple(command)
     raise CommandError(f"{path}: command: {command!r} is not valid. Use a string or a list of strings.")

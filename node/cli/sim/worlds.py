@@ -96,7 +96,7 @@ def world(
             tried += 1
             failed += not result.passed
             if seeds > 1 and sys.stderr.isatty():
-                replace_line(f"{tried} of {seeds}, {failed} broken")
+                replace_line(f"{tried} of {seeds}, {failed} failed")
             if seeds == 1 or not result.passed:
                 print(format_world(result), flush=True)
                 if shrinks and not result.passed:

@@ -114,6 +114,8 @@ def _path(word: str) -> str:
 
 
 def _wait(words: Sequence[str]) -> int:
+    if not words:
+        raise OptionError("error: too few arguments for keyword:wait_job")
     while AgentClient().get(_path(words[0]), wait_s=30)["state"] == "pending":
         pass
     print(f"scontrol: Nodes are ready for job {words[0]}", file=sys.stderr)
