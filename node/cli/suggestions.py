@@ -44,8 +44,8 @@ OPTIONS = {
 """Fofoca equivalents of options of docker and kubectl. A hint applies only to commands that have the equivalent."""
 JOB_OPTIONS = {
     "-d": "`fofoca submit` or `fofoca service deploy`", "--detach": "`fofoca submit` or `fofoca service deploy`",
-    "--entrypoint": "`-- COMMAND` to set the command", "--user": "an image that sets the user",
-    "-u": "an image that sets the user", "--suspend": "`fofoca schedule pause`",
+    "--entrypoint": "`-- COMMAND` to set the command",
+    "-u": "--user", "--suspend": "`fofoca schedule pause`",
     "--rm": "the command without it: a task's files are always removed with the task",
     "--cpus": "--cpu to reserve cores, or --limit-cpu to limit them",
 }  # fmt: skip

@@ -72,7 +72,9 @@ def test_cp_round_trips_files(fofoca: CommandLine, task: int, tmp_path: Path) ->
     fofoca.ok("cp", directory, f"{task}:/inside")
     fofoca.ok("cp", directory / "away", f"{task}:/inside/away")
     assert "/inside/away" in fofoca.ok("exec", task, "--", "find", "/inside", "-type", "l").out
-    assert "lead out of the copy: the link back/away\n" in fofoca.ok("cp", f"{task}:/inside", tmp_path / "back").err
+    assert (
+        "point outside the copied directory: back/away\n" in fofoca.ok("cp", f"{task}:/inside", tmp_path / "back").err
+    )
     assert (tmp_path / "back" / "data").read_bytes() == (directory / "data").read_bytes()
     assert os.readlink(tmp_path / "back" / "link") == "data"
     assert "not a regular file or directory" in fofoca("cp", f"{task}:/dev/null", tmp_path).err

@@ -21,10 +21,13 @@ def test_advice_is_printed_and_apply_keeps_json_output_clean(fofoca: Callable[..
     agent.prepare("GET", "/v1/advice", [ROW])
     agent.prepare("PATCH", PATH, {})
     output = fofoca("advise").out
-    assert "3001 api (3 tasks): asks 2 cores and 4G, needs 0.29 cores and 900M; ask for 0.35 cores and 1.062G" in output
-    assert "in all 4.95 cores" in output
+    assert (
+        "3001 api (3 tasks): requests 2 cores and 4G, needs 0.29 cores and 900M; recommended: 0.35 cores and 1.062G"
+        in output
+    )
+    assert "Total: 4.95 cores" in output
     done = fofoca("advise", "--apply", "--json")
-    assert (json.loads(done.out), done.err) == ([ROW], "api: changed\n")
+    assert (json.loads(done.out), done.err) == ([ROW], "api: updated\n")
     ((_, _, body),) = [each for each in agent.requests if each[0] == "PATCH"]
     assert (body["cpu_milli"], body["limit"]) == (350, {"memory_bytes": 4096 * MIB})
 
@@ -33,13 +36,13 @@ def test_summary_separates_freed_from_additional_resources(fofoca: Callable[...,
     hungry = {**ROW, "cpu_milli": 100, "ask_cpu_milli": 1200, "ask_memory_bytes": 4096 * MIB, "tasks": 1}
     agent.prepare("GET", "/v1/advice", [ROW, hungry])
     last = fofoca("advise").out.splitlines()[-1]
-    assert last == "in all 4.95 cores and 8.812G would come free; 1.1 cores more would be asked for"
+    assert last == "Total: 4.95 cores and 8.812G would be freed; 1.1 cores more would be requested"
 
 
 def test_empty_advice_is_explained(fofoca: Callable[..., Any], agent: Any) -> None:
     young = {**ROW, "ask_cpu_milli": None, "ask_memory_bytes": None}
     agent.prepare("GET", "/v1/advice", ApiResponse(200, {"x-fofoca-missing": "n3"}, b"[]"), [young])
     done = fofoca("advise")
-    assert done.out == "nothing to advise: no job has run for more than some minutes\n"
-    assert "no answer from n3" in done.err
-    assert fofoca("advise").out == "nothing to advise; 1 of 1 jobs run for less than an hour\n"
+    assert done.out == "No recommendations: no job has run for more than a few minutes\n"
+    assert "No response from n3" in done.err
+    assert fofoca("advise").out == "No recommendations: 1 of 1 jobs have run for less than an hour\n"

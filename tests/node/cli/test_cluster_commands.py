@@ -38,7 +38,7 @@ def test_nodes_marks_plain_process_and_failed_over_nodes(fofoca: Callable[..., A
     agent.prepare("GET", "/v1/nodes", nodes)
     _, first, second, third = fofoca("nodes").out.splitlines()
     assert first.endswith("no containers")
-    assert second.endswith("  n1 stands in for its jobs")
+    assert second.endswith("  n1 has taken over its jobs")
     assert "/" not in second, "the amounts that a stand-in reports are not the host's"
     assert "n1" not in third.removeprefix(str(NODE["name"])), "its stand-in is lost, too"
 
@@ -77,8 +77,8 @@ def test_overcommit_is_shown_per_node_and_in_total_for_live_nodes(fofoca: Callab
     lost = {**trained, "name": "n3", "state": "failed"}
     agent.prepare("GET", "/v1/nodes", [trained, {**trained, "name": "n2", "pressure": {"cpu": 0.4}, "sure": 0.5}, lost])
     rows = [line.split() for line in fofoca("nodes", "--overcommit").out.splitlines()[1:]]
-    assert rows[0] == ["n1", "cpu", "4", "12", "learnt", "1", "33m", "500m", "100%", "20%"]
-    assert rows[-2] == ["(all)", "cpu", "8", "24", "learnt", "2", "66m", "1", "50%", "40%"]
+    assert rows[0] == ["n1", "cpu", "4", "12", "learned", "1", "33m", "500m", "100%", "20%"]
+    assert rows[-2] == ["(all)", "cpu", "8", "24", "learned", "2", "66m", "1", "50%", "40%"]
     assert rows[-1] == ["(all)", "memory", "8G", "8G", "x1", "2G", "128M", "2G", "50%", "0%"]
 
 

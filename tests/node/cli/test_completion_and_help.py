@@ -6,6 +6,7 @@ from click.shell_completion import ShellComplete, get_completion_class
 
 from node.base.errors import AgentUnreachable
 from node.cli import completion, connect
+from node.cli.options.job import FULL_HELP
 from node.cli.program import program
 
 
@@ -66,27 +67,38 @@ def test_completion_without_agent_is_empty_and_silent(monkeypatch, capsys):
 @pytest.mark.parametrize(
     ("words", "meant"),
     [
-        (["sumbit"], "'submit'? See `fofoca --help`"),
-        (["service", "dploy"], "'deploy'? See `fofoca service --help`"),
-        (["submit", "--netwrk", "host", "true"], "'--network'? See `fofoca submit --help`"),
+        (["sumbit"], "`fofoca submit`? See `fofoca --help`"),
+        (["service", "dploy"], "`fofoca service deploy`? See `fofoca service --help`"),
+        (["submit", "--netwrk", "host", "true"], "--network? See `fofoca submit --help-all`"),
     ],
 )
 def test_misspelt_command_or_option_suggests_nearest(fofoca, words, meant):
     answer = fofoca(*words)
     assert (answer.code, answer.out) == (2, "")
-    assert answer.err.endswith(f"; did you mean {meant}\n")
+    assert answer.err.endswith(f". Did you mean {meant}.\n")
 
 
 @pytest.mark.parametrize("name", ["submit", "run"])
-def test_help_shows_common_options_first_and_each_option_once(name):
+def test_full_help_shows_common_options_first_and_each_option_once(name):
     context = click.Context(program)
     command = program.get_command(context, name)
-    text = command.get_help(click.Context(command, info_name=name, terminal_width=80))
+    context = click.Context(command, info_name=name, terminal_width=80)
+    context.meta[FULL_HELP] = True
+    text = command.get_help(context)
     assert text.index("--image") < text.index("--json" if name == "submit" else "--node-api") < text.index("--swap")
     options = [option for each in command.params if isinstance(each, click.Option) for option in each.opts]
     lines = [line.split()[0].rstrip(",") for line in text.splitlines() if line.startswith("  -")]
     assert len(lines) == len(set(lines)) >= len(options) / 2
     assert max(map(len, text.splitlines())) <= 80
+
+
+@pytest.mark.parametrize("command", ["submit", "run", "service deploy"])
+def test_help_is_short_and_help_all_has_the_other_options(fofoca, command):
+    short, full = (fofoca(*command.split(), option).out for option in ("--help", "--help-all"))
+    assert 10 <= sum(line.startswith("  -") for line in short.splitlines()) <= 17
+    assert "--help-all" in short
+    assert f"\n  fofoca {command} " in short, "the help has examples"
+    assert ("--swap" in short, "--swap" in full) == (False, True)
 
 
 WITHOUT_JSON = """

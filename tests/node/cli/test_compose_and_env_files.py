@@ -156,20 +156,26 @@ def test_compose_service_is_deployed_as_specified(fofoca: Callable[..., Any], ag
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        (COMPOSE, "services.db.privileged: is not possible here"),
-        ("services: {a: {image: x, depends_on: [b]}, b: {image: x, depends_on: [a]}}", "in a circle"),
-        ("services: {web: {image: x, privileged: true}}", "services.web.privileged: is not possible here"),
-        ("services: {web: {image: x, volumes: ['./html:/srv']}}", "./html is a folder of this machine"),
-        ("services: {web: {image: x, configs: [a]}}\nconfigs: {a: {external: true}}", "configs: a: expected one with"),
-        ("services: {web: {image: x, ports: ['127.0.0.1:80:80']}}", "is for 127.0.0.1 alone"),
-        ("services: {web: {image: 'x:${NOWHERE:?say it}'}}", "services.web.image: there is no variable NOWHERE"),
+        (COMPOSE, "services.db.privileged: This field is not supported"),
+        ("services: {a: {image: x, depends_on: [b]}, b: {image: x, depends_on: [a]}}", "circular dependency"),
+        ("services: {web: {image: x, privileged: true}}", "services.web.privileged: This field is not supported"),
+        ("services: {web: {image: x, volumes: ['./html:/srv']}}", "./html: it is a local directory"),
+        (
+            "services: {web: {image: x, configs: [a]}}\nconfigs: {a: {external: true}}",
+            "configs: a: Fofoca has no store",
+        ),
+        ("services: {web: {image: x, ports: ['127.0.0.1:80:80']}}", "binds only to 127.0.0.1"),
+        ("services: {web: {image: 'x:${NOWHERE:?say it}'}}", "services.web.image: The variable NOWHERE is not set"),
         ("services: {web: {image: 'x:${NOWHERE'}}", "services.web.image: 'x:${NOWHERE' is not valid"),
-        ("services: {web: {image: x, entrypoint: []}}", "services.web.entrypoint: an empty one needs a `command`"),
-        ("services: {web: {command: x}}", "services.web.image: is missing"),
-        ("services: {web: {image: x, volumes: ['./my.sock:/my.sock']}}", "./my.sock is a socket of this machine"),
+        (
+            "services: {web: {image: x, entrypoint: []}}",
+            "services.web.entrypoint: An empty entrypoint requires a `command`",
+        ),
+        ("services: {web: {command: x}}", "services.web.image: The field is missing"),
+        ("services: {web: {image: x, volumes: ['./my.sock:/my.sock']}}", "the local socket ./my.sock"),
         ("services: {web: {image: x, deploy: [1]}}", "services.web.deploy: ['1'] is not valid"),
         ("services: {web: {image: x, deploy: {placement: {constraints: 3}}}}", "services.web.deploy: "),
-        ("apiVersion: apps/v1\nkind: Deployment\n", "is for Kubernetes"),
+        ("apiVersion: apps/v1\nkind: Deployment\n", "is a Kubernetes manifest"),
         ("apiVersion: batch/v1\nkind: CronJob\nspec: {schedule: '5 3 * * *'}", "fofoca submit --every '5 3 * * *' --"),
         ("services:\n\tweb: {}\n", "compose.yaml: line 2: "),
     ],
@@ -254,8 +260,8 @@ def test_toml_values_are_converted_to_strings_for_env(fofoca: Callable[..., Any]
     [
         (["ps"], "`fofoca jobs`"),
         (["service", "update", "web"], "`fofoca service deploy`"),
-        (["run", "-v", "/a:/b", "--image", "x"], "--volume"),
-        (["run", "--rm", "x"], "how it is anyway"),
+        (["run", "--mount", "a:/b", "--image", "x"], "--volume"),
+        (["submit", "--rm", "x"], "always removed"),
     ],
 )
 def test_other_tools_option_gets_hint_to_equivalent(fofoca: Callable[..., Any], words: list[str], ours: str) -> None:
@@ -396,7 +402,7 @@ def test_compose_edge_cases_match_compose(
         agent.prepare("PUT", f"/v1/services/{name}", service(name=name))
     result = fofoca("service", "deploy", "-f", str(tmp_path / "compose.yaml"))
     assert result.code == 0, result.err
-    assert result.err.count("the variable UNSET is not set") == 1
+    assert result.err.count("The variable UNSET is not set") == 1
     db, web = (body for _, _, body in agent.requests)
     assert web["env"] == {"FROM_ENV": "hello", "X": "deep", "Y": "", "Z": "", "P": "$HOME"}
     assert (web["argv"], web["security"], web["files"]) == (["sh"], {"user": "1000:1000"}, {"read_only_root": True})
@@ -438,15 +444,15 @@ def test_extends_merges_like_compose(fofoca: Callable[..., Any], agent: Any, tmp
     (tmp_path / "compose.yaml").write_text(EXTENDING)
     agent.prepare("PUT", "/v1/services/a", service(name="a"))
     result = fofoca("service", "deploy", "a", "-f", str(tmp_path / "compose.yaml"))
-    assert "by the clock" not in result.err
-    assert (result.code, "left out of a: the domain of hostname, dns" in result.err) == (0, True), result.err
+    assert "on a schedule" not in result.err
+    assert (result.code, "left out of a: the domain part of hostname, dns" in result.err) == (0, True), result.err
     body = agent.requests[0][2]
     assert (body["image"], body["arguments"], body["env"]) == ("busybox", ["run"], {"X": "mine", "Y": "2"})
     assert body["security"] == {"user": "1"}
     assert [each["host_port"] for each in body["networking"]["publish"]] == [81, 80]
     assert (body["networking"]["hostname"], body["limits"]) == ("my-web", {"cpu_weight": 50})
     (tmp_path / "compose.yaml").write_text("services: {a: {extends: b}, b: {extends: a}}")
-    assert "in a circle" in fofoca("service", "deploy", "a", "-f", str(tmp_path / "compose.yaml")).err
+    assert "in a cycle" in fofoca("service", "deploy", "a", "-f", str(tmp_path / "compose.yaml")).err
 
 
 def test_schedule_labels_get_hint_to_submit_every(fofoca: Callable[..., Any], agent: Any, tmp_path: Path) -> None:
@@ -455,4 +461,4 @@ def test_schedule_labels_get_hint_to_submit_every(fofoca: Callable[..., Any], ag
     )
     agent.prepare("PUT", "/v1/services/a", service(name="a"))
     result = fofoca("service", "deploy", "a", "-f", str(tmp_path / "compose.yaml"))
-    assert "left out of a: labels; `fofoca submit --every` runs jobs by the clock" in result.err
+    assert "left out of a: labels. To run a job on a schedule, use `fofoca submit --every`" in result.err

@@ -143,5 +143,5 @@ def test_ca_file_comes_from_environment_or_config_and_applies_only_to_https(
 
 def test_lab_without_running_node_is_reported(lab: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state, "is_on", lambda node: False)
-    with pytest.raises(CommandError, match="every node of the lab is off; `fofoca lab start NODE`"):
+    with pytest.raises(CommandError, match=r"lab are stopped\. Start one with `fofoca lab start NODE`"):
         connect.agents()

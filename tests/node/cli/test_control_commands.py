@@ -51,7 +51,7 @@ def test_release_of_unheld_job_explains_why_it_is_pending(fofoca: Callable[..., 
     for job in (1, 2, 3):
         agent.prepare("POST", f"/v1/jobs/{job}/release", {"id": job, "state": "pending"})
     result = fofoca("release", "1", "2", "3")
-    expected = "fofoca: job 1 is not held; 1 task waiting: not to begin before noon\n"
+    expected = "fofoca: Job 1 is not held: 1 task waiting: not to begin before noon\n"
     assert (result.code, result.out, result.err) == (0, "", expected)
 
 
@@ -105,7 +105,7 @@ def test_invalid_job_id_is_rejected(fofoca: Callable[..., Any], command: str) ->
     for text in ("abc", "0", "1.x", "9" * 40):
         result = fofoca(command, text)
         assert result.code == 2
-        assert f"{text!r} is not a job's id, a whole number such as 12001" in result.err
+        assert f"{text!r} is not a valid job ID. Use a whole number such as 12001" in result.err
 
 
 def test_wait_checks_all_ids_before_waiting(fofoca: Callable[..., Any], agent: Any) -> None:

@@ -70,7 +70,7 @@ def test_unreadable_file_is_named_and_copy_is_aborted(source: Path, monkeypatch:
 
     monkeypatch.setattr(cp, "_reset_owner", unreadable)
     session = Session()
-    with pytest.raises(CommandError, match="Permission denied: 'source/b'; not all of it is copied"):
+    with pytest.raises(CommandError, match=r"Cannot copy all of .* Permission denied: 'source/b'"):
         cp.put(session, str(source))  # type: ignore[arg-type]
     assert not session.complete
 

@@ -63,8 +63,8 @@ def test_help_lists_every_command(fofoca: Callable[..., Any]) -> None:
     [
         (("submit", "--", "echo", "x\udcff"), "argv: 'x\\\\xff' is not valid"),
         (("submit", "--env", "A=\udcff", "--", "true"), "A: '\\\\xff' is not valid"),
-        (("jobs", "--owner", "\udcff"), "'\\\\xff' is not valid here"),
-        (("settings", "set", "user/\udcff", "shares=2", "--replace"), "'user/\\\\xff' is not valid here"),
+        (("jobs", "--owner", "\udcff"), "'\\\\xff' is not valid UTF-8"),
+        (("settings", "set", "user/\udcff", "shares=2", "--replace"), "'user/\\\\xff' is not valid UTF-8"),
     ],
 )
 def test_non_utf_8_argument_is_rejected(
@@ -86,7 +86,7 @@ def test_group_without_subcommand_shows_help(fofoca: Callable[..., Any], group: 
     ("words", "said"),
     [
         (["frobnicate"], "frobnicate"),
-        (["submit"], "no command to run"),
+        (["submit"], "No command to run"),
         (["submit", "--memory", "64Q", "--", "true"], "64Q"),
         (["submit", "--cpu", "-1", "--", "true"], "cpu"),
         (["submit", "--env", "=VALUE", "--", "true"], "=VALUE"),
@@ -143,7 +143,7 @@ def test_control_characters_in_untrusted_text_are_escaped(capsys: pytest.Capture
 
 @pytest.mark.parametrize("program", ["node.cli.error_handling", "node.slurm.commands.program"])
 def test_non_utf_8_locale_replaces_symbols_and_preserves_file_names(program: str) -> None:
-    show = f"import sys, {program} as its; its.print_any_text(); print(chr(0x2588), sys.argv[1])"
+    show = f"import sys, {program} as its; its.configure_stdout_encoding(); print(chr(0x2588), sys.argv[1])"
     environment = {**os.environ, "LC_ALL": "C", "PYTHONCOERCECLOCALE": "0", "PYTHONUTF8": "0"}
     done = subprocess.run([sys.executable, "-c", show, "gr\u00fcn"], env=environment, capture_output=True, check=False)
     assert (done.returncode, done.stdout) == (0, b"? gr\xc3\xbcn\n"), done.stderr
@@ -173,7 +173,7 @@ def test_lab_node_in_power_transition_is_reported(fofoca: Callable[..., Any], mo
     node = state.LabNode("n1", 1, "", 0, 0, "", "", "", "", "no-such-network", *holder)
     monkeypatch.setattr(state, "load", lambda: state.Lab("lxc", True, "", (node,), 0))
     result = fofoca("lab", "exec", "n1", "--", "true")
-    assert (result.code, "n1 is just being switched off or on" in result.err) == (1, True)
+    assert (result.code, "n1 is starting or stopping" in result.err) == (1, True)
 
 
 def test_progress_is_printed_once_without_terminal(capsys: pytest.CaptureFixture[str]) -> None:
@@ -209,7 +209,7 @@ def test_fast_path_prints_same_output_as_full_program(
 
 
 def test_frequent_commands_do_not_import_click() -> None:
-    show = "import sys; from node.cli import quick, frame, connect, job_list; print(*sys.modules)"
+    show = "import sys; from node.cli import quick, error_handling, connect, job_list; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", show], capture_output=True, text=True, check=True)
     assert not {"click", "inspect", "ssl", "http.client", "importlib.metadata"} & set(done.stdout.split())
 

@@ -34,7 +34,7 @@ def test_volume_option_is_parsed(text: str, volume: dict[str, Any]) -> None:
 
 
 def test_host_path_is_rejected_as_volume() -> None:
-    with pytest.raises(CommandError, match="not by a path"):
+    with pytest.raises(CommandError, match="not by a host path"):
         body(volume=("/home/ana:/w",))
 
 
@@ -59,7 +59,7 @@ def test_secret_comes_from_file_or_variable_and_never_from_argument(
         ("key", b"\0binary\xff"),
         ("token", b"hunter2"),
     ]
-    with pytest.raises(CommandError, match="expected NAME=@FILE") as refused:
+    with pytest.raises(CommandError, match="Use NAME=@FILE") as refused:
         body(secret=("key=hunter2",))
     assert "hunter2" not in str(refused.value)
 
@@ -83,7 +83,7 @@ def test_config_comes_from_file_variable_or_text(tmp_path: Path, monkeypatch: py
         ({"volume": ("a:b:c:d",)}, "volume"),
         ({"tmpfs": ("/run",)}, "tmpfs"),
         ({"secret": ("key=@/not/there",)}, "No such file"),
-        ({"secret": ("key=$NOT_SET_ANYWHERE",)}, "no variable NOT_SET_ANYWHERE"),
+        ({"secret": ("key=$NOT_SET_ANYWHERE",)}, "NOT_SET_ANYWHERE is not set"),
         ({"secret": ("=@x",)}, "secret"),
     ],
 )

@@ -25,20 +25,23 @@ HEALTHY = cluster_status(True, True, True)
 @pytest.mark.parametrize(
     ("answer", "said"),
     [
-        (HEALTHY, "1 more host may be lost"),
-        (cluster_status(True, True, False, away=("n3",), to_lose=0), "n3 is away, and replaced if that lasts"),
+        (HEALTHY, "1 more host can fail"),
+        (
+            cluster_status(True, True, False, away=("n3",), to_lose=0),
+            "Unreachable: n3. A member that stays unreachable is replaced",
+        ),
         (
             cluster_status(False, False, False, away=("n1", "n3"), to_lose=0),
-            "If they are gone for good: fofoca cluster recover",
+            "If they are permanently gone, run: fofoca cluster recover",
         ),
-        (cluster_status(True, True, True, to_lose=0, unprotected=["n7"]), "jobs submitted through n7"),
-        (cluster_status(protected=False, to_lose=0, own_etcd=["n1"]), "is up to that etcd"),
-        (cluster_status(protected=False, to_lose=0), "To have them do it: fofoca cluster protect"),
+        (cluster_status(True, True, True, to_lose=0, unprotected=["n7"]), "Jobs submitted through n7"),
+        (cluster_status(protected=False, to_lose=0, own_etcd=["n1"]), "depends on that etcd"),
+        (cluster_status(protected=False, to_lose=0), "To enable this, run: fofoca cluster protect"),
         (
             {**cluster_status(protected=False, to_lose=0), "away": ["n2"]},
-            "Cluster main: n2 is away; it is not protected",
+            "Cluster main: n2 is unreachable; it is not highly available",
         ),
-        ({**HEALTHY, "away": ["n4", "n5"]}, "Cluster main: n4, n5 are away; 1 more host may be lost"),
+        ({**HEALTHY, "away": ["n4", "n5"]}, "Cluster main: n4, n5 are unreachable; 1 more host can fail"),
     ],
 )
 def test_cluster_status_summarizes_fault_tolerance_in_five_lines(agent, fofoca, answer, said):
@@ -55,7 +58,7 @@ def test_protect_waits_until_all_records_have_moved(agent, fofoca, monkeypatch):
     agent.prepare("POST", "/v1/cluster/protection", HEALTHY)
     agent.prepare("GET", "/v1/cluster", cluster_status(True, True, True, to_lose=0, moving=["n2"]), HEALTHY)
     printed = fofoca("cluster", "protect", "n1", "n2", "n3")
-    assert printed.out == "jobs survive the loss of any 1 host: their records are on n1, n2, n3\n"
+    assert printed.out == "Jobs survive the loss of any 1 host. Job records are stored on n1, n2, n3.\n"
     request_body = {"protected": True, "hosts": ["n1", "n2", "n3"]}
     assert [path for method, path, _ in agent.requests] == ["/v1/cluster/protection", "/v1/cluster", "/v1/cluster"]
     assert agent.requests[0] == ("POST", "/v1/cluster/protection", request_body)

@@ -69,14 +69,14 @@ def test_build_prints_progress_and_image(fofoca: Fofoca, agent: Any) -> None:
     ("last", "said"),
     [
         (b'{"problem": {"detail": "no such suite"}}\n', "no such suite"),
-        (b'{"progress": "I: cut', "ended its answer early"),
+        (b'{"progress": "I: cut', "closed the connection before the build finished"),
     ],
 )
 def test_failed_build_prints_reason(fofoca: Fofoca, agent: Any, last: bytes, said: str) -> None:
     agent.prepare("POST", "/v1/images/deb/build", ApiResponse(200, {}, b'{"progress": "I: one"}\n' + last))
     done = fofoca("image", "build", "deb", "--suite", "bookworm")
     assert done.code == 1
-    assert done.err.startswith("I: one\nfofoca: deb was not built: ")
+    assert done.err.startswith("I: one\nfofoca: Cannot build deb: ")
     assert said in done.err
 
 
@@ -85,7 +85,7 @@ def test_prune_lists_removed_images_and_freed_space(fofoca: Fofoca, agent: Any) 
     agent.prepare("DELETE", "/v1/images?unused_for_s=604800&keep_last=2&dry_run=yes", gone)
     done = fofoca("image", "prune", "--unused-for", "7d", "--keep-last", "2", "--dry-run")
     assert done.out == "app:1\nsha256:bbbbbbbbbbbb on n2  3M\n"
-    assert done.err == "3M would be free again\n"
+    assert done.err == "3M would be freed.\n"
     agent.prepare("DELETE", "/v1/images?unused_for_s=0&keep_last=0&dry_run=no", {"names": [], "copies": []})
-    assert fofoca("image", "prune").err == "0 is free again\n"
+    assert fofoca("image", "prune").err == "0 was freed.\n"
     assert fofoca("image", "prune", "--unused-for", "soon").code == 2

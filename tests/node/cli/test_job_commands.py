@@ -65,10 +65,10 @@ def test_every_command_yields_valid_job_name(command: str) -> None:
 def test_empty_option_value_is_rejected(fofoca: Callable[..., Any], agent: Any) -> None:
     for option in ("dependency", "time", "begin", "partition", "array"):
         result = fofoca("submit", f"--{option}=", "--", "true")
-        assert (result.code, result.err.startswith(f"fofoca: {option}: '' is not valid")) == (2, True)
+        assert (result.code, result.err.startswith(f"fofoca: --{option}: '' is not valid")) == (2, True)
     for option in ("swap", "memory", "health-http"):
         result = fofoca("update", "1001", "--cpu", "2", f"--{option}=")
-        assert (result.code, result.err.startswith(f"fofoca: {option}: '' is not valid")) == (2, True)
+        assert (result.code, result.err.startswith(f"fofoca: --{option}: '' is not valid")) == (2, True)
     assert not agent.requests
 
 
@@ -88,7 +88,7 @@ def test_wait_returns_0_1_or_124(fofoca: Callable[..., Any], agent: Any) -> None
     agent.prepare("GET", "/v1/jobs/3", job("running"))
     result = fofoca("wait", "3", "--timeout", "20ms")
     assert result.code == 124
-    assert result.err == "fofoca: job 3 has not ended within 20ms\n"
+    assert result.err == "fofoca: Job 3 did not finish within 20ms.\n"
 
 
 def test_wait_survives_agent_restart(fofoca: Callable[..., Any], agent: Any) -> None:
@@ -103,7 +103,7 @@ def test_wait_timeout_reports_unreachable_home(fofoca: Callable[..., Any], agent
     agent.prepare("GET", "/v1/jobs/1", unreachable)
     result = fofoca("wait", "1", "--timeout", "20ms")
     assert result.code == 124
-    assert result.err.startswith("fofoca: nobody could say within 20ms whether job 1 has ended: node n1: no answer")
+    assert result.err.startswith("fofoca: Cannot determine within 20ms whether job 1 has finished: node n1: no answer")
 
 
 def test_unresponsive_agent_has_different_exit_code_than_missing_agent(fofoca, agent):
@@ -126,7 +126,7 @@ def test_json_output_is_unmodified_response(fofoca: Callable[..., Any], agent: A
 def test_job_is_shown_with_its_tasks(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("GET", "/v1/jobs/1001", job("failed", OK, BAD))
     lines = fofoca("job", "1001").out.splitlines()
-    assert lines[0] == "1001 (x) failed, of lab, home n1"
+    assert lines[0] == "1001 (x) failed, owner lab, home n1"
     assert lines[1].split() == ["TASK", "STATE", "NODE", "ATTEMPT", "EXIT", "ADDRESSES", "PORTS", "REASON"]
     assert lines[3].split() == ["1", "failed", "n3", "1", "7"]
 
@@ -159,8 +159,11 @@ def test_jobs_names_missing_homes(fofoca: Callable[..., Any], agent: Any) -> Non
     assert result.code == 0
     assert "2 running" in result.out
     assert "pending" not in result.out
-    assert result.err == "fofoca: no answer from n3; jobs submitted there are listed as far as other nodes know them\n"
-    assert fofoca("jobs", "--last", "1").err.endswith("jobs submitted there are not listed\n")
+    assert (
+        result.err
+        == "fofoca: No response from n3. Jobs submitted there are listed only if other nodes have a record of them.\n"
+    )
+    assert fofoca("jobs", "--last", "1").err.endswith("Jobs submitted there are not listed.\n")
     assert json.loads(fofoca("jobs", "--json").out) == listed
 
 
@@ -180,22 +183,26 @@ def test_explain_prints_summary_reasons_and_position(fofoca: Callable[..., Any],
 def test_explain_prints_each_reason_and_position_once(fofoca: Callable[..., Any], agent: Any) -> None:
     short = ExhaustedDimension("cpu", 2000, 1000, 2, 1).describe(3)
     response = {
-        "id": 1001, "state": "pending", "summary": f"1 task waiting: {short}; place 2 of 5 in the queue of leader n1",
+        "id": 1001, "state": "pending",
+        "summary": f"1 task waiting: {short}; position 2 of 5 in the queue of leader n1",
         "reasons": [{"text": short}], "position": 2, "waiting": 5, "leader": "n1", "start_in_s": 3540.0,
     }  # fmt: skip
     agent.prepare("GET", "/v1/jobs/1001/explain", response)
-    first, start = fofoca("explain", "1001").out.splitlines()
-    assert "cpu is short on 2 of 3 nodes (asks 2 cores, at best 1 core free), 1 of them could never take it" in first
-    assert "about 59m, by the time limits of what runs (`scheduler.estimate_s`, an hour by default, where" in start
+    first, position, start = fofoca("explain", "1001").out.splitlines()
+    assert (first, position) == (
+        f"1001 pending: 1 task waiting: {short}",
+        "  position 2 of 5 in the queue of leader n1",
+    )
+    assert "about 59m, based on the time limits of running tasks" in start
 
 
 @pytest.mark.parametrize(
     ("asked", "said"),
     [
         ({"image": "host", "directory": "/home/ana", "file": "/home/ana/job.sh"},
-         "the script /home/ana/job.sh on the node's own software"),
+         "the script /home/ana/job.sh on the host file system"),
         ({"image": "busybox", "directory": "/home/ana"}, "the script in busybox"),
-        ({"image": "nginx"}, "the image's own command in nginx"),
+        ({"image": "nginx"}, "the image's default command in nginx"),
         ({"image": "busybox", "command": ["echo", "a b"]}, "echo 'a b' in busybox"),
     ],
 )  # fmt: skip
@@ -204,7 +211,7 @@ def test_job_shows_its_command_and_image(
 ) -> None:
     amounts = {"cpu_milli": 1000, "memory_bytes": 64 << 20}
     agent.prepare("GET", "/v1/jobs/1001", job("running", OK) | {"asked": asked | amounts})
-    assert fofoca("job", "1001").out.splitlines()[-1] == f"It runs {said}; a task asks for 1 core, 64M"
+    assert fofoca("job", "1001").out.splitlines()[-1] == f"It runs {said}. Each task requests 1 core, 64M"
 
 
 def test_explain_and_job_start_with_last_failure(fofoca: Callable[..., Any], agent: Any) -> None:
@@ -226,7 +233,7 @@ def test_cancelling_finished_job_is_reported(fofoca: Callable[..., Any], agent: 
     agent.prepare("DELETE", "/v1/jobs/2", {"id": 2, "state": "succeeded"})
     assert fofoca("cancel", "1").code == 0
     result = fofoca("cancel", "1", "2")
-    assert (result.code, result.err) == (1, "fofoca: job 2 had already ended (succeeded)\n")
+    assert (result.code, result.err) == (1, "fofoca: Job 2 has already finished (succeeded).\n")
 
 
 def test_cancelling_job_with_lost_record_stops_its_orphans(fofoca: Callable[..., Any], agent: Any) -> None:
@@ -234,7 +241,7 @@ def test_cancelling_job_with_lost_record_stops_its_orphans(fofoca: Callable[...,
     agent.prepare("GET", "/v1/nodes", [{"name": "n1", "orphans": {}}, {"name": "n3", "orphans": {"n2": 1}}])
     agent.prepare("DELETE", "/v1/nodes/n3/tasks/1002", [{}], ApiProblem(404, {"detail": "n3 runs nothing of it"}))
     ended = fofoca("cancel", "1002")
-    assert (ended.code, ended.err) == (0, "fofoca: the record of job 1002 is lost; ending what n3 runs of it\n")
+    assert (ended.code, ended.err) == (0, "fofoca: The record of job 1002 is lost. Stopping its tasks on n3.\n")
     unknown = fofoca("cancel", "1002")
     assert unknown.code == 2
     assert "no job 1002" in unknown.err

@@ -47,7 +47,7 @@ def test_token_can_be_created_for_every_role(fofoca: Callable[..., Any], tmp_pat
 def test_add_requires_exactly_one_of_file_and_new(fofoca: Callable[..., Any], agent: Any) -> None:
     for args in ((), ("key", "--new")):
         result = fofoca("keys", "add", *args)
-        assert (result.code, result.err) == (2, "fofoca: give one of FILE and --new\n")
+        assert (result.code, result.err) == (2, "fofoca: Specify either FILE or --new.\n")
     assert agent.requests == []
 
 
@@ -58,7 +58,7 @@ def test_nodes_that_missed_command_are_named(fofoca: Callable[..., Any], agent: 
     assert result.code == 1
     assert result.err.splitlines() == [
         "fofoca: n3 was not asked: it is down",
-        "fofoca: done, but not on n2; give the order again",
+        "fofoca: The change was not applied on n2. Run the command again.",
     ]
 
 

@@ -25,7 +25,7 @@ def test_truncated_download_keeps_existing_backup(fofoca, agent, tmp_path):
     agent.prepare("GET", "/v1/node/backup", ApiResponse(200, {}, b"SQLite format 3\0 and no more"))
     result = fofoca("node", "backup", str(saved))
     assert result.code == 2
-    assert "expected a whole backup" in result.err
+    assert "not an intact ledger backup" in result.err
     assert saved.read_bytes() == b"older"
     assert [path.name for path in tmp_path.iterdir()] == ["backup"]
 
@@ -41,7 +41,7 @@ def test_restore_and_repair_require_config(fofoca, monkeypatch, tmp_path, words)
 def test_repair_of_node_that_never_ran_is_a_no_op(fofoca, tmp_path):
     (tmp_path / "data").mkdir()
     result = fofoca("node", "repair", "--config", str(config(tmp_path)))
-    assert (result.code, result.out) == (0, "the ledger of n1 is whole\n")
+    assert (result.code, result.out) == (0, "The ledger of n1 is intact.\n")
 
 
 def test_restore_with_external_etcd_points_to_etcdctl(fofoca, tmp_path):

@@ -29,13 +29,13 @@ def one_task(agent: Any) -> Any:
 def test_output_bytes_are_passed_through(fofoca: Callable[..., Any], one_task: Any) -> None:
     one_task.prepare("GET", "/v1/jobs/1/logs", piece(b"a\nb", 3, False), piece(b"c", 4, True))
     assert fofoca("logs", "1", "--stdout").out == "a\nbc"
-    assert [given["offset"] for _, path, given in one_task.asked if path.endswith("logs")] == [0, 3]
+    assert [given["offset"] for _, path, given in one_task.requests if path.endswith("logs")] == [0, 3]
 
 
 def test_stdout_is_printed_before_stderr(fofoca: Callable[..., Any], one_task: Any) -> None:
     one_task.prepare("GET", "/v1/jobs/1/logs", piece(b"out\n", 4, True), piece(b"err\n", 4, True))
     assert fofoca("logs", "1").out == "out\nerr\n"
-    assert [given["stream"] for _, path, given in one_task.asked if path.endswith("logs")] == ["stdout", "stderr"]
+    assert [given["stream"] for _, path, given in one_task.requests if path.endswith("logs")] == ["stdout", "stderr"]
 
 
 def test_lines_of_several_tasks_are_prefixed(fofoca: Callable[..., Any], agent: Any) -> None:
@@ -72,10 +72,10 @@ def test_logs_stop_at_initial_output_size(fofoca: Callable[..., Any], one_task: 
 def test_attempt_is_selected_by_number_or_previous(fofoca: Callable[..., Any], one_task: Any) -> None:
     response = piece(b"old", 3, True)._replace(headers={"x-next-offset": "3", "x-ended": "1", "x-attempt": "2"})
     for words, expected_attempt in ((("--attempt", "2"), 2), (("--previous",), "previous")):
-        one_task.asked.clear()
+        one_task.requests.clear()
         one_task.prepare("GET", "/v1/jobs/1/logs", response)
         assert fofoca("logs", "1", *words).out == "oldold"
-        given = [given for _, path, given in one_task.asked if path.endswith("logs")]
+        given = [given for _, path, given in one_task.requests if path.endswith("logs")]
         assert [(each["attempt"], each["alone"]) for each in given] == [(expected_attempt, 1), (2, 1)]
     assert fofoca("logs", "1", "--attempt", "2", "--previous").code == 2
 
@@ -84,8 +84,8 @@ def test_both_streams_come_from_last_attempt_with_output(fofoca: Callable[..., A
     headers = {"x-next-offset": "6", "x-ended": "1", "x-attempt": "2", "x-newest-attempt": "3"}
     one_task.prepare("GET", "/v1/jobs/1/logs", piece(b"FATAL\n", 6, True)._replace(headers=headers))
     result = fofoca("logs", "1")
-    assert (result.code, result.err) == (0, "fofoca: attempt 3 has written nothing yet; this is of attempt 2\n")
-    assert [given.get("attempt") for _, path, given in one_task.asked if path.endswith("logs")] == [None, 2]
+    assert (result.code, result.err) == (0, "fofoca: Attempt 3 has no output yet. Showing attempt 2.\n")
+    assert [given.get("attempt") for _, path, given in one_task.requests if path.endswith("logs")] == [None, 2]
 
 
 @pytest.mark.parametrize(
@@ -209,14 +209,14 @@ def test_tail_covers_both_streams(fofoca: Callable[..., Any], one_task: Any) -> 
     responses = stamped("01.000Z a", "04.000Z d", ended=True), stamped("02.000Z b", "03.000Z c", ended=True)
     one_task.prepare("GET", "/v1/jobs/1/logs", *responses)
     assert fofoca("logs", "1", "--tail", "2", "--since", "1h").out == "c\nd\n"
-    given = one_task.asked[-1][2]
+    given = one_task.requests[-1][2]
     assert (given["tail"], given["timestamps"]) == (2, 1)
     assert 3590 < time.time() - given["since"] < 3610
-    assert "expected how long ago" in fofoca("logs", "1", "--since", "soon").err
+    assert "Use an age or a point in time" in fofoca("logs", "1", "--since", "soon").err
 
 
 def test_task_that_never_ran_prints_reason(fofoca: Callable[..., Any], agent: Any) -> None:
     reason = "the image has no command nosuch"
     agent.prepare("GET", "/v1/jobs/1", {"tasks": [{"index": 0, "state": "failed", "reason": reason}]})
     agent.prepare("GET", "/v1/jobs/1/logs", piece(b"", 0, True))
-    assert fofoca("logs", "1").err == f"fofoca: task 0 wrote nothing: {reason}\n"
+    assert fofoca("logs", "1").err == f"fofoca: Task 0 has no output: {reason}\n"

@@ -36,8 +36,8 @@ def test_queue_table_shows_why_jobs_are_blocked(fofoca: Callable[..., Any], agen
     agent.prepare("GET", "/v1/queue", QUEUE)
     lines = fofoca("queue").out.splitlines()
     assert lines[1].split()[:3] == ["1", "1001", "ana"]
-    assert lines[1].endswith("in 40s  lower tiers give way on 1 node")
-    assert lines[2].endswith("-       no room in the limit of licence matlab")
+    assert lines[1].endswith("in 40s  preempting lower tiers on 1 node")
+    assert lines[2].endswith("-       the quota of licence matlab is exhausted")
     assert lines[3] == "... and 1 more in the queue of leader n1"
     assert json.loads(fofoca("queue", "--json").out) == QUEUE
 
@@ -112,7 +112,7 @@ def test_settings_accept_api_field_names(fofoca: Callable[..., Any], agent: Any)
     }  # fmt: skip
     assert changed(fofoca, agent, "user/a", "cpu_milli_max=1.5", "memory_bytes_max=0")["cpu_milli_max"] == 1500
     agent.prepare("PUT", "/v1/settings/user/a", {})
-    assert "cpu_max=2 is 2 cores" in fofoca("settings", "set", "user/a", "cpu_milli_max=2").err
+    assert "For 2 cores, use cpu_max=2" in fofoca("settings", "set", "user/a", "cpu_milli_max=2").err
 
 
 def test_settings_set_keeps_unnamed_fields(fofoca: Callable[..., Any], agent: Any) -> None:
@@ -150,7 +150,7 @@ def test_dry_run_prints_nodes_and_start_time(fofoca: Callable[..., Any], agent: 
     later = {"places": {}, "start_in_s": 90, "waiting": 2, "summary": "cpu is short", "reasons": []}
     agent.prepare("POST", "/v1/jobs?test_only=1", now, later)
     assert fofoca("submit", "--test-only", "--", "x").out == "would start now on n2 (3)\n"
-    expected = "not before 90s from now; 2 jobs wait before it; cpu is short\n"
+    expected = "would start in 90s at the earliest\n  2 jobs are ahead in the queue\n  cpu is short\n"
     assert fofoca("submit", "--test-only", "--", "x").out == expected
 
 
@@ -178,4 +178,4 @@ def test_settings_load_sets_each_entry(agent, fofoca, tmp_path):
     ]
     path.write_text('{"kind": "user"}')
     refused = fofoca("settings", "load", str(path))
-    assert (refused.code, "expected a list" in refused.err) == (2, True)
+    assert (refused.code, "a JSON list" in refused.err) == (2, True)

@@ -7,10 +7,8 @@ from functools import reduce
 
 import msgspec
 import pytest
-from click.testing import CliRunner
 
 from node.api.schema.job_schema import JobBody
-from node.cli.commands.submit import submit
 from node.cli.job_body import ENVIRONMENT
 from node.cli.options.forms import READERS
 from scheduler.model.options import API_ONLY, OPTIONS, SAME_OPTION, option_for_field
@@ -62,11 +60,3 @@ def test_default_values_require_no_node_features() -> None:
 )
 def test_field_maps_to_its_option(field: str, option: str) -> None:
     assert option_for_field(field) == option
-
-
-@pytest.mark.parametrize(
-    ("typed", "own"), [("--mem=4G", "--memory"), ("--cpus=2", "--limit-cpu"), ("--gres=gpu", "--extra")]
-)
-def test_other_tools_option_suggests_equivalent(typed: str, own: str) -> None:
-    run = CliRunner().invoke(submit, [typed, "--", "true"])
-    assert (run.exit_code, f"here it is {own}." in run.output) == (2, True), run.output

@@ -66,7 +66,7 @@ def test_non_tar_file_is_rejected_immediately(tmp_path: Path, content: bytes, sa
 def test_truncated_gzip_is_rejected_immediately(tmp_path: Path) -> None:
     path = tmp_path / "image.tar.gz"
     path.write_bytes(gzip.compress(tar_of(["x"] * 50), mtime=0)[:40])
-    with pytest.raises(InvalidValue, match="undamaged"):
+    with pytest.raises(InvalidValue, match=r"The archive is (truncated|damaged)"):
         upload.read(path)
 
 
@@ -74,7 +74,7 @@ def test_corrupted_gzip_is_rejected_immediately(tmp_path: Path) -> None:
     path = tmp_path / "image.tar.gz"
     compressed = gzip.compress(os.urandom(2000), mtime=0)
     path.write_bytes(compressed[:12] + b"\xff" * 400 + compressed[400:])
-    with pytest.raises(InvalidValue, match="undamaged"):
+    with pytest.raises(InvalidValue, match=r"The archive is (truncated|damaged)"):
         upload.read(path)
 
 

@@ -40,7 +40,10 @@ def test_automatic_rollback_exits_1_with_reason(fofoca: Callable[..., Any], agen
     agent.prepare("PATCH", PATH, service(2, "updating"))
     agent.prepare("GET", PATH, service(1, failed_version=2, failed_reason="exit code 3"))
     result = fofoca("service", "deploy", "web", "--image", "shop")
-    assert (result.code, result.err) == (1, "fofoca: version 2 of web was given up: exit code 3; version 1 runs on\n")
+    assert (result.code, result.err) == (
+        1,
+        "fofoca: Deployment of version 2 of web failed: exit code 3. Version 1 is still running.\n",
+    )
 
 
 def test_plan_lists_action_per_instance(fofoca: Callable[..., Any], agent: Any) -> None:
@@ -49,9 +52,10 @@ def test_plan_lists_action_per_instance(fofoca: Callable[..., Any], agent: Any) 
     agent.prepare("PATCH", f"{PATH}?plan=1", planned)
     result = fofoca("service", "deploy", "web", "--image", "shop", "--plan")
     assert result.out.splitlines() == [
-        "changes: env",
-        "replace 1001.0 on n1, version 1 by version 2",
-        "start 2 of version 2",
+        "web:",
+        "  changes: env",
+        "  replace 1001.0 on n1, version 1 with version 2",
+        "  start 2 of version 2",
     ]
 
 
@@ -69,14 +73,14 @@ def test_command_line_overrides_options_from_file(fofoca: Callable[..., Any], ag
     assert body["networking"] == {"publish": [{"port": 80, "host_port": 8088}], "open": True}
     file.write_text('name = "web"\nimages = "shop"\n')
     assert (
-        "'images' is not valid; there is no such setting, did you mean `image`?"
+        "'images' is not valid. There is no such setting. Did you mean `image`?"
         in fofoca("service", "deploy", "-f", str(file)).err
     )
 
 
 def test_deploy_without_name_is_rejected(fofoca: Callable[..., Any], agent: Any) -> None:
     result = fofoca("service", "deploy", "--image", "shop")
-    assert (result.code, "no name" in result.err) == (2, True)
+    assert (result.code, "The service name is missing" in result.err) == (2, True)
     assert agent.requests == []
 
 
@@ -114,7 +118,7 @@ def test_services_and_instances_are_listed(fofoca: Callable[..., Any], agent: An
     ]
     agent.prepare("GET", PATH, service(failed_version=2, failed_reason="exit code 3"))
     shown = fofoca("service", "show", "web").out.splitlines()
-    assert shown[1] == "version 2 was given up: exit code 3"
+    assert shown[1] == "deployment of version 2 failed: exit code 3"
     assert shown[3].split() == ["1001.0", "n1", "1", "running", "yes", "10.77.1.2"]
 
 
@@ -138,7 +142,7 @@ def test_list_names_failed_version(fofoca: Callable[..., Any], agent: Any) -> No
     known = service(version=2, failed_version=1, failed_reason="unhealthy")
     agent.prepare("GET", "/v1/services", [known])
     agent.prepare("GET", PATH, known)
-    assert fofoca("service", "ls").out.splitlines()[1].endswith("version 1 was given up: unhealthy")
+    assert fofoca("service", "ls").out.splitlines()[1].endswith("deployment of version 1 failed: unhealthy")
 
 
 def test_compose_completion_dependency_runs_once_as_job(fofoca: Callable[..., Any], agent: Any, tmp_path: Path) -> None:
@@ -150,7 +154,7 @@ def test_compose_completion_dependency_runs_once_as_job(fofoca: Callable[..., An
     agent.prepare("GET", "/v1/jobs/1001", {"id": 1001, "name": "move", "state": "succeeded"})
     agent.prepare("PUT", PATH, service())
     result = fofoca("service", "deploy", "-f", str(tmp_path / "compose.yaml"))
-    assert (result.code, result.out.splitlines()[0]) == (0, "move: has ended well, as job 1001")
+    assert (result.code, result.out.splitlines()[0]) == (0, "move: succeeded as job 1001")
     (_, path, body), *_, (_, last, _) = agent.requests
     assert (path, body["name"], body["arguments"], last) == ("/v1/jobs", "move", ["migrate"], PATH)
     assert "publish" not in body.get("networking", {})

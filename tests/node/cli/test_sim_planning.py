@@ -37,7 +37,7 @@ def test_size_finds_cluster_size_and_lists_trials(fofoca: Callable[..., Any], tr
     assert size["share"] >= 0.9
     assert size["figures"]["p95_wait_s"] < 600
     assert size["nodes"]["processor"] == size["figures"]["processors"]
-    assert "enough in" in fofoca(*args).out
+    assert "meets the targets for" in fofoca(*args).out
 
 
 def test_sweep_resumes_from_output_file(fofoca: Callable[..., Any], trace: str, tmp_path: Path) -> None:
@@ -68,8 +68,8 @@ def test_planning_applies_filter_and_reports_bad_lines(fofoca: Callable[..., Any
     for name, jobs in (("none", 200), ("strong", 199)):
         done = fofoca(*sweep, name, "--out", str(tmp_path / "sweep.jsonl"))
         assert json.loads(done.out)[0]["figures"]["jobs"] == jobs
-        assert f"bad line {trace}:202: 2 fields" in done.err
-    assert "left out: 1 jobs (strong filter)" in done.err
+        assert f"bad line {trace}:202: the line has 2 fields" in done.err
+    assert "skipped: 1 jobs (strong filter)" in done.err
     size = ["sim", "size", trace, "--target", "p95_wait<10m", "--resamples", "0"]
     done = fofoca(*size, "--filter", "strong", "--json")
     assert json.loads(done.out)["figures"]["jobs"] == 199
@@ -78,7 +78,7 @@ def test_planning_applies_filter_and_reports_bad_lines(fofoca: Callable[..., Any
     pods.write_text("cpu_milli,memory_mib,creation_time,deletion_time\n1000,1024,0,10\nmany,1,0,1\n")
     args = ["sim", "size", "--pods", str(pods), "--target", "refused<1%", "--node-type", "a:cpu=1,memory=1G"]
     assert "bad line" in fofoca(*args, "--resamples", "0").err
-    assert fofoca(*args, "--filter", "strong").err == "fofoca: --filter: goes with TRACE only\n"
+    assert fofoca(*args, "--filter", "strong").err == "fofoca: --filter can only be used with TRACE.\n"
 
 
 def test_sacct_dump_is_replayed(fofoca: Callable[..., Any], tmp_path: Path) -> None:
@@ -117,12 +117,12 @@ def test_overcommit_ratios_are_compared_and_swept(fofoca: Callable[..., Any], tm
     args = ["sim", "run", *where, "--arrivals", "trace", "--overcommit", "1,2:2", "--usage", "mean=0.3,noise=0"]
     runs = json.loads(fofoca(*args, "--report", str(page), "--json").out)["runs"]
     assert [run["refused"] for run in runs] == [24, 8]
-    assert "Memory promised" in page.read_text()
+    assert "Memory committed" in page.read_text()
     swept = fofoca("sim", "sweep", *where, "--overcommit", "1,2", "--usage", "mean=0.3", "--out", str(out), "--json")
     assert [round(run["figures"]["refused"] * 40) for run in json.loads(swept.out)] == [24, 8]
     failing = fofoca(*args, "--failures", "every=1h,repair=10m", "--json")
     assert json.loads(failing.out)["runs"][0]["outages"] >= 0
-    assert "no column says what they used" in fofoca(*args[:-1], "trace").err
+    assert "the trace has no usage columns" in fofoca(*args[:-1], "trace").err
     for wrong in (
         ["--usage", "speed=1"],
         ["--usage", ""],
@@ -147,7 +147,7 @@ def test_ctrl_c_shows_sizes_tried(fofoca: Callable[..., Any], trace: str, monkey
     done = fofoca("sim", "size", trace, "--target", "p95_wait<1m", "--resamples", "0", "--json")
     assert done.code == 130
     assert len(json.loads(done.out)["trials"]) == 2
-    assert "interrupted; these sizes were tried" in done.err
+    assert "interrupted. The sizes tried so far are listed" in done.err
 
 
 def test_interrupted_seed_is_excluded_if_others_completed() -> None:

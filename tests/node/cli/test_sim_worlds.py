@@ -24,7 +24,10 @@ def test_world_without_violations_exits_0(fofoca: Callable[..., Any]) -> None:
     assert one.code == 0
     assert "seed 3: 4 nodes, 2 homes" in one.out
     assert one == fofoca("sim", "world", "--nodes", "4", "--homes", "2", "--seed", "3")
-    assert fofoca("sim", "world", "--nodes", "3", "--seeds", "2").out == "2 seeds from 1 on: none broke a promise\n"
+    assert (
+        fofoca("sim", "world", "--nodes", "3", "--seeds", "2").out
+        == "2 seeds starting at 1: none violated a guarantee\n"
+    )
 
 
 def test_impossible_parameters_exit_2(fofoca: Callable[..., Any]) -> None:
@@ -44,5 +47,5 @@ def test_ctrl_c_reports_number_of_seeds_tried(fofoca: Callable[..., Any], monkey
 
     monkeypatch.setattr(sim.faults.world, "run_world", pressed_at_seven)
     done = fofoca("sim", "world", "--nodes", "3", "--homes", "1", "--jobs", "3", "--seed", "5", "--seeds", "9")
-    assert (done.code, done.out) == (130, "2 seeds from 5 on: none broke a promise\n")
-    assert "interrupted; 2 of 9 seeds were tried" in done.err
+    assert (done.code, done.out) == (130, "2 seeds starting at 5: none violated a guarantee\n")
+    assert "interrupted after 2 of 9 seeds" in done.err

@@ -30,7 +30,7 @@ def test_site_list_reports_missing_controllers(fofoca: Callable[..., Any], agent
     assert "demo;port=8080 (next: demo;port=81)" in fofoca("site", "ls").out
     agent.prepare("GET", "/v1/sites", ApiResponse(200, {"x-fofoca-missing": "n3,n4"}, b"[]"))
     result = fofoca("site", "ls")
-    assert (result.code, result.err) == (1, "fofoca: sites of the keepers n3, n4 are missing here: no answer\n")
+    assert (result.code, result.err) == (1, "fofoca: No response from n3, n4. Sites controlled there are not listed.\n")
 
 
 def test_site_show_omits_empty_fields(fofoca: Callable[..., Any], agent: Any) -> None:
@@ -46,7 +46,7 @@ def test_wake_prints_address_or_reason(fofoca: Callable[..., Any], agent: Any) -
     assert fofoca("site", "wake", "b:u:ana:1").out == "10.77.2.5:8080\n"
     agent.prepare("POST", path, {**SITE, "phase": "broken", "reason": "nothing answers at port 8080"})
     result = fofoca("site", "wake", "b:u:ana:1")
-    assert (result.code, result.err) == (1, "fofoca: b:u:ana:1 is broken: nothing answers at port 8080\n")
+    assert (result.code, result.err) == (1, "fofoca: Site b:u:ana:1 is broken: nothing answers at port 8080.\n")
 
 
 def test_sleep_and_rm_send_requests_with_escaped_key(fofoca: Callable[..., Any], agent: Any) -> None:
@@ -62,7 +62,10 @@ def test_restart_includes_sleeping_sites_and_names_unknown_site(fofoca: Callable
     agent.prepare("GET", "/v1/sites", [{**SITE, "phase": "asleep", "job": None}])
     agent.prepare("POST", "/v1/sites/b:u:ana:1/restart", SITE)
     assert fofoca("site", "restart", "--application", "demo").out == "b:u:ana:1\n"
-    assert fofoca("site", "restart", "b:u:bo:1").err == "fofoca: no site b:u:bo:1; `fofoca site ls` lists them\n"
+    assert (
+        fofoca("site", "restart", "b:u:bo:1").err
+        == "fofoca: Site b:u:bo:1 not found. Run `fofoca site ls` to list the sites.\n"
+    )
 
 
 def test_applications_are_listed_and_shown(fofoca: Callable[..., Any], agent: Any) -> None:
@@ -73,14 +76,14 @@ def test_applications_are_listed_and_shown(fofoca: Callable[..., Any], agent: An
     assert "command:         sh -c 'serve it'" in shown
     assert not any(line.startswith("env:") for line in shown)
     result = fofoca("app", "show", "tomcat")
-    assert (result.code, result.err) == (2, "fofoca: no application 'tomcat'; there are demo\n")
+    assert (result.code, result.err) == (2, "fofoca: Application 'tomcat' not found. Available applications: demo.\n")
 
 
 def test_catalogue_is_checked_without_agent(fofoca: Callable[..., Any], tmp_path: Path) -> None:
     good, bad = tmp_path / "good.toml", tmp_path / "bad.toml"
     good.write_text('[app.web]\nimage = "busybox"\nport = 80\n')
     bad.write_text('[app.web]\nimage = "busybox"\nport = 80\nready_path = "no slash"\n')
-    assert fofoca("app", "check", str(good)).out.endswith("is good: demo, web\n")
+    assert fofoca("app", "check", str(good)).out.endswith("is valid: demo, web\n")
     result = fofoca("app", "check", str(bad))
     assert result.code == 2
     assert "app.web.ready_path" in result.err

@@ -28,10 +28,10 @@ def test_create_prints_revoke_hint(fofoca: Callable[..., Any], agent: Any, tmp_p
     made = fofoca("token", "create", "ana", "--role", "admin", "--key", str(tmp_path / "key"))
     token, id_ = made.out.strip(), id_of(made.out.strip())
     assert made.out == f"{token}\n"
-    assert made.err == f"fofoca: `fofoca token revoke {id_}` ends it\n"
+    assert made.err == f"fofoca: To revoke this token, run `fofoca token revoke {id_}`.\n"
     agent.prepare("DELETE", f"/v1/tokens/{id_}", {**TOKEN, "name": ""})
     result = fofoca("token", "revoke", id_)
-    assert (result.code, "no node has seen this token" in result.err) == (0, True)
+    assert (result.code, "No node has seen this token" in result.err) == (0, True)
 
 
 def test_token_can_be_revoked_by_value_and_is_never_echoed(

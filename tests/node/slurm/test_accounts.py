@@ -74,7 +74,7 @@ def test_sreport_shows_usage_of_accounts_and_users(
         "Usage reported in CPU Minutes",
         ["fofoca", "ben", "ben", "open", "300", "0"],
     )
-    with pytest.raises(OptionError, match="there are: cluster accountutilizationbyuser"):
+    with pytest.raises(OptionError, match="Available reports: cluster accountutilizationbyuser"):
         sreport.main(["job", "sizesbyaccount"])
 
 

@@ -34,7 +34,7 @@ def test_host_list_is_not_read_as_file_and_unusable_file_is_rejected(tmp_path: P
     assert expand_host_files({"nodelist": "n1,n2"}) == {"nodelist": "n1,n2"}
     (tmp_path / "empty").write_text("# none\n")
     for path, expected_error in (
-        (tmp_path / "empty", "it has none"),
+        (tmp_path / "empty", "contains no host names"),
         (tmp_path, "Is a directory"),
         ("./no", "No such file"),
     ):

@@ -66,11 +66,11 @@ def test_command_waits_for_restarting_agent(
     finally:
         starts.join()
     out, err = capsys.readouterr()
-    assert "no answer from n7" in err, "who reads the list knows that it may lack jobs"
+    assert "no response from n7" in err, "who reads the list knows that it may lack jobs"
     if options == ["--json"]:
         document = json.loads(out)
         assert (document["jobs"], document["errors"]) == ([], [])
-        assert "no answer from n7" in document["warnings"][0]["description"], "and so does a program"
+        assert "no response from n7" in document["warnings"][0]["description"], "and so does a program"
 
 
 @pytest.mark.usefixtures("place")

@@ -71,9 +71,9 @@ def test_amounts_and_times_use_slurm_units() -> None:
 def test_features_follow_slurm_and_unsupported_forms_are_rejected_with_hint() -> None:
     assert body("-C", "sky|lake")["constraints"] == ["sky|lake"]
     assert body("-C", "[sky|lake]")["constraints"] == ["(sky|lake)"]  # one node always matches itself
-    with pytest.raises(InvalidValue, match=r"constraint: '\[sky\|lake\]' is not valid; .* allow a mix by a\|b"):
+    with pytest.raises(InvalidValue, match=r"constraint: '\[sky\|lake\]' is not valid\. .* allow a mix with a\|b"):
         body("-N", "2", "-C", "[sky|lake]")
-    with pytest.raises(InvalidValue, match="a job has one kind of nodes"):
+    with pytest.raises(InvalidValue, match="A job has only one kind of node"):
         body("-N", "2", "-C", "sky*2")
 
 
@@ -85,7 +85,7 @@ def test_heterogeneous_job_sizes_nodes_for_largest_component() -> None:
     env = variables(request["env"][VARIABLE], ["n1", "n2", "n3"], "7")
     assert (env["SLURM_HET_SIZE"], env["SLURM_JOB_NODELIST"], env["SLURM_NTASKS"]) == ("2", "n1", "1")
     assert component_variables(env, 1)["SLURM_JOB_NODELIST"] == env["SLURM_JOB_NODELIST_HET_GROUP_1"] == "n[2-3]"
-    with pytest.raises(InvalidValue, match=r"partition: 'gpu' is not valid; .* nodes are of one kind"):
+    with pytest.raises(InvalidValue, match=r"partition: 'gpu' is not valid\. .* only one kind of node"):
         job_body(first, Submission(text=TEXT, name="job.sh", directory="/"), [{"partition": "gpu"}])
 
 
@@ -180,10 +180,10 @@ def test_dependency_on_array_elements_waits_for_whole_array() -> None:
 
 
 def test_options_that_affect_result_are_rejected_and_others_ignored() -> None:
-    with pytest.raises(OptionError, match="--uid can't be honoured: jobs run as who submits them"):
+    with pytest.raises(OptionError, match="--uid is not supported: jobs run as the submitting user"):
         check_support(SBATCH.parse(["--uid=0"]), SBATCH)
     (warning,) = check_support(script_components("#!/bin/sh\n#SBATCH --hint=nomultithread -n 2\n")[0], SBATCH)
-    assert warning.startswith("--hint is passed over")
+    assert warning.startswith("--hint is ignored")
 
 
 @pytest.mark.parametrize("words", ["-n x", "--mem=lots", "--time=soon", "--nice=a", "-x n[3-1]"])
@@ -227,11 +227,15 @@ def test_tasks_that_exceed_one_node_are_spread_over_enough_nodes() -> None:
         (
             {},
             "/tmp/work",
-            "files below /tmp are the job's own .* --output wants to write to /tmp/work, and the job will",
+            "--output writes to /tmp/work, but each job has a private /tmp .* the job will fail",
         ),
-        ({"output": "/tmp/out"}, "/", "--output wants to write to /tmp, and what is written there goes with it"),
-        ({"output": "o", "error": "/run/x/%j/e"}, "/", "files below /run .* --error wants to write to /run/x/%j, "),
-        ({"output": "/nowhere/x"}, "/tmp", "unless there is a folder /nowhere when it starts: --output wants"),
+        ({"output": "/tmp/out"}, "/", "--output writes to /tmp, .* the file will be deleted"),
+        ({"output": "o", "error": "/run/x/%j/e"}, "/", "--error writes to /run/x/%j, but each job has a private /run"),
+        (
+            {"output": "/nowhere/x"},
+            "/tmp",
+            "--output writes to /nowhere: the job will fail unless this directory exists",
+        ),
     ],
 )
 def test_unreachable_output_path_gets_warning(options: dict[str, str], directory: str, told: str) -> None:

@@ -111,10 +111,10 @@ def test_ignored_option_is_reported_and_result_changing_option_is_rejected() -> 
                 continue
             parsed = table.parse([f"--{option.name}{value}"])
             if option.meaning is OptionSupport.REFUSED:
-                with pytest.raises(OptionError, match=f"--{option.name} can't be honoured: ."):
+                with pytest.raises(OptionError, match=f"--{option.name} is not supported: ."):
                     check_support(parsed, table)
             else:
-                assert check_support(parsed, table) == [f"--{option.name} is passed over: {option.why}"], command
+                assert check_support(parsed, table) == [f"--{option.name} is ignored: {option.why}"], command
 
 
 def test_step_reports_options_that_apply_only_to_new_job() -> None:
@@ -122,9 +122,9 @@ def test_step_reports_options_that_apply_only_to_new_job() -> None:
     assert set(IN_STEPS) <= STEP_OPTIONS <= used_names
     parsed = SRUN.parse(["--begin=now", "--hint=nomultithread", "-n2", "--partition=x", "true"])
     assert [line.split(":")[0] for line in ignored_option_warnings(parsed, SRUN)] == [
-        "--hint is passed over", "--begin is passed over", "--partition is passed over",
+        "--hint is ignored", "--begin is ignored", "--partition is ignored",
     ]  # fmt: skip
-    with pytest.raises(OptionError, match="--image can't be honoured"):
+    with pytest.raises(OptionError, match="--image is not supported"):
         ignored_option_warnings(SRUN.parse(["--image=busybox", "true"]), SRUN)
 
 

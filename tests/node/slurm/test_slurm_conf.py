@@ -60,7 +60,7 @@ def test_fair_share_is_worth_same_wait_time_as_in_slurm() -> None:
 
 def test_unsupported_scheduling_settings_are_reported() -> None:
     assert read_slurm_conf(CONF).not_taken == [
-        "node gpu[1-2]: weight=10 (the order of nodes)",
+        "node gpu[1-2]: weight=10 (node ordering)",
         "preempttype=preempt/partition_prio, preemptmode=OFF (preemption)",
     ]
 
@@ -88,7 +88,7 @@ def test_included_files_are_read_and_identical_nodes_are_grouped() -> None:
     site = read_slurm_conf(text, files.get)
     assert [each.names for each in site.nodes] == [("a", "b"), ("c",)]
     assert site.settings[0]["constraints"] == ["node in (a, b)"]
-    assert site.not_taken == ["include=lost.conf (a file that can't be read)"]
+    assert site.not_taken == ["include=lost.conf (unreadable file)"]
     with pytest.raises(InvalidValue, match="include each other"):
         read_slurm_conf("Include itself", lambda _path: "Include itself")
 
@@ -111,7 +111,7 @@ def test_associations_import_shares_and_limits_and_report_the_rest() -> None:
     assert site.not_taken == [
         "1 association: gres/gpu of GrpTRES",
         "2 associations: MaxJobs",
-        "1 association: a user's further ones (a user has one share and one limit)",
+        "1 association: additional associations of a user (each user has one share and one limit)",
     ]
     with pytest.raises(InvalidValue, match="Share"):
         add_associations(site, [{"Account": "physics", "User": "", "Share": "3e0"}])

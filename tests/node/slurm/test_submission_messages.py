@@ -115,6 +115,6 @@ def test_too_few_nodes_error_is_phrased_in_requested_tasks(
     monkeypatch.setattr(AgentClient, "request", refused)
     assert program.run("sbatch", ["-n", "40", "--wrap", "true"]) == 1
     assert capsys.readouterr().err.splitlines()[-2:] == [
-        "sbatch: error: 40 tasks need 20 nodes of 2 cores, and there are 2",
+        "sbatch: error: 40 tasks need 20 nodes of 2 cores, but the cluster has 2",
         "sbatch: error: Batch job submission failed: Requested node configuration is not available",
     ]
