@@ -18,8 +18,10 @@ from node.cli.program import program
 ROOT = Path(__file__).parents[3]
 INVOCATION = re.compile(r"(?:`|[Rr]un:? |^ *)fofoca ((?:--?)?[a-z][^`\n]*)", re.MULTILINE)
 OPTION = re.compile(r"(?<![\w`-])--[a-z][a-z0-9-]+|(?<=`)--[a-z][a-z0-9-]+")
-OTHER_PROGRAMS = ("node/slurm/",)
-"""Source whose messages name the options of other programs."""
+OTHER_PROGRAM = re.compile(r"\b(sacct|sbatch|nsenter|tar --|etcd|firewall-cmd|systemctl)|^\W*(-[Am] |--\w+=)|--option=")
+"""Matches a text that names the options of another program."""
+OTHER_PROGRAMS = ("node/slurm/", "node/ledger/etcd/", "node/base/host/preflight/firewall.py")
+"""Source whose messages mostly name the options of other programs."""
 
 
 @cache
@@ -70,7 +72,10 @@ def test_every_option_named_in_a_sentence_exists():
     named = {
         (path, option)
         for path, text in texts()
-        if path.endswith(".py") and " " in text and not path.startswith(OTHER_PROGRAMS)
+        if path.endswith(".py")
+        and " " in text
+        and not path.startswith(OTHER_PROGRAMS)
+        and not OTHER_PROGRAM.search(text)
         for option in OPTION.findall(text)
     }
     assert {(path, option) for path, option in named if option not in known} == set()
