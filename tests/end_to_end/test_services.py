@@ -103,7 +103,7 @@ def test_service_name_resolves_to_instances_and_removal_stops_them(lab: CommandL
     assert lab.ok("logs", job).out.startswith("version ")
     jobs = [each["job"] for each in show(lab)["instances"]]
     lab.ok("service", "rm", "web")
-    assert "no service web" in lab("service", "show", "web").err
+    assert "Service 'web' not found" in lab("service", "show", "web").err
     eventually("its instances end", lambda: {lab.job(each)["state"] for each in jobs} == {"cancelled"})
 
 

@@ -72,7 +72,7 @@ def test_volume_is_exported_as_tar_and_not_deleted_while_in_use(lab: CommandLine
     eventually("it runs", lambda: cleo.job(job)["state"] == "running")
     refused = cleo("volume", "rm", "moving")
     assert refused.code != 0
-    assert f"used by {job}.0" in refused.err
+    assert f"in use by {job}.0" in refused.err
     cleo.ok("cancel", job)
     eventually("it ended", lambda: cleo.job(job)["state"] == "cancelled")
     command = [FOFOCA, "volume", "export", "moving"]
@@ -183,7 +183,7 @@ def test_volume_created_on_both_sides_of_partition_loses_no_files(lab: CommandLi
     eventually("both are listed", lambda: {("twice", "n2"), ("twice-on-n1", "n1")} <= volumes(lab).items(), 60)
     assert "set aside, formerly twice" in lab.ok("volume", "ls").out
     eventually("it is told", lambda: "the files on n1 are now volume twice-on-n1" in lab.ok("events").out)
-    assert f"used by {job}.0" in lab("volume", "rm", "twice-on-n1").err
+    assert f"in use by {job}.0" in lab("volume", "rm", "twice-on-n1").err
     lab.ok("cancel", job)
     assert run_with_volume(lab, "twice", "cat /data/x") == "second\n"
     lab.ok("volume", "rm", "twice")
