@@ -66,7 +66,9 @@ def _open(browser: Browser, address: str) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="tools/screenshots", description=__doc__)
     parser.add_argument("directory", type=Path, nargs="?", help="where NODES-VIEW-WIDTH-SHADE.png are written")
-    parser.add_argument("--manual", action="store_true", help="regenerate the screenshots in docs/operations/console.md")
+    parser.add_argument(
+        "--manual", action="store_true", help="regenerate the screenshots in docs/operations/console.md"
+    )
     options = parser.parse_args()
     if options.manual:
         capture_for_manual()

@@ -138,7 +138,7 @@ def test_console_shows_cluster_and_controls_jobs(agents: Agents) -> None:
             browser.until("!!document.getElementById('token')")
         browser.until("!!document.getElementById('token')")
         assert browser.run("sessionStorage.length") == 0
-        assert "ended" not in browser.text()
+        assert not browser.run("!!document.querySelector('.login [role=alert]')"), "logging out is not an error"
 
         browser.run(f"location.hash = '#login={n1.token}'")  # the URL that `fofoca lab console` uses
         browser.until_text("2 nodes, 2 alive")

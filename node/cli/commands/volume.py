@@ -38,7 +38,7 @@ def volume() -> None:
 def _note(listed: dict[str, Any]) -> str:
     if listed.get("missing"):
         return f"missing on {listed['node']}; restore it, or run `fofoca volume rm --lost {listed['name']}`"
-    return f"set aside; was {listed['was']}" if listed.get("was") else ""
+    return f"set aside, formerly {listed['was']}" if listed.get("was") else ""
 
 
 @volume.command("ls", short_help="List your volumes.")
