@@ -101,7 +101,7 @@ def test_partition_restricts_nodes_and_accounts() -> None:
     queue = AgentsQueue(hosts, Rules(lambda _job: Details("ben", "", "gpu"), settings))
     assert replay_jobs(work, 8, "fofoca", planner=queue).starts_s == [None] * 3
     assert queue.refusals(work).total() == 3
-    assert "a partition that you or your account may use" in next(iter(queue.refusals(work)))
+    assert "Neither you nor your account may use this partition" in next(iter(queue.refusals(work)))
 
 
 def test_reserved_nodes_are_vacated_in_time_and_reused() -> None:
@@ -266,18 +266,18 @@ def test_trace_is_replayed_on_cluster_nodes_with_settings(tmp_path: Path) -> Non
     assert [each["policy"] for each in report["runs"]] == ["easy", "fofoca"]
     assert report["runs"][1]["processors"] == 64
     assert report["left_out"] == {
-        "refused by the settings: it asks for 2, and the limit of user u3 is 1": 3,
-        "refused by the settings: it asks for 4, and the limit of user u3 is 1": 2,
+        "rejected by the settings: the job requests 2, but the limit of user u3 is 1": 3,
+        "rejected by the settings: the job requests 4, but the limit of user u3 is 1": 2,
     }
-    assert "the trace names no users" in done.stderr
+    assert "the trace has no user names" in done.stderr
 
 
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("{}", "expected a list"),
-        ("[{", "expected a list"),
-        ('[{"kind": "partitions", "name": "a"}]', "entry 1: kind: 'partitions' is not valid; one of partition,"),
+        ("{}", "must contain a JSON list"),
+        ("[{", "must contain a JSON list"),
+        ('[{"kind": "partitions", "name": "a"}]', "entry 1: kind: 'partitions' is not valid. Use one of partition,"),
         ('[{"kind": "user", "name": "ana", "tasks": 1}]', "user/ana: tasks: "),
     ],
 )

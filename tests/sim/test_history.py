@@ -88,7 +88,7 @@ def test_swf_has_real_wait_times_and_same_jobs_as_csv(history: Path, tmp_path: P
 
 
 def test_history_without_batch_tasks_is_rejected() -> None:
-    with pytest.raises(BadTrace, match="no batch task that ran"):
+    with pytest.raises(BadTrace, match="no batch task has run"):
         to_workload([task(2, kind="service")], "x")
 
 

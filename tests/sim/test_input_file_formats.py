@@ -78,22 +78,22 @@ def test_title_lines_and_code_page_are_reported_as_assumptions(tmp_path: Path) -
     visits, findings = read_pod_visits(path)
     assert visits == VISITS
     assert findings.assumed == [
-        "'März' is not UTF-8; such letters are read as Windows-1252",
-        "its columns are named in line 3; what is above does not count",
+        "'März' is not UTF-8, so such characters are read as Windows-1252",
+        "the header is on line 3, and earlier lines are ignored",
     ]
 
 
 @pytest.mark.parametrize(
     ("content", "why"),
     [
-        (lzma.compress(PODS.encode()), "is packed with xz; unpack it first"),
-        (bz2.compress(PODS.encode()), "is packed with bzip2; unpack it first"),
-        (b"PK\x03\x04" + bytes(26) + b"pods.csv", "is packed with zip; unpack it first"),
-        (b"PK\x03\x04" + bytes(26) + b"[Content_Types].xml", "is a workbook; save it as CSV"),
-        (b"PAR1" + bytes(99), "is Parquet; write it as CSV"),
+        (lzma.compress(PODS.encode()), "is compressed with xz; extract it first"),
+        (bz2.compress(PODS.encode()), "is compressed with bzip2; extract it first"),
+        (b"PK\x03\x04" + bytes(26) + b"pods.csv", "is compressed with zip; extract it first"),
+        (b"PK\x03\x04" + bytes(26) + b"[Content_Types].xml", "is a spreadsheet; save it as CSV"),
+        (b"PAR1" + bytes(99), "is a Parquet file; convert it to CSV"),
         (b"\n<!DOCTYPE html>\n<html>", "is a web page"),
-        (b'{"tasks": []}', "is JSON; a table is needed"),
-        (b'{"jobs": [', "is no whole JSON document"),
+        (b'{"tasks": []}', "unsupported JSON document; use a table"),
+        (b'{"jobs": [', "invalid or truncated JSON"),
     ],
 )
 def test_unsupported_file_type_is_named(content: bytes, why: str, tmp_path: Path) -> None:
@@ -107,7 +107,7 @@ def test_archive_corrupted_by_text_mode_transfer_is_reported(tmp_path: Path) -> 
     path = tmp_path / "pods.csv.gz"
     rows = "".join(f"{index * 7919 % 1009},{index}\n" for index in range(2000))
     path.write_bytes(gzip.compress(rows.encode(), mtime=0).replace(b"\n", b"\r\n"))
-    with pytest.raises(BadTrace, match=r"cannot be unpacked: .*; was it sent in text mode\?"):
+    with pytest.raises(BadTrace, match=r"cannot decompress the file: .*was it transferred in text mode\?"):
         read_pods(path)
 
 
@@ -131,11 +131,11 @@ def test_integers_are_parsed_in_many_notations(text: str, value: int) -> None:
 
 def test_ambiguous_thousands_separator_is_rejected() -> None:
     for text in ("2,000", "2.000"):
-        with pytest.raises(ValueError, match=r"may be .*; write it without separators between thousands"):
+        with pytest.raises(ValueError, match=r"could mean .*; write it without thousands separators"):
             parse_integer(text)
         assert parse_integer(text, text[1].translate({44: 46, 46: 44})) == 2000
     for none in ("5²", "nan", "about 5", ""):
-        with pytest.raises(ValueError, match="is no number"):
+        with pytest.raises(ValueError, match="is not a number"):
             parse_number(none)
 
 
@@ -155,7 +155,7 @@ def test_mapping_values_are_independent_of_files_decimal_separator(tmp_path: Pat
 
 def test_decimal_point_in_time_is_flagged_in_semicolon_separated_file(tmp_path: Path) -> None:
     path = tmp_path / "outages.csv"
-    for separator, doubts in ((",", []), (";", ["a point is taken as a decimal one (such as 1.200)"])):
+    for separator, doubts in ((",", []), (";", ["periods in numbers are read as decimal points (such as 1.200)"])):
         path.write_text(separator.join(("node", "down_s", "up_s\nn1", "1", "1.200\n")))
         findings = Findings(path, strict=True)
         assert read_outages(path, ["n1"], findings) == [Outage(0, 1.0, 1.2)]
@@ -165,7 +165,7 @@ def test_decimal_point_in_time_is_flagged_in_semicolon_separated_file(tmp_path: 
 def test_file_with_only_header_is_reported(tmp_path: Path) -> None:
     path = tmp_path / "pods.csv"
     path.write_text("cpu_milli,memory_mib\n")
-    with pytest.raises(BadTrace, match="nothing is below its header"):
+    with pytest.raises(BadTrace, match="the file has no rows below its header"):
         read_pods(path)
 
 
@@ -193,7 +193,7 @@ def test_machine_recordings_are_read_after_spreadsheet_export(text: str, tmp_pat
 
 def test_machine_recording_without_rows_is_reported(tmp_path: Path) -> None:
     (tmp_path / "1.csv").write_text(MACHINE.partition("\n")[0])
-    with pytest.raises(BadTrace, match=r"1\.csv: nothing is below its header"):
+    with pytest.raises(BadTrace, match=r"1\.csv: the file has no rows below its header"):
         read_machines(tmp_path)
 
 
@@ -205,11 +205,11 @@ def test_times_are_durations_or_dates_with_year_first() -> None:
     assert not assumptions
     assert parse_timestamp_s("2026-01-31 12:00", assumptions.append) == 1_769_860_800
     assert len(assumptions) == 1
-    with pytest.raises(ValueError, match=r"'32\.04\.2026' is no date with the day first"):
+    with pytest.raises(ValueError, match=r"'32\.04\.2026' is not a valid date with the day first"):
         parse_timestamp_s("32.04.2026", assumptions.append)
-    with pytest.raises(ValueError, match=r"'3/4/2026' may have the day or the month first; write the year first, or"):
+    with pytest.raises(ValueError, match=r"'3/4/2026' could have the day or the month first; write the year first, or"):
         parse_timestamp_s("3/4/2026", assumptions.append)
-    with pytest.raises(ValueError, match=r"'soon' is no time: write seconds, 1-02:03:04 or 2026-01-31T12:00:00"):
+    with pytest.raises(ValueError, match=r"'soon' is not a time; use seconds, 1-02:03:04 or 2026-01-31T12:00:00"):
         Findings("a.csv").time_s("soon")
 
 
@@ -224,8 +224,8 @@ def test_implausible_times_and_duplicate_columns_are_reported(tmp_path: Path) ->
     path = tmp_path / "sacct.txt"
     path.write_text("JobID|Submit|ElapsedRaw|TimelimitRaw|AllocCPUS|Submit\n1|1767225600000|60|1|1|0\n")
     assert read_sacct(path, 8).bad.assumed == [
-        "there are several columns 'Submit': the first counts",
-        "its times go up to 1.77e+12 seconds; are they in ms or us?",
+        "column 'Submit' appears more than once, and the first occurrence is used",
+        "times go up to 1.77e+12 seconds (are they in ms or us?)",
     ]
 
 
@@ -250,15 +250,15 @@ def test_fractional_gpus_are_read_and_missing_unit_is_reported(tmp_path: Path) -
     )
     assert [(each.demand.gpus, each.demand.gpu_milli) for each in visits] == [(1, 500), (2, 1000)]
     assert findings.assumed == [
-        "its mapping names no unit for arrive (s)",
-        "parts of GPUs are rounded up (such as 1.5 to 2)",
+        "the mapping has no unit for these columns, so the defaults apply: arrive (s)",
+        "fractional GPUs are rounded up (such as 1.5 to 2)",
     ]
 
 
 def test_misspelt_column_is_reported(tmp_path: Path) -> None:
     path = tmp_path / "pods.csv"
     path.write_text("cpu_milli,memory_mib,gpu_num\n1,2,1\n")
-    assert "is 'gpu_num' meant?" in " ".join(read_pods(path)[1].assumed)
+    assert "did you mean 'gpu_num'?" in " ".join(read_pods(path)[1].assumed)
 
 
 def test_shares_that_must_be_percentages_are_read_as_such(tmp_path: Path) -> None:
@@ -269,15 +269,15 @@ def test_shares_that_must_be_percentages_are_read_as_such(tmp_path: Path) -> Non
         (0, 0.25, 0.5),
         (300, 0.75, 0.5),
     ]
-    assert "per cent" in findings.assumed[0]
+    assert "read as percentages" in findings.assumed[0]
 
 
 def test_implausible_node_sizes_are_flagged(tmp_path: Path) -> None:
     path = tmp_path / "nodes.csv"
     path.write_text("sn,cpu_milli,memory_mib\nn1,64,256\nn2,64,274877906944\n")
     assert read_nodes(path)[1].assumed == [
-        "no node has more than 64 thousandths of a core; are these cores?",
-        "a node has 262144 TiB of memory; are these bytes?",
+        "no node has more than 64 millicores (are the values in cores?)",
+        "a node has 262144 TiB of memory (are the values in bytes?)",
     ]
 
 
@@ -290,18 +290,18 @@ def test_toml_may_have_byte_order_mark_and_implausible_amounts_are_flagged(tmp_p
         path.write_bytes(CLUSTER.encode(encoding))
         findings = Findings(path)
         assert read_cluster(path, findings).specs[0].cpu_milli == 4000
-        assert findings.assumed == ["node big: memory: 256 bytes is no memory of a node; is 256G meant?"]
+        assert findings.assumed == ["node big: memory: 256 bytes is implausibly small (did you omit a unit, as in 256G?)"]
 
 
 @pytest.mark.parametrize(
     ("old", "new", "why"),
     [
-        ("cpu = 4", "cpu = [4]", "node big: cpu: expected a number or a text in quotes, got a list"),
-        ("cpu = 4", 'cpu = 4\ncount = "2"', "node big: count: expected a whole number, got a text in quotes"),
-        ("cpu = 4", "", "node big: cpu: must be there"),
+        ("cpu = 4", "cpu = [4]", "node big: cpu: expected a number or a string, got a list"),
+        ("cpu = 4", 'cpu = 4\ncount = "2"', "node big: count: expected an integer, got a string"),
+        ("cpu = 4", "", "node big: cpu: is required"),
         ("cpu = 4", "cpu = 4\ncpus = 4", "node big: cpus: is an unknown field"),
-        ('"big"', '"gro\u00df"', "node gro\u00df: name: expected up to 63 of the letters A to Z"),
-        ("[[node]]", "[[nodes]]", r"nodes: is an unknown field; each kind of node begins with \[\[node\]\]"),
+        ('"big"', '"gro\u00df"', "node gro\u00df: name: use up to 63 ASCII letters"),
+        ("[[node]]", "[[nodes]]", r"nodes: is an unknown field; define each node type in a \[\[node\]\] table"),
     ],
 )
 def test_invalid_cluster_field_is_reported_by_name(old: str, new: str, why: str, tmp_path: Path) -> None:
@@ -314,7 +314,7 @@ def test_invalid_cluster_field_is_reported_by_name(old: str, new: str, why: str,
 @pytest.mark.parametrize(
     ("content", "why"),
     [
-        ("# Köln\n".encode("cp1252"), "line 1: 'Köln' is not UTF-8; save it as UTF-8"),
+        ("# Köln\n".encode("cp1252"), "line 1: 'Köln' is not valid UTF-8; save the file as UTF-8"),
         ("arrive\u00a0= 1\n".encode(), r"line 1, column 7\): '\\xa0'"),
         (b"#" * (17 << 20), "is larger than 16 MiB"),
     ],

@@ -109,7 +109,7 @@ def test_only_known_rule_names_are_accepted() -> None:
     assert parse_amount("2.5") == 2.5
     assert parse_amount(" AUTO ") == "auto"
     for text in ("often", "p101", "sigma", "5sigma+", "5sigma+2"):
-        with pytest.raises(BadValue, match="5sigma, p99"):
+        with pytest.raises(BadValue, match="5sigma or p99"):
             parse_amount(text)
 
 

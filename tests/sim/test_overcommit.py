@@ -162,5 +162,5 @@ def test_outages_are_generated_by_rate_or_read_from_file(tmp_path: Path) -> None
     path.write_text("node,down_s,up_s\nn1,10,20\nn0,5,\n")
     assert read_outages(path, ["n0", "n1"]) == [Outage(0, 5, inf), Outage(1, 10, 20)]
     path.write_text("node,down_s,up_s\nn9,10,20\n")
-    with pytest.raises(BadTrace, match=":2: no node 'n9'"):
+    with pytest.raises(BadTrace, match=":2: the cluster has no node 'n9'"):
         read_outages(path, ["n0", "n1"])

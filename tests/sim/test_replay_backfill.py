@@ -308,7 +308,7 @@ def test_withdrawing_pending_jobs_matches_reference(policy: str, seed: int) -> N
 @pytest.mark.parametrize("need", [0, 9, -1])
 def test_job_that_never_fits_is_refused_and_changes_nothing(policy: str, need: int) -> None:
     planner = PLANNERS[policy](8)
-    with pytest.raises(NeverFits, match=f"processors: {need} is not valid; the pool has 8"):
+    with pytest.raises(NeverFits, match=f"processors: {need} is not valid. Use a value from 1 to 8"):
         planner.submitted(0, 1, need, 10)
     assert planner.waiting == 0
     assert list(planner.submitted(0, 1, 8, 10)) == [1]

@@ -134,9 +134,9 @@ def test_accelerated_replay_reports_original_trace_times() -> None:
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (["--gossip", "2"], "--gossip: goes with --homes only"),
-        (["--loss", "0.1"], "--loss: goes with --homes only"),
-        (["--homes", "1", "--gossip", "soon"], "--gossip: 'soon' is not valid; seconds from 0 to 3600, or real"),
+        (["--gossip", "2"], "--gossip can only be used with --homes"),
+        (["--loss", "0.1"], "--loss can only be used with --homes"),
+        (["--homes", "1", "--gossip", "soon"], "--gossip: 'soon' is not valid. Use 0 to 3600 seconds, or 'real'"),
         (["--homes", "1", "--gossip", "-1"], "--gossip: '-1' is not valid"),
         (["--homes", "1", "--faster", "0"], "faster: 0.0 is not valid"),
     ],

@@ -219,21 +219,21 @@ def test_run_can_be_stopped() -> None:
 
 def test_invalid_parameters_are_reported_by_name() -> None:
     specs, pods = cluster(1)
-    with pytest.raises(BadValue, match="policy: tightest is not valid; one of best-fit, spread"):
+    with pytest.raises(BadValue, match=r"policy: tightest is not valid\. Use one of best-fit, spread"):
         place(specs, pods, "tightest")
     with pytest.raises(BadValue, match="arrivals: -5 is not valid"):
         inflate(pods, specs, -5, 1)
-    with pytest.raises(BadValue, match="pods: no demand is not valid; pods that ask for GPUs"):
+    with pytest.raises(BadValue, match=r"pods: no demand is not valid\. At least one pod must request GPUs"):
         inflate([Demand(1000, 10)], specs, 130, 1)
 
 
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        ("", "no column 'sn' in its first line"),
+        ("", "no column 'sn' in the first line"),
         ("sn,cpu_milli,gpu\n", "no column 'memory_mib'"),
-        ("sn,cpu_milli,memory_mib,gpu,model\n", "no rows .0 bad lines"),
-        ("sn,cpu_milli,memory_mib,gpu,model\nn1,some,5,0,\n", "no rows .1 bad lines"),
+        ("sn,cpu_milli,memory_mib,gpu,model\n", "no valid rows found .0 bad lines"),
+        ("sn,cpu_milli,memory_mib,gpu,model\nn1,some,5,0,\n", "no valid rows found .1 bad lines"),
     ],
 )
 def test_invalid_node_list_is_rejected(tmp_path: Path, text: str, why: str) -> None:
@@ -259,8 +259,8 @@ def test_bad_rows_are_counted_or_fatal_in_strict_mode(tmp_path: Path) -> None:
     pods, bad = read_pods(path)
     assert pods == [Demand(1000, 64, 1, 500, ("T4", "G2"))]
     assert bad.first == [
-        (3, "gpu_milli: 2000 is not valid; from 1 to 1000"),
-        (4, "cpu_milli: -1 is not valid; from 0 to 1125899906842624"),
+        (3, "gpu_milli: 2000 is not between 1 and 1000"),
+        (4, "cpu_milli: -1 is not between 0 and 1125899906842624"),
     ]
     with pytest.raises(BadTrace, match=r"pods\.csv:3: gpu_milli"):
         read_pods(path, strict=True)

@@ -144,7 +144,7 @@ def test_job_in_two_monthly_dumps_counts_once_with_full_run_time(tmp_path: Path)
     path.write_text(f"{head}7|0|10|500|4|RUNNING\n{head}7|0|10|900|4|COMPLETED\n8|600|910|60|4|COMPLETED\n")
     trace = read_batch(path)
     assert [(job.id, job.run_s) for job in trace.workload] == [(7, 900), (8, 60)]
-    assert (trace.processors, trace.left_out) == (4, {"they stand there twice": 1})
+    assert (trace.processors, trace.left_out) == (4, {"duplicate rows": 1})
 
 
 def test_concatenated_histories_and_workloads_have_each_task_once(tmp_path: Path) -> None:
@@ -156,7 +156,7 @@ def test_concatenated_histories_and_workloads_have_each_task_once(tmp_path: Path
     assert len(read_batch(history).workload) == 2
     assert len(read_tasks(history)[0]) == 2
     swf.write_text(2 * "; MaxProcs: 4\n1 0 -1 50 1 -1 -1 1 60 -1 1 1 1 1 1 1 -1 -1\n")
-    assert (len(read_batch(swf).workload), read_batch(swf).left_out) == (1, {"they stand there twice": 1})
+    assert (len(read_batch(swf).workload), read_batch(swf).left_out) == (1, {"duplicate rows": 1})
 
 
 MAPPING = """\
@@ -197,7 +197,7 @@ def test_ambiguous_point_is_rejected_until_mapping_sets_decimal(tmp_path: Path) 
     path.write_text("Submitted;Run;Cores\n05.02.2026;3.600;16\n05.02.2026;600;1.024\n")
     text = 'submit = {column = "Submitted", unit = "date"}\nrun = {column = "Run"}\nprocessors = {column = "Cores"}\n'
     mapping.write_text(text)
-    with pytest.raises(BadTrace, match=r"'3.600' may be 3600 or 3.6; .* decimal = .*line 3: processors: '1.024' may"):
+    with pytest.raises(BadTrace, match=r"'3.600' could mean 3600 or 3.6; .* decimal = .*line 3: processors: '1.024' could"):
         read_batch(path, mapping=str(mapping))
     mapping.write_text(f'decimal = ","\n{text}')
     jobs = read_batch(path, mapping=str(mapping)).workload
@@ -210,7 +210,7 @@ def test_ambiguous_date_is_rejected_until_mapping_sets_form(tmp_path: Path) -> N
     text = 'submit = {column = "Submitted", unit = "date"}\nrun = {column = "Run"}\nprocessors = {column = "Cores"}'
     mapping.write_text(text)
     with pytest.raises(
-        BadTrace, match=r"line 2: submit: '1/2/2026 0:00' may have the day or the month first; .* form = "
+        BadTrace, match=r"line 2: submit: '1/2/2026 0:00' could have the day or the month first; .* form = "
     ):
         read_batch(path, mapping=str(mapping))
     for form, days in (("%d/%m/%Y %H:%M", 2), ("%m/%d/%Y %H:%M", 59)):
@@ -260,15 +260,15 @@ def test_omissions_and_assumptions_are_reported_and_many_bad_rows_abort(tmp_path
     done = CliRunner().invoke(run, words)
     assert done.exit_code == 0, done.output
     for note in (
-        "all 40 jobs come without estimate or time limit: planners are told their true run times",
-        "taken are 1 processors",
-        "ran, but takes none of what is planned: 'gpus' is 0",
+        "all 40 jobs have no estimate or time limit, so planners use their true run times",
+        "1 processors are used",
+        "ran without using the simulated resource: 'gpus' is 0",
         "1 jobs (never ran)",
-        "'soon' is no time",
+        "'soon' is not a time",
     ):
         assert note in done.stderr
         assert note in report.read_text(encoding="utf-8")
     trace.write_text(f"at,ran,gpus\n{good}" + "44,long,1\n" * 9)
     refused = CliRunner().invoke(run, words)
-    assert "9 of 49 rows can't be read, so the others say little" in str(refused.exception)
-    assert "line 42: run: 'long' is no time" in str(refused.exception)
+    assert "9 of 49 rows cannot be read, so the rest are not representative" in str(refused.exception)
+    assert "line 42: run: 'long' is not a time" in str(refused.exception)

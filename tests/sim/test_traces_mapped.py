@@ -72,7 +72,7 @@ def test_example_mappings_read_their_trace_formats() -> None:
             Visit(710, 900, Demand(8000, 8140)),
             Visit(970.000001, inf, Demand(320, 1311)),
         ],
-        [(11, "cpu: is empty")],
+        [(11, "cpu: the value is empty")],
     )
     assert examples["google-2019"] == ([Visit(0, inf, Demand(1408, 3408)), Visit(301, 501, Demand(4000, 8205))], [])
     assert examples["azure-2017"] == (
@@ -101,7 +101,7 @@ def _example(name: str) -> tuple[list[Visit], list[tuple[int, str]]]:
 
 def test_memory_in_percent_requires_scale(tmp_path: Path) -> None:
     text = 'arrive = {column = "a"}\ncpu = {column = "c"}\nmemory = {column = "m", unit = "percent"}\n'
-    with pytest.raises(BadTrace, match="memory: scale: is needed with percent: how many GiB are 100 %"):
+    with pytest.raises(BadTrace, match="memory: the unit percent requires scale, the number of GiB that equals 100%"):
         mapping(tmp_path, text)
 
 
@@ -115,10 +115,10 @@ gpus = {column = "gpu"}
     visits, bad = read_visits(table(tmp_path, rows), mapping(tmp_path, text))
     assert visits == [Visit(1, inf, Demand(2000, 4096))]
     assert bad.first == [
-        (3, "cpu: is empty"),
-        (4, "memory: is empty"),
-        (5, "cpu: 1e+303 is too much"),
-        (6, "arrive: is empty, or after the trace"),
+        (3, "cpu: the value is empty"),
+        (4, "memory: the value is empty"),
+        (5, "cpu: 1e+303 is too large"),
+        (6, "arrive: the value is empty or after the end of the trace"),
     ]
     jobs = """submit = {column = "when"}
 run = {column = "ram"}
@@ -126,7 +126,7 @@ processors = {column = "vcpu"}
 """
     assert read_jobs(table(tmp_path, rows), mapping(tmp_path, jobs)).bad.first[0] == (
         5,
-        "processors: 1e+300 are too many",
+        "processors: 1e+300 is too large",
     )
 
 
@@ -152,13 +152,13 @@ keep = {column = "queue", values = ["batch"]}
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        ("", "give one of arrive"),
-        ("arrive = {column = 1}\nsubmit = {column = 1}\n", "give one of arrive"),
-        ("arrive = {column = 1}\n", "cpu: is needed"),
+        ("", "set exactly one of arrive"),
+        ("arrive = {column = 1}\nsubmit = {column = 1}\n", "set exactly one of arrive"),
+        ("arrive = {column = 1}\n", "cpu: this key is required"),
         ('arrive = {column = 1, unit = "weeks"}\ncpu = {column = 2}\n', "unit 'weeks' is not valid"),
         ('arrive = {column = 1, colour = "red"}\n', "unknown field"),
         ("arrive = \n", "."),
-        ("event = {column = 1, arrive = [], leave = []}\ntime = {column = 1}\ncpu = {column = 1}\n", "id: is needed"),
+        ("event = {column = 1, arrive = [], leave = []}\ntime = {column = 1}\ncpu = {column = 1}\n", "id: this key is required"),
     ],
 )
 def test_invalid_mapping_is_rejected_with_reason(tmp_path: Path, text: str, why: str) -> None:

@@ -40,7 +40,7 @@ def test_float_ids_from_pandas_are_read_and_names_are_normalized(tmp_path: Path)
     trace = read_sacct(path, 16)
     assert trace.workload.ids == [100, 101]
     assert trace.details == {100: Details("Zo\u00eb", "", "", 12_800, 2, 2), 101: Details("Zo\u00eb")}
-    assert "all its job ids end in .0" in trace.bad.assumed[0]
+    assert "all job IDs end in .0" in trace.bad.assumed[0]
 
 
 def test_jobs_that_ran_are_read_and_others_are_counted(tmp_path: Path) -> None:
@@ -79,9 +79,9 @@ def test_real_dump_with_edge_cases_is_read_correctly() -> None:
         (8840, 64_810, 7200, 7200, 2, 1),
     ]
     assert trace.left_out == {"never ran": 2}
-    assert [(line, reason.partition(";")[0]) for line, reason in trace.bad.first] == [
-        (18, "21 columns"),
-        (19, "'INVALID' is no time such as 1-02:03:04"),
+    assert [(line, reason.partition(" (")[0]) for line, reason in trace.bad.first] == [
+        (18, "the row has 21 columns, but the header has 20"),
+        (19, "'INVALID' is not a duration such as 1-02:03:04"),
     ]
 
 
@@ -93,7 +93,7 @@ def test_processors_are_read_from_tres_lists(tmp_path: Path) -> None:
 
 
 def test_space_separated_output_is_rejected_with_hint(tmp_path: Path) -> None:
-    with pytest.raises(BadTrace, match="print with --parsable2"):
+    with pytest.raises(BadTrace, match="run sacct with --parsable2"):
         read_batch(write(tmp_path, FULL.read_text().replace("|", " ")))
 
 
@@ -116,7 +116,7 @@ def test_line_endings_and_byte_order_mark_are_ignored(tmp_path: Path, change: tu
 
 def test_jobs_larger_than_machine_are_omitted(tmp_path: Path) -> None:
     trace = read_sacct(write(tmp_path, DUMP), processors=4)
-    assert trace.left_out["more processors than the machine has"] == 1
+    assert trace.left_out["request exceeds the cluster's processors"] == 1
     assert len(trace.workload) == 2
 
 
@@ -134,7 +134,7 @@ def test_invalid_dump_is_rejected_with_reason(tmp_path: Path, text: str, why: st
 
 
 def test_strict_reader_stops_at_first_bad_line(tmp_path: Path) -> None:
-    with pytest.raises(BadTrace, match=r":6: 'yesterday' is no date"):
+    with pytest.raises(BadTrace, match=r":6: 'yesterday' is not a date"):
         read_sacct(write(tmp_path, DUMP), strict=True)
 
 
@@ -174,7 +174,7 @@ def test_run_time_falls_back_to_start_and_end(tmp_path: Path) -> None:
     ]
     trace = read_sacct(write(tmp_path, "\n".join(lines)))
     assert [(job.id, job.run_s) for job in trace.workload] == [(1, 3600)]
-    assert trace.left_out == {"never ran, or has not ended": 1}
+    assert trace.left_out == {"never ran, or has not finished": 1}
 
 
 def test_allocated_cpus_take_precedence_over_requested(tmp_path: Path) -> None:
@@ -187,11 +187,11 @@ def test_clock_set_back_is_detected_from_job_ids(tmp_path: Path) -> None:
     rows = [f"{job}|2026-10-25T{time}:00|00:10:00|16\n" for job, time in enumerate(times, 1)]
     trace = read_sacct(write(tmp_path, "JobID|Submit|Elapsed|AllocCPUS\n" + "".join(rows)), 64)
     assert [(job.id, job.submit_s) for job in trace.workload] == [(1, 0), (2, 1200), (3, 4800)]
-    assert "the clock was put back an hour before job 2 was submitted" in trace.bad.assumed
+    assert "the clock was set back by an hour before job 2 was submitted" in trace.bad.assumed
 
 
 def test_machine_size_defaults_to_peak_concurrent_usage(tmp_path: Path) -> None:
     rows = "".join(f"{job}|2026-03-02T10:00:00|2026-03-02T10:00:0{job}|01:00:00|8\n" for job in range(4))
     trace = read_sacct(write(tmp_path, "JobID|Submit|Start|Elapsed|AllocCPUS\n" + rows))
     assert trace.processors == 32
-    assert "taken are 32 processors" in trace.bad.assumed[-1]
+    assert "32 processors are used" in trace.bad.assumed[-1]

@@ -28,7 +28,7 @@ def write(directory: Path, *lines: str, header: str = "; MaxProcs: 8\n") -> Path
 def test_comma_is_decimal_unless_it_could_separate_thousands(tmp_path: Path) -> None:
     trace = read_swf(write(tmp_path, line(1, run="2,5"), line(2, run="1,200")))
     assert list(trace.workload.run_s) == [2.5]
-    assert "may be 1200 or 1.2" in trace.bad.first[0][1]
+    assert "could mean 1200 or 1.2" in trace.bad.first[0][1]
 
 
 def test_job_is_read_with_times_processors_and_user(tmp_path: Path) -> None:
@@ -79,7 +79,7 @@ def test_without_filter_trace_values_are_used_as_given(tmp_path: Path) -> None:
     assert (jobs[2].estimate_s, jobs[3].need, jobs[8].run_s, jobs[9].need) == (10, 2, 0, 2)
     assert trace.left_out == {
         "no run time": 1,
-        "more processors than the machine has": 1,
+        "request exceeds the cluster's processors": 1,
         "no processors": 1,
         "no submit time": 1,
     }
@@ -114,15 +114,15 @@ def test_bad_lines_are_counted_with_line_numbers(tmp_path: Path) -> None:
     assert trace.workload.ids == [1]
     assert trace.bad.count == 4
     assert trace.bad.first == [
-        (3, "3 fields; a job has 18"),
-        (5, "'soon' is no number"),
-        (6, "'nan' is no number of seconds"),
-        (7, "19 fields; a job has 18"),
+        (3, "the line has 3 fields, but a job needs 18"),
+        (5, "'soon' is not a number"),
+        (6, "'nan' is not a finite number of seconds"),
+        (7, "the line has 19 fields, but a job needs 18"),
     ]
 
 
 def test_strict_reader_stops_at_first_bad_line(tmp_path: Path) -> None:
-    with pytest.raises(BadTrace, match=r"trace\.swf:3: 3 fields; a job has 18"):
+    with pytest.raises(BadTrace, match=r"trace\.swf:3: the line has 3 fields, but a job needs 18"):
         read_swf(write(tmp_path, line(1), "1 2 3\n"), strict=True)
 
 
@@ -135,11 +135,11 @@ def test_only_first_bad_lines_are_stored(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("content", "why"),
     [
-        (b"", "no job that can run"),
-        (b"hello\n", "no job that can run .1 bad lines.; is it SWF"),
-        (line(1).encode(), "give --processors"),
-        (gzip.compress(b"; MaxProcs: 8\n" * 100, mtime=0)[:-20], "cannot be unpacked"),
-        (b"\xff\xfe\x00\x01" * 50, "no job that can run"),
+        (b"", "no runnable job found"),
+        (b"hello\n", "no runnable job found .1 bad lines.; if this is CSV and not SWF"),
+        (line(1).encode(), "add --processors"),
+        (gzip.compress(b"; MaxProcs: 8\n" * 100, mtime=0)[:-20], "cannot decompress"),
+        (b"\xff\xfe\x00\x01" * 50, "no runnable job found"),
     ],
 )
 def test_invalid_trace_is_rejected_in_one_line(tmp_path: Path, content: bytes, why: str) -> None:
@@ -177,7 +177,7 @@ def test_header_falls_back_to_max_nodes(tmp_path: Path) -> None:
 
 def test_pipe_is_rejected(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
-    with pytest.raises(BadTrace, match="is a pipe"):
+    with pytest.raises(BadTrace, match="cannot detect the format of a pipe"):
         read_batch(tmp_path / "pipe")
 
 
@@ -189,7 +189,7 @@ def test_partial_records_are_omitted_when_job_has_summary_line(tmp_path: Path) -
     parts = [line(job).replace(" 60 -1 1 ", f" 60 -1 {status} ") for job, status in ((1, 2), (1, 3), (2, 2), (2, 4))]
     trace = read_swf(write(tmp_path, line(1), *parts))
     assert trace.workload.ids == [1, 2, 2]
-    assert trace.left_out == {"parts of jobs that have a line of their own": 2}
+    assert trace.left_out == {"partial records of jobs that also have a summary line": 2}
 
 
 def test_history_header_with_largest_job_as_machine_size_is_corrected(tmp_path: Path) -> None:

@@ -148,4 +148,4 @@ def test_node_without_health_check_support_is_excluded() -> None:
     cluster = Cluster()
     job = cluster.submit("n2", checked_spec(JobKind.SERVICE))
     cluster.run(10.0)
-    assert "it can't check a task's health by command" in cluster.agent("n2").explain(job).summary
+    assert "no support for health checks of type command" in cluster.agent("n2").explain(job).summary

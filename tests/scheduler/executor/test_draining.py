@@ -96,7 +96,7 @@ def test_draining_node_reports_unreachable_home_that_blocks_migration() -> None:
     cluster.run(10)
     drain(cluster, "n2", None)
     cluster.run(10)
-    assert reported_error(cluster, "n2") == "1 task can't leave: its home is away: n3"
+    assert reported_error(cluster, "n2") == "1 task cannot be moved: its home node is unreachable: n3"
     cluster.world.hosts["n1"].post(SetAccepting(True))
     cluster.world.hosts["n3"].power_on()
     cluster.run(30)

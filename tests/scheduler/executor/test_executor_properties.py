@@ -330,7 +330,7 @@ def test_cordoned_node_refuses_tasks_with_reason():
     node.handle(SetAccepting(False))
     refused = node.admit(ID, spec(10))
     assert isinstance(refused, Refused)
-    assert refused.cause == "the node takes nothing new"
+    assert refused.cause == "the node is not accepting new tasks"
 
 
 def test_node_with_full_disk_refuses_tasks_until_space_is_freed():

@@ -125,7 +125,7 @@ def test_frozen_task_shows_preempting_job_until_it_resumes() -> None:
     assert [each.frozen for each in cluster.agent("n1").jobs() if each.id == low] == [1]
     cluster.finish(high)
     cluster.run(2)
-    assert msgspec.structs.replace(task(cluster, low).condition, stood=None) == Condition()
+    assert msgspec.structs.replace(task(cluster, low).condition, freeze_totals=None) == Condition()
     assert "frozen" not in task(cluster, low).reason
 
 
@@ -138,12 +138,12 @@ def test_freeze_totals_survive_restart_and_task_exit() -> None:
         cluster.run(lasted_s - 5)
         cluster.finish(high)
         cluster.run(2)
-    expected_text = "it stood still for higher tiers 2 times, 6"
+    expected_text = "frozen by preemption 2 times, for 6"
     assert expected_text in task(cluster, low).reason
     assert expected_text in cluster.agent("n1").explain(low).placed[0].reason
     third = cluster.submit("n1", spec("high"))
     cluster.run(5)
-    assert task(cluster, low).stood.times == 2
+    assert task(cluster, low).freeze_totals.times == 2
     assert task(cluster, low).reason.startswith(f"frozen for job {third} by preemption since ")
     assert f"; before, {expected_text}" in task(cluster, low).reason
     cluster.host.crash()
@@ -154,9 +154,9 @@ def test_freeze_totals_survive_restart_and_task_exit() -> None:
     cluster.run(2)
     cluster.finish(low)
     cluster.run(5)
-    assert "it stood still for higher tiers 3 times, 8" in task(cluster, low).reason
-    assert task(cluster, low).stood.times == 3
-    assert task(cluster, low).stood.sum_s == pytest.approx(80, abs=6)
+    assert "frozen by preemption 3 times, for 8" in task(cluster, low).reason
+    assert task(cluster, low).freeze_totals.times == 3
+    assert task(cluster, low).freeze_totals.sum_s == pytest.approx(80, abs=6)
 
 
 def test_freeze_totals_include_exit_while_frozen_and_are_empty_if_never_frozen() -> None:
@@ -166,12 +166,12 @@ def test_freeze_totals_include_exit_while_frozen_and_are_empty_if_never_frozen()
     cluster.run(10)
     cluster.finish(low)
     cluster.run(5)
-    assert (task(cluster, low).stood.times, round(task(cluster, low).stood.sum_s, -1)) == (1, 10)
-    assert "it stood still for higher tiers 1 time," in task(cluster, low).reason
+    assert (task(cluster, low).freeze_totals.times, round(task(cluster, low).freeze_totals.sum_s, -1)) == (1, 10)
+    assert "frozen by preemption 1 time," in task(cluster, low).reason
     cluster.finish(high)
     cluster.run(5)
-    assert task(cluster, high).stood == FreezeTotals()
-    assert "stood" not in task(cluster, high).reason
+    assert task(cluster, high).freeze_totals == FreezeTotals()
+    assert "frozen by preemption" not in task(cluster, high).reason
 
 
 def test_frozen_task_releases_cpu_but_not_memory() -> None:
@@ -360,7 +360,7 @@ def test_failed_freeze_is_not_retried_and_preemption_is_declined() -> None:
     high = cluster.submit("n1", spec("high"))
     cluster.run(30)
     assert states(cluster, low, high) == ["running", "pending"]
-    assert task(cluster, low).stood == FreezeTotals()
+    assert task(cluster, low).freeze_totals == FreezeTotals()
     assert [type(each) for each in cluster.container_actions] == [FreezeContainer]
     assert cluster.agent("n1").frozen() == {}
     assert _record(cluster, low).frozen_for is None
@@ -466,7 +466,7 @@ def test_array_tasks_resume_gradually_as_cpu_becomes_free() -> None:
     cluster.run(10)
     assert states(cluster, *high) == ["running", "running"]
     assert len(cluster.agent("n1").frozen()) == 4
-    assert "4 of them can't run now" in cluster.agent("n1").explain(low).summary
+    assert "4 of them cannot run now" in cluster.agent("n1").explain(low).summary
     cluster.finish(high[0])
     cluster.run(2)
     assert len(cluster.agent("n1").frozen()) == 2

@@ -38,7 +38,7 @@ class GossipingNode(Node):
         self.updates.clear()
 
     def apply_outcome(self, outcome):
-        effects = super().take(outcome)
+        effects = super().apply_outcome(outcome)
         self.updates += [(self.now, each) for each in effects if isinstance(each, Publish) and each.key != "leader"]
         return effects
 

@@ -185,7 +185,7 @@ def test_low_memory_caps_tasks_above_request_and_exhaustion_kills_largest():
         if isinstance(item, Ended)
     ]
     assert result.oom_killed
-    assert result.describe() == "out of memory: it had 4.5G and had asked for 1G when n9 had none left"
+    assert result.describe() == "out of memory: the task used 4.5G and had requested 1G when n9 ran out of memory"
     node.memory(5, **{str(burstable): 2})
     assert ("task.eased", burstable.job) in [(kind, job) for kind, job, _ in node.pop_notices()]
 
@@ -219,7 +219,7 @@ def test_task_within_request_is_evicted_only_under_overcommit_cheapest_first():
     ended = node.handle(ContainerEnded(young, Result(exit_code=143, signal=15)))
     (result,) = [i.result for a in of_type(ended, Send) for i in decode(a.message, 1 << 20) if isinstance(i, Ended)]
     assert result.unfit, "no fault of the job's, so it costs no attempt"
-    assert "n9 had promised more memory than it has" in result.describe()
+    assert "n9 committed more memory than it has" in result.describe()
 
 
 def test_task_is_not_frozen_indefinitely_under_memory_pressure():
@@ -278,7 +278,7 @@ def test_unfreezable_task_is_stopped_under_sustained_cpu_pressure():
     uses = [(id_, 900) for id_ in ids]
     assert not of_type(node.cpu(*uses, times=20), StopContainer)
     (stop,) = of_type(node.cpu(*uses), StopContainer)
-    assert "n9 had promised more CPU than it has" in stop.why
+    assert "n9 committed more CPU than it has" in stop.reason
 
 
 @pytest.mark.parametrize("learns", [True, False])
@@ -307,13 +307,13 @@ def test_full_disk_stops_only_tasks_that_exceed_their_request():
 
     (stop,) = of_type(measured(), StopContainer)
     assert (stop.id, stop.grace_s) == (hog, 0.0)
-    assert "wrote 9G more than it asked for to the disk of n9, which has 512M left" in stop.why
+    assert "wrote 9G more than it requested to the disk of n9, which has 512M left" in stop.reason
     assert not of_type(measured(), StopContainer), "what it has will be free soon"
     ended = node.handle(ContainerEnded(hog, Result(exit_code=137, signal=9, started_unix_s=1.0)))
     (result,) = [
         item.result for send in of_type(ended, Send) for item in decode(send.message) if isinstance(item, Ended)
     ]
-    assert (result.failed, result.describe()) == (True, f"unhealthy: {stop.why}")
+    assert (result.failed, result.describe()) == (True, f"unhealthy: {stop.reason}")
     assert of_type(measured(), RemoveContainer) == [RemoveContainer(hog)], (
         "although its home has not acknowledged its end"
     )
@@ -324,4 +324,4 @@ def test_full_disk_stops_only_tasks_that_exceed_their_request():
     (stop,) = of_type(
         node.handle(DiskMeasured(10, 1000, ((calm, 999), (requested, 1000)), counts_files=True)), StopContainer
     )
-    assert (stop.id, "wrote 1000 files" in stop.why) == (requested, True)
+    assert (stop.id, "wrote 1000 files" in stop.reason) == (requested, True)

@@ -36,11 +36,11 @@ def test_tasks_on_node_missing_since_restart_are_rescheduled_after_grace_period(
     home.now += 10
     explanation = home.machine.explain(job, home.now).summary
     assert (
-        f"{node} has not been heard of since this node's agent started; tasks there start elsewhere in 20 s"
+        f"{node} has not been seen since this node's agent started; its tasks will be rescheduled in 20 s"
         in explanation
     )
     home.wait(21)
-    assert f"{node} is lost" in home.machine.job(job).tasks[0].reason
+    assert f"node {node} failed" in home.machine.job(job).tasks[0].reason
     home.receive(other, PlaceTasks(1002, 1, job, other, 1))
     assert home.requested_attempts()[-1][0] == other
 
@@ -73,20 +73,20 @@ def test_dependency_on_unreachable_home_reports_last_known_state():
     assert "afterany:5002: that job is running" in home.machine.explain(pending_job).summary
     home.handle(MemberFailed("n2"))
     explanation = home.machine.explain(pending_job).summary
-    assert "its home, n2, is not in reach; when it was last heard of, that job was running" in explanation
+    assert "its home node, n2, is unreachable; at its last report, that job was running" in explanation
 
 
 def test_dependency_reports_unreachable_home_and_unknown_node_number():
     home = Dispatcher()
     pending_job = home.submit(queueing=Queueing(after=(Dependency(After.OK, 5002),)))
-    assert "nothing heard from the home of that job yet" in home.machine.explain(pending_job).summary
+    assert "no status received yet from the home node of that job" in home.machine.explain(pending_job).summary
     home.handle(MemberFailed("n2"))
-    assert "afterok:5002: its home, n2, is not in reach" in home.machine.explain(pending_job).summary
+    assert "afterok:5002: its home node, n2, is unreachable" in home.machine.explain(pending_job).summary
     home.up("n2")
-    assert "nothing heard from the home of that job yet" in home.machine.explain(pending_job).summary
+    assert "no status received yet from the home node of that job" in home.machine.explain(pending_job).summary
     wrong = Report("n2", 2, 1, 10**9, CAPACITY, CAPACITY, accepting=False, trouble="its clock is wrong", clock_off_s=99)
     home.handle(GossipReceived("n2", "report", encode_gossip(wrong)))
-    assert "its home, n2, can't be asked: its clock is wrong" in home.machine.explain(pending_job).summary
+    assert "its home node, n2, cannot be contacted: its clock is wrong" in home.machine.explain(pending_job).summary
     unknown_dependency = replace_spec(queueing=Queueing(after=(Dependency(After.OK, 5077),)))
     (warning,) = home.machine.warnings("user", unknown_dependency, home.now)
     assert warning == "afterok:5077: there is no such job"
@@ -99,13 +99,13 @@ def test_unschedulable_job_gets_warning_at_submission():
         return "; ".join(home.machine.warnings("user", replace_spec(**{"request": SPEC.request, **fields}), home.now))
 
     assert warned() == ""
-    assert "cpu is short on 2 of 3 nodes (asks 64 cores, at best 1 core free), 2 of them could never take it" in warned(
+    assert "insufficient cpu on 2 of 3 nodes (requested 64 cores, at most 1 core free), of which 2 could never fit" in warned(
         request=Resources(64_000, MIB)
     )
     assert warned(gang=Gang(nodes=2)) == ""
-    assert "it asks for 3 nodes at once, only 2 could take its share" in warned(gang=Gang(nodes=3))
+    assert "needs 3 nodes at once, but only 2 could run its tasks" in warned(gang=Gang(nodes=3))
     home.handle(MemberFailed("n2"))
-    assert "1 node not in reach: n2" in warned(constraints=(Constraint("node", Operator.IN, ("n2",)),))
+    assert "1 node unreachable: n2" in warned(constraints=(Constraint("node", Operator.IN, ("n2",)),))
     assert warned() == ""
 
 
@@ -114,12 +114,12 @@ def test_request_above_limit_is_reported_at_submission_and_while_pending():
     home.handle(SetSetting("licence/matlab", Licence(count=2), 0.0))
     home.handle(SetSetting("user/user", User(cpu_milli_max=150), 0.0))
     greedy = {"request": SPEC.request, "queueing": Queueing(licences={"matlab": 3})}
-    explanation = "it asks for 3, and the limit of licence matlab is 2"
+    explanation = "the job requests 3, but the limit of licence matlab is 2"
     assert home.machine.warnings("user", replace_spec(**greedy), home.now) == [explanation]
     assert explanation in home.machine.explain(home.submit(**greedy)).summary
     wide = replace_spec(request=SPEC.request, gang=Gang(nodes=2))
     assert home.machine.warnings("user", wide, home.now) == [
-        "it asks for 0.2 cores, and the limit of user user is 0.15 cores"
+        "the job requests 0.2 cores, but the limit of user user is 0.15 cores"
     ]
 
 

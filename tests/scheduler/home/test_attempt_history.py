@@ -60,10 +60,10 @@ def test_restart_backoff_is_not_reported_as_lack_of_capacity():
         report = Report(node, int(node[1:]), 1, 10, CAPACITY, CAPACITY, committed=CAPACITY)
         home.handle(GossipReceived(node, "report", encode_gossip(report)))
     explained = home.machine.explain(job)
-    assert explained.summary == "1 task waiting: a pause before the next attempt"
+    assert explained.summary == "1 task waiting: backing off before the next attempt"
     assert (explained.short, [each.kind for each in explained.blocks]) == ((), ["pause"])
     home.wait(31.0)
-    assert "cpu is short on 2 of 3 nodes" in home.machine.explain(job).summary
+    assert "insufficient cpu on 2 of 3 nodes" in home.machine.explain(job).summary
 
 
 def test_cancelled_task_keeps_timestamps_and_usage():
@@ -91,7 +91,7 @@ def test_succeeded_job_has_no_last_failure():
     home.receive(node, Started(id_))
     home.receive(node, Gone((id_,)))
     lost = home.machine.job(job).last_failure
-    assert (lost.attempt, lost.node, lost.reason, lost.result) == (1, node, f"{node} no longer has it", None)
+    assert (lost.attempt, lost.node, lost.reason, lost.result) == (1, node, f"node {node} no longer has the task", None)
     place(home, job)
     finish_attempt(home, job, Result(exit_code=0))
     assert home.machine.job(job).state is State.SUCCEEDED

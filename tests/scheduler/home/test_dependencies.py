@@ -92,7 +92,7 @@ def test_job_waits_for_dependency_on_same_or_other_home(home: str) -> None:
     first = cluster.submit("n1")
     second = cluster.submit(home, depending(After.OK, first))
     assert state(cluster, second) is State.PENDING
-    assert f"waits for afterok:{first}" in summary(cluster, second)
+    assert f"waiting for afterok:{first}" in summary(cluster, second)
     cluster.run(100)
     assert state(cluster, second) is State.SUCCEEDED
     started = [id_.job for id_ in cluster.world.checks.started]
@@ -135,10 +135,10 @@ def test_unsatisfiable_dependency_leaves_job_pending_or_cancels_it_by_policy() -
     cluster.world.hosts["n1"].request(CancelJob(first, 0.0), lambda _: None)
     cluster.run(1)
     assert state(cluster, pending_job) is State.PENDING
-    assert "can never be met" in summary(cluster, pending_job)
+    assert "can never be satisfied" in summary(cluster, pending_job)
     assert state(cluster, cancelled_job) is State.CANCELLED
     (task,) = cluster.agent("n2").job(cancelled_job).tasks
-    assert "can never be met" in task.reason
+    assert "can never be satisfied" in task.reason
 
 
 def test_after_any_needs_only_one_met_dependency() -> None:
@@ -175,7 +175,7 @@ def test_task_without_corresponding_task_stays_pending_with_reason() -> None:
     cut = cluster.submit("n2", depending(After.CORRESPONDING, first, spec=longer, unmet=Unmet.CANCEL))
     cluster.run(60)
     assert cluster.agent("n2").job(second).counts[State.SUCCEEDED] == 4
-    assert f"each for the task of the same index of job {first}" in summary(cluster, second)
+    assert f"waiting for the task with the same index of job {first}" in summary(cluster, second)
     assert cluster.agent("n2").job(cut).counts[State.CANCELLED] == 2
 
 
@@ -265,7 +265,7 @@ def test_job_starts_at_its_begin_time() -> None:
     cluster.world.hosts["n1"].request(SubmitJob("user", spec, cluster.world.hosts["n1"].unix()), responses.append)
     cluster.run(29)
     job = int(str(responses[0]))
-    assert "not to begin before 2027-01-15 08:00:" in summary(cluster, job)
+    assert "scheduled to start at 2027-01-15 08:00:" in summary(cluster, job)
     cluster.run(1.5)
     assert state(cluster, job) is State.RUNNING
 
@@ -283,7 +283,7 @@ def test_begin_time_of_pending_job_can_be_moved_to_now() -> None:
     cluster.run(1)
     assert state(cluster, job) is State.RUNNING
     assert host.agent is not None
-    with pytest.raises(OperationNotAllowed, match="waits no more"):
+    with pytest.raises(OperationNotAllowed, match="no longer waiting"):
         host.agent.handle(host.clock(), UpdateJob(job, later))
 
 
@@ -303,7 +303,7 @@ def test_requeue_restarts_task_after_stop_without_counting_toward_attempt_limit(
     host.request(CancelJob(job, 0.0), lambda _: None)
     cluster.run(1)
     assert host.agent is not None
-    with pytest.raises(OperationNotAllowed, match="has ended"):
+    with pytest.raises(OperationNotAllowed, match="has finished"):
         host.agent.handle(host.clock(), RequeueJob(job))
 
 

@@ -298,7 +298,7 @@ def test_refused_task_is_queued_at_leader_and_not_retried_by_home():
     assert [to for to, item in sent if isinstance(item, PendingJob)] == ["n1"]
     home.wait(10)
     assert home.requested_attempts() == [(node, id_)]
-    assert f"{node} refused: memory: needs 7, free 3" in home.machine.job(job).tasks[0].reason
+    assert f"{node} refused: memory: requested 7, free 3" in home.machine.job(job).tasks[0].reason
 
 
 @pytest.mark.parametrize("cause", MAY_HAVE_RUN)
@@ -423,7 +423,7 @@ def test_node_failure_starts_new_attempt_only_after_grace_period():
     home.wait(2)
     task = home.machine.job(job).tasks[0]
     assert (task.state, task.node) == (State.PENDING, "")
-    assert f"{node} is lost" in task.reason
+    assert f"node {node} failed" in task.reason
     other = next(name for name in (*NODES, "n9") if name != node)
     home.receive("n1", PlaceTasks(1001, 1, job, other, 1))
     assert home.requested_attempts()[-1] == (other, AllocationId(job, 0, 2))
@@ -528,7 +528,7 @@ def test_node_missing_since_home_restart_is_lost_after_grace_period():
     home.wait(19)
     assert home.machine.job(job).tasks[0].node == node
     home.wait(2)
-    assert f"{node} is lost" in home.machine.job(job).tasks[0].reason
+    assert f"node {node} failed" in home.machine.job(job).tasks[0].reason
 
 
 def test_history_is_bounded_and_evicted_rows_are_deleted():

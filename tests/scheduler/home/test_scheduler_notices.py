@@ -115,8 +115,8 @@ def test_setting_change_emits_one_notice_with_diff_and_user(told: RecordedNotice
         cluster.run(30.0)
     changes = [(notice.text, notice.by) for _, notice in told if notice.kind == "setting.changed"]
     assert changes == [
-        ('partition/big is set: priority 5, users ["ana"]', "root"),
-        ("partition/big is set: priority 7", "root"),
+        ('partition/big set: priority 5, users ["ana"]', "root"),
+        ("partition/big set: priority 7", "root"),
     ]
 
 
@@ -132,7 +132,7 @@ def test_rollout_emits_notices_for_steps_and_completion(told: RecordedNotices) -
     assert set(kinds[4:-1]) == {"service.step"}
     assert kinds[-1] == "service.healthy"
     assert (notices[3].by, notices[3].text) == (
-        "root", "version 2 is to run with 2 instances, before it was version 1 with 2",
+        "root", "set to version 2 with 2 instances (previously version 1 with 2)",
     )  # fmt: skip
     assert {(notice.owner, notice.service) for notice in notices} == {("ana", "web")}
     assert {notice.service for _, notice in told if notice.kind.startswith("task.")} == {"web"}

@@ -59,7 +59,7 @@ def test_next_singleton_starts_immediately_after_previous_finishes() -> None:
             home.receive(to, SingletonResponse(job, 0))
         assert [id_.job for _, id_ in home.requested_attempts()] == jobs[: position + 1]
         if position + 1 < len(jobs):
-            assert f"waits for job {job} of the same name" in home.machine.explain(jobs[position + 1]).summary
+            assert f"waiting for job {job}, which has the same name" in home.machine.explain(jobs[position + 1]).summary
         home.handle(CancelJob(job, 0.0))
         home.wait(0.01)
 
@@ -85,7 +85,7 @@ def test_singleton_waits_for_plain_job_of_same_name_and_reports_it() -> None:
     cluster.run(1)
     alone = submit(cluster, "n2")
     cluster.run(3)
-    assert f"waits for job {plain} of the same name" in cluster.agent("n2").explain(alone).summary
+    assert f"waiting for job {plain}, which has the same name" in cluster.agent("n2").explain(alone).summary
     cluster.world.hosts["n1"].request(CancelJob(plain, 0.0), lambda _: None)
     cluster.run(3)
     assert running(cluster, [alone]) == [alone]

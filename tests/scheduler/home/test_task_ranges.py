@@ -100,7 +100,7 @@ def test_ranges_are_not_used_for_unsupported_nodes_or_ineligible_jobs(offer, fac
 def test_long_tasks_leave_their_ranges_and_rest_returns_to_queue():
     cluster = RangeCluster(RANGES_FOR_ALL, RANGES_FOR_ALL, run_mean_s=1e6)
     job = cluster.submit("n1", array(100, argv=("long",)))
-    assert "each for its turn on n1, n2" in cluster.agent("n1").explain(job).summary
+    assert "assigned to n1, n2, where they run one after another" in cluster.agent("n1").explain(job).summary
     cluster.run(LONG_RUNNING_S + 0.2)
     assert cluster.counts(job) == {State.RUNNING: 8, State.PENDING: 92}
     assert "cpu" in cluster.agent("n1").explain(job).summary

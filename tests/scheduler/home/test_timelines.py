@@ -120,16 +120,16 @@ def test_job_ids_are_never_reused_after_ledger_loss_or_restore(number: int) -> N
     ("seen", "why"),
     [
         ({"empty": True}, ""),
-        ({"empty": True, "never_started": True, "nobody_asked": True, "left_behind": "x"}, ""),
-        ({"empty": True, "nobody_asked": True}, "no other node could be asked"),
+        ({"empty": True, "never_started": True, "peers_unavailable": True, "left_behind": "x"}, ""),
+        ({"empty": True, "peers_unavailable": True}, "no other node could be queried"),
         ({"empty": True, "left_behind": "containers run"}, "containers run"),
-        ({"empty": True, "known": "n1 knows"}, "n1 knows"),
+        ({"empty": True, "seen_by_peers": "n1 knows"}, "n1 knows"),
         ({"empty": True, "behind": True}, "older"),
         ({"empty": False}, ""),
-        ({"empty": False, "nobody_asked": True, "left_behind": "x"}, ""),
+        ({"empty": False, "peers_unavailable": True, "left_behind": "x"}, ""),
         ({"empty": False, "behind": True}, "older"),
         ({"empty": False, "copied": "a copy"}, "a copy"),
-        ({"empty": False, "renumbered": True}, "another number"),
+        ({"empty": False, "renumbered": True}, "number has changed"),
         ({"empty": False, "lacks_commits": "restored"}, "restored"),
     ],
 )
@@ -223,7 +223,7 @@ def test_orphaned_task_is_listed_and_can_be_stopped_immediately(holder: Node) ->
     assert holder.machine.held_tasks()[0].home_away == ""
     assert not any(isinstance(each, StopContainer) for each in holder.handle(StopOrphans(ID.job)))
     begin_new_timeline(holder)
-    assert holder.machine.held_tasks()[0].home_away == "n1 began anew without knowing it"
+    assert holder.machine.held_tasks()[0].home_away == "n1 restarted with no record of this task"
     assert not any(isinstance(each, StopContainer) for each in holder.handle(StopOrphans(2002)))
     assert any(isinstance(each, StopContainer) for each in holder.handle(StopOrphans(ID.job)))
 
@@ -288,7 +288,7 @@ def test_job_of_lost_ledger_is_not_reported_finished_while_it_may_run() -> None:
     dependent_home.handle(MemberUp("n2", 2, 2, (Timeline("b", LATER),)))
     pending_job = dependent_home.submit(queueing=Queueing(after=(Dependency(After.ANY, 5002),)))
     assert (
-        "its home, n2, began anew without knowing it, and it may still run"
+        "its home node, n2, lost the record of that job, which may still be running"
         in dependent_home.machine.explain(pending_job).summary
     )
 
@@ -316,7 +316,7 @@ def test_single_job_restored_from_other_machine_waits_for_manual_release() -> No
     home.receive(node, Refused(job, ((0, 1),), MAY_HAVE_RUN[0]))
     home.wait(10_000.0)
     assert {each.attempt for _, each in home.requested_attempts()} == {1}
-    assert "maybe from another machine that still runs it" in str(home.machine.explain(job))
+    assert "possibly from another host that still runs the job" in str(home.machine.explain(job))
     home.sent.clear()
     home.handle(ReleaseJob(job))
     assert any(isinstance(item, PendingJob | Admit) for _, item in home.sent)

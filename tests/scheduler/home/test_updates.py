@@ -177,7 +177,7 @@ def test_only_operator_can_exceed_partition_time_limit() -> None:
 
 def test_time_limit_update_is_refused_for_node_of_earlier_release() -> None:
     cluster = TimeLimitCluster(supported=False)
-    with pytest.raises(OperationNotAllowed, match=r"runs on n\d, whose release can't change the time limit"):
+    with pytest.raises(OperationNotAllowed, match=r"time limit of job \d+: it runs on node n\d, whose release does not"):
         cluster.handle_directly(cluster.update_event(700.0))
 
 
@@ -210,7 +210,7 @@ def test_unsupported_limit_is_refused_with_reason() -> None:
     job = cluster.submit("n1")
     cluster.run(2.0)
     outcome = amend(cluster, "n1", job, limits=Limits(swappiness=5))
-    assert "no swappiness" in outcome.refusals[0]
+    assert "no support for per-container swappiness" in outcome.refusals[0]
 
 
 def test_update_is_rolled_back_on_all_tasks_if_one_refuses() -> None:
@@ -270,7 +270,7 @@ def test_unresponsive_node_counts_as_refusal() -> None:
     cluster.run(20.0)
     outcome = cluster.agent(home).update_status(job)
     assert outcome.done
-    assert "no answer" in outcome.refusals[0]
+    assert "no response" in outcome.refusals[0]
 
 
 @pytest.mark.parametrize("seed", range(8))

@@ -49,7 +49,7 @@ def test_volume_subdirectory_cannot_escape_volume(folder: str) -> None:
 
 @pytest.mark.parametrize(("one", "other"), [("/data", "/data"), ("/data", "/data/in")])
 def test_mount_inside_operator_volume_is_rejected(one: str, other: str) -> None:
-    with pytest.raises(InvalidSpec, match="neither above nor below"):
+    with pytest.raises(InvalidSpec, match="The path overlaps /data"):
         check(Files(volumes=(Volume(name="a", target=one),), tmpfs=(Tmpfs(target=other, size_bytes=4096),)))
     check(Files(volumes=(Volume(name="a", target="/data"), Volume(name="a", target="/database"))))
 
@@ -62,7 +62,7 @@ def test_mounts_inside_user_volume_or_tmpfs_require_node_support() -> None:
     ):
         check(files)
         assert ("files", "nested") in needs(files)
-    with pytest.raises(InvalidSpec, match="neither above nor below"):
+    with pytest.raises(InvalidSpec, match="The path overlaps /data"):
         check(Files(volumes=(user_volume, Volume(name="a", target="/data/in")), volume_files=("/data",)))
     with pytest.raises(InvalidSpec, match="volume_files"):
         check(Files(volumes=(user_volume,), volume_files=("/other",)))
@@ -125,7 +125,7 @@ def test_invalid_security_options_are_rejected(wish: Security) -> None:
         ({"files": Files(free_bytes=8 << 20)}, {"files": "free-space"}, "free-space"),
         ({"files": Files(secrets=(ENCRYPTED_SECRET,))}, {"files": "secrets"}, "secrets"),
         ({"files": Files(read_only_root=True)}, {"files": "read-only-root"}, "read-only-root"),
-        ({"security": Security(seccomp="strict")}, {"seccomp": "strict"}, "system call filter strict"),
+        ({"security": Security(seccomp="strict")}, {"seccomp": "strict"}, "seccomp profile strict"),
         ({"security": Security(capabilities_add=("net_raw",))}, {"capabilities": "net_raw"}, "net_raw"),
         ({"security": Security(masked_paths=("/proc/stat",))}, {"security": "masks"}, "masks"),
     ],

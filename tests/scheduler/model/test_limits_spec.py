@@ -25,8 +25,8 @@ def spec_with(limits: Limits) -> JobSpec:
 @pytest.mark.parametrize(
     ("limits", "said"),
     [
-        (Limits(cores="0,2-3"), "it has no core 3"),
-        (Limits(memory_nodes="1"), "it has no memory node 1"),
+        (Limits(cores="0,2-3"), "no core 3"),
+        (Limits(memory_nodes="1"), "no memory node 1"),
     ],
 )
 def test_node_without_requested_cores_or_memory_nodes_is_excluded(limits: Limits, said: str) -> None:

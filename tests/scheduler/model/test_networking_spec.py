@@ -27,7 +27,7 @@ from scheduler.placement.requirements import requirements
         ({"publish": (Publish(port=80, host_port=70_000),)}, "networking.publish.host_port"),
         (
             {"publish": (Publish(port=80, host_port=9000), Publish(port=81, host_port=9000))},
-            "9000/tcp.* each port of the host once",
+            "9000/tcp.* each host port only once",
         ),
         ({"publish": (Publish(port=80),) * 33}, "networking.publish"),
         ({"rate_in": 10}, "networking.rate_in"),
@@ -76,7 +76,7 @@ def test_published_ports_use_docker_syntax() -> None:
 
 def test_shared_network_requires_gang_and_node_support() -> None:
     alone = JobSpec("a", ("true",), Resources(1, 1 << 20), network="shared")
-    with pytest.raises(InvalidSpec, match="only a gang's tasks"):
+    with pytest.raises(InvalidSpec, match="Only the tasks of a gang"):
         validate(alone)
     gang = msgspec.structs.replace(alone, gang=Gang(nodes=2, tasks_per_node=2))
     validate(gang)
@@ -89,5 +89,5 @@ def test_container_reuse_requires_array_without_network() -> None:
     array = JobSpec("a", ("true",), Resources(1, 1 << 20), array=ArrayRange(0, 9), network="none", reuse=True)
     validate(array)
     for wrong in ({"array": None}, {"network": "bridge"}):
-        with pytest.raises(InvalidSpec, match="an array with the network `none`"):
+        with pytest.raises(InvalidSpec, match="an array with `--network none`"):
             validate(msgspec.structs.replace(array, **wrong))

@@ -96,7 +96,7 @@ def test_script_job_requires_nodes_that_allow_scripts() -> None:
     needed = {each.values for each in requirements(spec(user=ANA, image="host"))}
     assert needed == {("users",), ("scripts",), ("files",)}
     (one,) = requirements(spec())
-    assert describe_missing(one) == "it does not let jobs have its host's scripts"
+    assert describe_missing(one) == "jobs may not use the host's scripts"
     assert requirements(spec(script=None, argv=("true",))) == ()
 
 

@@ -250,7 +250,7 @@ def test_per_node_limit_fills_nodes_and_leaves_rest_pending_with_reason():
     job = cluster.submit("n2", spec(tasks=5, per_node=1))
     cluster.run(20)
     assert cluster.tasks_per_node("n2", job) == {"n1": 1, "n2": 1, "n3": 1}
-    assert "3 nodes excluded: 1 of its own tasks there, the most allowed" in cluster.explained("n2", job)
+    assert "3 nodes excluded: at the limit of 1 of the job's tasks per node" in cluster.explained("n2", job)
 
 
 def test_anti_affinity_holds_for_concurrent_submissions_at_different_homes():
@@ -271,7 +271,7 @@ def test_job_with_affinity_waits_for_target_and_joins_its_node():
     near = cluster.submit("n1", spec("client", near=("label:tier=db",)))
     cluster.run(10)
     assert not cluster.tasks_per_node("n1", near)
-    assert "nothing of label:tier=db runs there to be near to" in cluster.explained("n1", near)
+    assert "not running label:tier=db, which the job must be near" in cluster.explained("n1", near)
     database = cluster.submit("n3", spec("db", labels=("tier=db",)))
     cluster.run(10)
     assert cluster.tasks_per_node("n1", near).keys() == cluster.tasks_per_node("n3", database).keys() != set()

@@ -417,11 +417,11 @@ def test_instance_of_failed_node_reports_lack_of_capacity():
     cluster = ServiceCluster()
     cluster.request(cluster.deploy_event(replace(version(1), request=Resources(900, 64 * MIB)), 3))
     cluster.until(lambda: cluster.healthy(1))
-    assert not any("room" in each.why for each in cluster.show().instances)
+    assert not any("capacity" in each.why for each in cluster.show().instances)
     cluster.world.injector.inject(Fault(0, "partition", ("n3",), 600.0))
     cluster.advance(60)
     (waiting,) = [each for each in cluster.show().instances if not each.ready]
-    assert "no node has room to start it again" in waiting.why, waiting
+    assert "no node has the capacity to restart it" in waiting.why, waiting
 
 
 def test_version_that_exits_and_loses_its_capacity_is_rolled_back():

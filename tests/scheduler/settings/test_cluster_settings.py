@@ -323,7 +323,7 @@ def test_job_without_time_limit_is_planned_by_estimate_and_may_overrun_it() -> N
     reported = cluster.agent("n1").explain(late).summary
     assert "1 node reserved: n1, as maint from " in reported
     assert "without a time limit it is taken to run for " in reported
-    assert "room on" not in reported
+    assert "capacity is free on" not in reported
     cluster.run(50)
     assert placements(cluster, early) == [("n1", State.RUNNING)]
     assert running(cluster, late) == 0

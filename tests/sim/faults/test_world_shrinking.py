@@ -67,7 +67,7 @@ def test_world_without_violations_cannot_be_shrunk() -> None:
 
 def test_more_homes_than_nodes_is_rejected() -> None:
     result = CliRunner().invoke(world, ["--nodes", "3", "--homes", "9"])
-    assert str(result.exception) == "--homes: 9 is not valid; at most the 3 nodes"
+    assert str(result.exception) == "--homes: 9 is not valid. The value must not exceed --nodes (3)."
 
 
 def test_command_prints_shrunk_steps(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -60,9 +60,9 @@ def test_cluster_can_mix_node_types(tmp_path: Path) -> None:
         ("", "node"),
         ('[[node]]\nname = "a"\ncpu = "lots"\nmemory = 1\n', "cpu: 'lots'"),
         ('[[node]]\nname = "a"\ncpu = 1\nmemory = "1X"\n', "memory: '1X'"),
-        ('[[node]]\nname = "a"\ncpu = 0\nmemory = 1\n', "no CPU"),
+        ('[[node]]\nname = "a"\ncpu = 0\nmemory = 1\n', "cpu and memory must be greater than 0"),
         ('[[node]]\nname = "a"\ncpu = 1\nmemory = "1G"\ncount = -1\n', "count"),
-        ('[[node]]\nname = "a"\ncpu = 1\nmemory = "1G"\n' * 2, "there twice"),
+        ('[[node]]\nname = "a"\ncpu = 1\nmemory = "1G"\n' * 2, "defined twice"),
         ('[[node]]\nname = "a"\ncpu = 1\nmemory = "1G"\ncolour = 1\n', "colour"),
     ],
 )
@@ -154,7 +154,7 @@ def test_cheapest_mix_can_have_two_node_types() -> None:
 
 
 def test_unreachable_target_raises_error() -> None:
-    with pytest.raises(BadValue, match="no number of nodes"):
+    with pytest.raises(BadValue, match="No cluster of up to a million nodes"):
         size(lambda _: figures_of(1), [NodeType("n", 1, "1G")], [parse_target("p95_wait<1s", BATCH_FIGURES)], 1, 1)
 
 
@@ -203,7 +203,7 @@ def test_sweep_resumes_after_truncated_last_line(tmp_path: Path) -> None:
 
 def test_file_that_is_not_sweep_output_is_rejected(tmp_path: Path) -> None:
     path = write(tmp_path, CLUSTER)
-    with pytest.raises(BadTrace, match="no line of a sweep"):
+    with pytest.raises(BadTrace, match="not a sweep result"):
         read_results(path)
 
 

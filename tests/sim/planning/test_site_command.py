@@ -53,9 +53,9 @@ def test_simulated_waits_are_compared_with_dump_and_larger_site(tmp_path: Path) 
     batch = {name: groups["partition batch"]["mean_s"] for name, groups in waits.items()}
     assert batch["a third down"] > batch["as it is"] == batch["1 more gpu1"] > batch["1 more n1"] == 0
     assert waits["as it is"]["partition gpu"]["jobs"] == 3
-    assert "left out: 1 jobs (refused by the settings" in done.stderr
-    assert "not taken over: node gpu1: weight=5 (the order of nodes)" in done.stderr
-    assert report["answers"]["What if there were one node more like n1?"].startswith("Jobs would wait ")
+    assert "skipped: 1 jobs (rejected by the settings" in done.stderr
+    assert "not imported: node gpu1: weight=5 (node ordering)" in done.stderr
+    assert report["answers"]["What if there were one more node like n1?"].startswith("Jobs would wait ")
     again = CliRunner().invoke(
         run,
         [dump(tmp_path), "--policy", "fofoca", "--json", "--cluster", str(output_dir / "cluster.toml"), "--settings",
@@ -72,14 +72,14 @@ def test_report_starts_with_questions_and_ends_with_assumptions(tmp_path: Path) 
     data = json.loads(page.read_text().split('id="data">')[1].split("</script>")[0])
     answers, waits, *_ = data["parts"]
     assert [question for question, _ in answers["pairs"]] == [
-        "What if there were one node more like n1?",
-        "What if there were one node more like gpu1?",
+        "What if there were one more node like n1?",
+        "What if there were one more node like gpu1?",
         "What if a third of the nodes were down on Monday, 2 November?",
-        "What if not only the first in the queue had a reservation, but the first 20?",
+        "What if the first 20 jobs in the queue had reservations, instead of only the first?",
     ]
     assert waits["columns"][:4] == ["", "jobs", "in fact", "as it is"]
     assert datetime.fromtimestamp(data["begin"], UTC) == datetime(2026, 11, 2, 8, tzinfo=UTC)
-    assert "not taken over: node gpu1: weight=5 (the order of nodes)" in data["notes"]
+    assert "not imported: node gpu1: weight=5 (node ordering)" in data["notes"]
 
 
 @pytest.mark.parametrize(
@@ -107,7 +107,7 @@ def test_without_dump_files_are_written_and_report_is_refused(tmp_path: Path) ->
     assert CliRunner().invoke(site, [str(conf), "-o", str(tmp_path)]).exit_code == 0
     assert 'names = ["n1", "n2"]' in (tmp_path / "cluster.toml").read_text()
     refused = CliRunner().invoke(site, [str(conf), "--report", str(tmp_path / "r.html")])
-    assert "--report: goes with --sacct only" in str(refused.exception)
+    assert "--report can only be used with --sacct" in str(refused.exception)
 
 
 def test_large_partition_in_included_file_is_imported(tmp_path: Path) -> None:
@@ -126,7 +126,7 @@ def test_job_that_timed_out_at_partition_limit_is_included(tmp_path: Path) -> No
     words = [str(tmp_path / "slurm.conf"), "--sacct", str(tmp_path / "dump"), "-o", str(tmp_path), "--json"]
     done = CliRunner().invoke(site, words)
     assert json.loads(done.stdout)["waits"]["as it is"]["all"]["jobs"] == 1
-    assert "left out: 1 jobs (refused by the settings: time_limit_s: 7200" in done.stderr
+    assert "skipped: 1 jobs (rejected by the settings: time_limit_s: 7200" in done.stderr
 
 
 def test_replay_report_has_waits_by_partition_and_user_and_real_dates(tmp_path: Path) -> None:
@@ -143,7 +143,7 @@ def test_means_over_days_without_arrivals_are_flagged(tmp_path: Path) -> None:
     (tmp_path / "dump").write_text(f"{SACCT}\n1|ana|a|p|0|0|432000|7200|1\n2|ana|a|p|3600|3600|60|60|1\n")
     done = CliRunner().invoke(run, [str(tmp_path / "dump"), "--processors", "8", "--json"])
     (assumption,) = json.loads(done.stdout)["assumed"]
-    assert "means over 5.0 days, until the last job ends; jobs came for 60 min" in assumption
+    assert "averaged over 5.0 days, until the last job finishes, but submissions span only 60 min" in assumption
     assert assumption in done.stderr
 
 

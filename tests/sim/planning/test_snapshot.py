@@ -53,7 +53,7 @@ def test_identical_nodes_become_one_entry_and_round_trip(tmp_path: Path, api: st
     file = tmp_path / "live.toml"
     result = CliRunner().invoke(snapshot, ["-o", str(file), "--node-api", api])
     assert result.exit_code == 0, result.output
-    assert "left out, not alive: n4" in result.output
+    assert "skipped nodes that are not alive: n4" in result.output
     first, second = read_cluster(file).types
     assert (first.name, first.count, first.cpu_milli, first.memory_bytes) == ("n1", 2, 1500, 3 << 30)
     assert first.labels == {"rack": RACK}

@@ -95,8 +95,8 @@ def test_both_forecasts_cover_same_period_and_horizon_is_respected(full: Cluster
     comparison = what_if(live, more)
     assert comparison.now.until_s == comparison.then.until_s > 900
     assert [each.partition(":")[0] for each in list_assumptions(live, more)] == [
-        "batch tasks run as long as their time limits say; 1 of 6 jobs have none and run as long as nodes plan them",
-        "the new jobs are those of 'what-if', a newcomer",
+        "batch tasks run until their time limits; 1 of 6 jobs have no limit and run for the nodes' default estimate",
+        "the new jobs belong to 'what-if', a new user who ranks ahead of users with past usage",
     ]
     soon = what_if(live, Changes(owner="ann"), horizon_s=300.0).now
     assert soon.until_s == 300
@@ -204,7 +204,7 @@ def test_same_snapshot_gives_same_forecast(full: Cluster) -> None:
 
 
 INVALID_CHANGES: list[tuple[Changes, str]] = [
-    (Changes(drain={"n9": None}), "drain: n9 is not valid; one of n1"),
+    (Changes(drain={"n9": None}), "drain: n9 is not valid. Use one of n1"),
     (Changes(remove=["x"]), "remove: x is not valid"),
     (Changes(drain={"n1": None}, remove=["n1"]), "drain: n1"),
     (Changes(memory_ratio=0.0), "memory ratio: 0.0"),
@@ -212,7 +212,7 @@ INVALID_CHANGES: list[tuple[Changes, str]] = [
         Changes(add=[Addition(NODE_NUMBER_MAX, parse_node_type("a:cpu=1,memory=1G"))]),
         f"at most {NODE_NUMBER_MAX} nodes",
     ),
-    (Changes(remove=["n1"], jobs=[JobSpec("j", ("run",), Resources(1, 1))]), "a node has to be left"),
+    (Changes(remove=["n1"], jobs=[JobSpec("j", ("run",), Resources(1, 1))]), "At least one node must remain"),
 ]
 
 
@@ -224,11 +224,11 @@ def test_invalid_changes_are_rejected_by_name(changes: Changes, message: str) ->
 
 
 def test_empty_cluster_and_unrelated_file_are_rejected(tmp_path: Path) -> None:
-    with pytest.raises(BadValue, match="no node"):
+    with pytest.raises(BadValue, match="at least one reachable node"):
         what_if(Live(taken_unix_s=0.0, states={}), Changes())
     file = tmp_path / "x.json"
     file.write_text("[]")
-    with pytest.raises(BadTrace, match="no snapshot"):
+    with pytest.raises(BadTrace, match="not written by `fofoca sim snapshot`"):
         read_live(file)
 
 
@@ -252,15 +252,15 @@ def test_command_prints_both_forecasts_as_json_and_tables(full: Cluster, tmp_pat
 
 
 INVALID_OPTIONS = [
-    (("--drain", "n9"), "drain: n9 is not valid; one of n1, n2"),
-    (("--drain", "n1:soon"), "--drain: 'soon' is not valid; expected a time"),
-    (("--add", "4xbig"), "--add: no type big; one of n1, n2, or say what it is: --node-type big:cpu="),
-    (("--add", "big"), "--add: 'big' is not valid; COUNTxTYPE"),
+    (("--drain", "n9"), "drain: n9 is not valid. Use one of n1, n2"),
+    (("--drain", "n1:soon"), "--drain: 'soon' is not valid. Use a duration"),
+    (("--add", "4xbig"), "--add: Unknown node type 'big'. Use one of n1, n2, or define it with --node-type big:cpu="),
+    (("--add", "big"), "--add: 'big' is not valid. Use COUNTxTYPE"),
     (("--ratio", "disk=2"), "--ratio: 'disk=2' is not valid"),
     (("--ratio", "cpu=0"), "--ratio: 'cpu=0' is not valid"),
-    (("--job", "/nowhere.json"), "--job: /nowhere.json: no such file"),
+    (("--job", "/nowhere.json"), "--job: Cannot read /nowhere.json: No such file"),
     (("--node-type", "x:cpu=no", "--add", "1xx"), "--node-type"),
-    (("--node-type", "x:cpu=1,memory=1G"), "--node-type: is what --add may name; there is no --add"),
+    (("--node-type", "x:cpu=1,memory=1G"), "--node-type has no effect without --add"),
     (("--horizon", "1s"), "horizon: 1.0 is not valid"),
 ]
 

@@ -131,4 +131,4 @@ def test_overcommit_report_shows_committed_and_used_per_node() -> None:
     ]
     (heat,) = (part for part in data_of(overcommit_report([run], "x"))["parts"] if part["kind"] == "heat")
     assert [share for _, share in heat["cells"]] == [0.125, 0.25]
-    assert heat["cells"][1][0] == "b\nused: CPU 50%, memory 25%\npromised: CPU 100%, memory 100%"
+    assert heat["cells"][1][0] == "b\nused: CPU 50%, memory 25%\ncommitted: CPU 100%, memory 100%"
