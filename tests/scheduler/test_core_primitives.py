@@ -272,7 +272,7 @@ def test_corrupted_messages_raise_only_bad_message(items, data):
 
 
 def test_message_size_and_item_count_are_limited():
-    with pytest.raises(BadMessage, match="at most"):
+    with pytest.raises(BadMessage, match="the limit is 99"):
         decode(b"x" * 100, 99)
     too_many = msgspec.msgpack.encode([DirectiveDeclined(1, 1, 1)] * (ITEMS_MAX + 1))
     with pytest.raises(BadMessage):

@@ -76,7 +76,7 @@ def test_job_submitted_at_any_node_runs_to_completion():
     cluster.run(30)
     (task,) = cluster.agent("n2").job(job).tasks
     assert (task.state, task.attempt, task.exit_code) == (State.SUCCEEDED, 1, 0)
-    assert cluster.agent("n2").explain(job).summary == "the job has ended: succeeded"
+    assert cluster.agent("n2").explain(job).summary == "the job has finished: succeeded"
 
 
 def test_job_starts_within_milliseconds_when_queue_is_empty():
@@ -119,7 +119,7 @@ def test_explanation_names_dimension_amounts_and_node_count():
     assert [(each.dimension, each.need, each.most_free, each.nodes, each.never) for each in explanation.short] == [
         ("cpu", 250, 0, 3, 0)
     ]
-    assert "cpu is short on 3 of 3 nodes (asks 0.25 cores, at best 0 cores free)" in explanation.summary
+    assert "insufficient cpu on 3 of 3 nodes (requested 0.25 cores, at most 0 cores free)" in explanation.summary
     assert explanation.leader == "n1"
     assert explanation.position == 0
     assert explanation.summary in cluster.agent("n2").job(job).tasks[0].reason
@@ -133,7 +133,7 @@ def test_oversized_job_is_accepted_and_explained_and_blocks_nothing():
     assert cluster.agent("n2").job_state(after) is State.SUCCEEDED
     explanation = cluster.agent("n2").explain(giant)
     assert [(each.dimension, each.never) for each in explanation.short] == [("memory", 3)]
-    assert "3 of them could never take it" in explanation.summary
+    assert "of which 3 could never fit the task" in explanation.summary
     assert explanation.short[0].describe(explanation.nodes) in explanation.summary, "so that nobody reads it twice"
 
 
@@ -141,7 +141,7 @@ def test_throttled_array_reports_throttle_as_reason():
     cluster = Cluster(run_mean_s=500.0)
     job = cluster.submit("n1", replace_spec(array=ArrayRange(0, 9, throttle=1)))
     (summary,) = cluster.agent("n1").jobs()
-    assert (summary.waits_for, summary.why) == ("throttle", "the array's throttle lets 1 task run at a time")
+    assert (summary.waits_for, summary.why) == ("throttle", "the array is limited to 1 running task at a time")
     assert summary.why in cluster.agent("n1").explain(job).summary
 
 
@@ -206,14 +206,21 @@ def test_placement_by_leader_is_explained():
     wide = cluster.submit("n2", replace_spec(request=Resources(1000, 64 * MIB), gang=Gang(nodes=2)))
     cluster.run(15)
     placed = cluster.agent("n2").explain(waiting).placed[0]
-    prefix = f"placed on {placed.node} by the leader, n1: the fullest it fits on (best-fit), "
-    assert placed.reason.removeprefix(prefix) in ("nowhere else is room", "before n1", "before n2")
+    prefix = f"placed on {placed.node} by queue leader n1: the fullest node with enough capacity (best-fit), "
+    assert placed.reason.removeprefix(prefix) in (
+        "no other node had capacity",
+        "preferred over n1",
+        "preferred over n2",
+    )
     short = cluster.submit("n2", replace_spec(request=Resources(1000, 64 * MIB), time_limit_s=1.0))
     cluster.run(0.5)
     (backfilled,) = cluster.agent("n2").explain(short).placed
-    assert f"by the leader, n1: it slips past job {wide} without delaying it, nowhere else is room" in backfilled.reason
+    assert (
+        f"by queue leader n1: backfilled past job {wide} without delaying it, no other node had capacity"
+        in backfilled.reason
+    )
     cluster.run(30)
-    assert ": the fullest it fits on (best-fit), " in cluster.agent("n2").explain(wide).placed[0].reason
+    assert ": the fullest node with enough capacity (best-fit), " in cluster.agent("n2").explain(wide).placed[0].reason
 
 
 def test_placement_by_home_is_explained_with_runners_up():
@@ -223,7 +230,7 @@ def test_placement_by_home_is_explained_with_runners_up():
     (placed,) = cluster.agent("n2").explain(job).placed
     others = " and ".join(sorted({"n1", "n2", "n3"} - {placed.node}))
     swapped = " and ".join(reversed(others.split(" and ")))
-    prefix = f"placed on {placed.node} by its home: the fullest it fits on (best-fit), before "
+    prefix = f"placed on {placed.node} by its home: the fullest node with enough capacity (best-fit), before "
     assert placed.reason in (prefix + others, prefix + swapped)
 
 

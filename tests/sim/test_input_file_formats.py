@@ -290,7 +290,9 @@ def test_toml_may_have_byte_order_mark_and_implausible_amounts_are_flagged(tmp_p
         path.write_bytes(CLUSTER.encode(encoding))
         findings = Findings(path)
         assert read_cluster(path, findings).specs[0].cpu_milli == 4000
-        assert findings.assumed == ["node big: memory: 256 bytes is implausibly small (did you omit a unit, as in 256G?)"]
+        assert findings.assumed == [
+            "node big: memory: 256 bytes is implausibly small (did you omit a unit, as in 256G?)"
+        ]
 
 
 @pytest.mark.parametrize(

@@ -94,7 +94,9 @@ def test_interrupted_replay_reports_finished_jobs() -> None:
 
 def test_unknown_policy_and_too_small_machine_are_rejected() -> None:
     work = lublin(50, 64, 1)
-    with pytest.raises(BadValue, match=r"policy: best is not valid\. Use one of fcfs, easy, sjbf, conservative, fofoca"):
+    with pytest.raises(
+        BadValue, match=r"policy: best is not valid\. Use one of fcfs, easy, sjbf, conservative, fofoca"
+    ):
         replay_jobs(work, 64, "best")
     with pytest.raises(BadValue, match=r"processors: 1 is not valid\. The largest job requests"):
         replay_jobs(work, 1, "easy")

@@ -60,13 +60,13 @@ def test_schedule_file_has_same_waits_as_summary(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("words", "why"),
     [
-        ((), "TRACE: nothing to replay"),
+        ((), "nothing to replay. Specify a TRACE"),
         (("nowhere.swf",), "nowhere.swf: no such file or directory"),
-        ((SMALL, "--policy", "best"), "policy: best is not valid; one of fcfs, easy, sjbf, conservative, fofoca"),
-        ((SMALL, "--processors", "0"), "--processors: 0 is not valid; at least 1"),
+        ((SMALL, "--policy", "best"), "policy: best is not valid. Use one of fcfs, easy, sjbf, conservative, fofoca"),
+        ((SMALL, "--processors", "0"), "--processors: 0 is not valid. The value must be at least 1"),
         ((SMALL, "--processors", "many"), "'many' is not a valid integer"),
         ((SMALL, "--filter", "weak"), "'weak' is not one of"),
-        ((SMALL, "--schedule", "/nowhere/out.swf"), "--schedule: /nowhere/out.swf cannot be written"),
+        ((SMALL, "--schedule", "/nowhere/out.swf"), "--schedule: Cannot write /nowhere/out.swf"),
         ((__file__,), "no job that can run"),
         ((__file__, "--strict"), "test_replay_command.py:1: "),
     ],
@@ -130,7 +130,7 @@ def test_bad_lines_are_reported_and_rest_is_replayed(tmp_path: Path) -> None:
     result = json.loads(done.stdout)
     number = len(trace.read_text().splitlines())
     assert (result["jobs"], result["bad_lines"]) == (400, 1)
-    assert result["first_bad_lines"] == [{"line": number, "why": "2 fields; a job has 18"}]
+    assert result["first_bad_lines"] == [{"line": number, "why": "the line has 2 fields, but a job needs 18"}]
 
 
 def test_progress_is_shown_on_terminal_and_interrupt_prints_partial_results(tmp_path: Path) -> None:

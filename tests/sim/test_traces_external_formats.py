@@ -197,7 +197,9 @@ def test_ambiguous_point_is_rejected_until_mapping_sets_decimal(tmp_path: Path) 
     path.write_text("Submitted;Run;Cores\n05.02.2026;3.600;16\n05.02.2026;600;1.024\n")
     text = 'submit = {column = "Submitted", unit = "date"}\nrun = {column = "Run"}\nprocessors = {column = "Cores"}\n'
     mapping.write_text(text)
-    with pytest.raises(BadTrace, match=r"'3.600' could mean 3600 or 3.6; .* decimal = .*line 3: processors: '1.024' could"):
+    with pytest.raises(
+        BadTrace, match=r"'3.600' could mean 3600 or 3.6; .* decimal = .*line 3: processors: '1.024' could"
+    ):
         read_batch(path, mapping=str(mapping))
     mapping.write_text(f'decimal = ","\n{text}')
     jobs = read_batch(path, mapping=str(mapping)).workload

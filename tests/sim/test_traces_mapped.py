@@ -158,7 +158,10 @@ keep = {column = "queue", values = ["batch"]}
         ('arrive = {column = 1, unit = "weeks"}\ncpu = {column = 2}\n', "unit 'weeks' is not valid"),
         ('arrive = {column = 1, colour = "red"}\n', "unknown field"),
         ("arrive = \n", "."),
-        ("event = {column = 1, arrive = [], leave = []}\ntime = {column = 1}\ncpu = {column = 1}\n", "id: this key is required"),
+        (
+            "event = {column = 1, arrive = [], leave = []}\ntime = {column = 1}\ncpu = {column = 1}\n",
+            "id: this key is required",
+        ),
     ],
 )
 def test_invalid_mapping_is_rejected_with_reason(tmp_path: Path, text: str, why: str) -> None:

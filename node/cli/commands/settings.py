@@ -105,7 +105,7 @@ def load_settings(file: Any) -> None:
         entries = parse_json(read_stream(file, FILE_BYTES_MAX))
         named = [(f"{each['kind']}/{each['name']}", _fields_of(each)) for each in entries]
     except BadText as error:
-        raise CommandError(f"{expected}, but the file {error}") from None
+        raise CommandError(f"{expected} The file {str(error).removesuffix('.')}.") from None
     except (ValueError, KeyError, TypeError):
         raise CommandError(expected) from None
     agents = connect.agents()

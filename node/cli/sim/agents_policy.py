@@ -43,7 +43,7 @@ def read_settings(path: str | None, policies: Sequence[str], *, through_agents: 
     try:
         return to_settings(parse_json(read_text(path)), path)
     except BadText as error:
-        raise CommandError(f"{path}: {EXPECTED}, but the file {error}") from None
+        raise CommandError(f"{path}: The file {str(error).removesuffix('.')}. {EXPECTED}") from None
     except ValueError:
         raise CommandError(f"{path}: {EXPECTED}") from None
 

@@ -99,8 +99,9 @@ def test_unschedulable_job_gets_warning_at_submission():
         return "; ".join(home.machine.warnings("user", replace_spec(**{"request": SPEC.request, **fields}), home.now))
 
     assert warned() == ""
-    assert "insufficient cpu on 2 of 3 nodes (requested 64 cores, at most 1 core free), of which 2 could never fit" in warned(
-        request=Resources(64_000, MIB)
+    assert (
+        "insufficient cpu on 2 of 3 nodes (requested 64 cores, at most 1 core free), of which 2 could never fit"
+        in warned(request=Resources(64_000, MIB))
     )
     assert warned(gang=Gang(nodes=2)) == ""
     assert "needs 3 nodes at once, but only 2 could run its tasks" in warned(gang=Gang(nodes=3))

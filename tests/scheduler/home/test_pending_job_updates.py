@@ -94,7 +94,12 @@ def test_partition_change_replaces_inherited_values_and_keeps_explicit_ones() ->
     assert (spec.priority, spec.time_limit_s, nodes_of(cluster, job)) == (2, LONG, ["n2"])
     assert state(cluster, bound) is State.PENDING
     send_event(cluster, SetSetting("partition/a", Partition(constraints=(IN_B,), open=False), 0.0))
-    assert_refused(cluster, make_update(cluster, late, {"partition": "b"}), OperationNotAllowed, "has changed since the job was submitted")
+    assert_refused(
+        cluster,
+        make_update(cluster, late, {"partition": "b"}),
+        OperationNotAllowed,
+        "has changed since the job was submitted",
+    )
 
 
 @pytest.mark.parametrize(("before", "after"), [(4, 2), (4, None), (None, 3)])
@@ -104,7 +109,9 @@ def test_pending_job_runs_with_updated_node_count(before: int | None, after: int
     send_event(cluster, make_update(cluster, job, {}, gang=after and Gang(nodes=after)))
     send_event(cluster, ReleaseJob(job))
     assert len(set(nodes_of(cluster, job))) == len(cluster.agent("n1").job(job).tasks) == (after or 1)
-    assert_refused(cluster, make_update(cluster, job, {}, gang=Gang(nodes=1)), OperationNotAllowed, "has already been placed")
+    assert_refused(
+        cluster, make_update(cluster, job, {}, gang=Gang(nodes=1)), OperationNotAllowed, "has already been placed"
+    )
 
 
 def test_placement_for_outdated_spec_is_declined() -> None:

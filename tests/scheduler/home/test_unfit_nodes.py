@@ -39,19 +39,20 @@ def home(**config):
 def test_task_moves_from_unfit_node_without_using_a_try():
     dispatcher = home()
     job = dispatcher.submit(attempts_max=1)
-    ((first, id_),) = dispatcher.asked()
-    dispatcher.hear(first, Admitted(job, ((0, 1),)), Ended(id_, IMAGE_UNAVAILABLE))
-    pending = [item for _, item in dispatcher.said if isinstance(item, PendingJob) and item.wanted][-1]
+    ((first, id_),) = dispatcher.requested_attempts()
+    dispatcher.receive(first, Admitted(job, ((0, 1),)), Ended(id_, IMAGE_UNAVAILABLE))
+    pending = [item for _, item in dispatcher.sent if isinstance(item, PendingJob) and item.wanted][-1]
     assert [(each.label, each.values) for each in pending.constraints] == [("node", (first,))]
     second = "n2" if first == "n1" else "n1"
-    dispatcher.hear("n1", PlaceTasks(1001, 1, job, second, 1))
-    assert dispatcher.asked()[-1][0] == second
-    dispatcher.hear(second, Ended(dispatcher.asked()[-1][1], IMAGE_UNAVAILABLE))
+    dispatcher.receive("n1", PlaceTasks(1001, 1, job, second, 1))
+    assert dispatcher.requested_attempts()[-1][0] == second
+    dispatcher.receive(second, Ended(dispatcher.requested_attempts()[-1][1], IMAGE_UNAVAILABLE))
     view = dispatcher.machine.job(job).tasks[0]
     assert view.state is State.PENDING
     explanation = dispatcher.machine.explain(job, dispatcher.now)
     assert (
-        f"{first} could not run it: image busybox: no node that answers has it (asked again in" in explanation.summary
+        f"{first} could not run the task: image busybox: no node that answers has it (asked again in"
+        in explanation.summary
     )
     assert not explanation.constraints
 
@@ -60,15 +61,15 @@ def test_task_with_setup_error_is_retried_on_other_node_first():
     dispatcher = home(restart_s=1.0)
     taken = Result(error="port 8080/tcp of the node is taken by a program of its host")
     job = dispatcher.submit(attempts_max=2)
-    first, id_ = dispatcher.asked()[-1]
-    dispatcher.hear(first, Ended(id_, taken))
+    first, id_ = dispatcher.requested_attempts()[-1]
+    dispatcher.receive(first, Ended(id_, taken))
     dispatcher.wait(1.0)
-    pending = [item for _, item in dispatcher.said if isinstance(item, PendingJob) and item.wanted][-1]
+    pending = [item for _, item in dispatcher.sent if isinstance(item, PendingJob) and item.wanted][-1]
     assert [(each.label, each.values) for each in pending.constraints] == [("node", (first,))]
-    dispatcher.hear("n1", PlaceTasks(1001, 1, job, "n2" if first == "n1" else "n1", 1))
-    second, id_ = dispatcher.asked()[-1]
+    dispatcher.receive("n1", PlaceTasks(1001, 1, job, "n2" if first == "n1" else "n1", 1))
+    second, id_ = dispatcher.requested_attempts()[-1]
     assert second != first
-    dispatcher.hear(second, Ended(id_, taken))
+    dispatcher.receive(second, Ended(id_, taken))
     assert dispatcher.machine.job_state(job) is State.FAILED
     assert taken.error in dispatcher.machine.job(job).tasks[0].reason
 
@@ -78,13 +79,13 @@ def test_unfit_node_is_retried_with_exponential_backoff():
     job = dispatcher.submit(attempts_max=1)
     pauses = []
     for order in range(1, 7):
-        node, id_ = dispatcher.asked()[-1]
-        dispatcher.hear(node, Ended(id_, IMAGE_UNAVAILABLE))
+        node, id_ = dispatcher.requested_attempts()[-1]
+        dispatcher.receive(node, Ended(id_, IMAGE_UNAVAILABLE))
         excluded_s = dispatcher.now
         while any(each.excluded for each in dispatcher.machine.parts.home.jobs[job].unfit.values()):
             dispatcher.wait(0.5)
         pauses.append(dispatcher.now - excluded_s)
-        dispatcher.hear("n1", PlaceTasks(1001, order, job, node, 1))
+        dispatcher.receive("n1", PlaceTasks(1001, order, job, node, 1))
     assert pauses == [1.0, 2.0, 4.0, 8.0, 8.0, 8.0]
 
 
@@ -92,31 +93,34 @@ def test_unfit_node_is_retried_with_exponential_backoff():
 def test_task_killed_for_other_tasks_is_requeued_if_allowed(on_lost, state):
     dispatcher = home()
     job = dispatcher.submit(on_lost=on_lost, attempts_max=1)
-    node, id_ = dispatcher.asked()[-1]
-    dispatcher.hear(node, Ended(id_, Result(error="killed for others", unfit=True, started_unix_s=1.0)))
+    node, id_ = dispatcher.requested_attempts()[-1]
+    dispatcher.receive(node, Ended(id_, Result(error="killed for others", unfit=True, started_unix_s=1.0)))
     assert dispatcher.machine.job_state(job) is state
 
 
 def test_non_restartable_job_is_requeued_if_it_never_ran():
     dispatcher = home()
     job = dispatcher.submit(on_lost=OnLost.FAIL, attempts_max=1)
-    node, id_ = dispatcher.asked()[-1]
-    dispatcher.hear(node, Ended(id_, IMAGE_UNAVAILABLE))
+    node, id_ = dispatcher.requested_attempts()[-1]
+    dispatcher.receive(node, Ended(id_, IMAGE_UNAVAILABLE))
     assert dispatcher.machine.job_state(job) is State.PENDING
 
 
 def test_node_that_gossips_but_does_not_respond_is_abandoned():
     dispatcher = home(lost_grace_s=10.0)
     job = dispatcher.submit(attempts_max=1)
-    ((silent, id_),) = dispatcher.asked()
-    assert f"{silent} has not answered yet" in dispatcher.machine.explain(job, dispatcher.now).summary
+    ((silent, id_),) = dispatcher.requested_attempts()
+    assert f"{silent} has not responded yet" in dispatcher.machine.explain(job, dispatcher.now).summary
     dispatcher.wait(10.5)
     dispatcher.wait(10.5)
-    assert f"{silent} could not run it: it did not answer" in dispatcher.machine.explain(job, dispatcher.now).summary
-    assert (silent, Stop(id_, "cancelled")) in dispatcher.said
+    assert (
+        f"{silent} could not run the task: the node did not respond"
+        in dispatcher.machine.explain(job, dispatcher.now).summary
+    )
+    assert (silent, Stop(id_, "cancelled")) in dispatcher.sent
     other = "n2" if silent == "n1" else "n1"
-    dispatcher.hear("n1", PlaceTasks(1001, 1, job, other, 1))
-    dispatcher.hear(other, Started(dispatcher.asked()[-1][1]))
+    dispatcher.receive("n1", PlaceTasks(1001, 1, job, other, 1))
+    dispatcher.receive(other, Started(dispatcher.requested_attempts()[-1][1]))
     assert dispatcher.machine.job_state(job) is State.RUNNING
 
 
@@ -124,9 +128,9 @@ def test_node_that_gossips_but_does_not_respond_is_abandoned():
 def test_node_with_crashed_agent_keeps_only_admitted_tasks(taken, restarts):
     dispatcher = home(lost_grace_s=10.0)
     job = dispatcher.submit()
-    ((node, id_),) = dispatcher.asked()
+    ((node, id_),) = dispatcher.requested_attempts()
     if taken:
-        dispatcher.hear(node, Started(id_))
+        dispatcher.receive(node, Started(id_))
     if restarts:  # node responses are not persisted
         dispatcher.boot()
     dispatcher.handle(MemberDown(node))
@@ -140,19 +144,19 @@ def test_only_restartable_task_is_moved_from_unresponsive_node():
     job = dispatcher.submit(on_lost=OnLost.FAIL)
     for _ in range(5):
         dispatcher.wait(10.5)
-    assert len({id_ for _, id_ in dispatcher.asked()}) == 1
-    assert "has not answered yet" in dispatcher.machine.explain(job, dispatcher.now).summary
+    assert len({id_ for _, id_ in dispatcher.requested_attempts()}) == 1
+    assert "has not responded yet" in dispatcher.machine.explain(job, dispatcher.now).summary
 
 
 def test_slow_response_is_not_a_timeout():
     dispatcher = home(lost_grace_s=10.0)
     dispatcher.submit(kind=JobKind.SERVICE)
-    node, id_ = dispatcher.asked()[-1]
+    node, id_ = dispatcher.requested_attempts()[-1]
     dispatcher.wait(9.0)
-    dispatcher.hear(node, Admitted(id_.job, ((0, 1),)))
+    dispatcher.receive(node, Admitted(id_.job, ((0, 1),)))
     for _ in range(5):
         dispatcher.wait(10.5)
-    assert len({id_ for _, id_ in dispatcher.asked()}) == 1
+    assert len({id_ for _, id_ in dispatcher.requested_attempts()}) == 1
 
 
 def test_all_array_tasks_avoid_unfit_node():
@@ -248,7 +252,7 @@ def test_node_with_wrong_clock_gets_no_tasks_and_does_not_lead():
     dispatcher.handle(GossipReceived("n1", "report", encode_gossip(wrong)))
     assert dispatcher.machine.leader == "n2"
     dispatcher.submit()
-    assert dispatcher.asked()[-1][0] == "n2"
+    assert dispatcher.requested_attempts()[-1][0] == "n2"
     job = dispatcher.submit(request=Resources(2000, 1 << 20))
     assert f"1 node unfit: n1, {error}" in dispatcher.machine.explain(job).summary
     right = replace(wrong, sequence=10**6 + 1, accepting=True, trouble="", clock_off_s=0)

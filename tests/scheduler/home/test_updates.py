@@ -177,7 +177,9 @@ def test_only_operator_can_exceed_partition_time_limit() -> None:
 
 def test_time_limit_update_is_refused_for_node_of_earlier_release() -> None:
     cluster = TimeLimitCluster(supported=False)
-    with pytest.raises(OperationNotAllowed, match=r"time limit of job \d+: it runs on node n\d, whose release does not"):
+    with pytest.raises(
+        OperationNotAllowed, match=r"time limit of job \d+: it runs on node n\d, whose release does not"
+    ):
         cluster.handle_directly(cluster.update_event(700.0))
 
 
@@ -200,7 +202,7 @@ def test_runtime_refusal_is_reported_and_commitment_is_reverted() -> None:
     job = cluster.submit("n1")
     cluster.run(2.0)
     outcome = amend(cluster, "n1", job, request=Resources(900, 8 * MIB))
-    assert outcome.refusals[0].endswith("its memory is in use")
+    assert outcome.refusals[0].endswith("the memory is in use")
     assert committed(cluster) == 64 * MIB
     assert cluster.agent("n1").job(job).spec.request == SPEC.request
 

@@ -173,7 +173,7 @@ def test_memory_is_overcommitted_only_with_limits_swap_or_operator_setting():
 
 
 def test_new_node_starts_from_gossiped_statistics(knowing):
-    digest = [each.value for each in knowing.said if each.key == GOSSIP_KEY][-1]
+    digest = [each.value for each in knowing.published if each.key == GOSSIP_KEY][-1]
     assert len(digest) < 200
     fresh, seeded = Node("n8", learn_cpu=True), Node("n7", learn_cpu=True)
     seeded.handle(GossipReceived("n9", GOSSIP_KEY, digest))

@@ -176,7 +176,7 @@ def test_pending_job_reports_preemption_in_progress() -> None:
     cluster.run(2)
     high = cluster.submit("n2", spec("high"))
     cluster.run(1)
-    assert "room is being made for it on 1 node, by preempting lower tiers" in cluster.agent("n2").explain(high).summary
+    assert "preempting lower-tier tasks on 1 node" in cluster.agent("n2").explain(high).summary
 
 
 def test_pending_job_reports_expected_start() -> None:

@@ -123,7 +123,7 @@ class LeaderHarness:
             "version": self.versions[job],
             "wanted": wanted,
             "epoch": 0,
-            "go_seen": 0,
+            "last_directive_id": 0,
             "priority": 0,
             "since_s": self.now,
             "clock_s": self.now,

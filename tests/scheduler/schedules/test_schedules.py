@@ -121,7 +121,7 @@ def test_runs_are_skipped_while_previous_run_is_active():
     cluster.set()
     cluster.run(35)
     first, *others = cluster.show().schedule.runs
-    assert [(each.job, each.why) for each in others] == [(0, f"job {first.job} still runs")] * 2
+    assert [(each.job, each.why) for each in others] == [(0, f"job {first.job} is still running")] * 2
 
 
 def test_overlap_queue_keeps_one_run_pending_and_skips_others():
@@ -129,7 +129,7 @@ def test_overlap_queue_keeps_one_run_pending_and_skips_others():
     cluster.set(overlap=Overlap.QUEUE)
     cluster.run(35)
     first, second, third = cluster.show().schedule.runs
-    assert (third.job, third.why) == (0, f"job {second.job} still waits")
+    assert (third.job, third.why) == (0, f"job {second.job} is still pending")
     queued_job = cluster.agent("n1").job(second.job)
     assert queued_job.state is State.PENDING
     assert str(first.job) in queued_job.tasks[0].reason
@@ -158,7 +158,7 @@ def test_new_controller_sees_active_run_of_unreachable_home():
     cluster.run(60)
     shown = cluster.show("n2").schedule
     assert shown.keeper != "n1"
-    assert shown.runs[-1].why == f"job {run.job} still runs"
+    assert shown.runs[-1].why == f"job {run.job} is still running"
 
 
 def test_schedule_can_be_paused_resumed_run_and_removed():

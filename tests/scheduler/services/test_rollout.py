@@ -124,20 +124,24 @@ def test_unproven_version_is_abandoned_after_two_failures_but_proven_one_is_not(
 def test_rollout_describes_next_step_with_reason() -> None:
     old = [RolloutInstance(job, 1, ready=True, node=f"n{job}") for job in (1, 2)]
     goal = RolloutGoal(2, 2, 1, proven=False, served=2)
-    assert next_step(goal, old).activity == "starts 1 instance of version 2"
+    assert next_step(goal, old).activity == "starting 1 instance of version 2"
     new = RolloutInstance(3, 2, ready=False, node="n1", why="no answer yet")
-    assert next_step(goal, [*old, new]).activity == "waits for 1 instance of version 2 on n1: no answer yet"
+    assert next_step(goal, [*old, new]).activity == "waiting for 1 instance of version 2 on n1: no answer yet"
     newer = replace(new, job=4, node="n2", why="starting")
-    assert next_step(goal, [new, newer]).activity == "waits for 2 instances of version 2: no answer yet"
+    assert next_step(goal, [new, newer]).activity == "waiting for 2 instances of version 2: no answer yet"
     stuck = RolloutInstance(3, 2, ready=False, waits_s=9.0)
     assert (
-        next_step(goal, [*old, stuck]).activity == "stops 1 instance of version 1 first, for there is no room beside it"
+        next_step(goal, [*old, stuck]).activity
+        == "stopping 1 instance of version 1 first, because there is no capacity for both old and new instances"
     )
     moved = RolloutGoal(2, 2, 1, proven=False, served=2, in_place=True)
-    expected = "stops 1 instance of version 1 first, for both would write to its volumes"
+    expected = "stopping 1 instance of version 1 first, because old and new instances would write to the same volumes"
     assert next_step(moved, old).activity == expected
     ending = [old[0], replace(old[1], ready=False, leaving=True)]
-    expected = "waits for 1 instance of version 1 to end first, for both would write to its volumes"
+    expected = (
+        "waiting for 1 instance of version 1 to stop first, because old and new instances would write to the same "
+        "volumes"
+    )
     assert next_step(moved, ending).activity == expected
 
 

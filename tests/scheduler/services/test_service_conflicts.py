@@ -28,9 +28,9 @@ def test_port_conflict_names_the_other_service_only_to_its_owner_and_to_operator
     )
     cluster.request(first)
     for owner, operator, named in (
-        ("ana", False, "service web;"),
-        ("bob", False, "another user's service;"),
-        ("bob", True, "service web of user ana;"),
+        ("ana", False, "service web[.]"),
+        ("bob", False, "another user's service[.]"),
+        ("bob", True, "service web of user ana[.]"),
     ):
-        with pytest.raises(OperationNotAllowed, match=f"port 8088/tcp is already published by {named}"):
+        with pytest.raises(OperationNotAllowed, match=f"Port 8088/tcp is already published by {named}"):
             cluster.handle_directly(replace(first, owner=owner, name="second", operator=operator))

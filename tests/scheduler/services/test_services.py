@@ -268,7 +268,7 @@ def test_adding_project_label_restarts_nothing_and_persists():
     assert running(cluster) == ["1", "1"]
     changed = cluster.deploy(2).service
     assert [each.spec.placement.labels for each in changed.versions] == [("compose=shop",)] * 2
-    with pytest.raises(OperationNotAllowed, match="not of project blog"):
+    with pytest.raises(OperationNotAllowed, match="does not belong to project blog"):
         cluster.handle_directly(cluster.deploy_event(replace(marked, placement=Placement(labels=("compose=blog",)))))
 
 
@@ -277,7 +277,7 @@ def test_deploying_different_program_warns_about_replacement():
     for image, warning_count in (("shop:1", 0), ("shop:2", 0), ("registry.example:5000/blog", 1)):
         warnings = cluster.request(cluster.deploy_event(replace(version(1), image=image))).warnings
         assert len(warnings) == warning_count, image
-    assert "ran shop:2 until now" in warnings[0]
+    assert "previously ran shop:2" in warnings[0]
 
 
 def test_projects_sharing_writable_volume_get_warning():
@@ -362,7 +362,7 @@ def test_rollback_to_last_healthy_version_then_scale_down_and_remove():
 def test_rollback_requires_earlier_healthy_version():
     cluster = ServiceCluster()
     cluster.bad |= {"1", "2"}
-    for number, why in (1, "no former version: 1 is the only one"), (2, "no former version of web was healthy"):
+    for number, why in (1, "version 1 is its only version"), (2, "web: no earlier version was healthy"):
         cluster.deploy(number)
         cluster.until(lambda n=number: cluster.show().service.failed == n)
         with pytest.raises(OperationNotAllowed, match=why):
@@ -510,15 +510,15 @@ def test_status_names_failed_node_and_fate_of_its_instance():
     cluster.until(lambda: cluster.show(controller_node).state is ServiceState.DEGRADED)
     cluster.advance(2)
     view = cluster.show(controller_node)
-    unreachable = "its node is not in reach; tasks there start elsewhere"
-    assert view.doing == f"waits for 1 instance of version 1 on {lost}: {unreachable}"
+    unreachable = "its node is unreachable; its tasks will be rescheduled"
+    assert view.doing == f"waiting for 1 instance of version 1 on {lost}: {unreachable}"
     (why,) = (each.why for each in view.instances if each.node == lost)
     assert re.fullmatch(rf"{unreachable} in [5-8] s", why)
     cluster.until(lambda: cluster.healthy(1, controller_node))
     assert not any(each.why.startswith("its node") for each in cluster.show(controller_node).instances)
     other = next(name for name in cluster.world.hosts if name not in (controller_node, lost))
     cluster.world.hosts[controller_node].lose_power()
-    unreachable = f"its keeper, {controller_node}, is not in reach; another node takes its place"
+    unreachable = f"its controller, {controller_node}, is unreachable; another node will take over"
     cluster.until(lambda: cluster.show(other).doing == unreachable)
 
 
@@ -780,7 +780,7 @@ def test_service_pinned_to_failed_node_reports_it_and_moves_with_new_version() -
     cluster.until(lambda: cluster.healthy(1))
     cluster.world.hosts["n3"].lose_power()
     cluster.until(
-        lambda: any("no node may start it again: 2 nodes excluded" in i.why for i in cluster.show().instances)
+        lambda: any("no node is eligible to restart it: 2 nodes excluded" in i.why for i in cluster.show().instances)
     )
     bind("n2")
     cluster.until(lambda: cluster.healthy(2))
@@ -792,4 +792,4 @@ def test_placement_reason_of_spread_instance_mentions_spreading() -> None:
     cluster.until(lambda: cluster.healthy(1))
     job = cluster.show().instances[-1].job
     (placed,) = cluster.agent(f"n{job % 1000}").explain(job).placed
-    assert "preferences and spreading first, then the fullest" in placed.reason
+    assert "preferences and spread rules first, then the fullest" in placed.reason

@@ -177,7 +177,7 @@ def test_unknown_licence_is_rejected_and_higher_count_starts_more_tasks() -> Non
     cluster = Cluster(run_mean_s=5000.0)
     host = cluster.world.hosts["n1"]
     assert host.agent is not None
-    with pytest.raises(InvalidSpec, match="a licence of these: none are set"):
+    with pytest.raises(InvalidSpec, match="Available licences: none"):
         cluster.agent("n1").validate_for("user", queued(licences={"matlab": 1}), host.unix())
     set_setting(cluster, "n1", "licence/matlab", Licence(count=1))
     job = cluster.submit("n3", queued(4, licences={"matlab": 1}))
@@ -251,7 +251,7 @@ def test_reserved_nodes_are_kept_free_for_jobs_of_the_reservation() -> None:
     cluster.run(1)
     assert {task.node for task in cluster.agent("n1").job(endless).tasks} == {"n3"}
     assert {task.node for task in cluster.agent("n2").job(short).tasks} <= {"n1", "n2"}
-    assert "reservation night begins" in cluster.agent("n3").explain(mine).summary
+    assert "reservation night starts" in cluster.agent("n3").explain(mine).summary
     cluster.run(70)
     assert {task.node for task in cluster.agent("n3").job(mine).tasks} <= {"n1", "n2"}
     assert running(cluster, mine) > 0
@@ -322,7 +322,7 @@ def test_job_without_time_limit_is_planned_by_estimate_and_may_overrun_it() -> N
     assert running(cluster, early, late) == 1
     reported = cluster.agent("n1").explain(late).summary
     assert "1 node reserved: n1, as maint from " in reported
-    assert "without a time limit it is taken to run for " in reported
+    assert "without a time limit is assumed to run for " in reported
     assert "capacity is free on" not in reported
     cluster.run(50)
     assert placements(cluster, early) == [("n1", State.RUNNING)]
@@ -343,7 +343,7 @@ def test_job_overlapping_reservation_waits_and_gets_suggested_time_limit() -> No
         too_large: ("resources", ""),
     }
     reported = cluster.agent("n1").explain(pending_job).summary
-    assert "its time limit reaches into that, and a limit of 2h58m would end before it" in reported
+    assert "time limit overlaps the reservation, but a time limit of 2h58m would fit" in reported
     fits = cluster.submit("n1", msgspec.structs.replace(SPEC, time_limit_s=2 * HOUR_S + 58 * 60))
     cluster.run(1)
     assert (running(cluster, fits), running(cluster, pending_job)) == (1, 0)
@@ -370,7 +370,7 @@ def test_node_that_enforces_reservation_early_is_reported_and_skipped() -> None:
     assert [placements(cluster, job) for job in jobs] == [[("n2", State.RUNNING)]] * 4
     pending_job = cluster.submit("n2", SERVICE)
     cluster.run(10)
-    assert "n1 could not run it: reserved as maint until 2027" in cluster.agent("n2").explain(pending_job).summary
+    assert "n1 could not run the task: reserved as maint until 2027" in cluster.agent("n2").explain(pending_job).summary
 
 
 def test_reservation_rejects_unknown_node() -> None:
@@ -405,5 +405,5 @@ def test_exclusive_task_runs_alone_and_is_not_starved() -> None:
 def test_cluster_without_partitions_accepts_only_partition_all() -> None:
     cluster = Cluster()
     assert cluster.agent("n1").job(cluster.submit("n1", queued(partition="all"))).spec.queueing.partition == ""
-    with pytest.raises(InvalidSpec, match="leave it out: this cluster has no partitions"):
+    with pytest.raises(InvalidSpec, match="This cluster has no partitions"):
         cluster.agent("n1").handle(cluster.world.hosts["n1"].clock(), SubmitJob("user", queued(partition="gpu"), 0.0))

@@ -119,7 +119,7 @@ class SiteHarness:
         return result
 
     def ensure(self, wanted: Site | None = None) -> SiteView:
-        view = self.call("on_wanted", EnsureSite(wanted or site()))
+        view = self.call("on_ensure", EnsureSite(wanted or site()))
         assert isinstance(view, SiteView)
         return view
 
@@ -173,7 +173,10 @@ def test_starting_site_reports_reason_and_whether_it_is_unschedulable() -> None:
     assert (view.reason, view.hopeless) == ("memory is short", False)
     harness.start_container(view.job)
     view = harness.controller.view(KEY, harness.now)
-    assert (view.reason, view.hopeless) == ("its container runs on n2, nothing answers at port 8080 yet", False)
+    assert (view.reason, view.hopeless) == (
+        "its container is running on n2, but port 8080 is not responding yet",
+        False,
+    )
     huge = msgspec.structs.replace(SPEC, request=Resources(250, 1 << 40))
     assert harness.ensure(msgspec.structs.replace(site("b:u:huge:1", "huge"), spec=huge)).hopeless
 
@@ -219,7 +222,7 @@ def test_site_reports_running_application_until_new_one_starts() -> None:
     harness.make_ready(first)
     view = harness.ensure(as_("app;v=2", 9090))
     assert (view.phase, view.application, view.next_application, view.port) == ("awake", "app;v=1", "app;v=2", 8080)
-    harness.call("on_slept", KEY)
+    harness.call("on_sleep", KEY)
     harness.stop_container(first)
     view = harness.ensure(as_("app;v=2", 9090))
     assert (view.phase, view.application, view.next_application) == ("starting", "app;v=2", "")
@@ -479,7 +482,7 @@ def test_requests_stop_waiting_after_two_exits_before_readiness() -> None:
     harness.pop_actions(SiteChanged)
     view = fail_attempt(harness, job, 2, 2)
     assert (view.phase, view.settled, view.failing) == (SitePhase.STARTING, True, True)
-    assert view.reason == "its container ended 2 times, last with: exit code 3"
+    assert view.reason == "its container exited 2 times, most recently with: exit code 3"
     assert harness.pop_actions(SiteChanged), "those who wait are told"
     harness.start_container(job, 3, 2)
     assert not harness.controller.view(KEY, harness.now).settled, "while it runs it may come up"
@@ -691,7 +694,7 @@ def test_drain_stops_frozen_container_and_leaves_starting_one_to_its_home() -> N
 def test_always_on_site_restarts_automatically() -> None:
     harness = SiteHarness()
     wanted = site(always_on=True)
-    harness.call("on_wanted", EnsureSite(wanted, wake=False))
+    harness.call("on_ensure", EnsureSite(wanted, wake=False))
     (job,) = harness.jobs
     harness.make_ready(job)
     harness.stop_container(job)
@@ -702,13 +705,13 @@ def test_always_on_site_restarts_automatically() -> None:
     harness.advance(10.1)
     assert harness.phase() is SitePhase.STARTING
     with pytest.raises(OperationNotAllowed, match="always on"):
-        harness.call("on_slept", KEY)
+        harness.call("on_sleep", KEY)
 
 
 def test_owner_can_put_site_to_sleep() -> None:
     harness = SiteHarness()
     job = awake(harness)
-    harness.call("on_slept", KEY)
+    harness.call("on_sleep", KEY)
     harness.stop_container(job)
     harness.advance(1)
     assert (harness.phase(), len(harness.jobs)) == (SitePhase.ASLEEP, 1)
@@ -731,8 +734,8 @@ def test_controller_with_most_recently_woken_container_wins_conflict() -> None:
     other.now = 500.0
     old, new = awake(one), awake(other)
     (mine,) = one.controller.site_summaries()
-    (theirs,) = other.call("on_elsewhere", RemoteSitesReported("n1", (mine,)))  # type: ignore[misc]
-    one.call("on_elsewhere", RemoteSitesReported("n9", (theirs,)))
+    (theirs,) = other.call("on_peer_sites", RemoteSitesReported("n1", (mine,)))  # type: ignore[misc]
+    one.call("on_peer_sites", RemoteSitesReported("n9", (theirs,)))
     assert not one.controller.has(KEY)
     assert one.jobs[old].record.cancelled
     assert other.phase() is SitePhase.AWAKE

@@ -80,7 +80,7 @@ def test_waking_site_recommits_capacity_or_is_evicted_if_there_is_none() -> None
     assert committed(cluster).memory_bytes == NODE.memory_bytes
     assert not try_wake(cluster, second)
     assert running(cluster, first, second, late) == [True, False, True]
-    assert "while it slept" in cluster.agent("n1").job(second).tasks[0].reason
+    assert "while it was asleep" in cluster.agent("n1").job(second).tasks[0].reason
 
 
 def test_manually_thawed_site_recommits_capacity() -> None:

@@ -61,7 +61,7 @@ def test_shrinking_respects_run_limit(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_world_without_violations_cannot_be_shrunk() -> None:
-    with pytest.raises(ValueError, match="seed 1 broke no promise"):
+    with pytest.raises(ValueError, match="seed 1: it violated no guarantee"):
         shrink(run_world(1, nodes=2, jobs=2))
 
 

@@ -85,10 +85,10 @@ def test_report_starts_with_questions_and_ends_with_assumptions(tmp_path: Path) 
 @pytest.mark.parametrize(
     ("more", "name", "question"),
     [
-        ("PartitionName=urgent Nodes=n[1-2] PriorityTier=5\n", "preemption", "took the place of those in lower tiers?"),
+        ("PartitionName=urgent Nodes=n[1-2] PriorityTier=5\n", "preemption", "preempted jobs in lower tiers?"),
         ("PartitionName=urgent Nodes=n[1-2] PriorityTier=5\nPreemptType=preempt/partition_prio\nPreemptMode=REQUEUE\n",
-         "no preemption", "What if nobody were preempted?"),
-        ("NodeName=n[3-20] CPUs=4\n", "21 a user", "What if no user had more than 21 processors at once?"),
+         "no preemption", "What if preemption were disabled?"),
+        ("NodeName=n[3-20] CPUs=4\n", "21 a user", "What if each user were limited to 21 processors at a time?"),
     ],
 )  # fmt: skip
 def test_what_if_questions_depend_on_site(tmp_path: Path, more: str, name: str, question: str) -> None:
