@@ -38,6 +38,8 @@ class Forecast(msgspec.Struct, frozen=True):
     """The number of jobs that are ahead of it in the queue."""
     why: Explanation
     """The explanation that the job would get if it were submitted."""
+    never: bool = False
+    """Whether the job alone exceeds a quota, so that waiting would not help."""
 
 
 def start_in_s(

@@ -288,12 +288,13 @@ class Queries:
         leader, client = self.parts.leader, self.parts.home.queue_client
         waiting = leader.waitlist.waiting if leader.leading else client.waiting
         placements = {}
-        if not job.pending_reasons and not waiting and spec.gang is None:
+        never = any(describe_exceeded_quotas(self.parts.settings.settings, owner, spec))
+        if not never and not job.pending_reasons and not waiting and spec.gang is None:
             placements = self.parts.view.place(spec.request, constraints, job.placeable, self._seed)
         in_s = start_in_s(spec, self.parts.job_policy, self.parts.view, self.parts.releases, now)
         return Forecast(
             placements,
-            in_s,
+            None if never else in_s,
             waiting,
             explain(
                 job,
@@ -303,6 +304,7 @@ class Queries:
                 settings=self.parts.settings.settings,
                 reserved=self.parts.job_policy.reserved_nodes(spec, now),
             ),
+            never,
         )
 
     def feasible_nodes(self, owner: str, spec: JobSpec, now: float) -> list[str]:

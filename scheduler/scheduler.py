@@ -158,7 +158,7 @@ class Scheduler(Queries):
             events.Drain: node.drain_state.on_drain,
             events.StopOrphans: node.on_stop_orphans,
             events.SetSetting: self.parts.settings.on_set,
-            events.VolumesMoved: lambda _, event: self.parts.job_policy.volumes.update(event.nodes),
+            events.VolumesMoved: home.volume_moves.on_moved,
             events.SuspensionsChanged: self._suspensions_changed,
             events.MemberUp: self._on_member_event,
             events.MemberDown: self._on_member_event,

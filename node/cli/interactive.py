@@ -7,6 +7,7 @@ and exits with its exit code. If the client disconnects, the session times out a
 from __future__ import annotations
 
 import shutil
+import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -14,6 +15,7 @@ from typing import Any
 
 from node.base.client.api_client import Agents
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError
+from node.base.plain_text import printable
 from node.cli.commands.exec import attach
 from node.cli.commands.wait import is_retryable
 from node.cli.exec_session import ExecSession
@@ -29,6 +31,7 @@ exit "$code"
 """
 SESSION_SCRIPT = 'echo $$ >/tmp/.session; "$@"; code=$?; echo $code >/tmp/.session.code; exit $code'
 POLL_INTERVAL_S = 0.1
+EXPLAIN_AFTER_S = 2.0
 END_WAIT_S = 10
 IDLE_TIMEOUT_S = 120
 """How long the command continues to run after the last request from its client."""
@@ -66,12 +69,18 @@ def run(agents: Agents, job: int, command: Sequence[str], *, interactive: bool, 
     return code
 
 
-def wait_until_running(agents: Agents, job: int) -> None:
+def wait_until_running(agents: Agents, job: int, *, explain: bool = False) -> None:
+    """Wait until a job runs. With `explain`, print once why it is pending. Raises CommandError if it finishes first."""
     last_response_s = time.monotonic()
+    explain_s = last_response_s + EXPLAIN_AFTER_S
     while True:
         try:
             status = agents.get(f"/v1/jobs/{job}").json()
             last_response_s = time.monotonic()
+            if explain and status["state"] == "pending" and last_response_s > explain_s:
+                summary = agents.get(f"/v1/jobs/{job}/explain").json()["summary"]
+                print(f"fofoca: job {job} is pending: {printable(summary)}", file=sys.stderr)
+                explain = False
         except (AgentUnreachable, ApiProblem) as error:
             if not is_retryable(error, last_response_s):
                 raise

@@ -111,7 +111,7 @@ class HomeService:
         """
         if self._volumes is None:
             return {}
-        planned = await self._volumes.path(self.machine, owner, spec, {})
+        planned = await self._volumes.plan(self.machine, owner, spec, {})
         if not dry_run:
             await self._volumes.create(owner, planned)
         return planned
@@ -134,7 +134,7 @@ class HomeService:
             for index, checked in enumerate(self.machine.parts.home.intake.check_all(jobs)):
                 if isinstance(checked, JobSpec):
                     with _at_position(index):
-                        planned |= await self._volumes.path(self.machine, owner, jobs[index].spec, planned)
+                        planned |= await self._volumes.plan(self.machine, owner, jobs[index].spec, planned)
             await self._volumes.create(owner, planned)
         ids = await self.request(SubmitJobs(tuple(jobs), unix_s))
         assert isinstance(ids, list)
@@ -167,7 +167,12 @@ class HomeService:
         if nodes := set((await self._provide_volumes(owner, spec, dry_run=True)).values()):
             at_volumes = Constraint(NODE, Operator.IN, tuple(nodes))
             spec = msgspec.structs.replace(spec, constraints=(*spec.constraints, at_volumes))
-        return self.machine.forecast(owner, spec, trio.current_time())
+        missing = await self._volumes.describe_missing(owner, spec) if self._volumes is not None else ""
+        forecast = self.machine.forecast(owner, spec, trio.current_time())
+        if not missing:
+            return forecast
+        why = msgspec.structs.replace(forecast.why, summary=f"the volume {missing}", fitting=0, unfit=(missing,))
+        return msgspec.structs.replace(forecast, places={}, start_in_s=None, why=why)
 
     def warnings(self, owner: str, spec: JobSpec) -> Sequence[str]:
         """Return the reasons why a job would stay pending even on an idle cluster."""
@@ -188,7 +193,7 @@ class HomeService:
             msgspec.structs.replace(
                 explanation, summary=f"{explanation.summary}; its volume {user_volumes[0]} is on {node}"
             )
-            if node
+            if node and f" on {node}" not in explanation.summary
             else explanation
         )
 

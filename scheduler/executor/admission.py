@@ -10,6 +10,7 @@ refused or has finished here. Starting and stopping allocations is the executor'
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Callable
 
 from scheduler.core.effects import Effects
 from scheduler.executor.gang_reservations import GangReservations
@@ -18,6 +19,8 @@ from scheduler.model.config import expected_run_s
 from scheduler.model.messages import ANSWERED_BEFORE, NODE_RESTARTED, Admit
 from scheduler.model.resources import Resources
 from scheduler.model.task import AllocationId
+from scheduler.model.volume_helper import HELPERS_MAX, IMPORT_LABEL
+from scheduler.model.volume_jobs import is_volume_helper
 from scheduler.placement.affinity import RUNNING_TAGS, affinity_constraints
 from scheduler.placement.fit import first_unmet, shortage
 from scheduler.placement.requirements import describe_missing, requirements
@@ -36,6 +39,8 @@ class Admission(NodePart):
         super().__init__(node)
         self._gang_reservations = gang_reservations
         self._fence: OrderedDict[tuple[int, int], int] = OrderedDict()
+        self.is_second_writer: Callable[[Admit], bool] = lambda _request: False
+        """Returns whether a service instance must wait for another instance that writes to the same files."""
 
     def decide(self, fx: Effects, home: str, request: Admit, id_: AllocationId) -> Refusal | None:
         """Return the reason to refuse an attempt, or None if it may start.
@@ -68,7 +73,8 @@ class Admission(NodePart):
             return "the request is from an older leader", request.epoch, self._reporter.epoch
         if self._reporter.measured is None:
             return "the node is starting", 0, 0
-        if not self._reporter.accepting:
+        is_exempt = is_volume_helper(request.spec) and self._has_helper_slot()
+        if not self._reporter.accepting and not is_exempt:
             return "the node is not accepting new tasks", 0, 0
         if self._reporter.disabled_reason:
             return self._reporter.disabled_reason, 0, 0
@@ -78,10 +84,34 @@ class Admission(NodePart):
             return describe_missing(constraint), 0, 0
         if (reserved := self._job_policy.refusal(request.spec, self._me, fx.now)) is not None:
             return reserved, 0, 0
+        if self.is_second_writer(request):
+            return "another instance of the service is still using its volume", 0, 0
+        if volume := self._volume_being_imported(request):
+            return f"the volume {volume} is being imported", 0, 0
+        if is_exempt:
+            return None
         free = self._capacity.free
         if (deficit := shortage(request.spec.request, free)) is not None:
             return deficit.dimension, deficit.need, deficit.free
         return self._blocked_by_hold(fx, home, request, free)
+
+    def _has_helper_slot(self) -> bool:
+        """Return whether one more volume helper may start regardless of capacity. Backups must not have to wait."""
+        running = (each.allocation.spec for each in self._allocations.values() if each.live)
+        return not self._capacity.exclusive and sum(map(is_volume_helper, running)) < HELPERS_MAX
+
+    def _volume_being_imported(self, request: Admit) -> str:
+        """Return a volume of the job that a helper is still filling, or "" if there is none."""
+        if not request.spec.files.volumes or is_volume_helper(request.spec):
+            return ""
+        filling = {
+            name
+            for each in self._allocations.values()
+            if each.live and each.allocation.owner == request.owner
+            if IMPORT_LABEL in each.allocation.spec.placement.labels
+            for name in each.allocation.spec.files.personal_volumes
+        }
+        return next((name for name in request.spec.files.personal_volumes if name in filling), "")
 
     def _labels(self, running_tags: bool) -> dict[str, str]:
         measured = self._reporter.measured

@@ -55,6 +55,7 @@ from scheduler.home.topology_spread import TopologySpread
 from scheduler.home.unfit_nodes import UnfitNodes
 from scheduler.home.updates import JobUpdates, is_longer
 from scheduler.home.usage import UsageCounters
+from scheduler.home.volume_moves import VolumeMoves
 from scheduler.model.errors import UnknownJob
 from scheduler.model.events import BeginTimeline, CancelJob, HoldJob, ReleaseJob, UpdateJob, WithdrawJobs
 from scheduler.model.job import JobSpec, OnLost
@@ -102,6 +103,7 @@ class Home(Component):
         self.requeues = Requeues(actions, self.handovers)
         self.reserved_nodes = ReservedNodes(actions, self.requeues, self._review_unfinished)
         self.updates = JobUpdates(shared, jobs, self._replace_spec)
+        self.volume_moves = VolumeMoves(shared, jobs, self._replace_spec)
         self.intake = Intake(
             shared, jobs, self._changed, self.eligibility, self._fast_path, self.queue_client, self.job_ids
         )

@@ -17,6 +17,7 @@ from scheduler.model.resources import EXCLUSIVE_CORES, Resources
 from scheduler.model.spec import files, health, networking, security, user
 from scheduler.model.spec.limits import UNLIMITED, Limits, parse_cpu_list
 from scheduler.model.task_range import RANGES
+from scheduler.model.volume_jobs import pinned_volumes
 from scheduler.placement import affinity
 from scheduler.placement.affinity import affinity_constraints
 
@@ -182,6 +183,9 @@ def describe_missing(constraint: Constraint) -> str:
     """Describe why a node does not satisfy a constraint."""
     if constraint.label == affinity.RUNNING_TAGS:
         return affinity.describe_affinity(constraint)
+    if volumes := pinned_volumes(constraint):
+        subject = f"volumes {', '.join(volumes)} are" if len(volumes) > 1 else f"volume {volumes[0]} is"
+        return f"the {subject} on {constraint.values[0]}"
     if constraint.others:
         return " or ".join(map(describe_missing, constraint.alternatives))
     value = ",".join(constraint.values)

@@ -24,7 +24,7 @@ from scheduler.model.actions import ServiceChanged
 from scheduler.model.errors import SchedulerError
 from scheduler.model.events import SubmitJob
 from scheduler.model.job import Constraint, Operator, State
-from scheduler.model.messages import StopInstance
+from scheduler.model.messages import Admit, StopInstance
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 from scheduler.model.service import Instance, Service, service_key
 from scheduler.model.task import Allocation
@@ -88,6 +88,7 @@ class ServiceController(Component):
         """The services to reconcile, and whether each has a change to publish."""
         executor.instances.peers = self.definitions.peers
         self._timers.handle(service=self.on_timer, service_failover=self.on_failover_timer)
+        executor.admission.is_second_writer = self._is_second_writer
         self._timers.handle(instances_settled=self.on_settled_timer)
 
     def restore(self, fx: Effects, jobs: Iterable[Job]) -> None:
@@ -201,6 +202,20 @@ class ServiceController(Component):
                 return
 
     # --- Internals
+
+    def _is_second_writer(self, request: Admit) -> bool:
+        """Return whether an instance of a one-replica service would share its files with one that runs on this node.
+
+        The controller cannot rule that out. It may have lost its ledger, or not have received this node's instances.
+        """
+        if request.spec.service is None or not request.spec.files.volumes:
+            return False
+        key = service_key(request.owner, request.spec.service.name)
+        service, allocations = self.definitions.get(key), self._executor.allocations()
+        return (service is None or service.replicas <= 1) and any(
+            share_files(request.spec, allocations[id_].allocation.spec)
+            for id_ in self._executor.instances.of_service(key)
+        )
 
     def _reconcile(self, fx: Effects, key: str) -> None:
         definitions, service = self.definitions, self.definitions.get(key)

@@ -145,14 +145,17 @@ class ServiceObserver(Component):
     def _remote_instances(
         self, announced: Iterable[tuple[str, Instance]], local: dict[int, Job], service: Service
     ) -> Iterator[tuple[str, Instance]]:
-        """Yield the instances with other home nodes, except those that are leaving.
+        """Yield the instances that have no job on this node, except those that are leaving.
+
+        They have another home node, or they are orphans because this node lost its ledger.
 
         Old instances that cannot be stopped now are also omitted. They get no requests and are stopped when their node
         returns.
         """
         seen = set(local)
         for node, each in announced:
-            counts = each.state is not InstanceState.LEAVING and each.home != self._me and each.born == service.born
+            has_job = each.home == self._me and self._jobs.get(each.id.job) is not None
+            counts = each.state is not InstanceState.LEAVING and not has_job and each.born == service.born
             counts = counts and not self._table.is_stranded(node, each, service.version)
             if counts and each.id.job not in seen:
                 seen.add(each.id.job)

@@ -21,6 +21,7 @@ from scheduler.model.resources import WHOLE, WHOLE_NODE
 from scheduler.model.settings import EVERYONE, Account, Licence, Partition, Reservation, User
 from scheduler.model.spec.part import require
 from scheduler.model.spec.queueing import ALL_NODES
+from scheduler.model.volume_jobs import pinned_volumes, volume_pin
 from scheduler.placement.requirements import requirements
 from scheduler.settings.quotas import charged_account
 from scheduler.settings.store import ClusterSettings
@@ -55,6 +56,9 @@ class JobPolicy:
             raise OperationNotAllowed(
                 f"Cannot accept the job: {OWNER_SUSPENDED}. An operator can undo this with `fofoca user resume`."
             )
+        if spec.gang is not None and spec.gang.nodes > 1 and (volumes := spec.files.personal_volumes):
+            expected = "A user volume is stored on one node. Run the job on one node, or use a shared host volume."
+            raise InvalidSpec("files.volumes", volumes[0], expected)
         spec = self.pin_to_volumes(owner, spec)
         queueing = spec.queueing
         account = self._account(owner, queueing.account, allow_label=spec.script is not None)
@@ -86,10 +90,14 @@ class JobPolicy:
 
     def pin_to_volumes(self, owner: str, spec: JobSpec) -> JobSpec:
         """Return the spec constrained to the nodes that currently store its personal volumes."""
-        nodes = dict.fromkeys(self.volumes.get(f"{owner}/{name}", "") for name in spec.files.personal_volumes)
-        pins = [Constraint(NODE, Operator.IN, (node,)) for node in nodes if node]
-        missing = [each for each in pins if each not in spec.constraints]
-        return msgspec.structs.replace(spec, constraints=(*spec.constraints, *missing)) if missing else spec
+        if not (names := spec.files.personal_volumes):
+            return spec
+        nodes = {name: node for name in names if (node := self.volumes.get(f"{owner}/{name}"))}
+        pins = (
+            volume_pin(node, (name for name in nodes if nodes[name] == node)) for node in dict.fromkeys(nodes.values())
+        )
+        others = (each for each in spec.constraints if not pinned_volumes(each))
+        return msgspec.structs.replace(spec, constraints=(*others, *pins))
 
     def check_count(self, owner: str, unfinished: int, incoming: int) -> None:
         """Raise OwnerOverloaded if `incoming` more jobs would exceed the user's limit of unfinished jobs at this

@@ -8,6 +8,7 @@ from __future__ import annotations
 import io
 import re
 import shutil
+import signal
 import subprocess
 import tarfile
 from collections.abc import Iterator
@@ -103,7 +104,7 @@ def test_job_waits_for_node_that_has_its_volume(lab: CommandLine) -> None:
     there = ("lab", "exec", other, "--", "fofoca")
     job = int(lab.ok(*there, "submit", "--image", "busybox", "--volume", "far:/data", "--", "cat", "/data/x").out)
     explanation = lab.ok(*there, "explain", job).out
-    assert f"its volume far is on {node}" in explanation
+    assert f"volume far is on {node}" in explanation
     lab.ok("lab", "start", node)
     eventually("it ran", lambda: lab.job(job)["state"] == "succeeded", 60)
     assert lab.ok("logs", job).out == "here\n"
@@ -162,6 +163,43 @@ def test_import_replaces_files_only_with_overwrite_and_leaves_no_partial_volume(
     assert {"rows", "partial"} & volumes(lab).keys() == {"rows"}
 
 
+def test_helper_runs_on_a_full_and_drained_node_and_stops_with_its_client(lab: CommandLine) -> None:
+    def start(*words: str) -> subprocess.Popen[bytes]:
+        pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+        return subprocess.Popen([FOFOCA, "volume", *words], env=lab.full_environment(), **pipes)
+
+    def helpers() -> list[str]:
+        jobs = lab.ok("jobs", "--json").json
+        return [job["state"] for job in jobs if job["name"] == "volume-full" and job["state"] in ("pending", "running")]
+
+    with start("import", "full", "--node", "n2") as client:
+        client.communicate(bytes(tarfile.RECORDSIZE))
+    assert (client.returncode, volumes(lab)["full"]) == (0, "n2")
+    assert "already exists on n2" in lab("volume", "import", "full", "--node", "n3").err
+    eventually("the helper has stopped", lambda: not lab.nodes()["n2"]["committed"]["cpu_milli"])
+    n2 = lab.nodes()["n2"]
+    cpu = f"{int(n2['allocatable']['cpu_milli'] * n2['permitted']['cpu']) - 5}m"
+    job = lab.submit("--image", "busybox", "--cpu", cpu, "--volume", "full:/data", "--", "sleep", 300)
+    eventually("the node is full", lambda: lab.job(job)["state"] == "running")
+    lab.ok("cordon", "n2")
+    try:
+        with start("export", "full") as client:
+            assert len(client.communicate(timeout=60)[0]) == tarfile.RECORDSIZE
+        for number in (signal.SIGTERM, signal.SIGHUP):
+            with start("import", "full") as client:
+                eventually("the helper runs", lambda: helpers() == ["running"])
+                client.send_signal(number)
+                client.wait(60)
+            assert helpers() == []
+        with start("import", "nowhere", "--node", "n2") as client:
+            assert b"cordoned: n2" in client.stderr.readline()
+            client.terminate()
+            client.wait(60)
+    finally:
+        lab.ok("uncordon", "n2")
+        lab.ok("cancel", job)
+
+
 def test_volume_created_on_both_sides_of_partition_loses_no_files(lab: CommandLine) -> None:
     def at(node: str, *words: object) -> str:
         return lab.ok("lab", "exec", node, "--", "fofoca", *words).out
@@ -205,6 +243,9 @@ def test_service_waits_for_its_missing_volume_until_it_is_removed(lab: CommandLi
     (instance,) = lab.ok("service", "show", "db", "--json").json["instances"]
     eventually("explain reports it", lambda: missing in lab.ok("explain", instance["job"]).out)
     assert f"missing on {node}" in lab.ok("volume", "ls").out
+    for action in ("export", "import"):
+        assert missing in lab("volume", action, "rows").err
+    assert missing in lab.ok("submit", "--test-only", "--image", "busybox", "--volume", "rows:/d", "--", "true").out
     assert missing in lab.ok("events", "--kind", "volume.missing").out
     assert "rows" not in lab.ok("nodes", "--json").out, "other users can read this"
     assert not list(data.glob("volumes/*/rows"))

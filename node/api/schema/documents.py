@@ -369,7 +369,7 @@ class ForecastDocument(msgspec.Struct, frozen=True, kw_only=True):
 
     `places` is the number of tasks that would start now on each node. `start_in_s` is the estimated time until there is
     enough capacity, if known. `waiting` is the number of jobs ahead in the queue. `summary` and `reasons` explain the
-    prediction.
+    prediction. `never` is true if the job alone exceeds a quota, so that waiting would not help.
     """
 
     places: dict[str, int]
@@ -378,6 +378,7 @@ class ForecastDocument(msgspec.Struct, frozen=True, kw_only=True):
     summary: str
     reasons: list[dict[str, Any]]
     unschedulable: str = ""
+    never: bool = False
 
 
 class JobStateDocument(msgspec.Struct, frozen=True):

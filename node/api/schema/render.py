@@ -31,6 +31,7 @@ from scheduler.model.job import ArrayRange, JobSpec, OnLost, State
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE
 from scheduler.model.spec.script import Script
 from scheduler.model.task import Failure, Result
+from scheduler.model.volume_jobs import without_volume_names
 from scheduler.placement.diagnosis import STARTING, UNREACHABLE
 from scheduler.views import JobSummary, JobView, TaskView
 
@@ -102,7 +103,7 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         begin_unix_s=queueing.begin_unix_s or 0,  # a constant, which is left out
         after=(*map(format_dependency, queueing.after), *(("singleton",) if queueing.singleton else ())),
         licences=queueing.licences,
-        constraints=tuple(format_constraint(each) for each in spec.constraints),
+        constraints=tuple(format_constraint(without_volume_names(each)) for each in spec.constraints),
         nodes=gang.nodes if gang else 0,
         tasks_per_node=gang.tasks_per_node if gang else 0,
         array=format_array(array) if array else "",

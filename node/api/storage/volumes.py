@@ -20,9 +20,12 @@ PATH = "/v1/volumes"
 
 
 class VolumeDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """A user's own volume. `size_bytes`: null until its node has measured it, or while it is away. `used_by`: tasks.
-    `was`: its former name, where that came to mean another volume or none, and these files were set aside.
-    `missing`: its node is running, but the volume's directory is absent there. Tasks that use it wait."""
+    """A user volume.
+
+    `size_bytes` is null until the node has measured the volume, and while the node is unreachable. `used_by` lists the
+    tasks that mount it. `was` is the former name of a volume that was renamed because that name was reassigned or
+    deleted. `missing` is true if the node is running but does not have the volume's directory.
+    """
 
     name: str
     owner: str

@@ -74,6 +74,8 @@ def forecast_text(forecast: dict[str, Any]) -> str:
     """Describe where and when a job would start. The conclusion is on the first line, and the causes follow it."""
     if forecast["places"]:
         return "would start now on " + ", ".join(f"{node} ({count})" for node, count in forecast["places"].items())
+    if forecast.get("never"):
+        return f"would never start; {forecast['summary']}"
     in_s = forecast["start_in_s"]
     when = "start time unknown" if in_s is None else f"would start in {output.duration(in_s)} at the earliest"
     waiting = forecast["waiting"]

@@ -77,7 +77,12 @@ def suspend(name: str, as_json: bool) -> None:
     Nothing is deleted. Running batch tasks continue, unless you stop them with `fofoca requeue` or `fofoca cancel`.
     Tokens with the role admin stay valid, so revoke those.
     """
-    _change(name, "suspend", as_json=as_json)
+    if not describe_workloads(_change(name, "suspend", as_json=as_json)["workloads"]):
+        print(
+            f"fofoca: warning: {printable(name)} has no workloads. If the name is misspelled, undo the suspension with "
+            f"`fofoca user resume {printable(name)}`.",
+            file=sys.stderr,
+        )
 
 
 @user.command("resume", short_help="End a user's suspension.")
@@ -89,7 +94,7 @@ def resume(name: str, as_json: bool) -> None:
     _change(name, "resume", as_json=as_json)
 
 
-def _change(name: str, action: str, *, as_json: bool) -> None:
+def _change(name: str, action: str, *, as_json: bool) -> Any:
     answer = connect.agents().post(f"{_path(name)}/{action}", {})
     (output.print_json if as_json else _print_user)(answer.json())
     if answer.missing:
@@ -98,3 +103,4 @@ def _change(name: str, action: str, *, as_json: bool) -> None:
             "returns. A node of an earlier release ignores suspensions until you upgrade it",
             TASK_FAILED,
         )
+    return answer.json()

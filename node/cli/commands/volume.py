@@ -21,9 +21,8 @@ from node.cli import connect, output
 from node.cli.commands.cp import cp, put
 from node.cli.exec_session import ExecSession
 from node.cli.exit_codes import CommandError
-from node.cli.interactive import wait_until_running
+from node.cli.volume_helper import MOUNT_POINT, interrupt_on_termination, mounted
 
-MOUNT_POINT = "/volume"
 RELEASE_TIMEOUT_S, RELEASE_POLL_S = 30.0, 0.2
 
 
@@ -72,7 +71,7 @@ IMAGE = click.option(
     "--image",
     default="busybox",
     show_default=True,
-    help="Image for the helper task that mounts the volume. It must contain `sleep`.",
+    help="Image for the helper task that mounts the volume. It must contain `sh` and `sleep`.",
 )
 
 
@@ -82,9 +81,9 @@ IMAGE = click.option(
 @connect.connection_options
 def export(name: str, image: str) -> None:
     """Write a volume's contents to standard output as a tar archive: `fofoca volume export data > data.tar`."""
-    if name not in volume_nodes():
+    if not _locate(name):
         raise CommandError(f"You have no volume named {name!r}. Run `fofoca volume ls` to list your volumes.")
-    with _mounted(name, image) as job:
+    with interrupt_on_termination(), mounted(name, image) as job:
         _copy(f"{job}:{MOUNT_POINT}/.", "-")
 
 
@@ -94,15 +93,22 @@ def export(name: str, image: str) -> None:
 @click.option(
     "--overwrite", is_flag=True, help="Import into a volume that has files, and replace those of the same name."
 )
+@click.option("--node", metavar="NODE", default="", help="Create the volume on this node.")
 @connect.connection_options
-def import_(name: str, image: str, overwrite: bool) -> None:
+def import_(name: str, image: str, overwrite: bool, node: str) -> None:
     """Extract a tar archive from standard input into a volume. The volume is created if it does not exist.
 
     A volume that already has files is refused without `--overwrite`. To move a volume, export it, delete it, and import
     it again.
     """
-    is_new = name not in volume_nodes()
-    with _removed_on_failure(name, is_new=is_new), _mounted(name, image) as job:
+    current_node = _locate(name)
+    if node and current_node not in ("", node):
+        raise CommandError(
+            f"Cannot create the volume {name} on {node}: it already exists on {current_node}. Delete it first, or omit "
+            "--node."
+        )
+    is_new = not current_node
+    with _filling(name, image, node, is_new=is_new) as job:
         if not is_new and not overwrite and not _is_empty(job):
             raise CommandError(
                 f"Cannot import into the volume {name}: it already has files. Add --overwrite to replace files of the "
@@ -113,9 +119,24 @@ def import_(name: str, image: str, overwrite: bool) -> None:
 
 def volume_nodes(owner: str | None = None) -> dict[str, str]:
     """Return the node of each volume that a user has. The default user is the caller."""
+    return {name: each["node"] for name, each in _volumes(owner).items()}
+
+
+def _volumes(owner: str | None = None) -> dict[str, dict[str, Any]]:
     agents = connect.agents()
     owner = owner or agents.get("/v1/version").json()["user"]  # an operator's list would include all users
-    return {each["name"]: each["node"] for each in agents.get("/v1/volumes", owner=owner).json()}
+    return {each["name"]: each for each in agents.get("/v1/volumes", owner=owner).json()}
+
+
+def _locate(name: str) -> str:
+    """Return the node of the caller's volume, or "" if it does not exist. Raises CommandError if it is missing."""
+    listed = _volumes().get(name, {})
+    if listed.get("missing"):
+        raise CommandError(
+            f"The volume {name} is missing on {listed['node']}. Mount or restore its disk, or give up its data with "
+            f"`fofoca volume rm --lost {name}`."
+        )
+    return str(listed.get("node", ""))
 
 
 def _copy(source: str, target: str) -> None:
@@ -138,12 +159,13 @@ def _is_empty(job: int) -> bool:
 
 def copy_into_volume(name: str, source: Path, image: str, node: str, *, is_new: bool) -> None:
     """Copy a local file, or the contents of a local folder, into a volume on `node`. An empty `node` allows any."""
-    print(f"fofoca: {source} is copied into the volume {name}", file=sys.stderr)
+    _locate(name)
+    print(f"fofoca: Copying {source} into the volume {name}.", file=sys.stderr)
     agents = connect.agents()
     if any(each["name"] == "busybox" for each in agents.get("/v1/images").json()):
-        image = "busybox"  # some application images do not have `sleep`
+        image = "busybox"  # some application images do not have `sh` and `sleep`
     archive_name = "." if source.is_dir() else source.name
-    with _removed_on_failure(name, is_new=is_new), _mounted(name, image, node) as job:
+    with _filling(name, image, node, is_new=is_new) as job:
         put(
             ExecSession(agents, job, {"copy": "put", "path": MOUNT_POINT, "task": 0}),
             os.path.realpath(source),
@@ -152,10 +174,14 @@ def copy_into_volume(name: str, source: Path, image: str, node: str, *, is_new: 
 
 
 @contextmanager
-def _removed_on_failure(name: str, *, is_new: bool) -> Iterator[None]:
-    """Delete a new volume if filling it fails, so that a partial copy is not mistaken for a complete one later."""
+def _filling(name: str, image: str, node: str, *, is_new: bool) -> Iterator[int]:
+    """Mount a volume for writing, and yield the helper job's ID.
+
+    A new volume is deleted if filling it fails, so that a partial copy is not mistaken for a complete one later.
+    """
     try:
-        yield
+        with interrupt_on_termination(), mounted(name, image, node, writing=True) as job:
+            yield job
     except BaseException:
         if is_new:
             _remove_partial(name)
@@ -180,18 +206,3 @@ def _remove_partial(name: str) -> None:
             time.sleep(RELEASE_POLL_S)  # the job that opened the volume is still stopping
         else:
             return
-
-
-@contextmanager
-def _mounted(name: str, image: str, node: str = "") -> Iterator[int]:
-    """Run a job that mounts a volume, and cancel it afterwards."""
-    agents = connect.agents()
-    body = {"argv": ["sleep", "86400"], "image": image, "name": f"volume-{name[:40]}",
-            "constraints": [f"node={node}"] if node else [],
-            "files": {"volumes": [{"name": "own", "folder": name, "target": MOUNT_POINT}]}}  # fmt: skip
-    job = agents.post("/v1/jobs", body).json()["id"]
-    try:
-        wait_until_running(agents, job)
-        yield job
-    finally:
-        agents.delete(f"/v1/jobs/{job}")

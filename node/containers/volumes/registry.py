@@ -16,18 +16,13 @@ from node.base.errors import Busy
 from node.peers.shared_map import SharedMap
 
 VOLUMES_MAX, VOLUMES_PER_OWNER_MAX = 50_000, 200
-"""The most volumes in a cluster, and of one owner. Deleted volumes do not count."""
+"""The maximum number of volumes in a cluster and per owner. Deleted volumes do not count."""
 TOMBSTONES_MAX = 10_000
 """How many deletions are remembered. A node that was offline for longer can bring a deleted volume's entry back."""
 
 
 class UserVolume(msgspec.Struct, frozen=True, array_like=True):
-    """A volume of one user. `node`: where it lies; "" for one that was removed. Of two, the greater version counts.
-
-    `was`: its former name, of one that was set aside because that name came to mean another volume, or none.
-    `created`: the directory has existed on `node`, so its absence means that data is missing. Setting it does not raise
-    the version, so it never undoes a concurrent deletion. Earlier releases drop the field.
-    """
+    """The registry entry of a user volume. Of two entries for one volume, the one with the higher version wins."""
 
     owner: str
     name: str
@@ -37,6 +32,10 @@ class UserVolume(msgspec.Struct, frozen=True, array_like=True):
     former_name: str = ""
     """The previous name of a volume that was renamed because that name was reassigned or deleted."""
     created: bool = False
+    """Whether the directory has existed on `node`, so that its absence means that data is missing.
+
+    Setting this does not raise the version, so it never undoes a concurrent deletion. Earlier releases drop the field.
+    """
 
     @property
     def key(self) -> str:

@@ -1,11 +1,10 @@
-"""Users' own volumes: a directory for each, on the node where it was first used, and whatever uses one goes there.
+"""Manage user volumes. Each is a directory on one node, and every task that uses it runs there.
 
-A job may name a volume that no operator made. Where nodes give users room for such volumes, the first job that names
-one decides its node: one that could take the job now. One node, drawn by the volume's name, settles between two jobs
-that name it at the same time, and all nodes remember where it lies. Operators' volumes have their names first.
+A job creates a user volume by naming a volume that no operator has defined. The volume is assigned to a node that has
+quota and could run the job. An arbiter node, chosen by hashing the name, decides between concurrent requests.
 
-Both halves of a cut cluster may make a volume of one name, and a host that was given up may come back. Then the newer
-word counts, and the node that has the other files sets them aside as a volume of another name.
+Both sides of a network partition can create a volume with the same name, and a host that was given up can return. The
+newer registry entry then wins, and the other node renames its directory to a separate volume.
 
 Once a volume's directory exists, its node marks the entry as created on all nodes. If the directory is absent later,
 because the host was reinstalled or a disk is not mounted, the volume is missing. Its tasks then wait until the
@@ -52,6 +51,7 @@ SYNC_METHOD, CLAIM_METHOD, CHECK_QUOTA_METHOD, SYNC_QUOTAS_METHOD = (
     "volumes.room",
     "volumes.rooms",
 )
+MISSING_METHOD = "volumes.missing"
 TIMEOUT_S = 2.0
 MEASURE_S = 60.0
 
@@ -83,10 +83,11 @@ class UserVolumes:
         self._missing: set[UserVolume] = set()
         """The missing volumes of this node for which an event was recorded."""
         self._is_refreshed = False
-        """Whether the book was compared with another node's since the agent started."""
+        """Whether the registry was compared with another node's since the agent started."""
         self._peers, self._alive = peers, alive
         self._registry_exchange = MapExchange(registry, SYNC_METHOD, peers, alive, self._on_merged)
         self._quota_exchange = MapExchange(quotas, SYNC_QUOTAS_METHOD, peers, alive)
+        peers.register(MISSING_METHOD, self._on_missing)
         peers.register(CLAIM_METHOD, self._on_claim)
         peers.register(CHECK_QUOTA_METHOD, self._on_check_quota)
 
@@ -102,8 +103,8 @@ class UserVolumes:
         volumes = tuple(each if each.name in offered else _as_user_volume(each, project) for each in spec.files.volumes)
         return replace(spec, files=replace(spec.files, volumes=volumes))
 
-    async def path(self, machine: Scheduler, owner: str, spec: JobSpec, planned: Mapping[str, str]) -> dict[str, str]:
-        """Choose a node for each new volume of a spec that `named` returned. Nothing is created.
+    async def plan(self, machine: Scheduler, owner: str, spec: JobSpec, planned: Mapping[str, str]) -> dict[str, str]:
+        """Choose a node for each new volume of a spec that `resolve_names` returned. Nothing is created.
 
         `planned` holds the choices for earlier jobs of the same request. The result is empty while no node could run
         the job. Raises InvalidValue, InvalidSpec, Conflict or Busy if the volumes cannot be created.
@@ -127,7 +128,7 @@ class UserVolumes:
         return dict.fromkeys(new, node) if node else {}
 
     async def create(self, owner: str, planned: Mapping[str, str]) -> None:
-        """Register the volumes that `place` chose nodes for. Raises Busy if a limit was reached in the meantime.
+        """Register the volumes that `plan` chose nodes for. Raises Busy if a limit was reached in the meantime.
 
         If a concurrent request put one of them on another node, the volumes that were planned beside it follow.
         """
@@ -139,7 +140,7 @@ class UserVolumes:
         """Prepare a task's volumes on this node, and register those that are new.
 
         The task never gets an empty directory in place of existing data. Raises VolumeUnavailable if a volume is
-        missing or cannot be created here, and Conflict if it is on another node.
+        missing, is on another node or cannot be created here.
         """
         me, names = self._peers.name, spec.files.personal_volumes
         if not all(self.registry.get(owner, name) and self.has_directory(owner, name) for name in names):
@@ -151,7 +152,8 @@ class UserVolumes:
                     self._check_quota(owner)
             node = self.registry.node_of(owner, name) or await self._claim(owner, name, me)
             if node != me:
-                raise Conflict(f"its volume {name} is now on {node}")
+                advice = "if the task keeps waiting, restart its service or submit its job again"
+                raise VolumeUnavailable(f"{VOLUME_UNAVAILABLE}: {name} is now on {node}; {advice}")
             if (entry := self.registry.get(owner, name)) is not None and self._report_if_missing(entry):
                 raise VolumeUnavailable(f"{VOLUME_UNAVAILABLE}: {_describe_missing(entry)}")
         settings = self._settings()
@@ -160,6 +162,19 @@ class UserVolumes:
             if not await trio.to_thread.run_sync(create_with_quota, self._directory / owner, limit):
                 log.info("the file system does not enforce a quota on a user's volumes", owner=owner)
             self._applied_limits[owner] = limit
+
+    async def describe_missing(self, owner: str, spec: JobSpec) -> str:
+        """Describe the first of a job's volumes that is missing on its node, or return "" if none is known to be."""
+        for entry in filter(None, (self.registry.get(owner, name) for name in spec.files.personal_volumes)):
+            try:
+                if decode(await self._peers.call(entry.node, MISSING_METHOD, encode((entry,)), TIMEOUT_S)):
+                    return _describe_missing(entry)
+            except (PeerError, Busy) as error:  # Earlier releases refuse the call.
+                log.info("cannot check whether a volume is missing", node=entry.node, why=str(error))
+        return ""
+
+    async def _on_missing(self, sender: str, payload: bytes) -> bytes:
+        return encode(filter(self.is_missing, decode(payload)))
 
     async def mark_created(self, owner: str, spec: JobSpec) -> None:
         """Record on all nodes that the volumes of a task that has just started hold data."""
@@ -175,14 +190,14 @@ class UserVolumes:
             await self._registry_exchange.broadcast(*marked)
 
     async def _refresh_unless_missing(self, owner: str, names: Sequence[str]) -> None:
-        """Refresh the book, but not on each retry of a task that waits for a missing volume."""
+        """Refresh the registry, but not on each retry of a task that waits for a missing volume."""
         if not any(self.registry.get(owner, name) in self._missing for name in names):
             await self._refresh()
 
     async def _refresh(self) -> None:
-        """Merge the other nodes' books, because a reinstalled host starts with an empty one.
+        """Merge the other nodes' registries, because a reinstalled host starts with an empty one.
 
-        Raises Conflict if the book is empty and other nodes are alive, but none responds.
+        Raises Conflict if the registry is empty and other nodes are alive, but none responds.
         """
         unreachable: list[str] = []
 
@@ -333,19 +348,19 @@ class UserVolumes:
         """Rename superseded volumes and measure the others, periodically and whenever a volume leaves this node."""
         while True:
             self._sleep_scope = trio.CancelScope()
-            places = await trio.to_thread.run_sync(_volume_paths, self._directory, abandon_on_cancel=True)
-            for path in places:
+            paths = await trio.to_thread.run_sync(_volume_paths, self._directory, abandon_on_cancel=True)
+            for path in paths:
                 try:
                     await self._rename_if_superseded(path)
                 except OSError as error:
                     log.warning("cannot rename a superseded volume", folder=str(path), why=str(error))
-            await self._reconcile({f"{each.parent.name}/{each.name}" for each in places})
+            await self._reconcile({f"{each.parent.name}/{each.name}" for each in paths})
             with self._sleep_scope:
                 self.sizes = await trio.to_thread.run_sync(_sizes, self._directory, abandon_on_cancel=True)
                 await aligned_sleep(MEASURE_S)
 
     async def _reconcile(self, existing: set[str]) -> None:
-        """Compare the book with the `existing` directories. This also marks volumes of earlier releases."""
+        """Compare the registry with the `existing` directories. This also marks volumes of earlier releases."""
         here = [each for each in self.registry.entries() if each.node == self._peers.name]
         for entry in {*self._missing, *(each for each in here if each.key not in existing)}:
             self._report_if_missing(entry)

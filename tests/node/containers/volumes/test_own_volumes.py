@@ -27,8 +27,10 @@ from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.resources import Resources
 from scheduler.model.schedule import Schedule
-from scheduler.model.settings import User
+from scheduler.model.settings import Licence, User
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, Config, Files, Secret, Volume
+from scheduler.model.spec.gang import Gang
+from scheduler.model.spec.queueing import Queueing
 from tests.node.shell import NODE, SPEC, CountingLedger, Wire, running
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
@@ -160,3 +162,21 @@ async def test_forecast_accepts_secrets_and_configs(tmp_path: Path) -> None:
     files = Files(secrets=(Secret(name="key", content=b"x"),), configs=(Config(target="/etc/x", content=b"x"),))
     async with home_with_volumes(tmp_path) as (home, _):
         await home.forecast("ana", replace(SPEC, files=files))
+
+
+async def test_multi_node_job_with_a_user_volume_is_refused_and_creates_no_volume(tmp_path: Path) -> None:
+    async with home_with_volumes(tmp_path) as (home, book):
+        with pytest.raises(InvalidSpec, match="stored on one node"):
+            await home.submit("ana", replace(using("shared"), gang=Gang(nodes=2)))
+        assert book.entries() == []
+
+
+async def test_forecast_reports_a_missing_volume_and_an_exceeded_quota(tmp_path: Path) -> None:
+    async with home_with_volumes(tmp_path) as (home, book):
+        book.merge([UserVolume("ana", "rows", "n1", 1, created=True)])
+        forecast = await home.forecast("ana", using("rows"))
+        assert (forecast.places, forecast.start_in_s) == ({}, None)
+        assert "rows is missing on n1" in forecast.why.summary
+        await home.request(SetSetting("licence/sol", Licence(count=1), 0.0))
+        forecast = await home.forecast("ana", replace(SPEC, queueing=Queueing(licences={"sol": 2})))
+        assert (forecast.places, forecast.start_in_s, forecast.never) == ({}, None, True)

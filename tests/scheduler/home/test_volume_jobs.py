@@ -1,0 +1,81 @@
+"""Jobs follow their user volume to another node, and helper jobs start where other jobs cannot."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from scheduler.model.events import CancelJob, Drain, ResourcesMeasured, SetAccepting, VolumesMoved
+from scheduler.model.job import JobSpec, State
+from scheduler.model.resources import Resources
+from scheduler.model.spec.placement import Placement
+from scheduler.model.volume_helper import CPU_MILLI, EXPORT_LABEL, HELPERS_MAX, IMPORT_LABEL, MEMORY_BYTES
+from scheduler.model.volume_jobs import pinned_node
+from sim.faults.plan import VOLUME
+from tests.scheduler.test_whole_cluster import SPEC, Cluster
+
+JOB = replace(SPEC, files=VOLUME)
+
+
+def helper(label: str) -> JobSpec:
+    return replace(JOB, request=Resources(CPU_MILLI, MEMORY_BYTES), placement=Placement(labels=(label,)))
+
+
+class VolumeCluster(Cluster):
+    """A cluster with a volume on n2, whose tasks run until they are cancelled."""
+
+    def __init__(self) -> None:
+        super().__init__(run_mean_s=1e9)
+        for host in self.world.hosts.values():
+            host.labels = (*host.labels, ("volumes", "own"), ("volumes-writable", "own"))
+            host.post(ResourcesMeasured(host.capacity, host.capacity, Resources(), host.labels))
+        self.move("n2")
+        self.run(12.0)
+
+    def move(self, node: str) -> None:
+        self.world.volumes = {"user/data": node}
+        for host in self.world.hosts.values():
+            host.post(VolumesMoved(self.world.volumes))
+        self.run(0.1)
+
+    def states(self, *jobs: int) -> list[State]:
+        self.run(15.0)
+        return [self.agent("n1").job_state(job) for job in jobs]
+
+
+def test_waiting_job_follows_its_volume_once_the_import_is_done() -> None:
+    cluster = VolumeCluster()
+    started = cluster.submit("n1", JOB)
+    cluster.world.hosts["n2"].post(SetAccepting(False))
+    cluster.run(5.0)
+    waiting = cluster.submit("n1", JOB)
+    assert "2 nodes excluded: the volume data is on n2" in cluster.agent("n1").explain(waiting).summary
+    cluster.move("")
+    cluster.run(20.0)
+    cluster.move("n3")
+    importing = cluster.submit("n1", helper(IMPORT_LABEL))
+    assert cluster.states(importing, waiting) == [State.RUNNING, State.PENDING]
+    cluster.world.hosts["n1"].post(CancelJob(importing, cluster.world.hosts["n1"].unix()))
+    cluster.run(30.0)
+    assert cluster.states(waiting) == [State.RUNNING]
+    assert [pinned_node(cluster.agent("n1").spec(job)) for job in (started, waiting)] == ["n2", "n3"]
+
+
+def test_job_is_released_from_a_failed_node_when_its_volume_is_deleted() -> None:
+    cluster = VolumeCluster()
+    cluster.world.hosts["n2"].lose_power()
+    cluster.run(60.0)
+    job = cluster.submit("n1", JOB)
+    cluster.world.hosts["n3"].post(SetAccepting(False))
+    assert cluster.states(job) == [State.PENDING]
+    cluster.move("")
+    cluster.world.volumes = {"user/data": "n1"}  # the node on which the task will create it
+    assert cluster.states(job) == [State.RUNNING]
+
+
+def test_drained_node_admits_only_a_few_tiny_helpers() -> None:
+    cluster = VolumeCluster()
+    cluster.world.hosts["n2"].post(Drain(None, cluster.world.hosts["n2"].unix()))
+    cluster.run(5.0)
+    large = cluster.submit("n1", replace(helper(EXPORT_LABEL), request=Resources(500, MEMORY_BYTES)))
+    helpers = [cluster.submit("n1", helper(EXPORT_LABEL)) for _ in range(HELPERS_MAX + 1)]
+    assert cluster.states(large, *helpers) == [State.PENDING, *[State.RUNNING] * HELPERS_MAX, State.PENDING]
