@@ -183,9 +183,6 @@ def describe_missing(constraint: Constraint) -> str:
     """Describe why a node does not satisfy a constraint."""
     if constraint.label == affinity.RUNNING_TAGS:
         return affinity.describe_affinity(constraint)
-    if volumes := pinned_volumes(constraint):
-        subject = f"volumes {', '.join(volumes)} are" if len(volumes) > 1 else f"volume {volumes[0]} is"
-        return f"the {subject} on {constraint.values[0]}"
     if constraint.others:
         return " or ".join(map(describe_missing, constraint.alternatives))
     value = ",".join(constraint.values)
@@ -209,6 +206,14 @@ def describe_missing(constraint: Constraint) -> str:
         case Operator.WITHIN:
             requested = "unlimited" if value == _UNLIMITED_VALUE else value
             return f"the maximum {constraint.label.removeprefix(MAXIMUM)} is below the request ({requested})"
+    return _describe_condition(constraint)
+
+
+def _describe_condition(constraint: Constraint) -> str:
+    if volumes := pinned_volumes(constraint):
+        subject = f"volumes {', '.join(volumes)} are" if len(volumes) > 1 else f"volume {volumes[0]} is"
+        return f"the {subject} on {constraint.values[0]}"
+    value = ",".join(constraint.values)
     return (
         f"the constraint {constraint.label} {constraint.operator.value}{f' {value}' if value else ''} is not satisfied"
     )

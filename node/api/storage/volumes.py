@@ -94,7 +94,7 @@ def _basic_document(volume: UserVolume) -> VolumeDocument:
 def _document(context: RequestContext, volume: UserVolume) -> VolumeDocument:
     """Return the document for a volume on this node.
 
-    Tasks that started before it was set aside refer to it by its former name.
+    Tasks that started before it was renamed refer to it by its former name.
     """
     volumes = context.services.volumes
     names = {

@@ -174,7 +174,7 @@ class UserVolumes:
         return ""
 
     async def _on_missing(self, sender: str, payload: bytes) -> bytes:
-        return encode(filter(self.is_missing, decode(payload)))
+        return encode(each for each in decode(payload) if self.is_missing(each))
 
     async def mark_created(self, owner: str, spec: JobSpec) -> None:
         """Record on all nodes that the volumes of a task that has just started hold data."""
