@@ -68,7 +68,8 @@ def describe_non_text(head: bytes) -> str:
     """Return a description and remedy if a file is of a kind that is often mistaken for text, or else ""."""
     kind = next((kind for kind, magic in _NON_TEXT_MAGIC.items() if magic.match(head)), "")
     archive_format = detect_archive_format(head)
-    return kind or (f"is a {archive_format} archive; extract it first" if archive_format else "")
+    article = "an" if archive_format == "xz" else "a"
+    return kind or (f"is {article} {archive_format} archive; extract it first" if archive_format else "")
 
 
 def detect_encoding(head: bytes) -> str:

@@ -147,7 +147,7 @@ class _Reader:
             fields = re.split(r"[,;]", line.strip().rstrip(",;").replace('"', ""))  # Saved by a spreadsheet.
             self.has_pipes = self.has_pipes or "|" in line
         try:
-            self._machine(len(fields))
+            _check_field_count(len(fields))
             submit_s, run_s, requested_s = [_number(fields[index]) for index in (1, 3, 8)]
             job, allocated, requested, user = [int(_number(fields[index])) for index in (0, 4, 7, 11)]
         except ValueError as error:
@@ -201,8 +201,7 @@ class _Reader:
         return Job(job, submit_s, run_s, limit_s if limit_s > run_s else run_s, need, user)
 
     def _machine(self, fields: int) -> int:
-        if fields != FIELDS:
-            raise ValueError(f"the line has {fields} fields, but a job needs {FIELDS}")
+        _check_field_count(fields)
         # Old logs from clusters with single-processor nodes specify only the node count.
         if not self.processors and self.nodes:
             self.processors = self.nodes
@@ -214,6 +213,11 @@ class _Reader:
     def _skip_job(self, reason: str, job: int) -> None:
         self.bad.leave_out(reason)
         self.left_out_ids.append(job)
+
+
+def _check_field_count(fields: int) -> None:
+    if fields != FIELDS:
+        raise ValueError(f"the line has {fields} fields, but a job needs {FIELDS}")
 
 
 def _number(text: str) -> float:

@@ -86,9 +86,9 @@ def test_title_lines_and_code_page_are_reported_as_assumptions(tmp_path: Path) -
 @pytest.mark.parametrize(
     ("content", "why"),
     [
-        (lzma.compress(PODS.encode()), "is compressed with xz; extract it first"),
-        (bz2.compress(PODS.encode()), "is compressed with bzip2; extract it first"),
-        (b"PK\x03\x04" + bytes(26) + b"pods.csv", "is compressed with zip; extract it first"),
+        (lzma.compress(PODS.encode()), "is an xz archive; extract it first"),
+        (bz2.compress(PODS.encode()), "is a bzip2 archive; extract it first"),
+        (b"PK\x03\x04" + bytes(26) + b"pods.csv", "is a zip archive; extract it first"),
         (b"PK\x03\x04" + bytes(26) + b"[Content_Types].xml", "is a spreadsheet; save it as CSV"),
         (b"PAR1" + bytes(99), "is a Parquet file; convert it to CSV"),
         (b"\n<!DOCTYPE html>\n<html>", "is a web page"),

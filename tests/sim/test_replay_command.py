@@ -67,7 +67,7 @@ def test_schedule_file_has_same_waits_as_summary(tmp_path: Path) -> None:
         ((SMALL, "--processors", "many"), "'many' is not a valid integer"),
         ((SMALL, "--filter", "weak"), "'weak' is not one of"),
         ((SMALL, "--schedule", "/nowhere/out.swf"), "--schedule: Cannot write /nowhere/out.swf"),
-        ((__file__,), "no job that can run"),
+        ((__file__,), "no runnable job found"),
         ((__file__, "--strict"), "test_replay_command.py:1: "),
     ],
 )
@@ -101,22 +101,25 @@ def test_node_replay_reports_allocated_fraction(lists: tuple[Path, Path], tmp_pa
     assert 0.8 < best_fit["allocated_fraction"] <= 1
     assert best_fit["allocated_fraction"] == pytest.approx(sum(best_fit["seeds"].values()) / 2)
     assert spread["policy"] == "spread"
-    assert "How full each node ended" in page.read_text()
+    assert "Final allocation per node" in page.read_text()
     assert "allocated_fraction" in fofoca("--nodes", lists[0], "--pods", lists[1]).stdout
 
 
 def test_options_for_other_trace_kind_are_rejected(lists: tuple[Path, Path]) -> None:
     for words, expected_error in (
-        (("--nodes", lists[0]), "--pods: says what arrives, and is missing"),
-        (("--nodes", lists[0], "--usage", "nowhere"), "--usage: 'nowhere' is no folder of recorded machines"),
-        (("--overcommit", "auto", "--usage", "."), "--overcommit: needs nodes: add --cluster CLUSTER.toml"),
+        (("--nodes", lists[0]), "There are no tasks to place. Add --pods"),
+        (("--nodes", lists[0], "--usage", "nowhere"), "--usage: 'nowhere' is not a directory of machine recordings"),
+        (("--overcommit", "auto", "--usage", "."), "--overcommit requires a node list. Add --cluster CLUSTER.toml"),
         (
             (SMALL, "--nodes", lists[0], "--pods", lists[1]),
-            "--pods: goes with one of --nodes and --cluster, and no TRACE",
+            "--pods requires exactly one of --nodes and --cluster, and cannot be combined with TRACE",
         ),
-        (("--nodes", lists[0], "--pods", lists[1], "--filter", "strong"), "--filter: goes with TRACE only"),
-        ((SMALL, "--seed", 3), "--seed: goes with --nodes and --pods, with --homes or with --failures only"),
-        (("--nodes", lists[0], "--pods", lists[1], "--policy", "easy"), "policy: easy is not valid; one of best-fit"),
+        (("--nodes", lists[0], "--pods", lists[1], "--filter", "strong"), "--filter can only be used with TRACE"),
+        ((SMALL, "--seed", 3), "--seed can only be used with --nodes and --pods, with --homes, or with --failures"),
+        (
+            ("--nodes", lists[0], "--pods", lists[1], "--policy", "easy"),
+            "policy: easy is not valid. Use one of best-fit",
+        ),
     ):
         done = fofoca(*words)
         assert (done.returncode, done.stdout) == (2, "")

@@ -197,3 +197,10 @@ def test_history_header_with_largest_job_as_machine_size_is_corrected(tmp_path: 
     trace = read_swf(write(tmp_path, line(1, 0.0), line(2, 0.5), header=header))
     assert trace.processors == 8
     assert "8 were in use at once" in trace.bad.assumed[0]
+
+
+def test_prose_with_eighteen_words_is_not_mistaken_for_a_job(tmp_path: Path) -> None:
+    path = tmp_path / "notes.txt"
+    path.write_text("word " * 18 + "\n")
+    with pytest.raises(BadTrace, match="no runnable job found"):
+        read_swf(path)

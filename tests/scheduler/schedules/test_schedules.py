@@ -92,7 +92,7 @@ def test_only_majority_side_of_partition_runs_schedule():
     cluster.run(60)
     alone, others = cluster.show("n1"), cluster.show("n2")
     assert alone.schedule.keeper == "n1" != others.schedule.keeper
-    assert "waits until more than half of the nodes are in reach" in alone.doing
+    assert "waiting until a majority of the nodes is reachable" in alone.doing
     assert len(alone.schedule.runs) == 1 < len(others.schedule.runs)
     cluster.run(80)
     assert cluster.show("n1").schedule == cluster.show("n2").schedule

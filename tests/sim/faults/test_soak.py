@@ -41,5 +41,5 @@ def test_unrelated_file_is_not_overwritten(tmp_path: Path) -> None:
     file.write_text("my notes\n")
     result = soak("--seeds", "1", "--file", str(file))
     assert result.returncode == 2
-    assert "is no line of a sweep" in result.stderr
+    assert "is not a sweep result" in result.stderr
     assert file.read_text() == "my notes\n"

@@ -91,7 +91,7 @@ def test_consecutive_host_failures_lose_no_job_with_etcd() -> None:
     for seed in range(25):
         result = run_world(seed, plan=_ha_plan(seed), traced=True)
         assert result.passed, format_world(result)
-        failovers += sum("stands in for it" in line for line in result.trace)
+        failovers += sum("takes over this home" in line for line in result.trace)
     assert failovers > 50
 
 

@@ -247,7 +247,12 @@ def test_command_prints_both_forecasts_as_json_and_tables(full: Cluster, tmp_pat
     assert {each["now"] for each in report["then"]["moved"]} <= {"n1", "n1-new-1", "n1-new-2"}
     assert {each["node"] for each in report["then"]["nodes"]} == {"n1", "n1-new-1", "n1-new-2"}
     text = command(*words).output
-    for word in ("running tasks have to go", "Waiting jobs start", "The new jobs would start", "MEMORY MEAN"):
+    for word in (
+        "running tasks are displaced",
+        "Start times of pending jobs",
+        "The new jobs would start",
+        "MEMORY MEAN",
+    ):
         assert word in text
 
 
