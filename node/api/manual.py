@@ -109,7 +109,7 @@ def _values(parameter: Parameter) -> str:
         first, *others = (f"`{value}`" for value in parameter.values)
         return f"{first} (default), {', '.join(others)}"
     if parameter.values != "integer":
-        return {"string": "text", "number": "number", "moment": "moment"}[parameter.values]
+        return {"string": "text", "number": "number", "timestamp": "timestamp"}[parameter.values]
     if not parameter.high or parameter.high > COUNT_MAX:
         return "whole number"
     return f"{parameter.low:,} to {parameter.high:,} (default {parameter.default:,})"

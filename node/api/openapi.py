@@ -123,10 +123,12 @@ class _SchemaCollector:
 def _operation(request: str, route: Route, kinds: _SchemaCollector) -> dict[str, Any]:
     _, _, path = request.partition(" ")
     text = " ".join((route.handler.__doc__ or "").split())
+    summary, *details = re.split(r"(?<=\.) ", text, maxsplit=1)
     document: dict[str, Any] = {
         "operationId": "_".join(re.findall(r"[a-z]+", request.lower().replace("/v1/", "/"))),
         "tags": [path.split("/")[2]],
-        "summary": text,
+        "summary": summary,
+        **({"description": details[0]} if details else {}),
         "parameters": [*_path_parameters(path), *map(_parameter, route.parameters), *_header(request)],
         "responses": {**_responses(route, kinds), "default": {"$ref": "#/components/responses/Problem"}},
     }
@@ -171,7 +173,7 @@ def _parameter(parameter: Parameter) -> dict[str, Any]:
     if isinstance(parameter.values, tuple):
         schema = {"type": "string", "enum": list(parameter.values), "default": parameter.values[0]}
     else:
-        schema = {"type": ["number", "string"] if parameter.values == "moment" else parameter.values}
+        schema = {"type": ["number", "string"] if parameter.values == "timestamp" else parameter.values}
         if parameter.values != "string":
             schema["minimum"] = parameter.low
         if parameter.high is not None:

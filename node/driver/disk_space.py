@@ -20,6 +20,7 @@ INODES_MIN = 4096
 """Minimum number of free inodes. Millions of empty files can fill a disk that still has free bytes."""
 
 log = logs.get("disk")
+DISK_FULL = "its disk is full"
 
 
 class DiskSpace:
@@ -59,11 +60,11 @@ class DiskSpace:
                 return f"its disk refuses writes ({error.strerror})", str(error)
             shortage = str(error)
         shortage = shortage or ("" if self._reserve.refill() else "the ledger's reserved space is in use")
-        return "its disk is full" if shortage else "", shortage
+        return DISK_FULL if shortage else "", shortage
 
     def require(self) -> None:
         """Raise DiskFull if the disk cannot take new work."""
-        if self.fault and not self.fault.endswith("full"):
+        if self.fault and self.fault != DISK_FULL:
             raise DiskFull(f"This node is not accepting new work: {self.fault}. Use another node.")
         shortage = self._shortage() or (
             "" if self._reserve.is_intact() else "the ledger's reserved space in ledger.spare is in use"
@@ -96,7 +97,7 @@ class NewWorkCheck:
             return self._disk.fault
         ledger_error = self._ledger_error()
         if isinstance(ledger_error, DiskFull):
-            return "its disk is full"
+            return DISK_FULL
         if isinstance(ledger_error, LedgerUnreachable):
             return "its ledger is unreachable"
         return str(ledger_error or "")

@@ -147,7 +147,7 @@ class Board:
         return table
 
     def _job_table(self) -> Table:
-        table = _table(["job", "id", "sent to", "state", "on", "try"])
+        table = _table(["job", "id", "sent to", "state", "node", "attempt"])
         for name, watched in self._jobs.items():
             task = watched.task
             table.add_row(

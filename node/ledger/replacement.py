@@ -136,7 +136,7 @@ def _read(path: Path, copy: Path) -> Backup:
 
 
 def _without_advice(error: Exception) -> str:
-    return str(error).removesuffix(f"; {database_file.RECOVERY_ADVICE}")
+    return str(error).removesuffix(f". {database_file.RECOVERY_ADVICE}")
 
 
 @contextmanager

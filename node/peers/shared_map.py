@@ -142,7 +142,7 @@ class MapExchange(Generic[E]):
         await call_all(self._alive(), lambda node: self._exchange(node, entries))
 
     async def sync_with(self, node: str) -> bool:
-        """Exchange everything with a node that appeared; return whether it responded."""
+        """Exchange all entries with a node that has joined. Return whether it responded."""
         return await self._exchange(node, self._map.entries())
 
     async def _exchange(self, node: str, entries: Iterable[E]) -> bool:

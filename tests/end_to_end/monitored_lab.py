@@ -38,8 +38,10 @@ QUIET_S = 40.0
 
 
 class AlertTiming(NamedTuple):
-    """How patient the alerts are: `for` how long a fault has to last, over which time they count, and how long a wait
-    is long to them. Counts are lowered to match. Their conditions are otherwise those of packaging/prometheus."""
+    """Shortened durations for the alert rules of packaging/prometheus. Count thresholds are lowered to match.
+
+    `for_s` is how long a fault must last, `window_s` is the counting window, and `long_s` is the long-wait threshold.
+    """
 
     for_s: int
     window_s: int

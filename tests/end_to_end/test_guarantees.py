@@ -243,7 +243,7 @@ def test_node_with_clock_an_hour_ahead_gets_no_work_until_corrected(tmp_path: Pa
         skewed.environment = {"PYTHONPATH": str(tmp_path)}
         skewed.start()
         at_once = [cluster["n1"].submit(argv=["true"], constraints=["part=work"]) for _ in range(3)]
-        # Clocks are told in whole seconds and seem as old as their reports: it is only about an hour.
+        # Reports carry whole seconds and arrive late, so the measured skew is only roughly an hour.
         eventually("others know", lambda: re.search(r"clock is 3[56]\d\d s", cluster["n1"].node("n2")["trouble"]), 60)
         for job_id in (*at_once, cluster["n1"].submit(argv=["true"], constraints=["part=work"])):
             assert cluster["n1"].wait(job_id)["node"] == "n3"

@@ -50,7 +50,7 @@ _encode = msgspec.json.Encoder().encode
         "string",
         "only these kinds, such as `task.ended,node`, where `node` matches all kinds that start with `node.`",
     ),
-    Parameter("since", "moment", "only events at or after this time", UNIX_MAX_S),
+    Parameter("since", "timestamp", "only events at or after this time", UNIX_MAX_S),
     Parameter(
         "after",
         "string",

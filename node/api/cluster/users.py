@@ -94,7 +94,7 @@ async def workloads(context: RequestContext, user: str) -> WorkloadsDocument:
 async def _change(context: RequestContext, *, suspended: bool) -> UserDocument:
     name, caller = check_user_name(context.path("name")), context.principal.name
     if suspended and name == caller:
-        raise InvalidValue("user", name, "expected another user: you cannot suspend yourself")
+        raise InvalidValue("user", name, "You cannot suspend yourself.")
     unconfirmed = await context.services.suspensions.change(name, caller, suspended=suspended)
     context.record_event(NoticeKind.SETTING_CHANGED, f"user {name} is {'suspended' if suspended else 'resumed'}")
     document = await workloads(context, name)

@@ -25,8 +25,8 @@ class Parameter(NamedTuple):
     """A query parameter of a route."""
 
     name: str
-    values: Literal["string", "integer", "number", "moment"] | tuple[str, ...]
-    """The JSON Schema type name, "moment" for a timestamp, or a tuple of all valid values with the default first."""
+    values: Literal["string", "integer", "number", "timestamp"] | tuple[str, ...]
+    """The JSON Schema type name, "timestamp", or a tuple of all valid values with the default first."""
     meaning: str
     high: float | None = None
     """The upper bound of a number."""
@@ -56,7 +56,7 @@ class Parameter(NamedTuple):
 
     def seconds(self, text: str | None) -> float | None:
         """Parse a number within the bounds, or return None if it is omitted. Raises InvalidValue."""
-        assert self.values in ("number", "moment"), self.name
+        assert self.values in ("number", "timestamp"), self.name
         if text is None:
             return None
         try:
@@ -83,7 +83,7 @@ def with_unix_times(query: bytes, known: Sequence[Parameter], now_unix_s: float)
 
     Raises InvalidValue.
     """
-    names = {parameter.name for parameter in known if parameter.values == "moment"}
+    names = {parameter.name for parameter in known if parameter.values == "timestamp"}
     if not names or not query:
         return query
     pairs = parse_qsl(query.decode("latin-1"), keep_blank_values=True)
@@ -121,7 +121,7 @@ def check(given: Iterable[tuple[str, str]], known: Sequence[Parameter]) -> None:
         if parameter is None:
             continue
         if seen.setdefault(name, text) != text:
-            raise InvalidValue(name, text, "expected one value, but the parameter is given more than once")
+            raise InvalidValue(name, text, "The parameter is given more than once. Give it only once.")
         if isinstance(parameter.values, tuple):
             parameter.choice(text)
         elif parameter.values == "integer":

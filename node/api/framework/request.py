@@ -67,7 +67,7 @@ class RequestContext:
         try:
             check_json_depth(content)
         except BadText as error:
-            raise InvalidValue("body", repr(content[:20]), f"expected JSON with less nesting: it {error}") from None
+            raise InvalidValue("body", repr(content[:20]), f"The JSON document {error}.") from None
         self.content = content
         return content
 

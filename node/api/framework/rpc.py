@@ -62,7 +62,7 @@ async def serve_calls(
         try:
             response = _Response(200, MEDIA_TYPE, await _serve_next(services, head, stream))
         except Malformed as error:
-            response = _error_response(InvalidValue("request", head.line[:80], f"{error}"))
+            response = _error_response(InvalidValue("request", head.line[:80], f"The request is malformed: {error}."))
         except Exception as error:  # noqa: BLE001 (from_error logs unexpected errors)
             response = _error_response(error)
         keep_alive = response.status == 200

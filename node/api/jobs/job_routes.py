@@ -67,7 +67,7 @@ async def submit(context: RequestContext) -> SubmittedDocument | SubmittedListDo
     services, owner, key = context.services, context.principal.name, idempotency_key(context)
     if context.flag("attached"):
         if not isinstance(work, JobSpec):
-            raise InvalidValue("attached", "a list", "expected one job")
+            raise InvalidValue("attached", "a list", "Only a single job can be attached.")
         work = replace(work, attached=True)
     if context.flag("test_only"):
         if context.flag("strict"):

@@ -59,7 +59,7 @@ EVICTED = "the node retains only recent output and has deleted this attempt's"
     Parameter("attempt", "string", "an attempt number, or `previous`"),
     Parameter("alone", YES, "do not continue with later attempts"),
     Parameter("whole", YES, "make the task's command block for this reader"),
-    Parameter("since", "moment", "only output written at or after this time", UNIX_MAX_S),
+    Parameter("since", "timestamp", "only output written at or after this time", UNIX_MAX_S),
     Parameter("tail", "integer", "start with the last N lines of each stream", LINES_MAX),
     Parameter("timestamps", YES, "return complete lines, each prefixed with its timestamp"),
     WAIT,

@@ -117,7 +117,7 @@ async def put(context: RequestContext, body: ScheduleBody) -> ScheduleDocument:
             schedule, new=context.flag("new"), test=context.flag("test"), by=context.principal.name
         )
     except InvalidSpec as error:
-        raise InvalidValue(body_field(error.field), error.value, f"{error.expected}") from None
+        raise InvalidValue(body_field(error.field), error.value, error.expected) from None
     return replace(document(view), warnings=list(map(str, warnings)) or msgspec.UNSET)
 
 

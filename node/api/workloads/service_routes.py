@@ -122,7 +122,7 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
                 owner, name, full_spec, body.replicas, body.at_once, plan=plan, operator=caller.operator, by=caller.name
             )
         except InvalidSpec as error:
-            raise InvalidValue(body_field(error.field), error.value, f"{error.expected}") from None
+            raise InvalidValue(body_field(error.field), error.value, error.expected) from None
         warnings = [*view.warnings, *permission_warnings, *image_warnings(context.services, [full_spec])]
         return msgspec.structs.replace(document(context, view), warnings=list(map(str, warnings)) or msgspec.UNSET)
 

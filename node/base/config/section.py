@@ -215,8 +215,6 @@ def _expected(declaration: Declaration, kind: str) -> str:
     if declaration.expected:
         return f"Use {declaration.expected}."
     bound = describe_bounds(declaration)
-    return (
-        f"The value must be {bound}."
-        if declaration.choices
-        else f"The value must be {kind}{' ' if bound else ''}{bound}.".rstrip()
-    )
+    if declaration.choices or not bound:
+        return f"The value must be {bound or kind}."
+    return f"The value must be {kind}{' ' if bound.startswith('from') else ', '}{bound}."

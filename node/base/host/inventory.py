@@ -21,7 +21,7 @@ import psutil
 
 from node.base.host.agent_limits import AgentLimits, read_agent_limits
 from node.base.host.errors import HostError
-from scheduler.model.resources import Resources
+from scheduler.model.resources import Resources, format_amount
 
 
 class Inventory(msgspec.Struct, frozen=True):
@@ -67,8 +67,8 @@ def take_inventory(
     for name, offered in allocatable.items():
         if offered <= 0:
             raise HostError(
-                f"The {name} reserve ({capacity.get(name) - offered}) leaves nothing of the capacity "
-                f"({capacity.get(name)}). Lower the reserve in [resources]."
+                f"The {name} reserve ({format_amount(name, reserve.get(name))}) leaves nothing of the capacity "
+                f"({format_amount(name, capacity.get(name))}). Lower the reserve in [resources]."
             )
     labels = {
         "kernel": platform.release(),

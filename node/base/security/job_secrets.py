@@ -70,8 +70,9 @@ class JobSecrets:
         # Empty configuration files are common. An empty secret usually comes from a variable that is not set.
         least = 0 if isinstance(secret, Config) else 1
         if not least <= len(secret.content) <= SECRET_BYTES_MAX:
-            expected = f"expected {least} to {SECRET_BYTES_MAX:,} bytes"
-            raise InvalidValue(field, f"{len(secret.content)} bytes", expected)
+            # Clients stop reading at the limit, so the true size of an oversized file is unknown.
+            size = f"more than {SECRET_BYTES_MAX:,} bytes" if secret.content else "0 bytes"
+            raise InvalidValue(field, size, f"The content must be {least} to {SECRET_BYTES_MAX:,} bytes.")
         if not self._box.has_key:
             raise InvalidValue(
                 field,

@@ -50,7 +50,7 @@ def read(path: Path) -> Iterator[bytes]:
 
 
 def _invalid_path(path: Path, expected: str) -> InvalidValue:
-    return InvalidValue("path", str(path), f"{expected}")
+    return InvalidValue("path", str(path), expected)
 
 
 def _check_archive(path: Path, first: bytes) -> None:

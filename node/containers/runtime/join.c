@@ -176,9 +176,9 @@ int execvp(const char *name, char *const arguments[]) {
     int done = real(name, arguments), reason = errno;
     if (!is_attach || !is_set_up) return errno = reason, done;
     if (reason == ENOENT && strchr(name, '/') && access(name, F_OK) == 0)
-        dprintf(2, "fofoca: %s can't be executed: what it is run by is not in the container\n", name);
+        dprintf(2, "fofoca: cannot execute %s: its interpreter is not in the container\n", name);
     else if (reason == ENOENT) dprintf(2, "fofoca: the container has no command %s\n", name);
-    else dprintf(2, "fofoca: %s can't be executed: %s\n", name, strerror(reason));
+    else dprintf(2, "fofoca: cannot execute %s: %s\n", name, strerror(reason));
     _exit(reason == ENOENT ? NOT_FOUND : NOT_EXECUTABLE);
 }
 

@@ -162,7 +162,7 @@ class ContainerSpec:
     user_base: int = 0
     """The first of the 65536 host ids of the user namespace. 0 means no user namespace."""
     memory_bytes: int = 0
-    """The hard memory limit, including swap. 0 means unlimited."""
+    """The hard memory limit, excluding swap. 0 means unlimited."""
     cpu_milli: int = 0
     """The CPU request, which sets the weight relative to other containers. 0 means the kernel's default weight."""
     cpu_limit_milli: int | None = None

@@ -286,10 +286,10 @@ static void schedule_timer(void) {
 static void on_deadline(void) {
     int64 now = now_ms(CLOCK_BOOTTIME), lease = lease_deadline();
     if (!self.deadline || now < self.deadline) return;
-    if (self.phase == STARTING && count_ooms() > 0) fail("its memory limit is too small for its set-up");
-    else if (self.phase == STARTING && count_kills() > 0) fail("its node had no memory left for its set-up");
+    if (self.phase == STARTING && count_ooms() > 0) fail("the memory limit is too small to start the container");
+    else if (self.phase == STARTING && count_kills() > 0) fail("the node ran out of memory while starting the container");
     else if (self.phase == STARTING && now < self.start_by) { set_deadline(now + CHECK_MS); return; }
-    if (self.phase == STARTING) fail("its set-up took longer than %lld ms", config.start_timeout_ms);
+    if (self.phase == STARTING) fail("starting the container took longer than %lld ms", config.start_timeout_ms);
     if (self.phase == STOPPING && now < self.stop_at) { send_stop(); return; }
     if (self.phase != RUNNING) { kill_all(); return; }
     if (self.check_at && now >= self.check_at && is_lxc_stuck()) { kill_all(); return; }

@@ -73,8 +73,8 @@ class EtcdLedger:
         self._instance = instance
         self._tail_key = f"{prefix}tail".encode()
         self._tail = Tail()
-        self._split_rows: set[tuple[str, str]] | None = None
-        """The rows that are split into parts, or None until the ledger has been loaded."""
+        self._split_rows: set[tuple[str, str]] = set()
+        """The rows that may be split into parts. An extra entry only costs a needless delete."""
         self._deadline_s = trio.current_time() + timeout_s
         self._group = GroupCommit(self._write)
         self._open = True
@@ -137,8 +137,7 @@ class EtcdLedger:
     async def load(self) -> Content:
         """Read all rows. See `Ledger.load`."""
         tables, split_rows = await self._retry(lambda: read_rows(self._etcd, self._prefix))
-        if self._split_rows is None:
-            self._split_rows = split_rows
+        self._split_rows |= split_rows
         return tables
 
     async def commit(self, changes: Sequence[Change]) -> None:
@@ -178,7 +177,7 @@ class EtcdLedger:
     async def _write(self, changes: Sequence[Change]) -> None:
         """Make a batch durable atomically."""
         latest = last_changes(changes)
-        split_rows = set(self._split_rows or ())
+        split_rows = set(self._split_rows)
         planned = plan_transactions(latest, split_rows)
         if len(planned) > 1:
             await self._stage(pack(latest))

@@ -35,8 +35,8 @@ OPTIONS = (
     "--peer-client-cert-auth",
     # A node's source address does not matter, because its certificate proves that it has the cluster key.
     "--experimental-peer-skip-client-san-verification",
-    # It would refuse a newcomer while a member is lost, which is what newcomers are for; member_planner.py sees to the
-    # quorum.
+    # The strict check rejects a new member while another is down, which prevents replacing a failed member.
+    # member_planner.py protects the quorum instead.
     "--strict-reconfig-check=false",
     "--pre-vote",
     # Hosts are busy with tasks, so a member that is briefly starved must not count as failed.

@@ -1,8 +1,8 @@
-"""This node's events on disk, for a bounded time and number, in an SQLite file of their own.
+"""This node's event log: a separate SQLite file, limited by age and count.
 
-Owns their positions and the one thread that reads and writes them. What is told is written within a moment, together
-with what else was told in it; a power cut may cost the last seconds. Losing events harms nobody: where the disk takes
-none they are dropped, and a damaged file is moved aside.
+The log assigns event positions and does all its I/O on one thread. Events are written in batches after a short delay,
+so a power cut can lose the last few seconds. Nothing depends on events for correctness. They are dropped if the disk
+rejects writes, and a damaged file is moved aside.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Reads descriptions of devices in the format of the Container Device Interface (CDI), up to 1.0.
+"""Parser for Container Device Interface (CDI) specifications, up to version 1.0.
 
 Hooks are programs that would run as root on the host, so they are never run. NVIDIA's `create-symlinks` hook is
 emulated with bind mounts. Every edit that has no equivalent is reported in the log.

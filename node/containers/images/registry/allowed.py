@@ -110,7 +110,7 @@ def _are_certificates(pem: str) -> bool:
 
 def _require(condition: object, field: str, value: object, expected: str) -> None:
     if not condition:
-        raise InvalidValue(field, value, f"{expected}")
+        raise InvalidValue(field, value, expected)
 
 
 _decode = msgspec.msgpack.Decoder(list[Registry]).decode

@@ -284,6 +284,10 @@ def _require_allowed(endpoint: _RegistryEndpoint, target: httpx.URL) -> None:
     if secure and (target.netloc == base_url.netloc or endpoint.registry.may_redirect_to(address)):
         return
     where = f"{target.scheme}://{address}"[:200]
+    if not secure:
+        raise RegistryRefused(
+            f"Registry {endpoint.registry.host} redirects to {where}, which is not allowed because it does not use HTTPS."
+        )
     raise RegistryRefused(
         f"Registry {endpoint.registry.host} redirects to {where}, which is not allowed. "
         f"An operator can run `fofoca registry allow {endpoint.registry.host} --beside {address[:200]}`."

@@ -116,7 +116,7 @@ def _cgroups(paths: LxcPaths) -> Iterator[Line]:
 
 
 def _reuse_lines(spec: ContainerSpec) -> Iterator[Line]:
-    """Return keys that remove traces of earlier tasks in a kept container.
+    """Return keys that remove traces of earlier tasks in a warm container.
 
     Closed connections must not hold their port for another minute. The hook enters the container's network namespace
     from outside, because /proc/sys/net is read-only inside.

@@ -12,8 +12,8 @@ from node.containers.runtime.start_failure import KILLED, start_error_for
 @pytest.mark.parametrize(
     ("ending", "nodes_fault"),
     [
-        (Exit(error="its node had no memory left for its set-up", killed_for_others=True), True),
-        (Exit(error="its memory limit is too small for its set-up", oom_killed=True), False),
+        (Exit(error="the node ran out of memory while starting the container", killed_for_others=True), True),
+        (Exit(error="the memory limit is too small to start the container", oom_killed=True), False),
         (Exit(error=f"lxc-execute {KILLED}, and the container with it"), True),
         (Exit(error=f"lxc-execute {KILLED}, and the container with it", oom_killed=True), False),
         (Exit(error="lxc-execute: no such image"), False),
