@@ -1,10 +1,9 @@
-"""A front end in a few lines, run inside a lab's node by `fofoca lab exec`: prints what came as JSON (no test module).
+"""A minimal gateway client. Tests run it inside a lab node with `fofoca lab exec`. It prints the responses as JSON.
 
-gateway_client.py many COUNT SITE DOOR...     so many requests at once, spread over the doors
-gateway_client.py burst COUNT SITE DOOR...    the same for the application `roomy`, which may fork for every request
-gateway_client.py loop SITE DOOR FILE         one after the other until the file is there, telling of the first by
-`asking`
-gateway_client.py slow SITE DOOR FILE         one for /cgi-bin/slow, telling by `asking` that its answer has begun
+many COUNT SITE GATEWAY...    Send COUNT concurrent requests, spread over the gateways.
+burst COUNT SITE GATEWAY...   The same for the application `roomy`, which may fork for every request.
+loop SITE GATEWAY FILE        Send requests in sequence until FILE exists. Signal `asking` after the first.
+slow SITE GATEWAY FILE        Request /cgi-bin/slow. Signal `asking` once the response has started.
 """
 
 from __future__ import annotations

@@ -52,7 +52,9 @@ _decode_summaries = msgspec.json.Decoder(list[JobSummaryDocument]).decode
     Parameter("ids", "string", "only these job IDs, such as `1001,2004`"),
     Parameter("state", "string", "only jobs in these states, such as `pending,running`"),
     Parameter("since", "timestamp", "only jobs submitted at or after this time", UNIX_MAX_S),
-    Parameter("active_since", "timestamp", "only jobs that are unfinished or finished at or after this time", UNIX_MAX_S),
+    Parameter(
+        "active_since", "timestamp", "only jobs that are unfinished or finished at or after this time", UNIX_MAX_S
+    ),
     Parameter("order", ("oldest", "newest"), "sort order"),
     Parameter("limit", "integer", "maximum number of jobs, or 0 for all", LIMIT_MAX),
     Parameter("after", "string", "the cursor from the previous page's `X-Next-After` header"),

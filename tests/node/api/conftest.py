@@ -80,7 +80,7 @@ class FakeJobs:
         self.parts = SimpleNamespace(schedules=SimpleNamespace(definitions=SimpleNamespace(all=lambda owner: [])))
         self.name, self.number, self.others = name, number, others
         self.specs: dict[int, tuple[str, JobSpec]] = {}
-        self.held: list[JobSummary] = []
+        self.held_summaries: list[JobSummary] = []
         self.elements: dict[int, tuple[int, int]] = {}
         self.tasks: dict[int, list[TaskView]] = {}
         self.changed = trio.Event()
@@ -125,7 +125,7 @@ class FakeJobs:
             await self.submit(owner, spec, f"{key} [{position}]" if key else "") for position, spec in enumerate(specs)
         ]
 
-    async def ask(self, order: Event) -> object:
+    async def request(self, order: Event) -> object:
         await trio.lowlevel.checkpoint()
         match order:
             case CancelJob(job_id, _, tasks) if tasks:
@@ -153,7 +153,9 @@ class FakeJobs:
                     key: each for key, each in (self.stored_settings | {name: value}).items() if each is not None
                 }
             case StopOrphans(job_id):
-                ended = [task for task in self.held if task.job == job_id and "began anew" in task.home_away]
+                ended = [
+                    task for task in self.held if task.job == job_id and "restarted with no record" in task.home_away
+                ]
                 self.held = [task for task in self.held if task not in ended]
                 return len(ended)
             case _:
@@ -269,7 +271,7 @@ class FakeJobs:
         return self.elements.get(id_)
 
     def held_jobs(self, homes: Collection[str], job_filter: JobFilter) -> Sequence[JobSummary]:
-        return [each for each in self.held if each.home in homes]
+        return [each for each in self.held_summaries if each.home in homes]
 
     def jobs(self, job_filter: JobFilter = EVERY_JOB) -> Sequence[JobSummary]:
         views = [self.job(job_id) for job_id, (each, _) in self.specs.items() if job_filter.owner in (None, each)]
@@ -392,7 +394,7 @@ class FakeImages:
 class FakeLoad:
     """A node's load history."""
 
-    own: Trend = field(default_factory=Trend)
+    local: Trend = field(default_factory=Trend)
     cluster: Trend = field(default_factory=Trend)
 
 
@@ -509,7 +511,7 @@ def _make_node(
         services=SimpleNamespace(all_of=lambda owner: []),
         registries=None,  # tests supply their own or use a lab
         exec_sessions=None,
-        sites=SimpleNamespace(all_of=_no_sites),
+        sites=SimpleNamespace(list_sites=_no_sites),
         events=_events(peers, wire, [other for other, _ in numbers if other != name]),
     )
     return FakeNode(services, build(services), jobs, logs, images, peers, states)

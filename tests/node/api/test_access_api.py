@@ -238,13 +238,13 @@ async def test_forwarded_request_has_only_its_callers_permissions(cluster):
 
 @pytest.mark.parametrize("path", ["/internal/v1/rpc", "/", "http://x/v1/jobs", ""])
 async def test_only_public_api_paths_are_forwarded(cluster, path):
-    with pytest.raises(Exception, match="not forwarded"):
+    with pytest.raises(Exception, match="cannot be forwarded"):
         await call(cluster, forwarded(path))
 
 
 @pytest.mark.parametrize("payload", [b"", b"x", msgspec.msgpack.encode(["GET", "/v1/jobs"])])
 async def test_malformed_forwarded_request_is_refused(cluster, payload):
-    with pytest.raises(Exception, match="expected a forwarded request"):
+    with pytest.raises(Exception, match="forwarded request does not have the format"):
         await call(cluster, payload)
 
 

@@ -64,7 +64,9 @@ async def test_node_is_cordoned_and_drained_through_any_node(cluster):
         async with cluster["n3"].client() as ana:
             await ana.post("/v1/jobs", json={"name": "web", "argv": ["x"], "kind": "service"})
         warnings = (await operator.post("/v1/nodes/n3/drain", json={})).json()["warnings"]
-        assert warnings == ["no other node has room now for ana's web (1 to move): it stops, and waits for room"]
+        assert warnings == [
+            "no other node has capacity for ana's web (1 to move), so it will stop and wait for capacity"
+        ]
     assert cluster["n3"].jobs.drained == [90.0, None, None]
 
 
@@ -74,7 +76,7 @@ async def test_node_can_be_removed_only_after_it_has_failed(cluster):
             cluster["n1"].states["n3"] = state
             refused = await operator.delete("/v1/nodes/n3")
             assert refused.status_code == 409, state
-            assert f"n3 is {state}" in refused.json()["detail"]
+            assert f"Cannot remove n3: it is {state}" in refused.json()["detail"]
         cluster["n1"].states["n3"] = "failed"
         removed = await operator.delete("/v1/nodes/n3")
         assert (removed.status_code, removed.json()["state"]) == (202, "left")

@@ -9,8 +9,8 @@ from scheduler.model.notice import Notice, NoticeKind
 
 
 async def emit(cluster, node: str, *notices: Notice) -> None:  # type: ignore[no-untyped-def]
-    events = cluster[node].services.events.own
-    events.tell(notices)
+    events = cluster[node].services.events.local
+    events.emit(notices)
     await events.flush()
 
 
@@ -92,7 +92,7 @@ async def test_stream_resumes_after_last_event_id(cluster, way: str) -> None:
 
 
 async def test_node_with_unreadable_event_log_is_listed_as_missing(cluster):
-    cluster["n1"].services.events.own._database.execute("DROP TABLE event")
+    cluster["n1"].services.events.local._database.execute("DROP TABLE event")
     for entry_node in ("n1", "n2"):
         async with cluster[entry_node].client() as client:
             response = await client.get("/v1/events")

@@ -59,7 +59,7 @@ async def test_only_operator_can_raise_priority(cluster):
     job = await submit_job(cluster)
     async with cluster["n2"].client() as client:
         response = await client.patch(f"/v1/jobs/{job}", json={"priority": 1})
-        assert "that of job" in problem(response, 403, "not-permitted")["detail"]
+        assert "The priority of job" in problem(response, 403, "not-permitted")["detail"]
     async with cluster["n2"].client("olga", "operator") as client:
         assert (await client.patch(f"/v1/jobs/{job}", json={"priority": 1})).status_code == 200
 
@@ -73,7 +73,7 @@ async def test_restart_policy_and_health_check_can_be_updated_but_signals_cannot
         response = await client.patch(f"/v1/jobs/{job}", json={"life": {"stop_signal": "TERM"}})
     document = problem(response, 400, "invalid-value")
     assert document["field"] == "life.stop_signal"
-    assert "known: restart, backoff_s, backoff_max_s, health" in document["detail"]
+    assert "Valid fields: restart, backoff_s, backoff_max_s, health" in document["detail"]
     first, second = (spec.life for _, spec, _ in cluster["n1"].jobs.amended)
     assert first == Life(stop_signal="QUIT", health=Health(tcp=81, interval_s=5.0))
     assert second == Life(stop_signal="QUIT", restart=Restart.NEVER)
@@ -91,7 +91,7 @@ async def test_node_refusal_is_returned_with_node_name(cluster):
     cluster["n1"].jobs.amend_refusals = ("task 0 on n2: memory: needs 9 more, free 5",)
     async with cluster["n2"].client() as client:
         document = problem(await client.patch(f"/v1/jobs/{job}", json={"memory_bytes": 1 << 40}), 409, "not-possible")
-    assert document["detail"] == f"job {job} keeps its limits: task 0 on n2: memory: needs 9 more, free 5"
+    assert document["detail"] == f"Cannot update job {job}: task 0 on n2: memory: needs 9 more, free 5."
 
 
 @pytest.mark.parametrize(

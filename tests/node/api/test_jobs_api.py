@@ -253,7 +253,7 @@ async def test_job_of_unreachable_home_is_listed_from_executing_nodes(cluster):
         task = TaskView(index, State.RUNNING, node, 1, None, "", started_unix_s=5.0)
         spec = cluster["n2"].jobs.specs[1002][1]
         seen = JobSummary(1002, "hello", "n2", State.RUNNING, "ana", 5.0, {State.RUNNING: 1}, spec=spec, tasks=(task,))
-        cluster[node].jobs.held = [seen]
+        cluster[node].jobs.held_summaries = [seen]
     cluster.wire.cut.add("n2:8642")
     async with cluster["n1"].client() as client:
         for state in ("alive", "failed"):
@@ -348,18 +348,18 @@ async def test_error_for_unreachable_home_describes_tasks_on_other_nodes(cluster
         for path in ("", "/explain"):
             detail = problem(await client.get(f"/v1/jobs/1002{path}"), 503, "node-unreachable")["detail"]
             first, second = (
-                "its task 0 runs on n3 since 2023-11-14 22:13:20 UTC",
-                "its task 1 has ended on n3: exit code 3",
+                "task 0 has been running on n3 since 2023-11-14 22:13:20 UTC",
+                "task 1 finished on n3: exit code 3",
             )
-            assert detail.endswith(f"{first}; {second}")
+            assert detail.endswith(f"({first}; {second})")
         cluster["n3"].jobs.held = []
         detail = problem(await client.get("/v1/jobs/1002"), 503, "node-unreachable")["detail"]
     assert [task["index"] for task in seen] == [0, 1]
-    assert detail.endswith("no other node runs any of it")
+    assert detail.endswith("(none of its tasks is running on another node)")
 
 
 async def test_owner_and_operator_can_stop_orphaned_tasks(cluster):
-    lost = HeldTask(1002, 0, 1, "job", "ana", "n2", True, 1.7e9, 100, 1, "", "n2 began anew without knowing it")
+    lost = HeldTask(1002, 0, 1, "job", "ana", "n2", True, 1.7e9, 100, 1, "", "n2 restarted with no record of this task")
     cluster["n3"].jobs.held = [lost, replace(lost, job=2002), replace(lost, job=3002, home_away="")]
     path = "/v1/nodes/n3/tasks"
     async with cluster["n1"].client("eve") as eve, cluster["n1"].client("ops", "operator") as operator:
@@ -376,7 +376,7 @@ async def test_unreachable_home_is_named_after_its_address_is_forgotten(cluster)
     cluster["n1"].jobs.absent_homes[5] = "n5"
     async with cluster["n1"].client() as client:
         unreachable = problem(await client.get("/v1/jobs/12005"), 503, "node-unreachable")
-    assert (unreachable["node"], "job 12005" in unreachable["detail"]) == ("n5", True)
+    assert (unreachable["node"], "Job 12005" in unreachable["detail"]) == ("n5", True)
 
 
 async def test_unschedulable_job_gets_warning_or_is_refused_if_strict(cluster):
@@ -395,8 +395,8 @@ async def test_dependency_on_unknown_job_of_other_home_gets_warning(cluster):
         there = (await client.post("/v1/jobs", json=JOB)).json()["id"]
     for job, kind, expected_text in (
         (there, "afterok", None),
-        (99002, "afterok", "can never be met"),
-        (99002, "afterany", "not waited for"),
+        (99002, "afterok", "can never be satisfied"),
+        (99002, "afterany", "the dependency is ignored"),
     ):
         async with cluster["n1"].client() as client:
             body = {**JOB, "queueing": {"after": [{"job": job, "kind": kind}]}}
@@ -505,7 +505,7 @@ async def test_explanation_has_summary_and_structured_reasons(cluster):
     assert (explained["id"], explained["state"], explained["summary"]) == (1002, "pending", "it waits")
     assert explained["position"] == 1
     assert explained["reasons"][0]["dimension"] == "memory"
-    assert "memory is short on 1 of 1 nodes" in explained["reasons"][0]["text"]
+    assert "insufficient memory on 1 of 1 nodes" in explained["reasons"][0]["text"]
 
 
 async def test_internal_error_is_logged_without_leaking_details(cluster, caplog):
@@ -514,7 +514,7 @@ async def test_internal_error_is_logged_without_leaking_details(cluster, caplog)
         response = await client.post("/v1/jobs", json=JOB)
     document = problem(response, 500, "internal")
     assert "secret" not in response.text
-    assert document["detail"].split()[-1] in str(caplog.records[-1].fofoca_fields)
+    assert document["detail"].split()[-1].rstrip(".") in str(caplog.records[-1].fofoca_fields)
 
 
 async def test_requested_spec_is_in_list_and_detail_and_bad_filter_is_named(cluster):

@@ -20,7 +20,7 @@ async def test_other_tasks_run_between_chunks_of_list() -> None:
             await trio.lowlevel.checkpoint()
 
     class Jobs:
-        def jobs_by_parts(self, _: JobFilter) -> Any:
+        def jobs_in_batches(self, _: JobFilter) -> Any:
             for _part in range(5):
                 seen.append(turns)
                 yield []
@@ -31,4 +31,4 @@ async def test_other_tasks_run_between_chunks_of_list() -> None:
         await trio.lowlevel.checkpoint()
         await local_jobs(jobs, JobFilter())
         nursery.cancel_scope.cancel()
-    assert len(set(seen)) >= 3, "who is first of two that are ready is chance, so two parts may follow each other"
+    assert len(set(seen)) >= 3, "trio runs ready tasks in random order, so two batches may be consecutive"

@@ -345,7 +345,7 @@ async def test_attempts_are_read_in_order_across_nodes(cluster):
         assert (alone.content, alone.headers["x-ended"]) == (b"second", "1")
         assert (await client.get(f"/v1/jobs/{job_id}/logs?attempt=previous")).content == b"second"
         detail = problem(await client.get(f"/v1/jobs/{job_id}/logs?attempt=2&alone=1"), 404, "not-found")["detail"]
-        assert "those remembered are 1, 3, 4" in detail
+        assert "Available attempts: 1, 3, 4" in detail
 
 
 async def test_default_attempt_is_latest_with_output(cluster):
@@ -389,7 +389,7 @@ async def test_log_gaps_are_reported(cluster):
         assert "disk" in refused["why"]
         (forgotten,) = response_gaps(await client.get(f"/v1/jobs/{job_id}/logs?stream=stderr"))
         assert (forgotten["start"], forgotten["end"]) == (0, 4)
-        assert "forgotten" in forgotten["why"]
+        assert "retains only recent output" in forgotten["why"]
     assert cluster["n2"].logs.whole == {f"{job_id}.0.1"}
 
 
@@ -411,7 +411,7 @@ async def test_output_on_failed_node_is_a_gap_and_next_attempt_follows(cluster):
     (gap,) = response_gaps(response)
     assert (response.content, response.headers["x-attempt"]) == (b"again", "2")
     assert (gap["attempt"], gap["start"], gap["end"]) == (1, 7, None)
-    assert gap["why"].startswith("n2")
+    assert gap["why"].startswith("node n2")
 
 
 async def test_renamed_host_still_serves_its_logs(cluster):
@@ -431,7 +431,7 @@ async def test_output_of_departed_node_is_a_gap_even_if_its_address_is_reused(cl
     cluster["n1"].states["old"] = "left"
     async with cluster["n1"].client() as client:
         (gap,) = response_gaps(await client.get(f"/v1/jobs/{job_id}/logs"))
-    assert (gap["end"], gap["why"].startswith("old")) == (4, True)
+    assert (gap["end"], gap["why"].startswith("node old")) == (4, True)
 
 
 async def test_log_of_lost_task_is_marked_ended(cluster):

@@ -16,6 +16,7 @@ async def test_openapi_document_is_public_complete_and_has_no_dangling_reference
     ids = [operation["operationId"] for path in document["paths"].values() for operation in path.values()]
     assert len(ids) == len(set(ids)) == len(requests)
     assert document["paths"]["/v1/events"]["get"]["parameters"][7] == {
-        "name": "limit", "in": "query", "description": "the last so many, or with `since` or `after` the first",
+        "name": "limit", "in": "query",
+        "description": "return the last N events, or the first N with `since` or `after`",
         "schema": {"type": "integer", "minimum": 1, "maximum": 10_000, "default": 1_000},
     }  # fmt: skip

@@ -41,7 +41,7 @@ async def test_dry_run_submits_nothing(cluster):
 
 
 async def test_queue_comes_from_leader_and_users_see_only_own_jobs(cluster):
-    cluster["n1"].jobs.line = [
+    cluster["n1"].jobs.queue = [
         WaitingView(1001, "n1", 2, 0, 0, "ana", "", 3.0),
         WaitingView(2002, "n2", 1, 0, -1, "eve", "", 2.0, "user/eve"),
     ]
@@ -151,12 +151,12 @@ async def test_queue_includes_requested_spec_only_on_request(cluster):
         cluster[name].states |= dict.fromkeys(("n1", "n2", "n3"), "alive")
     async with cluster["n2"].client("ana") as user:
         job = (await user.post("/v1/jobs", json=JOB)).json()["id"]
-    cluster["n1"].jobs.line = [WaitingView(job, "n2", 1, 0, 0, "ana"), WaitingView(9999, "n9", 1, 0, 1, "eve")]
+    cluster["n1"].jobs.queue = [WaitingView(job, "n2", 1, 0, 0, "ana"), WaitingView(9999, "n9", 1, 0, 1, "eve")]
     async with cluster["n3"].client("ops", "operator") as operator:
         rows = (await operator.get("/v1/queue?asked=1")).json()["jobs"]
         assert rows[0]["asked"]["command"] == JOB["argv"]
         assert rows[1]["asked"] is None
         assert all(row["asked"] is None for row in (await operator.get("/v1/queue")).json()["jobs"])
-    cluster["n1"].jobs.line = []
+    cluster["n1"].jobs.queue = []
     async with cluster["n3"].client("ana") as user:
         assert (await user.get("/v1/queue?asked=1")).json()["jobs"] == []

@@ -13,14 +13,14 @@ from tests.node.api.test_services_api import serving_node
 
 JOB = {"argv": ["true"], "image": "shop"}
 PLAIN = (("runtime", "process"),)
-IGNORED = "the image shop is ignored: {} no containers, so the host's own programs run there"
+IGNORED = "image shop is ignored: {} no container support, so the job uses the host's programs"
 
 
 @pytest.mark.parametrize(
     ("runtimes", "image", "nodes"),
     [
-        (("process",), "shop", ["the nodes that can take it have"]),
-        (("lxc", "process"), "shop", ["some nodes that can take it have"]),
+        (("process",), "shop", ["the eligible nodes have"]),
+        (("lxc", "process"), "shop", ["some eligible nodes have"]),
         (("lxc",), "shop", []),
         (("process",), "", []),
     ],

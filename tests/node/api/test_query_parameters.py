@@ -15,7 +15,7 @@ from tests.node.api.conftest import FakeCluster
 TABLE = {f"{method} {path}": route for path, methods in ROUTES.items() for method, route in methods.items()}
 JOB = {"argv": ["true"]}
 SHARED_READERS = {
-    "owner": r"owner_listed\(|owner_named\(|named\(context",
+    "owner": r"owner_filter\(|owner_named\(|owner_and_name\(context",
     "wait_s": r"\.wait_s\(\)",
     "tasks": r"context\.tasks",
     "task": r"chosen_task\(",

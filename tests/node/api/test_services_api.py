@@ -35,9 +35,9 @@ def serving_node(controller: str) -> FakeNode:
     instances = tuple(InstanceView(1000 + n, 0, f"n{n}", State.RUNNING, 1, ready=True) for n in (1, 2))
     view = ServiceView(service, ServiceState.HEALTHY, instances)
     machine = SimpleNamespace(
-        service_names_meant=lambda _owner, name, _image: [name],
+        matching_service_names=lambda _owner, name, _image: [name],
         service_keeper=lambda _key, _specs: controller,
-        keeps_services=lambda _node: True,
+        can_control_services=lambda _node: True,
     )
     node = make_cluster()["n1"]
     control = SimpleNamespace(machine=machine, show=lambda _key: view, address_of=lambda _key: "240.0.0.9")
@@ -51,7 +51,7 @@ async def test_instance_on_suspect_node_is_flagged_before_it_is_lost() -> None:
     node.states["n2"] = "suspect"
     async with node.client() as client:
         shown = (await client.get("/v1/services/web")).json()
-    assert [each["reason"] for each in shown["instances"]] == ["", "its node does not answer just now"]
+    assert [each["reason"] for each in shown["instances"]] == ["", "its node is not responding"]
 
 
 async def test_service_is_shown_promptly_when_controller_hangs(autojump_clock: trio.testing.MockClock) -> None:

@@ -151,7 +151,7 @@ async def test_invalid_site_request_is_rejected_with_field_name(
         response = await client.post("/v1/sites", json={**SITE_REQUEST, **change})
         assert (response.status_code, response.json()["field"]) == (400, field)
         assert field != "wheels" or set(SiteRequest.__struct_fields__) <= set(
-            response.json()["expected"][7:].split(", ")
+            response.json()["expected"].partition("Valid fields: ")[2].removesuffix(".").split(", ")
         )
         for bad in ({"for_s": 0}, {"for_s": "x"}, {}, {"for_s": 1e9}):
             assert (await client.post("/v1/sites/b:u:ana:1/busy", json=bad)).status_code in (400, 404)

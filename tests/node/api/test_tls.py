@@ -152,10 +152,10 @@ async def test_stalled_handshake_does_not_block_other_clients(files: Path, tmp_p
         ("api.pem", "none.key", "api.tls_key", "No such file"),
         ("api.key", "api.key", "api.tls_cert", "CERTIFICATE"),
         ("api.pem", "api.pem", "api.tls_key", "PRIVATE KEY"),
-        ("api.pem", "other.key", "api.tls_key", "is not the key of the certificate"),
+        ("api.pem", "other.key", "api.tls_key", "does not match the certificate"),
         ("locked.pem", "locked.key", "api.tls_key", "passphrase"),
         ("binary", "api.key", "api.tls_cert", "binary"),
-        ("broken", "api.key", "api.tls_cert", "not sound"),
+        ("broken", "api.key", "api.tls_cert", "cannot be loaded"),
     ],
 )
 def test_invalid_certificate_or_key_file_is_named(files: Path, cert: str, key: str, field: str, why: str) -> None:
@@ -168,5 +168,5 @@ def test_invalid_certificate_or_key_file_is_named(files: Path, cert: str, key: s
 
 @pytest.mark.parametrize("given", ["tls_cert", "tls_key"])
 def test_certificate_and_key_are_required_together(given: str) -> None:
-    with pytest.raises(InvalidConfig, match="TLS needs both"):
+    with pytest.raises(InvalidConfig, match="TLS requires both"):
         ApiSection(**{given: "/etc/fofoca/api.pem"})  # type: ignore[arg-type]

@@ -124,7 +124,7 @@ async def test_failed_revocation_write_is_reported_and_retried(tmp_path: Path, m
     register = TokenRegistry(path, Peers("n9", body_cipher("n9", None)), list)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(register.persist_forever)
-        with pytest.raises(DiskFull, match="3fa9 opens nothing now, but that can't be written"):
+        with pytest.raises(DiskFull, match="3fa9 is revoked, but the revocation cannot be saved"):
             await register.revoke("3fa9", 2_000_000_000)
         path.parent.mkdir()
         with trio.fail_after(10):

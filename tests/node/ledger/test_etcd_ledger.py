@@ -317,6 +317,18 @@ async def test_homes_are_isolated_from_each_other(tmp_path: Path, etcd: FakeEtcd
     await other.close()
 
 
+async def test_commit_before_load_does_not_leak_parts(tmp_path: Path, etcd: FakeEtcd) -> None:
+    ledger = await open_ledger(etcd, tmp_path / "lock")
+    await ledger.commit([Put("t", "1", bytes(2 << 20))])
+    await ledger.close()
+    ledger = await open_ledger(etcd, tmp_path / "lock")
+    await ledger.commit([Put("t", "2", b"small")])
+    await ledger.load()
+    await ledger.commit([Delete("t", "1")])
+    assert etcd.names("/parts/") == []
+    await ledger.close()
+
+
 async def test_row_with_missing_part_is_reported_as_corrupt(tmp_path: Path, etcd: FakeEtcd) -> None:
     ledger = await open_ledger(etcd, tmp_path / "lock")
     await ledger.commit([Put("t", "1", bytes(2 << 20))])

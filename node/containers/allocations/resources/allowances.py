@@ -179,7 +179,8 @@ def _profiles(directory: str | None) -> dict[str, Path]:
                 raise InvalidConfig(
                     "security.seccomp_directory",
                     str(path),
-                    f"The file must not be writable by group or others, and must be at most {PROFILE_BYTES_MAX >> 10} KiB.",
+                    f"The file must not be writable by group or others, and must be at most {PROFILE_BYTES_MAX >> 10} "
+                    "KiB.",
                 )
             profiles[path.name.removesuffix(".seccomp")] = path
         if not Path(directory).is_dir():

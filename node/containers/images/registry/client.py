@@ -286,7 +286,8 @@ def _require_allowed(endpoint: _RegistryEndpoint, target: httpx.URL) -> None:
     where = f"{target.scheme}://{address}"[:200]
     if not secure:
         raise RegistryRefused(
-            f"Registry {endpoint.registry.host} redirects to {where}, which is not allowed because it does not use HTTPS."
+            f"Registry {endpoint.registry.host} redirects to {where}, which is not allowed because it does not use "
+            "HTTPS."
         )
     raise RegistryRefused(
         f"Registry {endpoint.registry.host} redirects to {where}, which is not allowed. "
