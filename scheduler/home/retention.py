@@ -28,7 +28,7 @@ SWEEP_ROWS = 1000
 SWEEP_PAUSE_S = 0.01
 
 
-NEWER_FIELDS = tuple(option.field.partition(".") for option in OPTIONS if option.after_first_release)
+NEWER_FIELDS = tuple(option.field.partition(".") for option in OPTIONS if option.since > 1)
 """The spec fields that prevent the first release from opening a ledger, as (part, ".", field)."""
 
 

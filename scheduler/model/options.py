@@ -56,10 +56,8 @@ class Option(NamedTuple):
     """The reason that is shown for a node without that feature."""
     live: bool = False
     """Whether `fofoca update` can change the option."""
-    after_first_release: bool = False
-    """Whether the option was added after the first release."""
-    unreleased: bool = False
-    """Whether no release supports the option yet."""
+    since: int = 1
+    """The number of the release that introduced the option. docs/operations/upgrade.md lists the releases in order."""
     common: bool = False
     """Whether the help lists the option first, among the common options."""
     short: str = ""
@@ -206,7 +204,7 @@ LIMITS = (
            "above 1 do not accept such tasks. See [Overcommit](../operations/overcommit.md).", needs=("limits",
            "guaranteed"),
            missing_reason="no support for guaranteed resources (it always overcommits)", live=True,
-               after_first_release=True),
+               since=2),
     Option("cpu-weight", "limits.cpu_weight", number(1, 10_000),
         "Relative CPU share when cores are contended. A request of one core corresponds to 100.",
            default="proportional to --cpu", live=True),
@@ -287,13 +285,13 @@ NETWORKING = (
     Option("add-host", "networking.hosts", many("NAME:ADDRESS", "host"), "Add an entry to /etc/hosts.",
            "In the API, use `NAME=ADDRESS`. The address `host-gateway` stands for the task's node, where published "
            "ports are reachable. A job can have up to 64 entries.", needs=("network", "hosts"),
-           missing_reason="no support for --add-host in its release", after_first_release=True, unreleased=True,
+           missing_reason="no support for --add-host in its release", since=3,
            docker="add-host"),
     Option("sysctl", "networking.sysctls", many("NAME=VALUE"),
            "Set a kernel parameter in the task's network namespace, such as net.core.somaxconn=1024.",
            "A job can set up to 32 parameters, all starting with `net.`. "
            "This is not available in the network modes `host`, `auto` and `shared`.",
-           needs=("processes", "sysctls"), after_first_release=True, unreleased=True),
+           needs=("processes", "sysctls"), since=3),
     Option("ipv6", "networking.ipv6", FLAG, "Run only on nodes that give containers IPv6 addresses.",
            needs=("network", "ipv6")),
     Option("open", "networking.open", FLAG, "Allow connections from other users' tasks (TCP and ping).",
@@ -309,8 +307,7 @@ FILES = (
     Option("volume-file", "files.volume_files", many("TARGET"),
         "Mount a single file at TARGET. Use it together with --volume NAME/FILE:TARGET.",
            "The file must exist and must not be a symbolic link.", needs=("files", "volume-files"),
-           after_first_release=True,
-           unreleased=True),
+           since=3),
     Option("tmpfs", "files.tmpfs", many("TARGET:SIZE", "tmpfs"),
         "Mount an in-memory file system, such as /run:16M. Its files count toward the task's memory.",
            "A job can have up to 16 tmpfs mounts. A mount at `/tmp` replaces the one that the node provides.",
@@ -325,7 +322,7 @@ FILES = (
     Option("config", "files.configs", many("TARGET=SOURCE", "config"),
            "Provide a read-only file at TARGET. SOURCE is @FILE, $VARIABLE, text:TEXT or - (stdin). "
            "Example: /etc/app.toml=@app.toml.",
-           "A job can have up to 32 config files.", needs=("files", "configs"), after_first_release=True),
+           "A job can have up to 32 config files.", needs=("files", "configs"), since=2),
     Option("root-size", "files.root_bytes", SIZE,
         "Maximum amount of data that a task can write to its root file system.",
            "The minimum is 8 MiB. Like scratch space, the writable layer is a separate file system.",
@@ -333,12 +330,12 @@ FILES = (
            needs=("files", "root-size")),
     Option("shm-size", "files.shm_bytes", SIZE, "Size of /dev/shm. Its files count toward the task's memory.",
            "PyTorch data loaders and PostgreSQL use it for shared memory.", default="half of the task's memory",
-           needs=("files", "shm-size"), after_first_release=True, compose="shm_size"),
+           needs=("files", "shm-size"), since=2, compose="shm_size"),
     Option("free-disk", "files.free_bytes", SIZE,
         "Start a task only on a node with at least this much free disk space.",
            "Nodes with a smaller disk are excluded, and nodes whose disk is too full are retried later. "
            "The space is not reserved. To reserve space, use `scratch`.",
-           needs=("files", "free-space"), after_first_release=True, slurm="tmp"),
+           needs=("files", "free-space"), since=2, slurm="tmp"),
     Option("read-only-root", "files.read_only_root", FLAG, "Make the root file system read-only.",
            "Mounts stay writable, including `/tmp` and `/dev/shm`.", needs=("files", "read-only-root"),
            docker="read-only"),
@@ -348,11 +345,11 @@ SECURITY = (
     Option("user", "security.user", text("USER[:GROUP]"), "Run as this user of the image, given by name or ID.",
            "Without GROUP, the user has all groups that the image's `/etc/group` lists for it.",
            default="the image's user",
-           needs=("security", "user"), after_first_release=True, unreleased=True, compose="user"),
+           needs=("security", "user"), since=3, compose="user"),
     Option("group-add", "security.groups", many("GROUP"),
         "Add a supplementary group of the image, given by name or ID.",
            "A job can add up to 32 groups. A command that runs as root needs the `setgid` capability for this.",
-           needs=("processes", "groups"), after_first_release=True, unreleased=True, compose="group_add"),
+           needs=("processes", "groups"), since=3, compose="group_add"),
     Option("seccomp", "security.seccomp", text("NAME"),
            "Use a seccomp profile that an operator has installed, instead of the default profile.",
            "The profiles are in `security.seccomp_directory` (see [Configuration](configuration.md)). "
@@ -393,20 +390,19 @@ LIFE = (
     Option("init", "life.init", FLAG,
         "Run an init process as PID 1, which starts the command and reaps orphaned processes.",
            "Scripts, arrays of short tasks and gangs always have an init process.",
-           needs=("images", "init"), after_first_release=True, unreleased=True, compose="init", docker="init"),
+           needs=("images", "init"), since=3, compose="init", docker="init"),
     Option("systemd", "life.systemd", FLAG,
         "Prepare the container for systemd. Use this if the command is a script that finally executes systemd.",
            "A command that is systemd itself is detected automatically. "
            "See [systemd](../guides/images.md#run-systemd-in-a-container).",
-           needs=("processes", "systemd"), after_first_release=True, unreleased=True),
+           needs=("processes", "systemd"), since=3),
     Option("terminal", "life.terminal", FLAG, "Allocate a pseudo-TTY. It receives no input.",
            "Everything written to the terminal is logged as standard output, with `\\r\\n` line endings.",
-           needs=("processes", "terminal"), after_first_release=True, unreleased=True, compose="tty", docker="tty"),
+           needs=("processes", "terminal"), since=3, compose="tty", docker="tty"),
     Option("stdin-open", "life.stdin_open", FLAG,
         "Keep standard input open, so that reads block instead of returning end of file.",
            "Use this for programs that exit at the end of their input.", needs=("processes", "stdin"),
-           after_first_release=True,
-           unreleased=True,
+           since=3,
            compose="stdin_open"),
     Option("signal", "life.warn_signal", Value("warning", "[B:]NAME[@TIME]"),
            "Send signal NAME to a task TIME before its time limit (60s by default). "
@@ -423,7 +419,7 @@ LIFE = (
            live=True),
     Option("", "life.image_health", API_ONLY,
         "Overrides for the image's built-in health check, used instead of `health`.",
-           "See [imagehealth](#imagehealth).", needs=("checks", "image"), after_first_release=True, unreleased=True),
+           "See [imagehealth](#imagehealth).", needs=("checks", "image"), since=3),
 )  # fmt: skip
 
 HEALTH = (

@@ -45,7 +45,7 @@ from scheduler.sites.rendezvous import rendezvous_choice
 
 _DEFAULT_SPEC = JobSpec("", (), Resources())
 _NEWEST_OPTIONS = tuple(
-    (attrgetter(each.field), attrgetter(each.field)(_DEFAULT_SPEC)) for each in OPTIONS if each.unreleased
+    (attrgetter(each.field), attrgetter(each.field)(_DEFAULT_SPEC)) for each in OPTIONS if each.since > 2
 )
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -60,10 +60,10 @@ def encode_service(spec: JobSpec) -> str:
     return message.hex()
 
 
-def test_options_that_no_release_decodes_are_marked_newest(tmp_path: Path) -> None:
+def test_second_release_decodes_exactly_the_options_up_to_its_number(tmp_path: Path) -> None:
     if error := released.export(tmp_path, released.COMMITS[1]):
         pytest.skip(error)
-    later = [each for each in OPTIONS if each.after_first_release]
+    later = [each for each in OPTIONS if each.since > 1]
     done = subprocess.run(
         [sys.executable, "-c", READ], input="\n".join([encode_service(WEB),
             *(encode_service(spec_using(each)) for each in later)]),
@@ -72,12 +72,12 @@ def test_options_that_no_release_decodes_are_marked_newest(tmp_path: Path) -> No
     assert done.returncode == 0, done.stderr
     plain, *read = done.stdout.split()
     assert plain == "read"
-    assert {each.field: each.unreleased for each in later} == {
+    assert {each.field: each.since > 2 for each in later} == {
         each.field: result == "refused" for each, result in zip(later, read, strict=True)
     }
 
 
-@pytest.mark.parametrize("option", [each for each in OPTIONS if each.unreleased], ids=lambda each: each.field)
+@pytest.mark.parametrize("option", [each for each in OPTIONS if each.since > 2], ids=lambda each: each.field)
 def test_newest_option_requires_node_that_supports_it(option: Option) -> None:
     assert option.needs is not None
     label, ability = option.needs
