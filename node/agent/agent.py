@@ -25,12 +25,13 @@ from pathlib import Path
 import trio
 
 from node.agent import api_setup
-from node.agent.assembly import Assembly, BaseParts, SchedulerParts
+from node.agent.assembly import Assembly
 from node.agent.data_directory import DataDirectory
 from node.agent.failover import FailoverManager
 from node.agent.garbage_collection import collect_garbage_periodically, tune_garbage_collector, use_single_malloc_arena
 from node.agent.home_identity import HomeIdentity, NodeNumber, check_name, previous_name_in_use
 from node.agent.network import join_cluster
+from node.agent.parts import BaseParts, SchedulerParts
 from node.agent.systemd import ServiceManager
 from node.api.framework.rpc import serve_calls
 from node.api.framework.server import serve

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from node.agent.assembly import BaseParts, SchedulerParts
 from node.agent.containers import NodeContainers
+from node.agent.parts import BaseParts, SchedulerParts
 from node.api.framework.auth import Authenticator
 from node.api.framework.http_server import Load
 from node.api.framework.server import ListenConfig

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 
 import trio
@@ -23,6 +23,7 @@ from node.agent.containers import NodeContainers
 from node.agent.data_directory import DataDirectory
 from node.agent.network import open_configured, settings_of
 from node.agent.notify.notifier import Notifier
+from node.agent.parts import BaseParts, SchedulerParts
 from node.agent.services import NodeServices
 from node.agent.sites import NodeSites
 from node.api.framework.tls import server_context
@@ -30,15 +31,12 @@ from node.base.config.agent import AgentConfig
 from node.base.config.sections import split_address
 from node.base.errors import Busy, NodeError
 from node.base.host.device_watch import DeviceWatch
-from node.base.host.inventory import Inventory
 from node.base.host.mounts.secret_files import SecretFiles
 from node.base.security.job_secrets import JobSecrets
 from node.base.security.secret_box import SecretBox
-from node.containers.allocations.monitoring.disk_watch import DiskWatch
-from node.containers.allocations.monitoring.memory_watch import MemoryWatch
 from node.containers.allocations.resources.allowances import read_allowances
 from node.containers.allocations.resources.grants import Grants
-from node.containers.allocations.resources.limit_policy import LimitPolicy, read_policy
+from node.containers.allocations.resources.limit_policy import read_policy
 from node.containers.allocations.runner import AllocationRunner
 from node.containers.allocations.sessions.exec_sessions import ExecSessions
 from node.containers.images.exchange import ImageExchange
@@ -48,8 +46,6 @@ from node.containers.images.registry.allowed import AllowedRegistries
 from node.containers.images.registry.client import RegistryClient
 from node.containers.images.registry.shared import SharedRegistries
 from node.containers.images.store import ImageStore
-from node.containers.network.container_network import ContainerNetwork
-from node.containers.runtime.runtime import Runtime
 from node.containers.volumes.quotas import VolumeQuotas
 from node.containers.volumes.registry import VolumeRegistry
 from node.containers.volumes.user_volumes import UserVolumes
@@ -61,7 +57,6 @@ from node.driver.load_history import LoadHistory
 from node.driver.members import Members
 from node.driver.outbox import Outbox
 from node.driver.service_control import ServiceControl
-from node.driver.usage import UsageMeter
 from node.ledger.backups import LedgerBackups
 from node.ledger.home_record import HomeRecord
 from node.ledger.managed_etcd.high_availability import HighAvailability
@@ -80,50 +75,6 @@ from node.peers.token_registry import TokenRegistry
 from scheduler import Scheduler, SchedulerConfig
 
 LEFT_GRACE_S = 600.0
-
-
-@dataclass(frozen=True, slots=True)
-class BaseParts:
-    """The components that do not need the scheduler: containers, images and connections to other nodes."""
-
-    limit_policy: LimitPolicy
-    devices: DeviceWatch
-    runtime: Runtime
-    network: ContainerNetwork | None
-    inventory: Inventory
-    gossip: GossipService
-    peers: Peers
-    members: Members
-    events: ClusterEvents
-    tokens: TokenRegistry
-    suspensions: Suspensions
-    images: ImageExchange
-    registries: SharedRegistries
-    volumes: UserVolumes
-    key_rotation: KeyRotation | None
-    grants: Grants
-    new_work: NewWorkCheck
-    backups: Callable[[], LedgerBackups | None]
-    protection: HighAvailability | None
-
-
-@dataclass(frozen=True, slots=True)
-class SchedulerParts:
-    """The scheduler's driver, the components that execute its actions, and the components that query it."""
-
-    number: int
-    driver: SchedulerDriver
-    handlers: ActionHandlers
-    home: HomeService
-    runner: AllocationRunner
-    exec_sessions: ExecSessions
-    sites: NodeSites
-    services: NodeServices
-    meter: UsageMeter
-    memory: MemoryWatch | None
-    disk: DiskWatch | None
-    notifier: Notifier
-    load: LoadHistory
 
 
 class Assembly:

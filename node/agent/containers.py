@@ -5,12 +5,13 @@ from __future__ import annotations
 import os
 from functools import cache, cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import trio
 
 from node.agent import user_programs
 from node.agent.data_directory import DataDirectory
+from node.agent.parts import BaseParts
 from node.base import logs
 from node.base.config.agent import AgentConfig
 from node.base.errors import NodeError
@@ -58,9 +59,6 @@ from scheduler.placement.requirements import (
     TIME,
     VERSION,
 )
-
-if TYPE_CHECKING:
-    from node.agent.assembly import BaseParts
 
 OUTPUTS_MAX = 20_000
 OUTPUT_BYTES_MAX = 4 << 30

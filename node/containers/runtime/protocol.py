@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal
+from typing import Literal, Protocol
 
 from node.containers.runtime.spec import ContainerSpec
 
@@ -102,3 +102,15 @@ class LogChunk:
 
 
 COPY_HELPER = Path(__file__).with_name("copy_files.py")
+
+
+class Throttler(Protocol):
+    """Temporarily restricts running containers when the node is low on memory or CPU. See `CgroupThrottler`."""
+
+    def set_total_limit(self, size_bytes: int, /) -> None: ...
+    def used_bytes(self) -> int: ...
+    def swap_free_bytes(self) -> int: ...
+    def needed_bytes(self, name: str) -> int: ...
+    def cap(self, spec: ContainerSpec, size_bytes: int, *, firm: bool) -> None: ...
+    def swap_out(self, name: str) -> None: ...
+    def scale_weight(self, spec: ContainerSpec, permille: int) -> None: ...

@@ -19,7 +19,6 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import trio
 
@@ -45,6 +44,7 @@ from node.containers.runtime.protocol import (
     RecoveredContainer,
     SignalTarget,
     Stream,
+    Throttler,
     Usage,
 )
 from node.containers.runtime.spec import (
@@ -58,9 +58,6 @@ from node.containers.runtime.spec import (
 )
 from node.containers.runtime.start_failure import start_error_for
 from node.containers.runtime.workers import Workers
-
-if TYPE_CHECKING:
-    from node.containers.runtime.lxc.throttling import Throttler
 
 KILL_TIMEOUT_S = 10.0
 SUPERVISOR_EXIT_TIMEOUT_S = 5.0

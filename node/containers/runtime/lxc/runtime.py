@@ -45,7 +45,7 @@ from node.containers.runtime.lxc.paths import CONTAINER_GROUP, LXC_LOCKS
 from node.containers.runtime.lxc.shared_files import SharedFiles
 from node.containers.runtime.lxc.shared_network import SharedNetworks
 from node.containers.runtime.lxc.supplementary_groups import groups_prefix, with_groups_launcher
-from node.containers.runtime.lxc.throttling import Throttler
+from node.containers.runtime.lxc.throttling import CgroupThrottler
 from node.containers.runtime.lxc.warm_containers import PREFIX, SOCKET, WarmContainers
 from node.containers.runtime.lxc.workers import WarmContainerWorkers, guest_files
 from node.containers.runtime.protocol import COPY_HELPER, AttachCommand, Exit, RecoveredContainer, Usage
@@ -86,7 +86,9 @@ class LxcRuntime(Runtime):
         self._filesystems = ContainerFilesystems(root, self._root, self._cgroups, self._files)
         memory = self._cgroups.layout.hierarchy_for("memory")
         self._warm = WarmContainers(self)
-        self._throttler = Throttler(self._cgroups, MemoryPool(self._cgroups, memory), self._warm) if memory else None
+        self._throttler = (
+            CgroupThrottler(self._cgroups, MemoryPool(self._cgroups, memory), self._warm) if memory else None
+        )
         self._shared_networks = SharedNetworks(
             cgroup_root, lambda name: find_init_process(self._cgroups.payload_processes(name))
         )
@@ -138,7 +140,7 @@ class LxcRuntime(Runtime):
         return FEATURES - missing
 
     @property
-    def throttler(self) -> Throttler | None:
+    def throttler(self) -> CgroupThrottler | None:
         return self._throttler
 
     @property

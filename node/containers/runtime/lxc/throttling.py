@@ -19,7 +19,7 @@ from node.containers.runtime.spec import ContainerSpec
 log = logs.get("runtime")
 
 
-class Throttler:
+class CgroupThrottler:
     """Throttles the containers of one agent.
 
     All methods except `cap` and `swap_out` take microseconds. They raise OSError or CgroupError if the container no

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field, fields, replace
 from math import inf
 from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import trio
 
@@ -29,9 +29,6 @@ from node.containers.runtime.lxc import mounts
 from node.containers.runtime.lxc.paths import PROGRAM, QUEUES
 from node.containers.runtime.protocol import RecoveredContainer
 from node.containers.runtime.spec import LOG_BYTES_MIN, ContainerSpec, Session
-
-if TYPE_CHECKING:
-    from node.containers.runtime.lxc.runtime import LxcRuntime
 
 log = logs.get("runtime")
 
@@ -97,10 +94,22 @@ class Waiter:
     wakeup: trio.Event = field(default_factory=trio.Event)
 
 
+class ContainerOperations(Protocol):
+    """The methods of `LxcRuntime` that create, inspect and remove a warm container."""
+
+    async def reserve(self, spec: ContainerSpec) -> None: ...
+    async def prepare(self, spec: ContainerSpec) -> None: ...
+    async def start(self, spec: ContainerSpec) -> int: ...
+    async def remove(self, name: str) -> None: ...
+    def first_process(self, name: str) -> int | None: ...
+    def is_reusable(self, name: str) -> bool: ...
+    def is_littered(self, name: str) -> bool: ...
+
+
 class WarmContainers:
     """The warm containers of one runtime, which creates them like any other container."""
 
-    def __init__(self, runtime: LxcRuntime) -> None:
+    def __init__(self, runtime: ContainerOperations) -> None:
         self._runtime = runtime
         self._containers: dict[str, WarmContainer] = {}
         self._guests: dict[str, WarmContainer] = {}

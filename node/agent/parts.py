@@ -1,0 +1,82 @@
+"""The agent's components, grouped by the stage in which `Assembly` constructs them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from node.agent.actions import ActionHandlers
+from node.agent.notify.notifier import Notifier
+from node.agent.services import NodeServices
+from node.agent.sites import NodeSites
+from node.base.host.device_watch import DeviceWatch
+from node.base.host.inventory import Inventory
+from node.containers.allocations.monitoring.disk_watch import DiskWatch
+from node.containers.allocations.monitoring.memory_watch import MemoryWatch
+from node.containers.allocations.resources.grants import Grants
+from node.containers.allocations.resources.limit_policy import LimitPolicy
+from node.containers.allocations.runner import AllocationRunner
+from node.containers.allocations.sessions.exec_sessions import ExecSessions
+from node.containers.images.exchange import ImageExchange
+from node.containers.images.registry.shared import SharedRegistries
+from node.containers.network.container_network import ContainerNetwork
+from node.containers.runtime.runtime import Runtime
+from node.containers.volumes.user_volumes import UserVolumes
+from node.driver.disk_space import NewWorkCheck
+from node.driver.driver import SchedulerDriver
+from node.driver.home_service import HomeService
+from node.driver.load_history import LoadHistory
+from node.driver.members import Members
+from node.driver.usage import UsageMeter
+from node.ledger.backups import LedgerBackups
+from node.ledger.managed_etcd.high_availability import HighAvailability
+from node.peers.events.cluster import ClusterEvents
+from node.peers.gossip import GossipService
+from node.peers.key_rotation import KeyRotation
+from node.peers.rpc import Peers
+from node.peers.suspensions import Suspensions
+from node.peers.token_registry import TokenRegistry
+
+
+@dataclass(frozen=True, slots=True)
+class BaseParts:
+    """The components that do not need the scheduler: containers, images and connections to other nodes."""
+
+    limit_policy: LimitPolicy
+    devices: DeviceWatch
+    runtime: Runtime
+    network: ContainerNetwork | None
+    inventory: Inventory
+    gossip: GossipService
+    peers: Peers
+    members: Members
+    events: ClusterEvents
+    tokens: TokenRegistry
+    suspensions: Suspensions
+    images: ImageExchange
+    registries: SharedRegistries
+    volumes: UserVolumes
+    key_rotation: KeyRotation | None
+    grants: Grants
+    new_work: NewWorkCheck
+    backups: Callable[[], LedgerBackups | None]
+    protection: HighAvailability | None
+
+
+@dataclass(frozen=True, slots=True)
+class SchedulerParts:
+    """The scheduler's driver, the components that execute its actions, and the components that query it."""
+
+    number: int
+    driver: SchedulerDriver
+    handlers: ActionHandlers
+    home: HomeService
+    runner: AllocationRunner
+    exec_sessions: ExecSessions
+    sites: NodeSites
+    services: NodeServices
+    meter: UsageMeter
+    memory: MemoryWatch | None
+    disk: DiskWatch | None
+    notifier: Notifier
+    load: LoadHistory
