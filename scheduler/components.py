@@ -44,18 +44,19 @@ class Components:
         self.clock = self.job_policy.wall
         shared = Shared(config, self.view, self.timers, number, boot_epoch, self.job_policy)
         self.settings = SettingsReplicator(shared)
-        self.home, self.leader, self.executor = Home(shared), QueueLeader(shared, self.releases), Executor(shared)
+        # The lambdas refer to controllers that need the roles, and are therefore constructed after them.
+        self.home = Home(shared, lambda fx, job_id: self.sites.on_evict(fx, job_id))
+        self.leader = QueueLeader(shared, self.releases)
+        self.executor = Executor(shared, self.leader.on_gang_member_ended, lambda: self.services.definitions.peers())
         home = self.home
         jobs = HomeJobs(
             home.intake.on_submit_job, home.on_cancel_job, home.jobs.get, self.explain, home.describe_unavailable
         )
-        self.sites = SiteController(shared, jobs)
-        self.services = ServiceController(shared, jobs, self.executor)
+        self.sites: SiteController = SiteController(shared, jobs)
+        self.services: ServiceController = ServiceController(shared, jobs, self.executor)
         self.service_requests = ServiceRequests(shared, self.services, self.home.intake.validate_submission)
         self.schedules = ScheduleController(shared, jobs, self.executor)
         self.schedule_requests = ScheduleRequests(shared, self.schedules, self.home.intake.validate_submission)
-        self.home.requeues.replaced = self.sites.on_evict
-        self.executor.reporter.leader_updates.on_local_member_ended = self.leader.on_gang_member_ended
 
     def explain(self, job_id: int, now: float = inf) -> Explanation:
         """Explain why one of this home's jobs is waiting, or where and why it was placed. Raises UnknownJob."""

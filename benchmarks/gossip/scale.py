@@ -50,7 +50,7 @@ from scheduler.core.effects import Effects
 from scheduler.core.timers import Timers
 from scheduler.executor.capacity import NodeCapacity
 from scheduler.executor.learning import permission_of
-from scheduler.executor.reporting import NodeReporter
+from scheduler.executor.reporting import NodeReporter, ReporterHooks
 from scheduler.model.actions import Publish, Send
 from scheduler.model.codec import encode
 from scheduler.model.events import GossipReceived, MemberUp, MessagesReceived, ResourcesMeasured, Timer
@@ -105,7 +105,7 @@ class Reporting:
         self.capacity = NodeCapacity(NodeOvercommit(permission_of(cluster.config)))
         rules = JobPolicy(cluster.config, ClusterSettings(), WallClock())
         shared = Shared(cluster.config, view, self.timers, number, 1, rules)
-        self.reporter = NodeReporter(shared, self.capacity)
+        self.reporter = NodeReporter(shared, self.capacity, ReporterHooks())
         self.tasks = 0
 
     def measure(self, now: float) -> list[Any]:

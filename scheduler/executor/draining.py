@@ -45,7 +45,6 @@ class DrainState(NodePart):
         self._deadline_unix_s: float | None = None
         self._clock = WallClock()
         self._evictions = self._retransmitter("evictions", self._send_pending)
-        self._reporter.drain_blockers = self._describe_blockers
         self._timers.handle(drain=self.on_timer)
 
     def restore(self, fx: Effects, rows: Rows, unix_s: float) -> None:
@@ -102,7 +101,7 @@ class DrainState(NodePart):
         if self._reporter.draining:
             self._reporter.refresh()
 
-    def _describe_blockers(self) -> str:
+    def describe_blockers(self) -> str:
         """Describe the tasks that block the drain because their home nodes are unreachable, or return ""."""
         if not self._reporter.draining:
             return ""

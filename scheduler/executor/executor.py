@@ -33,7 +33,7 @@ from scheduler.executor.memory_guard import MemoryGuard
 from scheduler.executor.orphans import ORPHANED_REASON, Orphans
 from scheduler.executor.part import NodeShared
 from scheduler.executor.preemption import NodePreemption
-from scheduler.executor.reporting import NodeReporter
+from scheduler.executor.reporting import NodeReporter, ReporterHooks
 from scheduler.executor.sleeping_sites import SleepingSites
 from scheduler.executor.task_health import restarts_when_unhealthy
 from scheduler.executor.task_ranges import NodeRanges
@@ -94,7 +94,12 @@ class _HomeAllocations:
 class Executor(Component):
     """The executor role of one node."""
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(
+        self,
+        shared: Shared,
+        on_local_member_ended: Callable[[Effects, GangMemberEnded], None],
+        service_peers: Callable[[], list[str]],
+    ) -> None:
         super().__init__(shared)
         self._allocations: dict[AllocationId, LocalAllocation] = {}
         self._current: dict[tuple[int, int], AllocationId] = {}
@@ -104,26 +109,33 @@ class Executor(Component):
         """Home nodes of tasks that finished during this event. Each gets one report ahead of the results."""
         self.capacity = NodeCapacity(NodeOvercommit(permission_of(shared.config)))
         self.learning = UsageLearning(shared, self.capacity)
-        self.reporter = NodeReporter(shared, self.capacity)
         self.orphans = Orphans(shared, self._allocations)
-        self.reporter.orphans = self.orphans.counts
+        # The lambdas refer to components that need the reporter, and are therefore constructed after it.
+        hooks = ReporterHooks(
+            before_sending=lambda fx: self.freezer.return_cpu(fx),
+            cpu_owed=lambda: self.freezer.cpu_owed(),
+            orphans=self.orphans.counts,
+            drain_blockers=lambda: self.drain_state.describe_blockers(),
+            on_local_member_ended=on_local_member_ended,
+        )
+        self.reporter = NodeReporter(shared, self.capacity, hooks)
         self.holds = NodeHolds(shared.config)
         node = NodeShared(shared, self.capacity, self.reporter, self.holds, self._allocations)
         self.gang_reservations = GangReservations(node)
         self.admission = Admission(node, self.gang_reservations)
         self.ranges = NodeRanges(node, self.admission, self._adopt)
-        self.updates, self.drain_state = ContainerUpdates(node), DrainState(node)
-        self.freezer = PreemptionFreezer(node, self.updates.is_updating)
-        self.preemption = NodePreemption(node, self.freezer)
+        self.updates = ContainerUpdates(node)
+        self.drain_state: DrainState = DrainState(node)
+        self.freezer: PreemptionFreezer = PreemptionFreezer(
+            node, self.updates.is_updating, lambda now, id_: self.preemption.on_task_thawed(now, id_)
+        )
+        self.preemption: NodePreemption = NodePreemption(node, self.freezer)
         self.sleeping_sites = SleepingSites(node, self._evict)
         self.memory_guard = MemoryGuard(node, self.freezer, self._evict, self.sleeping_sites)
         self.cpu_guard = CpuGuard(node, self.freezer, self._evict)
         self.disk_guard = DiskGuard(node, self._force_stop)
-        self.freezer.is_under_pressure = lambda: self.capacity.overcommit.halted
-        self.reporter.before_sending = self.freezer.return_cpu
-        self.reporter.cpu_owed = self.freezer.cpu_owed
         self.leases = LeaseHolder(shared)
-        self.instances = InstanceAnnouncer(shared, self._allocations)
+        self.instances = InstanceAnnouncer(shared, self._allocations, service_peers)
         self._timers.handle(allocation_status=self.on_allocation_status_timer, result_expiry=self.on_result_expired)
         self._timers.handle(orphan=self.on_orphan_timer, unclaimed=self.on_timelines)
         self._timers.handle(instance_stop=self.on_instance_stop_timer, lease_requests=self.on_lease_requests_timer)

@@ -79,14 +79,17 @@ class PreemptionFreezer(NodePart):
     `is_updating` returns whether a task's limits are being changed.
     """
 
-    def __init__(self, node: NodeShared, is_updating: Callable[[AllocationId], bool]) -> None:
+    def __init__(
+        self,
+        node: NodeShared,
+        is_updating: Callable[[AllocationId], bool],
+        on_thawed: Callable[[float, AllocationId], None],
+    ) -> None:
         super().__init__(node)
         self._is_updating = is_updating
         self._frozen: dict[AllocationId, _FrozenTask] = {}
         self._unfreezable: set[AllocationId] = set()
-        self.is_under_pressure: Callable[[], bool] = lambda: False
-        """Returns whether the node is under resource pressure. Tasks frozen for that reason stay frozen meanwhile."""
-        self.thaw_callback: Callable[[float, AllocationId], None] = lambda _now, _id: None
+        self._notify_thawed = on_thawed
         """Called for each task that has thawed."""
         self._timers.handle(thaw=self.return_cpu)
 
@@ -222,7 +225,7 @@ class PreemptionFreezer(NodePart):
             return None
         self._add_to_totals(fx, task.local)
         self._forget(fx, task)
-        self.thaw_callback(fx.now, event.id)
+        self._notify_thawed(fx.now, event.id)
         return task.local
 
     def allocation_ended(self, fx: Effects, local: LocalAllocation) -> None:
@@ -259,7 +262,10 @@ class PreemptionFreezer(NodePart):
 
         Return the next expiry time.
         """
-        frozen, under_pressure = [task for task in self._all_frozen() if not task.lends_cpu], self.is_under_pressure()
+        frozen, under_pressure = (
+            [task for task in self._all_frozen() if not task.lends_cpu],
+            self._capacity.overcommit.halted,
+        )
         for task in frozen:
             if not under_pressure or task.until_s <= fx.now:
                 self._thaw(fx, task)

@@ -32,7 +32,9 @@ class InstanceAnnouncer(Component):
     `peers` returns the other nodes that support services.
     """
 
-    def __init__(self, shared: Shared, allocations: Mapping[AllocationId, LocalAllocation]) -> None:
+    def __init__(
+        self, shared: Shared, allocations: Mapping[AllocationId, LocalAllocation], peers: Callable[[], list[str]]
+    ) -> None:
         super().__init__(shared)
         self._allocations = allocations
         self._sequence = 0
@@ -42,7 +44,7 @@ class InstanceAnnouncer(Component):
         self._unconfirmed: set[AllocationId] = set()
         self._reset_sent = False
         self._messages = self._retransmitter("instances", self._send_pending)
-        self.peers: Callable[[], list[str]] = list
+        self._peers = peers
 
     # --- Notifications from the executor
 
@@ -117,7 +119,7 @@ class InstanceAnnouncer(Component):
     def _announce(self, announcement: NodeInstances) -> None:
         self._announced[announcement.service] = announcement
         local_node = [self._me] if announcement.service else []
-        for node in (*local_node, *self.peers()):
+        for node in (*local_node, *self._peers()):
             self._messages.send(node, announcement.service)
 
     def _send_pending(self, fx: Effects, node: str, keys: list[str]) -> None:

@@ -23,12 +23,17 @@ class LeaderUpdates(Component):
     `send_report` sends the latest report to a node and returns its sequence number.
     """
 
-    def __init__(self, shared: Shared, send_report: Callable[[Effects, str], int]) -> None:
+    def __init__(
+        self,
+        shared: Shared,
+        send_report: Callable[[Effects, str], int],
+        on_local_member_ended: Callable[[Effects, GangMemberEnded], None],
+    ) -> None:
         super().__init__(shared)
         self._send_report = send_report
         self._sent: dict[_Update, int] = {}
         self._leader = shared.view.leader
-        self.on_local_member_ended: Callable[[Effects, GangMemberEnded], None] = lambda _fx, _ended: None
+        self._on_local_member_ended = on_local_member_ended
         """Notifies a queue leader on this node within the same event, because its next pass already sees the
         capacity.
         """
@@ -49,7 +54,7 @@ class LeaderUpdates(Component):
     def gang_member_ended(self, fx: Effects, ended: GangMemberEnded) -> None:
         """Notify the leader that the latest report includes part of the capacity that a finishing gang releases."""
         if self._view.leader == self._me:
-            self.on_local_member_ended(fx, ended)
+            self._on_local_member_ended(fx, ended)
         else:
             self._send(ended)
 

@@ -73,7 +73,6 @@ class NodePreemption(NodePart):
     def __init__(self, node: NodeShared, freezer: PreemptionFreezer) -> None:
         super().__init__(node)
         self._freezer = freezer
-        freezer.thaw_callback = self._on_thawed
         self._requested: dict[AllocationId, tuple[Preempt, float]] = {}
         self._declined: dict[AllocationId, float] = {}
         self._since: dict[AllocationId, float] = {}
@@ -95,7 +94,7 @@ class NodePreemption(NodePart):
         self._since.setdefault(id_, now)
         self.refresh()
 
-    def _on_thawed(self, now: float, id_: AllocationId) -> None:
+    def on_task_thawed(self, now: float, id_: AllocationId) -> None:
         """Restart a thawed task's minimum run time, so that it is not frozen again at once."""
         self._since[id_] = now
         self.refresh()

@@ -13,6 +13,7 @@ import heapq
 import itertools
 import math
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import msgspec
@@ -25,7 +26,7 @@ from scheduler.executor.report_gossip import ReportGossip
 from scheduler.executor.report_size import split_labels
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.events import ResourcesMeasured
-from scheduler.model.messages import ReportUpdate
+from scheduler.model.messages import GangMemberEnded, ReportUpdate
 from scheduler.model.report import FAULT_CHARS_MAX, NO_REASON, ExpectedRelease, PreemptibleCapacity, Report
 from scheduler.model.resources import WHOLE, Resources
 from scheduler.placement.affinity import RunningTags
@@ -45,15 +46,32 @@ class CpuOwed(NamedTuple):
     amount: Resources
 
 
+@dataclass(frozen=True, slots=True)
+class ReporterHooks:
+    """The functions of other components that the reporter calls. The defaults describe a node without tasks."""
+
+    before_sending: Callable[[Effects], None] = lambda _fx: None
+    """Called before a report is sent, for components that may still change the free capacity."""
+    cpu_owed: Callable[[], list[CpuOwed]] = list
+    """Returns the frozen tasks in thaw order. They reclaim their CPU as it becomes free."""
+    orphans: Callable[[], tuple[tuple[str, int], ...]] = tuple
+    """Returns the counts of orphaned tasks."""
+    drain_blockers: Callable[[], str] = str
+    """Returns a description of the tasks that block a drain."""
+    on_local_member_ended: Callable[[Effects, GangMemberEnded], None] = lambda _fx, _ended: None
+    """Notifies a queue leader on this node that a gang member has finished."""
+
+
 class NodeReporter(Component):
     """Builds and sends this node's report.
 
     `epoch` is the highest queue leader epoch that this node has seen.
     """
 
-    def __init__(self, shared: Shared, capacity: NodeCapacity) -> None:
+    def __init__(self, shared: Shared, capacity: NodeCapacity, hooks: ReporterHooks) -> None:
         super().__init__(shared)
         self._capacity = capacity
+        self._hooks = hooks
         self.boot_epoch = shared.boot_epoch
         self._sequence = 0
         self._changed = False
@@ -62,7 +80,7 @@ class NodeReporter(Component):
         self._gossip = ReportGossip(shared, self._with_clock)
         self._push_due = False
         self._sent: dict[str, int] = {}
-        self.leader_updates = LeaderUpdates(shared, self._send_to_leader)
+        self.leader_updates = LeaderUpdates(shared, self._send_to_leader, hooks.on_local_member_ended)
         self.running_tags = RunningTags()
         self.measured: ResourcesMeasured | None = None
         self.clock_check = ClockCheck(shared.number, grace_s=1.2 * shared.config.report_interval_s)
@@ -72,13 +90,6 @@ class NodeReporter(Component):
         self.cordon_reason = NO_REASON
         self.tiers: tuple[PreemptibleCapacity, ...] = ()
         self.epoch = 0
-        self.before_sending: Callable[[Effects], None] = lambda _fx: None
-        """Called before a report is sent, for components that may still change the free capacity."""
-        self.cpu_owed: Callable[[], list[CpuOwed]] = list
-        """Returns the frozen tasks in thaw order. They reclaim their CPU as it becomes free."""
-        self.orphans: Callable[[], tuple[tuple[str, int], ...]] = tuple
-        self.drain_blockers: Callable[[], str] = str
-        """Returns a description of the tasks that block a drain."""
         self._timers.handle(report=self.on_timer, shortage=self.on_shortage_timer)
 
     @property
@@ -126,9 +137,9 @@ class NodeReporter(Component):
             ends=self._expected_releases(),
             runs=self.running_tags.for_report(),
             tiers=self.tiers,
-            trouble=(disabled_reason or self.drain_blockers() or self._recent_shortage)[:FAULT_CHARS_MAX],
+            trouble=(disabled_reason or self._hooks.drain_blockers() or self._recent_shortage)[:FAULT_CHARS_MAX],
             clock_off_s=self.clock_check.offset_s,
-            orphans=self.orphans(),
+            orphans=self._hooks.orphans(),
             closed_for=self.cordon_reason,
             outlook=overcommit.outlook(measured.pressure),
         )
@@ -140,7 +151,7 @@ class NodeReporter(Component):
         If there are too many, adjacent releases are merged at the later time, so that none is reported too early.
         """
         releases = self._capacity.releases()
-        if owed := self.cpu_owed():
+        if owed := self._hooks.cpu_owed():
             releases = _after_cpu_owed(releases, owed)
         size = -(-len(releases) // RELEASES_MAX) or 1
         expected = []
@@ -209,7 +220,7 @@ class NodeReporter(Component):
         """Send the latest report to a node, at most once per event. Local roles read it from the shared view."""
         if self.measured is None:
             return
-        self.before_sending(fx)
+        self._hooks.before_sending(fx)
         self._refresh()
         if to == self._me or self._sent.get(to) == self._sequence:
             return

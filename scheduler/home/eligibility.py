@@ -39,7 +39,9 @@ MAY_RUN_ELSEWHERE = "its home node's ledger was restored, possibly from another 
 class Eligibility(Component):
     """Maintains the pending reasons and the released tasks of one home's jobs."""
 
-    def __init__(self, shared: Shared, jobs: JobTable, known_homes: KnownHomes) -> None:
+    def __init__(
+        self, shared: Shared, jobs: JobTable, known_homes: KnownHomes, may_run: Callable[[int, float], bool]
+    ) -> None:
         super().__init__(shared)
         self._jobs = jobs
         self._clock = shared.job_policy.wall
@@ -50,7 +52,7 @@ class Eligibility(Component):
         """
         self._to_cancel: dict[int, str] = {}
         self._recheck_times: list[float] = []
-        self.job_watches = JobWatches(shared, jobs)
+        self.job_watches = JobWatches(shared, jobs, may_run)
         self.singletons = Singletons(shared, jobs)
 
     # --- Adding and removing jobs

@@ -38,7 +38,6 @@ class Handovers(HomeComponent):
     def __init__(self, actions: TaskActions, fast_path: FastPath) -> None:
         super().__init__(actions)
         self._fast_path = fast_path
-        actions.on_final, actions.may_keep_running = self.task_changed, self.may_keep_running
         self._old: dict[Key, tuple[str, AllocationId]] = {}
         self._timers.handle(handover=self.on_timer)
 

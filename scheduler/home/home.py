@@ -14,6 +14,7 @@ through `task_actions.py`.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from math import inf
 
@@ -76,7 +77,7 @@ from scheduler.settings.shared import Component, Shared
 
 
 class Home(Component):
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: Shared, replace_job: Callable[[Effects, int], bool]) -> None:
         super().__init__(shared)
         self.jobs = self._jobs = JobTable()
         self._changed: dict[int, None] = {}
@@ -85,13 +86,20 @@ class Home(Component):
         self.job_ids = JobIds(shared.number)
         self.quotas = QuotaReporter(shared)
         self.known_homes = KnownHomes(shared)
-        self.eligibility = Eligibility(shared, jobs, self.known_homes)
-        self.eligibility.job_watches.may_run = self._may_run
+        self.eligibility = Eligibility(shared, jobs, self.known_homes, self._may_run)
         self.attempts = Attempts(shared, jobs, self.job_ids)
         self.leases = LeaseGranter(shared)
         self.usage = UsageCounters(shared.job_policy.wall)
         actions = self._task_actions = TaskActions(
-            shared, jobs, self._changed, self.attempts, self.job_ids, self.leases, self.usage
+            shared,
+            jobs,
+            self._changed,
+            self.attempts,
+            self.job_ids,
+            self.leases,
+            self.usage,
+            on_final=lambda job, index: self.handovers.task_changed(job, index),
+            may_keep_running=lambda node, id_: self.handovers.may_keep_running(node, id_),
         )
         self.queue_client = QueueClient(shared, jobs, self.quotas)
         self.gangs = Gangs(actions)
@@ -99,8 +107,8 @@ class Home(Component):
         self._restarts = RestartPolicy(actions, self.gangs, self.leases, self._unfit_nodes)
         self.ranges = HomeRanges(actions, self._restarts)
         self._fast_path = FastPath(actions, self.queue_client, self.quotas, self.gangs, self.ranges)
-        self.handovers = Handovers(actions, self._fast_path)
-        self.requeues = Requeues(actions, self.handovers)
+        self.handovers: Handovers = Handovers(actions, self._fast_path)
+        self.requeues = Requeues(actions, self.handovers, replace_job)
         self.reserved_nodes = ReservedNodes(actions, self.requeues, self._review_unfinished)
         self.updates = JobUpdates(shared, jobs, self._replace_spec)
         self.volume_moves = VolumeMoves(shared, jobs, self._replace_spec)

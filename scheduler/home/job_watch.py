@@ -41,14 +41,14 @@ class _WatchedJob:
 class JobWatches(Component):
     """Implements both sides of the watch protocol. This class only reads `jobs`."""
 
-    def __init__(self, shared: Shared, jobs: JobTable) -> None:
+    def __init__(self, shared: Shared, jobs: JobTable, may_run: Callable[[int, float], bool]) -> None:
         super().__init__(shared)
         self._jobs = jobs
         self._watched: dict[int, _WatchedJob] = {}
         self._dependents: dict[WatchKey, dict[int, bool]] = {}
         self._progress: dict[WatchKey, JobProgress] = {}
         self._open: dict[WatchKey, int] = {}
-        self.may_run: Callable[[int, float], bool] = lambda _job, _now: False
+        self._may_run = may_run
         """Returns whether an unknown job may be running anyway, because it belongs to a lost ledger."""
         self._timers.handle(job_watches=self.on_watches_timer, watched_job=self.on_watched_job_timer)
 
@@ -141,7 +141,7 @@ class JobWatches(Component):
         """Send a job's status now, and again when it changes. Another owner's job is reported as unknown."""
         resolved = self._resolve_for_owner(watch.job, watch.owner)
         if resolved is None:
-            if not self.may_run(watch.job, fx.now):
+            if not self._may_run(watch.job, fx.now):
                 fx.send(home, WatchedJobStatus(watch.job, False, owner=watch.owner))
             return
         job = resolved[0]

@@ -29,10 +29,10 @@ from scheduler.settings.job_policy import OWNER_SUSPENDED
 
 
 class Requeues(HomeComponent):
-    def __init__(self, actions: TaskActions, handovers: Handovers) -> None:
+    def __init__(self, actions: TaskActions, handovers: Handovers, replace_job: Callable[[Effects, int], bool]) -> None:
         super().__init__(actions)
         self._handovers = handovers
-        self.replaced: Callable[[Effects, int], bool] = lambda _fx, _job: False
+        self._replace_job = replace_job
         """Returns whether a service or site replaces this job with another one before stopping it."""
 
     def on_requeue_job(self, fx: Effects, job: Job, event: RequeueJob) -> None:
@@ -73,14 +73,14 @@ class Requeues(HomeComponent):
             job = self._jobs.get(id_.job)
             if job is None or not job.is_current(id_, node):
                 self._task_actions.stop_outdated(fx, node, id_)
-            elif not self.replaced(fx, job.id) and not self._handovers.begin(
+            elif not self._replace_job(fx, job.id) and not self._handovers.begin(
                 fx, job, id_.index, evict.within_s, reason := f"node {node} is draining"
             ):
                 self.requeue(fx, job, id_.index, reason, again=job.spec.kind is JobKind.SERVICE)
 
     def move_service(self, fx: Effects, job: Job, index: int, reason: str) -> bool:
         """Move a service's task to another node, without downtime if possible. Return False if no node has capacity."""
-        if self.replaced(fx, job.id):
+        if self._replace_job(fx, job.id):
             return True
         if not self._handovers.find_other_nodes(fx, job, job.tasks[index].node):
             return False

@@ -53,6 +53,9 @@ class TaskActions(Component):
         job_ids: JobIds,
         leases: LeaseGranter,
         usage: UsageCounters,
+        *,
+        on_final: Callable[[Job, int], None],
+        may_keep_running: Callable[[str, AllocationId], bool],
     ) -> None:
         super().__init__(shared)
         self.shared, self.jobs, self.attempts = shared, jobs, attempts
@@ -60,9 +63,9 @@ class TaskActions(Component):
         self._job_ids = job_ids
         self._leases = leases
         self._usage = usage
-        self.on_final: Callable[[Job, int], None] = lambda _job, _index: None
+        self._on_final = on_final
         """Called for each task that reaches a final state."""
-        self.may_keep_running: Callable[[str, AllocationId], bool] = lambda _node, _id: False
+        self._may_keep_running = may_keep_running
         """Returns whether an outdated attempt may keep running for now."""
 
     def request_attempt(
@@ -144,7 +147,7 @@ class TaskActions(Component):
         if step is Step.START:
             self._usage.on_started(AllocationId(job.id, index, old.attempt), fx.now)
         if new.state.final:
-            self.on_final(job, index)
+            self._on_final(job, index)
         if index not in job.live and old.node:
             id_ = AllocationId(job.id, index, old.attempt)
             if step is not Step.REFUSE:
@@ -165,7 +168,7 @@ class TaskActions(Component):
 
     def stop_outdated(self, fx: Effects, node: str, id_: AllocationId) -> None:
         """Stop an attempt that is no longer current, unless it belongs to another ledger or is being handed over."""
-        if self._job_ids.has_issued(id_.job) and not self.may_keep_running(node, id_):
+        if self._job_ids.has_issued(id_.job) and not self._may_keep_running(node, id_):
             fx.send(node, Stop(id_, "the attempt is outdated"))
 
     def retry_later(self, fx: Effects, job: Job, index: int, pause_s: float) -> None:

@@ -86,7 +86,6 @@ class ServiceController(Component):
         self._progress: dict[str, ServiceProgress] = {}
         self._dirty: dict[str, bool] = {}
         """The services to reconcile, and whether each has a change to publish."""
-        executor.instances.peers = self.definitions.peers
         self._timers.handle(service=self.on_timer, service_failover=self.on_failover_timer)
         executor.admission.is_second_writer = self._is_second_writer
         self._timers.handle(instances_settled=self.on_settled_timer)
