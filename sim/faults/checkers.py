@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -31,11 +31,9 @@ from scheduler.model.task_range import FIRST_ATTEMPT
 from scheduler.placement.fit import shortage
 from scheduler.queue.leader import NODE_NUMBER_RADIX
 from scheduler.views import JobView
+from sim.faults.host import Host
+from sim.faults.interfaces import Disk, WorldView
 from sim.faults.plan import PARTITIONS, PREEMPTED_MAX, VOLUME
-
-if TYPE_CHECKING:
-    from sim.faults.host import Host
-    from sim.faults.world import World
 
 GANG_START_MAX_S = 5.0
 """The time allowed for a gang to be partially started.
@@ -43,7 +41,6 @@ GANG_START_MAX_S = 5.0
 If its home crashed, the first retransmissions complete or abort the gang.
 """
 
-Disk = dict[str, dict[str, bytes]]
 _task = msgspec.msgpack.Decoder(TaskRecord)
 _job = msgspec.msgpack.Decoder(JobRecord)
 _held = msgspec.msgpack.Decoder(AllocationRecord)
@@ -90,7 +87,7 @@ class Violation:
 class Checkers:
     """Observes all externally visible effects of the state machines and records violations."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: WorldView[Host]) -> None:
         self._world = world
         self.violations: list[Violation] = []
         self._newest: dict[tuple[int, int], int] = {}

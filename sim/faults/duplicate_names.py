@@ -11,7 +11,7 @@ for other homes keep their guarantees.
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from scheduler.core.records import JOBS
 from scheduler.model.actions import Change, Put
@@ -20,10 +20,7 @@ from scheduler.model.job import JobSpec
 from scheduler.model.resources import Resources
 from scheduler.model.task import AllocationId, Result
 from sim.faults.host import Host
-
-if TYPE_CHECKING:
-    from sim.faults.checkers import Disk
-    from sim.faults.world import World
+from sim.faults.interfaces import Disk, WorldView
 
 ISOLATED_JOB = JobSpec("alone", ("true",), Resources(50, 32 << 20))
 DETECTION_S = 1.5
@@ -32,7 +29,7 @@ conflict.
 """
 
 
-def begin(world: World, name: str, lasts_s: float, *, copied: bool) -> None:
+def begin(world: WorldView[Host], name: str, lasts_s: float, *, copied: bool) -> None:
     """Isolate a host and start another host with its name, using either an empty or a copied data directory."""
     former = world.hosts[name]
     if former.agent is None or world.plan.gossip:
@@ -44,7 +41,7 @@ def begin(world: World, name: str, lasts_s: float, *, copied: bool) -> None:
         world.checks.container_ended(name, id_, None)
     world.hosts[name], copy = new, former.ledger.copy()
     isolated_world = _IsolatedWorld(world, former)
-    former.world = cast("World", isolated_world)
+    former.world = cast("WorldView[Host]", isolated_world)
     world.isolated_hosts.append(former)
     if copied:
         new.ledger.restore(copy, whole=True)
@@ -72,7 +69,7 @@ class _IsolatedWorld:
     The host has no network endpoint, because its name belongs to the new host.
     """
 
-    def __init__(self, world: World, host: Host) -> None:
+    def __init__(self, world: WorldView[Host], host: Host) -> None:
         self._world = world
         self._host = host
         self._is_connected = False

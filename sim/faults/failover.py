@@ -9,13 +9,9 @@ etcd itself is not simulated. A home that cannot write is modelled as a stopped 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from scheduler.model.resources import Resources
 from sim.faults.host import Host
-
-if TYPE_CHECKING:
-    from sim.faults.world import World
+from sim.faults.interfaces import WorldView
 
 LEASE_S = 1.5
 """The minimum time for which an unresponsive home keeps ownership of its records."""
@@ -24,7 +20,7 @@ LEASE_S = 1.5
 class Failovers:
     """The failover state of one simulation."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: WorldView[Host]) -> None:
         self._world = world
         self.in_etcd = set(world.plan.nodes) if world.plan.features.protected else set[str]()
         """The homes whose records are in etcd."""

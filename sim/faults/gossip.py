@@ -7,24 +7,20 @@ simplified model in this package.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import msgspec
 
 from cluster import GossipConfig, MemberChanged
 from scheduler.model.events import MemberUp
+from sim.faults.host import Host
+from sim.faults.interfaces import WorldView
 from sim.faults.members import FORGET_S
 from sim.gossip.world import GossipWorld, SimNode, event_of
-
-if TYPE_CHECKING:
-    from sim.faults.host import Host
-    from sim.faults.world import World
 
 
 class GossipMembers:
     """Runs one gossip state machine per agent, which starts and stops with the agent."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: WorldView[Host]) -> None:
         self._world = world
         self._gossip = GossipWorld(
             world.kernel, world.network, GossipConfig(forget_after_s=FORGET_S), observer=self._observe

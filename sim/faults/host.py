@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -56,13 +55,11 @@ from scheduler.model.resources import Resources
 from scheduler.model.task import Allocation, AllocationId, Result
 from scheduler.model.timeline import Timeline
 from sim.faults.disk import CommitLog
+from sim.faults.interfaces import WorldView
 from sim.faults.ledgers import HostLedger
 from sim.faults.plan import SHORT, SHORT_RUN_S, UNIX_ZERO_S
 from sim.faults.workers import Workers
 from sim.kernel import Handle
-
-if TYPE_CHECKING:
-    from sim.faults.world import World
 
 STEP_S = 1e-6
 EVENT_BATCH_S = 0.02
@@ -103,7 +100,7 @@ class _Queued:
 
 @dataclass(eq=False)
 class Host:
-    world: World
+    world: WorldView[Host]
     name: str
     number: int
     capacity: Resources

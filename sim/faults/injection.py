@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 from itertools import count
-from typing import TYPE_CHECKING
 
 from scheduler.model.events import Drain, SetAccepting
 from scheduler.model.job_id import SHORT_NUMBER_MAX
 from sim.faults import duplicate_names
+from sim.faults.host import Host
+from sim.faults.interfaces import WorldView
+from sim.faults.ledgers import LedgerCopy
 from sim.faults.plan import CLOCK_OFF_S, Fault
 from sim.network import Endpoint, Link
 
-if TYPE_CHECKING:
-    from sim.faults.host import Host
-    from sim.faults.ledgers import LedgerCopy
-    from sim.faults.world import World
-
 
 class FaultInjector:
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: WorldView[Host]) -> None:
         self._world = world
         self._kernel = world.kernel
         self._network = world.network

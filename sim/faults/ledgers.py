@@ -8,7 +8,8 @@ the newest job's sequence number, and whether the host has ever started.
 from __future__ import annotations
 
 import random
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
+from typing import Any, Protocol
 
 import msgspec
 
@@ -26,10 +27,10 @@ from scheduler.home.job_ids import last_sequence
 from scheduler.model.actions import Change, Put
 from scheduler.model.events import BeginTimeline
 from scheduler.model.job_id import split_job_id
+from scheduler.model.task import Allocation, AllocationId
 from scheduler.model.timeline import StartEvidence, first_sequence
-
-if TYPE_CHECKING:
-    from sim.faults.host import Host
+from sim.faults.disk import CommitLog
+from sim.faults.interfaces import WorldView
 
 Disk = dict[str, dict[str, bytes]]
 LedgerCopy = tuple[int, Disk]
@@ -44,10 +45,31 @@ def _has_ended(row: bytes) -> bool:
     return msgspec.msgpack.decode(row, type=AllocationRecord).result is not None
 
 
+class _Container(Protocol):
+    @property
+    def allocation(self) -> Allocation: ...
+
+
+class LedgerHost(Protocol):
+    """The part of `Host` that its ledger uses."""
+
+    name: str
+    number: int
+    boot_epoch: int
+    disk: dict[str, dict[str, bytes]]
+    commits: CommitLog
+
+    @property
+    def world(self) -> WorldView[Any]: ...
+    @property
+    def containers(self) -> Mapping[AllocationId, _Container]: ...
+    def unix(self) -> float: ...
+
+
 class HostLedger:
     """The ledger metadata of one host. The rows are in `host.disk`."""
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: LedgerHost) -> None:
         self._host = host
         self._newest = 0
         self._number = 0

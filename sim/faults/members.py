@@ -8,14 +8,11 @@ poll. Like real gossip, the model distinguishes a crashed agent, whose host stil
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from scheduler.model.events import MemberDown, MemberFailed, MemberForgotten, MemberLeft, MemberUp
 from scheduler.model.gossip import to_gossip_event
-
-if TYPE_CHECKING:
-    from sim.faults.host import Host
-    from sim.faults.world import World
+from sim.faults.host import Host
+from sim.faults.interfaces import WorldView
 
 ALIVE, FORGOTTEN = "alive", "forgotten"
 FORGET_S = 900.0
@@ -41,7 +38,7 @@ class _PeerView:
 
 
 class Members:
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: WorldView[Host]) -> None:
         self._world = world
         self._views: dict[tuple[str, int], dict[str, _PeerView]] = {}
         for host in world.hosts.values():

@@ -191,10 +191,8 @@ def draw_plan(
     has_ledger_faults = drawn.lost_ledgers or drawn.old_ledgers or drawn.shared_numbers or drawn.damaged_ledgers
     allows_etcd = not (has_ledger_faults or drawn.namesakes or drawn.disk_losses)
     drawn = replace(drawn, protected=count > 1 and allows_etcd and etcd_rng.random() < 0.5)
-    volumes_rng = random.Random(f"volumes {seed}")
-    drawn = replace(drawn, volumes=volumes_rng.random() < 0.3)
-    ranges_rng = random.Random(f"ranges {seed}")
-    drawn = replace(drawn, ranges=ranges_rng.random() < 0.25)
+    volumes_rng, ranges_rng = random.Random(f"volumes {seed}"), random.Random(f"ranges {seed}")
+    drawn = replace(drawn, volumes=volumes_rng.random() < 0.3, ranges=ranges_rng.random() < 0.25)
     features = features or drawn
     chosen = names[: homes or 1 + int(homes_share * count)]
     fault_phase_s = rng.choice((20.0, 40.0, 60.0))

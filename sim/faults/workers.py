@@ -8,15 +8,14 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import Any, Protocol
 
-from scheduler.model.events import RangeProgressed
-from scheduler.model.task import Result
+from scheduler import Scheduler
+from scheduler.model.events import Event, RangeProgressed
+from scheduler.model.task import Allocation, Result
 from scheduler.model.task_range import LONG_RUNNING_S, RANGE_S, RangeId, RangeProgress, TaskRange
+from sim.faults.interfaces import WorldView
 from sim.kernel import Handle
-
-if TYPE_CHECKING:
-    from sim.faults.host import Host
 
 POLL_S = 0.1
 TaskOutcome = Result | str
@@ -40,8 +39,23 @@ class _Range:
     cause: str = ""
 
 
+class WorkerHost(Protocol):
+    """The part of `Host` that its range workers use."""
+
+    name: str
+    boot_epoch: int
+    agent: Scheduler | None
+    images_unavailable: bool
+
+    @property
+    def world(self) -> WorldView[Any]: ...
+    def post(self, event: Event) -> None: ...
+    def draw_run(self, allocation: Allocation) -> tuple[float, Result]: ...
+    def adopt_range_task(self, allocation: Allocation, left_s: float, outcome: Result) -> None: ...
+
+
 class Workers:
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: WorkerHost) -> None:
         self._host, self._kernel = host, host.world.kernel
         self.ranges: dict[RangeId, _Range] = {}
 

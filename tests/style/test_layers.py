@@ -20,12 +20,13 @@ MAY_IMPORT = {
 }  # fmt: skip
 ONLY_HERE_SIM = "node/cli/"
 # A subpackage may import only from those to its left. "." stands for the modules directly in the package.
+# The Slurm commands are a layer of their own: they use the CLI, which uses the rest of slurm/ to read batch scripts.
 ORDER = {
     "scheduler": """model < core < overcommit < placement < settings < queue | home | executor < sites < services
         < schedules < .""",
     "cluster": ".",
     "sim": ". < gossip < replay < traces < results < faults < agents < planning",
-    "node": "base < peers < ledger | containers < driver < gateway < api < agent < lab < slurm < cli",
+    "node": "base < peers < ledger | containers < driver < gateway < api < agent < lab < slurm < cli < slurm/commands",
     "node/base": ". < terminal < notation < http < client < host < security < config",
     "node/peers": "joining | events",
     "node/ledger": "sqlite | etcd < managed_etcd",
@@ -34,7 +35,7 @@ ORDER = {
     "node/api": "schema < framework < console | storage | tasks < jobs < workloads < cluster",
 }
 # Thin compatibility modules for the import paths that the released manual used.
-OLD_PATHS = {"scheduler/backfill.py", "scheduler/model/__init__.py"}
+OLD_PATHS = {"node/cli/slurm/program.py", "scheduler/backfill.py", "scheduler/model/__init__.py"}
 PURE = ("scheduler", "cluster")
 # Modules that provide time, randomness or I/O.
 IMPURE_NAMES = """asyncio fcntl http httpx logging multiprocessing os pathlib psutil secrets select selectors signal
@@ -69,7 +70,8 @@ def child_of(parent: str, module: str) -> str | None:
     path = module.replace(".", "/")
     if not path.startswith(f"{parent}/"):
         return None
-    child = path.removeprefix(f"{parent}/").split("/")[0]
+    parts = path.removeprefix(f"{parent}/").split("/")
+    child = nested if (nested := "/".join(parts[:2])) in ranks(parent) else parts[0]
     return child if (ROOT / parent / child / "__init__.py").exists() else "."
 
 
@@ -161,29 +163,28 @@ def test_cli_startup_imports_nothing_heavy() -> None:
 def import_graph(package: str) -> dict[str, set[str]]:
     """Map each module of a package to the package's modules that it imports.
 
-    Imports inside functions count, but imports for type checkers do not.
+    Imports inside functions and imports for type checkers count too.
     """
-    names = {".".join(path.relative_to(ROOT).with_suffix("").parts): path for path in modules(package)}
+    paths = {
+        ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path
+        for path in modules(package)
+    }
     needs = {}
-    for name, path in names.items():
-        checked = {
-            id(node) for each in ast.walk(parsed(path)) if is_type_checking_block(each) for node in ast.walk(each)
-        }
+    for name, path in paths.items():
         wanted = set()
         for node in ast.walk(parsed(path)):
-            if id(node) not in checked and isinstance(node, ast.ImportFrom):
-                wanted |= {node.module or "", *(f"{node.module}.{alias.name}" for alias in node.names)}
-        needs[name] = wanted & names.keys() - {name}
+            if isinstance(node, ast.Import):
+                wanted |= {alias.name for alias in node.names}
+            elif isinstance(node, ast.ImportFrom):
+                submodules = (f"{node.module}.{alias.name}" for alias in node.names)
+                wanted |= {each if each in paths else node.module or "" for each in submodules}
+        needs[name] = wanted & paths.keys() - {name}
     return needs
-
-
-def is_type_checking_block(node: ast.AST) -> bool:
-    return isinstance(node, ast.If) and isinstance(node.test, ast.Name) and node.test.id == "TYPE_CHECKING"
 
 
 @pytest.mark.parametrize("package", PACKAGES)
 def test_no_import_cycles(package: str) -> None:
-    """An import inside a function only hides a cycle. Move the shared code into a lower module instead."""
+    """A function-level or TYPE_CHECKING import only hides a cycle. Move the shared code to a lower module."""
     try:
         TopologicalSorter(import_graph(package)).prepare()
     except CycleError as error:
