@@ -230,7 +230,9 @@ def test_placement_by_home_is_explained_with_runners_up():
     (placed,) = cluster.agent("n2").explain(job).placed
     others = " and ".join(sorted({"n1", "n2", "n3"} - {placed.node}))
     swapped = " and ".join(reversed(others.split(" and ")))
-    prefix = f"placed on {placed.node} by its home: the fullest node with enough capacity (best-fit), before "
+    prefix = (
+        f"placed on {placed.node} by its home node: the fullest node with enough capacity (best-fit), preferred over "
+    )
     assert placed.reason in (prefix + others, prefix + swapped)
 
 

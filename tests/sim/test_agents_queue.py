@@ -325,7 +325,7 @@ def test_sizing_respects_settings_and_node_resources(tmp_path: Path) -> None:
     words = four_at_once(tmp_path, "mem=12G", partition)
     report = json.loads(CliRunner().invoke(size, [*words, *more]).stdout)
     assert report["nodes"] == {"n": 2}, "by processors alone one would do"
-    assert "partitions have all" in report["assumed"][0]
+    assert "partitions contain all nodes" in report["assumed"][0]
     words = four_at_once(tmp_path, "mem=12G", {"kind": "user", "name": "ana", "tasks_max": 1})
     more[1] = "makespan<=4h"
     assert json.loads(CliRunner().invoke(size, [*words, *more]).stdout)["figures"]["max_wait_s"] == 3 * 3600

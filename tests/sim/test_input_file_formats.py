@@ -114,10 +114,12 @@ def test_archive_corrupted_by_text_mode_transfer_is_reported(tmp_path: Path) -> 
 def test_unusable_file_is_rejected_before_it_is_fully_read(tmp_path: Path) -> None:
     path = tmp_path / "pods.csv"
     path.write_bytes(gzip.compress(bytes(4 << 20)))
-    with pytest.raises(BadTrace, match=r"has a line of more than 1 MiB; is it text\?"):
+    with pytest.raises(BadTrace, match=r"a line is longer than 1 MiB \(is this a text file\?\)"):
         read_pods(path)
     path.write_text("cpu_milli,memory_mib\n" + "a,b\n" * 100_001)
-    with pytest.raises(BadTrace, match=r"nothing good in its first 100001 lines .*line 2: cpu_milli: 'a' is no whole"):
+    with pytest.raises(
+        BadTrace, match=r"no valid row in the first 100001 lines .*line 2: cpu_milli: 'a' is not a whole"
+    ):
         read_pods(path)
 
 

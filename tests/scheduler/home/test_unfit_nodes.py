@@ -302,7 +302,7 @@ def test_cluster_replaces_leader_whose_clock_jumps():
     pending = cluster.submit("n1")
     cluster.run(30)
     reported = cluster.agent("n1").explain(pending).summary
-    assert "its home, n1, can't ask others: its clock is 36" in reported
+    assert "its home node, n1, cannot contact other nodes: its clock is 36" in reported
     ahead_s["n1"] = 0.0
     cluster.run(60)
     assert cluster.agent("n1").job_state(pending) is State.SUCCEEDED

@@ -175,7 +175,7 @@ def test_schedule_can_be_paused_resumed_run_and_removed():
     cluster.run(4000)
     assert len(cluster.run_times()) == 1
     for node in cluster.world.hosts:
-        with pytest.raises(UnknownSchedule, match="no schedule tick"):
+        with pytest.raises(UnknownSchedule, match="Schedule 'tick' not found"):
             cluster.show(node)
 
 

@@ -206,7 +206,7 @@ def test_one_shot_instance_is_not_restarted_after_success():
             exit_all(cluster, code)
             cluster.advance(30.0)
             assert (len(running(cluster)), cluster.show().service.replicas) == (left, left)
-        assert (cluster.healthy(1), cluster.show().doing) == (True, "nothing is left to run")
+        assert (cluster.healthy(1), cluster.show().doing) == (True, "no instances to run")
 
 
 def exit_all(cluster: ServiceCluster, code: int) -> None:
@@ -410,7 +410,7 @@ def test_older_pending_jobs_do_not_take_capacity_of_replaced_instance(cpu_milli:
         cluster.request(ScaleService(KEY, 4))
     cluster.advance(30)
     assert running(cluster) == ["2" if cpu_milli == 900 else "1"] * 3
-    assert "place 5 of 5 in the queue" in cluster.show().doing, "what is more than it had waits like everybody"
+    assert "position 5 of 5 in the queue" in cluster.show().doing, "what is more than it had waits like everybody"
 
 
 def test_instance_of_failed_node_reports_lack_of_capacity():
@@ -441,7 +441,7 @@ def test_version_that_exits_and_loses_its_capacity_is_rolled_back():
         cluster.submit("n1", replace(version(0), request=big, kind=JobKind.BATCH, life=Life()))
     cluster.request(cluster.deploy_event(replace(version(2), request=big, life=Life())))
     cluster.until(lambda: end("2"), 60)
-    assert "exit code 0; then other jobs took its room" in cluster.show().service.why
+    assert "exit code 0; other jobs then took its capacity" in cluster.show().service.why
     assert running(cluster) == ["0", "1", "1"]
     cluster.advance(5)
     end("0")

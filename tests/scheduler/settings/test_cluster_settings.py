@@ -398,7 +398,7 @@ def test_exclusive_task_runs_alone_and_is_not_starved() -> None:
     assert seen
     assert all(cluster.agent(f"n{job % 1000}").job_state(job) is State.SUCCEEDED for job in (*small, alone))
     request = msgspec.structs.replace(SPEC.request, extra=(("whole-node", 1),))
-    with pytest.raises(InvalidSpec, match=r"queueing\.exclusive instead"):
+    with pytest.raises(InvalidSpec, match=r"Use --exclusive \(queueing\.exclusive\)"):
         cluster.agent("n1").validate_for("user", msgspec.structs.replace(SPEC, request=request), 0.0)
 
 
