@@ -126,7 +126,7 @@ def test_frozen_task_shows_preempting_job_until_it_resumes() -> None:
     cluster.finish(high)
     cluster.run(2)
     assert msgspec.structs.replace(task(cluster, low).condition, freeze_totals=None) == Condition()
-    assert "frozen" not in task(cluster, low).reason
+    assert "frozen for job" not in task(cluster, low).reason
 
 
 def test_freeze_totals_survive_restart_and_task_exit() -> None:
@@ -145,7 +145,7 @@ def test_freeze_totals_survive_restart_and_task_exit() -> None:
     cluster.run(5)
     assert task(cluster, low).freeze_totals.times == 2
     assert task(cluster, low).reason.startswith(f"frozen for job {third} by preemption since ")
-    assert f"; before, {expected_text}" in task(cluster, low).reason
+    assert f"; previously {expected_text}" in task(cluster, low).reason
     cluster.host.crash()
     cluster.run(1)
     cluster.host.start()

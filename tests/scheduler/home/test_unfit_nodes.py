@@ -51,7 +51,7 @@ def test_task_moves_from_unfit_node_without_using_a_try():
     assert view.state is State.PENDING
     explanation = dispatcher.machine.explain(job, dispatcher.now)
     assert (
-        f"{first} could not run the task: image busybox: no node that answers has it (asked again in"
+        f"{first} could not run the task: image busybox: no node that answers has it (retrying in"
         in explanation.summary
     )
     assert not explanation.constraints

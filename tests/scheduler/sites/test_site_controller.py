@@ -437,7 +437,7 @@ def test_sleeping_site_moves_to_its_preferred_controller() -> None:
     harness.call("on_members")
     harness.advance(5)
     (moved,) = harness.pop_actions(MoveSite)
-    assert moved.keeper == controller_of(KEY, harness.members) != "n1"
+    assert moved.controller == controller_of(KEY, harness.members) != "n1"
     harness.call("on_drop", KEY, moved=True)
     with pytest.raises(UnknownSite):
         harness.phase()

@@ -55,7 +55,7 @@ def test_simulated_waits_are_compared_with_dump_and_larger_site(tmp_path: Path) 
     assert waits["as it is"]["partition gpu"]["jobs"] == 3
     assert "skipped: 1 jobs (rejected by the settings" in done.stderr
     assert "not imported: node gpu1: weight=5 (node ordering)" in done.stderr
-    assert report["answers"]["What if there were one more node like n1?"].startswith("Jobs would wait ")
+    assert report["answers"]["What if there were one more node like n1?"].startswith("On average, jobs would wait ")
     again = CliRunner().invoke(
         run,
         [dump(tmp_path), "--policy", "fofoca", "--json", "--cluster", str(output_dir / "cluster.toml"), "--settings",
