@@ -125,6 +125,25 @@ def test_explanation_names_dimension_amounts_and_node_count():
     assert explanation.summary in cluster.agent("n2").job(job).tasks[0].reason
 
 
+def test_explanation_concludes_that_a_job_is_unschedulable_only_if_waiting_cannot_help():
+    cluster = Cluster()
+    zone_a, zone_c = ((Constraint("zone", Operator.IN, (zone,)),) for zone in "ac")
+    expected = {
+        "the job requests 64 cores, and the largest node has 1": replace_spec(request=Resources(64_000, MIB)),
+        "the job requests 2G of memory, and the largest eligible node has 1G": replace_spec(
+            request=Resources(10, 2048 * MIB), constraints=zone_a
+        ),
+        "no node meets the job's requirements": replace_spec(constraints=zone_c),
+        "the job needs 5 nodes, and only 3 can run it": replace_spec(gang=Gang(nodes=5)),
+        "": replace_spec(request=Resources(1000, MIB), array=ArrayRange(0, 999)),
+    }
+    jobs = {reason: cluster.submit("n2", spec) for reason, spec in expected.items()}
+    cluster.run(1)
+    for reason, job in jobs.items():
+        explanation = cluster.agent("n2").explain(job)
+        assert (explanation.pending_tasks > 0, explanation.unschedulable) == (True, reason)
+
+
 def test_oversized_job_is_accepted_and_explained_and_blocks_nothing():
     cluster = Cluster()
     giant = cluster.submit("n2", replace_spec(request=Resources(10, 1 << 45)))
