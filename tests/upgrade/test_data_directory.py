@@ -44,6 +44,7 @@ API_PATHS = (
 KEYED = {"name": "keyed", "argv": ["true"]}
 VOLATILE_FIELDS = {"reason", "waits_for", "last_used_unix_s"}
 """Fields whose values depend on the time of the request."""
+REWORDED = {"waits for": "waiting for", "not to begin before": "scheduled to start at"}
 START_TOLERANCE_S = 1.0
 """The tolerance for start times.
 
@@ -131,13 +132,20 @@ def differences(old: Any, new: Any, path: str = "") -> Iterator[str]:
 def is_equivalent(old: Any, new: Any, field: str) -> bool:
     """Return whether two values match.
 
-    Start times may differ slightly. A reason may have gained a suffix, and its advice in parentheses may be reworded.
+    Start times may differ slightly. A reason may have been reworded, and may have gained a suffix.
     """
     return bool(
         old == new
         or (field == "started_unix_s" and abs(new - old) < START_TOLERANCE_S)
-        or (field == "why" and str(new).startswith(str(old).partition(" (")[0]))
+        or (field == "why" and in_current_wording(str(new)).startswith(in_current_wording(str(old))))
     )
+
+
+def in_current_wording(reason: str) -> str:
+    """Return a released agent's reason as the current agent words it, without the advice in parentheses."""
+    for old, new in REWORDED.items():
+        reason = reason.replace(old, new)
+    return reason.partition(" (")[0]
 
 
 def settled_differences(stored: Stored) -> list[str]:
