@@ -123,7 +123,7 @@ class TimeLimitCluster(Cluster):
 
     def planned_ends_s(self) -> list[float]:
         reports = (node.report for node in self.agent("n1").nodes())
-        return [(end.at_ms - report.clock_ms) / 1000 for report in reports for end in report.stop_events]
+        return [(end.at_ms - report.clock_ms) / 1000 for report in reports for end in report.ends]
 
 
 def test_operator_extends_time_limit_on_all_nodes_and_queue_uses_it() -> None:
@@ -137,7 +137,7 @@ def test_operator_extends_time_limit_on_all_nodes_and_queue_uses_it() -> None:
 def test_owner_can_shorten_running_job_and_extend_only_pending_job() -> None:
     cluster = TimeLimitCluster()
     for longer_s in (101.0, None):
-        with pytest.raises(OperatorRequired, match="has 100 s"):
+        with pytest.raises(OperatorRequired, match="is 100 seconds"):
             cluster.handle_directly(cluster.update_event(longer_s, operator=False))
     cluster.apply(cluster.update_event(50.0, operator=False))
     assert cluster.ran_s() == [50]
