@@ -119,7 +119,7 @@ print(opened())
     of_the_lan, beside_a_vpn, of_a_vpn = output.splitlines()
     assert "runtime.address_pool: The container pool 10.77.0.0/24 overlaps 10.77.0.0/16" in of_the_lan
     assert beside_a_vpn.startswith("fofoca0")
-    assert "this host reaches 10.77.0.128/25 by eth7" in of_a_vpn
+    assert "overlaps 10.77.0.128/25, which this host reaches through eth7" in of_a_vpn
 
 
 def test_bridge_does_not_change_while_containers_use_it() -> None:
