@@ -57,7 +57,7 @@ async def test_setup_failure_is_reported_once_after_commit(disk: Disk, autojump_
         await trio.sleep(59)
         assert disk.events == []
         await trio.sleep(60)
-        assert "no node that answers has it" in (disk.ended().result.error or "")
+        assert "not available on any reachable node" in (disk.ended().result.error or "")
         nursery.cancel_scope.cancel()
 
 
@@ -68,7 +68,7 @@ async def test_container_stopped_immediately_after_commit_never_runs(
         stop = StopContainer(ALLOCATION_ID, 1.0, "cancelled")
         commit_and_start(disk, nursery, MemoryLedger(commit_delay_s=1), disk.allocation("exit", "0"), stop)
         await trio.sleep(10)
-        assert disk.ended().result.error == "stopped before it was started"
+        assert disk.ended().result.error == "stopped before it started"
         assert disk.containers.log == [SET_UP]
         nursery.cancel_scope.cancel()
 

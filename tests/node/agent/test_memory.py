@@ -17,8 +17,8 @@ from node.agent import garbage_collection
 
 HEAPS = """
 import ctypes, threading
-from node.agent.garbage_collection import share_memory
-share_memory()
+from node.agent.garbage_collection import use_single_malloc_arena
+use_single_malloc_arena()
 kept, all_run = [], threading.Barrier(4)
 def work():
     kept.append(bytearray(10_000))

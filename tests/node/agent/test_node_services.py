@@ -17,7 +17,7 @@ ROUTES = {SSH: ServiceRoute((("10.77.1.2", 22),)), WEB: ServiceRoute((("10.77.1.
 def test_service_does_not_take_port_used_by_host_program(monkeypatch: pytest.MonkeyPatch) -> None:
     listening = {SSH}
     monkeypatch.setattr(services, "listening_ports", lambda _gateways: frozenset(listening))
-    driver: Any = type("Driver", (), {"machine": None})
+    driver: Any = type("Driver", (), {"machine": None, "post": None})
     node = NodeServices("n1", driver, control=driver)
     assert set(node._without_busy_ports(ROUTES)) == {WEB}
     listening.add(WEB)  # the agent itself listens on loopback

@@ -156,7 +156,7 @@ async def test_hostname_is_resolved_once_and_checked_by_resolved_address(server:
     resolver = Resolver()
     trio.socket.set_custom_hostname_resolver(resolver)
     url = server.url.replace("127.0.0.1", "hooks.test")
-    with pytest.raises(DeliveryError, match="this host itself") as refused:
+    with pytest.raises(DeliveryError, match="an address of this host") as refused:
         await web.call(url, b"{}", "x", AddressPolicy())
     assert (refused.value.retryable, server.requests, resolver.lookups) == (False, [], 1)
     await web.call(url, b"{}", "x", AddressPolicy([ip_network("127.0.0.0/8")]))
@@ -190,7 +190,7 @@ async def test_webhook_is_called_once_on_completion_with_resource_advice(server:
     assert document["job"]["state"] == "succeeded"
     first, _, *rest = document["text"].splitlines()
     assert first == "Slurm Job_id=1001 Name=fit Ended, Run time 00:02:00, COMPLETED, ExitCode 0"
-    assert "asked for 16G of memory, used 2G: 2.5G would do" in rest
+    assert "requested 16G of memory but used 2G: 2.5G would be enough" in rest
 
 
 async def test_busy_webhook_is_retried_a_limited_number_of_times(
@@ -297,7 +297,7 @@ def test_submission_with_disallowed_recipient_is_rejected(
 def test_missing_sendmail_produces_warning(tmp_path: Path):
     home, program = Home(Notify(mail="ana@example.org")), tmp_path / "sendmail"
     sender = notifier(tmp_path, home, NotifySection(sendmail=str(program)))
-    assert sender.warning(home.job) == f"nobody is sent a mail: this node has no {program} (notify.sendmail)"
+    assert sender.warning(home.job) == f"no email will be sent: {program} does not exist on this node (notify.sendmail)"
     program.touch()
     assert not sender.warning(home.job)
 

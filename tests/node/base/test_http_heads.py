@@ -31,13 +31,13 @@ def test_header_names_keep_their_case_and_values_are_trimmed() -> None:
         (b"A: b\x7f", "control character"),
         (b"A: b\r\n folded", "folded"),
         (b"A: b\r\n\tfolded", "folded"),
-        (b"A : b", "no field"),
-        (b": b", "no field"),
-        (b"A", "no field"),
-        (b"", "no field"),
-        (b"A\xe9: b", "no field"),
-        (b"A: b\r\n", "no field"),
-        (b"A" * 257 + b": b", "no field"),
+        (b"A : b", "field name is empty or has an invalid character"),
+        (b": b", "field name is empty or has an invalid character"),
+        (b"A", "field name is empty or has an invalid character"),
+        (b"", "field name is empty or has an invalid character"),
+        (b"A\xe9: b", "field name is empty or has an invalid character"),
+        (b"A: b\r\n", "field name is empty or has an invalid character"),
+        (b"A" * 257 + b": b", "field name is empty or has an invalid character"),
     ],
 )
 def test_ambiguous_header_line_is_rejected(line: bytes, why: str) -> None:
@@ -71,7 +71,7 @@ async def test_fragmented_head_is_reassembled_and_malformed_head_fails_early() -
         assert await next_of(HEAD, piece) == (None, HEAD)
         with pytest.raises(Malformed, match="CR LF"):
             await next_of(b"GET / HTTP/1.1\nHost", piece)
-        with pytest.raises(HeadTooLarge, match="passes 10 bytes"):
+        with pytest.raises(HeadTooLarge, match="larger than 10 bytes"):
             await next_of(HEAD + b"\r\n\r\n", piece, 10)
 
 

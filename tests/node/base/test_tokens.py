@@ -102,7 +102,7 @@ def test_ordinary_user_names_are_accepted(name):
 
 
 def test_invalid_role_or_lifetime_is_explained():
-    with pytest.raises(InvalidValue, match="expected one of user, operator, admin, door"):
+    with pytest.raises(InvalidValue, match="one of these roles: user, operator, admin, door"):
         tokens.create("ana", "root", NOW)
     for lifetime_s in (0, -1, 1e12, float("nan")):
         with pytest.raises(InvalidValue, match="ten years"):

@@ -11,7 +11,7 @@ import pytest
 
 SCRIPT = """
 import socket, subprocess
-from node.containers.network.conntrack import forget_datagrams
+from node.containers.network.conntrack import delete_udp_flows
 
 def run(line):
     subprocess.run(line, shell=True, check=True)
@@ -35,9 +35,9 @@ def sent(text, server):
 sent(b"1", old)
 run("nft flush chain inet t a; nft add rule inet t a ip daddr 10.9.9.9 dnat ip to 10.1.1.1")
 sent(b"2", old)
-forget_datagrams([("10.1.1.2", 54), ("10.1.1.1", 0), ("fd00::1", 0)])
+delete_udp_flows([("10.1.1.2", 54), ("10.1.1.1", 0), ("fd00::1", 0)])
 sent(b"3", old)
-forget_datagrams([("10.1.1.2", 53)])
+delete_udp_flows([("10.1.1.2", 53)])
 sent(b"4", new)
 """
 
@@ -55,12 +55,12 @@ import socket, subprocess, sys
 from pathlib import Path
 from node.containers.network.container_network import ContainerNetwork, NetworkSettings
 from node.containers.network.nftables import Nftables
-from node.containers.network.pools import Range
+from node.containers.network.pools import AddressRange
 from node.containers.network.services.service_ports import ServiceRoute
 
 subprocess.run("ip link set lo up; ip address add 10.1.1.1/24 dev lo", shell=True, check=True)
 subprocess.run("ip link add v0 type veth; ip address add 10.2.2.1/24 dev v0", shell=True, check=True)
-settings = NetworkSettings({"": ("br0", Range.parse("10.77.0.0/24"))}, "test", range(1024, 9000), range(9000, 9100))
+settings = NetworkSettings({"": ("br0", AddressRange.parse("10.77.0.0/24"))}, "test", range(1024, 9000), range(9000, 9100))
 network = ContainerNetwork(settings, Path(sys.argv[1]), Nftables())
 network.recover(())
 client = socket.socket(type=socket.SOCK_DGRAM)
@@ -70,10 +70,10 @@ for port in (6001, 6002):
     server = socket.socket(type=socket.SOCK_DGRAM)
     server.bind(("10.1.1.2", port))
     server.settimeout(5)
-    network.follow_services({("udp", 5514): ServiceRoute(four=(("10.1.1.2", port),))}, {})
+    network.update_services({("udp", 5514): ServiceRoute(four=(("10.1.1.2", port),))}, {})
     client.sendto(b"late", ("10.2.2.1", 5514))
     assert server.recv(9) == b"late"
-    network.follow_services({}, {})
+    network.update_services({}, {})
 """
 
 

@@ -166,13 +166,13 @@ async def test_cancelled_caller_does_not_abort_any_commit(store: Store) -> None:
         (Put("no such; table", "1", b""), "ASCII identifier"),
         (Put("", "1", b""), "ASCII identifier"),
         (Delete("t" * 65, "1"), "ASCII identifier"),
-        (Put("t", 1, b""), "a key is str, not int"),  # type: ignore[arg-type]
-        (Put("t", b"1", b""), "a key is str, not bytes"),  # type: ignore[arg-type]
+        (Put("t", 1, b""), "must be str, not int"),  # type: ignore[arg-type]
+        (Put("t", b"1", b""), "must be str, not bytes"),  # type: ignore[arg-type]
         (Put("t", "k" * 513, b""), "at most 512 bytes"),
         (Put("t", "nul\0", b""), "no NUL"),
         (Put("t", "\udc80", b""), "valid Unicode"),
-        (Put("t", "1", "text"), "a value is bytes, not str"),  # type: ignore[arg-type]
-        (("t", "key", b"a tuple"), "a change is a Put or a Delete"),
+        (Put("t", "1", "text"), "must be bytes, not str"),  # type: ignore[arg-type]
+        (("t", "key", b"a tuple"), "change must be a Put or a Delete"),
     ],
     ids=repr,
 )

@@ -423,7 +423,7 @@ async def test_signal_reaches_selected_processes(backend: Backend) -> None:
     assert await signal_and_read("all") == [b"child", b"main"]
     await runtime.kill("1.1.1")
     await runtime.wait("1.1.1")
-    with pytest.raises(ContainerError, match="it does not run"):
+    with pytest.raises(ContainerError, match="is not running"):
         await runtime.signal("1.1.1", "USR1", "all")
 
 
@@ -707,7 +707,7 @@ async def test_time_limit_update_is_reverted_if_supervisor_does_not_acknowledge(
     supervisor = await runtime.start(spec)
     os.kill(supervisor, signal.SIGSTOP)
     try:
-        with pytest.raises(UpdateError, match="keeps its time limit"):
+        with pytest.raises(UpdateError, match="new time limit was not accepted"):
             await runtime.update(replace(spec, time_limit_s=0.01))
         assert [each.spec for each in await backend.open().recover()] == [spec]
     finally:
@@ -732,7 +732,7 @@ async def test_updating_exited_or_unknown_container_fails(backend: Backend) -> N
     runtime = backend.open()
     spec = backend.spec("1.1.1", backend.exits(0))
     await run(runtime, spec)
-    with pytest.raises(UpdateError, match="does not run"):
+    with pytest.raises(UpdateError, match="is not running"):
         await runtime.update(spec)
     with pytest.raises(UnknownContainerError):
         await runtime.update(backend.spec("2.1.1", backend.exits(0)))

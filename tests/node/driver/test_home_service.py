@@ -72,7 +72,7 @@ async def test_job_without_known_image_is_rejected_and_not_stored(autojump_clock
         home = home_of(node, image_required=True)
         with pytest.raises(UnknownImage):
             await home.submit("ann", msgspec.structs.replace(SPEC, image="nonsense"))
-        with pytest.raises(InvalidValue, match="containers need one"):
+        with pytest.raises(InvalidValue, match="Specify an image"):
             await home.submit("ann", SPEC)
         assert home.machine.jobs() == []
         assert "jobs" not in ledger.durable

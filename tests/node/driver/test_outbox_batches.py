@@ -101,7 +101,7 @@ async def test_batch_size_is_bounded(nursery: trio.Nursery, autojump_clock: trio
 async def test_malformed_batch_is_rejected_without_affecting_later_ones(nursery: trio.Nursery) -> None:
     wire = Wire()
     _, delivered = pair(wire, nursery)
-    with pytest.raises(PeerRefused, match="expected a list of messages"):
+    with pytest.raises(PeerRefused, match="must be a list of messages"):
         await wire.nodes["n1"].call("n2", METHOD, b"\xc1", 1.0)
     await wire.nodes["n1"].call("n2", METHOD, msgspec.msgpack.encode([b"sound"]), 1.0)
     assert delivered == [("n1", b"sound")]

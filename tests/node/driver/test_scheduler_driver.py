@@ -112,7 +112,7 @@ async def test_submission_rejected_for_unwritable_ledger_never_runs(
         ledger._commit_delay_s = 60.0  # etcd is unreachable.
         node.effects._write_error = lambda: LedgerUnreachable("etcd takes nothing")
         for _ in range(2):  # The client retries.
-            with pytest.raises(LedgerUnreachable, match="nothing was taken"):
+            with pytest.raises(LedgerUnreachable, match="Nothing was submitted"):
                 await node.effects.request(SubmitJob("ann", SPEC, 0.0, "key"))
         with pytest.raises(LedgerUnreachable, match="carried out as soon as it can be written"):
             await node.effects.request(CancelJob(existing_job, 0.0))
@@ -150,7 +150,7 @@ async def test_retry_with_idempotency_key_of_rejected_submission_is_also_rejecte
         async with trio.open_nursery() as nursery:
             nursery.start_soon(submit, 0.0)
             nursery.start_soon(submit, 1.0)
-        assert responses == ["etcd takes nothing; nothing was taken"] * 2
+        assert responses == ["etcd takes nothing. Nothing was submitted"] * 2
         await trio.sleep(60)
         assert node.of(StartContainer) == []
 

@@ -94,7 +94,7 @@ async def test_hanging_disk_is_reported_without_blocking_measurements(
     try:
         await trio.sleep(DISK_TIMEOUT_S + 5 * INTERVAL_S)
         assert len(posted) > 5
-        assert (posted[0].fault, posted[-1].fault) == ("", "its disk hangs")
+        assert (posted[0].fault, posted[-1].fault) == ("", "its disk is not responding")
     finally:
         resume.set()
     while posted[-1].fault:

@@ -429,7 +429,7 @@ async def test_connection_failure_is_reported_to_controller() -> None:
         status, headers, body = await fetch(gateway)
         assert (status, headers["retry-after"]) == (503, "7")
         assert len(sites.unready_reasons) == 1
-        assert "127.0.0.1:1 takes no connections" in json.loads(body)["detail"]
+        assert "127.0.0.1:1 does not accept connections" in json.loads(body)["detail"]
 
 
 async def test_moved_site_is_found_at_new_address() -> None:

@@ -90,7 +90,7 @@ async def test_hostname_is_unknown_only_if_every_controller_responded(autojump_c
         assert await gateway.find("shimoo.com.br") == ()
         cluster.kill(controller)
         await trio.sleep(10)
-        with pytest.raises(PeerUnreachable, match="may keep a site that answers for shimoo"):
+        with pytest.raises(PeerUnreachable, match="might control a site for shimoo"):
             await gateway.find("shimoo.com.br")
         await cluster.add(controller)
         await trio.sleep(10)
@@ -227,7 +227,7 @@ async def test_hostname_has_one_owner_after_conflicting_claims_in_partition(auto
             gateway._cache._hosts.clear()
         for gateway in gateways:
             assert {view.owner for view in await gateway.find("shimoo.com.br")} == {"shimoo"}
-        with pytest.raises(Conflict, match="another user's site answers for"):
+        with pytest.raises(Conflict, match="belongs to another user's site"):
             await gateways[2].ensure_awake(site_of("late", 50.0), 10.0)
         await gateways[2].ensure_awake(site_of("late", -300.0), 10.0)
         await trio.sleep(0.1)

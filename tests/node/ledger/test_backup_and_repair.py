@@ -69,7 +69,7 @@ async def test_restore_replaces_ledger_and_retains_previous_one(tmp_path: Path) 
     await ledger.commit([job(9_007)])
     await ledger.close()
     before = await jobs_of(path)
-    with pytest.raises(InvalidValue, match="expected a backup of n8: this is one of n7"):
+    with pytest.raises(InvalidValue, match="This is a backup of n7. Use a backup of n8"):
         restore(path, saved, "n8")
     assert await jobs_of(path) == before
 
@@ -97,9 +97,9 @@ async def test_files_of_killed_agent_including_wal_are_valid_backup(tmp_path: Pa
     [
         (None, "does not exist"),
         (b"", "is empty"),
-        (b"no database" * 100, "does not begin as an SQLite file does"),
+        (b"no database" * 100, "has no valid SQLite header"),
         ("cut", "malformed|disk image"),
-        ("damaged", "not as they were written|disk image|rowid|missing from index"),
+        ("damaged", "failed their checksum|disk image|rowid|missing from index"),
     ],
 )
 async def test_invalid_backup_is_rejected_with_reason(tmp_path: Path, content: object, why: str) -> None:

@@ -97,7 +97,7 @@ async def test_commit_fails_if_data_directory_was_replaced(folder: Path) -> None
     witness = witness_of(folder)
     witness.renew(7, 1)
     (folder / "ledger.witness.7").rename(folder / "ledger.witness.5")
-    with pytest.raises(LedgerReplaced, match="while its agent ran"):
+    with pytest.raises(LedgerReplaced, match="while the agent was running"):
         await WitnessedLedger(MemoryLedger(), witness).commit([Put("jobs", "8001", b"")])
 
 

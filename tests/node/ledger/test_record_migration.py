@@ -179,7 +179,7 @@ async def test_record_lost_by_etcd_is_reported_and_not_recreated(tmp_path: Path)
     await record.commit(commit(1))
     await record.close()
     for _ in range(2):
-        with pytest.raises(LedgerCorrupt, match="is not there any more"):
+        with pytest.raises(LedgerCorrupt, match="is missing from etcd"):
             await home_record(tmp_path, FakeEtcd())
     record = await home_record(tmp_path, FakeEtcd(), accept_loss=True)
     assert without_host(await record.load()) == {}

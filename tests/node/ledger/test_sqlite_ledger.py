@@ -135,9 +135,9 @@ async def test_full_disk_fails_current_and_later_commits_but_preserves_earlier_o
     await ledger.commit([Put("t", "1", b"kept")])
     assert ledger._connection is not None
     ledger._connection.execute("PRAGMA max_page_count = 10")
-    with pytest.raises(LedgerFull, match="no space left"):
+    with pytest.raises(LedgerFull, match="No space is left"):
         await ledger.commit([Put("t", "2", b"x" * 100_000)])
-    with pytest.raises(LedgerClosed, match="no space left"):
+    with pytest.raises(LedgerClosed, match="No space is left"):
         await ledger.commit([Put("t", "3", b"small")])
     await ledger.close()
     ledger = await SqliteLedger.open(path)
@@ -236,6 +236,6 @@ async def test_commit_fails_after_external_change_to_ledger_file(tmp_path: Path,
             copy.replace(file)
         case _:
             file.write_bytes(copy.read_bytes())
-    with pytest.raises(LedgerError, match=f"{name} was {how} while the agent was at work"):
+    with pytest.raises(LedgerError, match=f"{name} was {how} while the agent was running"):
         await ledger.commit([Put("jobs", "4", b"x")])
     await ledger.close()

@@ -52,7 +52,7 @@ def test_request_and_response_are_unreadable_without_invitation():
     response = issuer.answer(request)
     assert b"192.168.1.9" not in request
     assert KEYS.strip().encode() not in response
-    with pytest.raises(InvalidValue, match="sealed under this invitation"):
+    with pytest.raises(InvalidValue, match="encrypted with this invitation"):
         Invitation(invitation.id, bytes(24)).decrypt(response, Welcome)
 
 
@@ -62,7 +62,7 @@ def test_invitation_limits_host_count_and_repeated_request_counts_once():
     first = request_join(issuer, invitation, "n8")
     assert request_join(issuer, invitation, "n8") == first
     request_join(issuer, invitation, "n9")
-    with pytest.raises(NotPermitted, match=r"as many hosts .* \(2\)"):
+    with pytest.raises(NotPermitted, match=r"maximum number of hosts \(2\)"):
         request_join(issuer, invitation, "n10")
 
 
@@ -72,7 +72,7 @@ def test_invitation_cannot_be_reused_for_host_that_has_joined():
     invitation, _ = issuer.create(1, 60)
     request_join(issuer, invitation)
     joined.append({"name": "n9", "host": "192.168.1.9", "port": 7946, "state": "alive"})
-    with pytest.raises(NotPermitted, match="n9 has come by this invitation already"):
+    with pytest.raises(NotPermitted, match="n9 has already joined with this invitation"):
         request_join(issuer, invitation)
 
 
@@ -88,7 +88,7 @@ def test_invitation_expires():
 
 def test_name_of_live_node_is_rejected():
     issuer = invitations()
-    with pytest.raises(InvalidValue, match=r"a node of this name at 192\.168\.1\.2"):
+    with pytest.raises(InvalidValue, match=r"node with this name already exists at 192\.168\.1\.2"):
         request_join(issuer, issuer.create(1, 60)[0], "n2")
 
 

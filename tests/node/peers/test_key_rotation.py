@@ -135,9 +135,9 @@ async def test_key_commands_are_idempotent_and_list_nodes_that_missed_them(nodes
 async def test_removing_primary_key_or_using_invalid_key_is_rejected(nodes: KeyNodes) -> None:
     exchange = nodes["n1"].exchange
     only = (await exchange.table()).nodes[0].ids[0]
-    with pytest.raises(InvalidValue, match="use another one first"):
+    with pytest.raises(InvalidValue, match="Switch to another key first"):
         await exchange.remove(only)
-    with pytest.raises(InvalidValue, match="not on the ring"):
+    with pytest.raises(InvalidValue, match="not in the key ring"):
         await exchange.use("ffff")
     with pytest.raises(InvalidValue) as refused:
         await exchange.add(b"short")
@@ -164,11 +164,11 @@ async def test_key_change_is_not_applied_if_it_cannot_be_persisted(nodes: KeyNod
     nodes["n2"].path.parent.rmdir()
     key_id, table = await nodes["n1"].exchange.add(NEW)
     assert table.lacking == ("n2",)
-    assert "can't write" in table.nodes[1].why
+    assert "cannot write" in table.nodes[1].why
     assert nodes["n2"].ring.keys == (OLD,)
     with pytest.raises(KeysNotInSync, match="n2"):
         await nodes["n1"].exchange.use(key_id)
-    with pytest.raises(KeysNotInSync, match="can't write"):
+    with pytest.raises(KeysNotInSync, match="cannot write"):
         await nodes["n2"].exchange.add(OTHER)
 
 

@@ -161,7 +161,7 @@ async def test_errors_name_unknown_method_unknown_node_and_refused_connection():
     first, _, wire = pair()
     with pytest.raises(PeerRefused, match="node n2: there is no method 'dance'"):
         await first.call("n2", "dance", b"", 5)
-    with pytest.raises(PeerUnreachable, match="node n9: its address is not known here"):
+    with pytest.raises(PeerUnreachable, match="node n9: its address is unknown"):
         await first.call("n9", "echo", b"", 5)
     del wire.nodes["b:2"]
     with pytest.raises(PeerUnreachable, match=r"node n2: .*connection refused"):

@@ -35,14 +35,14 @@ def test_repeated_request_returns_same_cores(tmp_path: Path) -> None:
 def test_exclusive_cores_are_limited_and_error_states_remaining_count(tmp_path: Path) -> None:
     pool = CorePool(tmp_path / "cores", TWO_NODES, 4)
     pool.acquire("a", 3)
-    with pytest.raises(HostError, match="2 exclusive cores are asked for, and 1 can be had"):
+    with pytest.raises(HostError, match="Cannot assign 2 exclusive cores: only 1 "):
         pool.acquire("b", 2)
     assert pool.holders() == {"a": (0, 1, 2)}
 
 
 def test_unreadable_state_file_raises_instead_of_double_booking(tmp_path: Path) -> None:
     (tmp_path / "cores").write_text("{]")
-    with pytest.raises(HostError, match="can't be read"):
+    with pytest.raises(HostError, match="Cannot read the core assignments"):
         CorePool(tmp_path / "cores", TWO_NODES, 4)
 
 

@@ -152,7 +152,7 @@ def test_device_has_one_holder_until_released(tmp_path: Path) -> None:
     device_pool = make_pool(tmp_path)
     one, two = (device_pool.acquire(name, {"gpu": 2})["gpu"] for name in "ab")
     assert {each.source for each in (*one, *two)} == {"/dev/null", "/dev/zero", "/dev/full", "/dev/random"}
-    with pytest.raises(HostError, match="1 of gpu are asked for"):
+    with pytest.raises(HostError, match="Cannot assign 1 of resource gpu"):
         device_pool.acquire("c", {"gpu": 1})
     again = make_pool(tmp_path)  # after an agent restart
     assert again.acquire("a", {"gpu": 2})["gpu"] == one

@@ -43,7 +43,7 @@ def test_agent_offers_no_more_than_its_cgroup_limits() -> None:
 
 
 def test_reserve_that_consumes_all_capacity_is_rejected() -> None:
-    with pytest.raises(HostError, match=r"memory: the reserve \(268435456\) leaves nothing .* \(134217728\)"):
+    with pytest.raises(HostError, match=r"memory reserve \(256M\) leaves nothing .* \(128M\)"):
         take_inventory(Resources(), RESERVE, {}, "lxc", AgentLimits(2**27, None, "v2"))
 
 

@@ -53,7 +53,7 @@ def failed_checks(host: HostView) -> set[str]:
 
 
 def test_healthy_host_passes_all_checks(host: HostView) -> None:
-    assert failed_checks(host) - {"disk space", "files on disk"} == set()
+    assert failed_checks(host) - {"disk space", "inodes"} == set()
     assert (
         checks.worst_severity(
             each for each in findings_of(host).values() if not each.name.endswith(("disk space", "on disk"))
@@ -86,7 +86,7 @@ def test_every_problem_has_explanation_and_fix(tmp_path: Path) -> None:
         ("5.0.2", True, Severity.OK, ""),
         ("6.0.4", True, Severity.OK, ""),
         ("7.0.1", False, Severity.OK, ""),
-        ("7.0.1", True, Severity.ERROR, "no cgroup v1"),
+        ("7.0.1", True, Severity.ERROR, "does not support cgroup v1"),
         ("", True, Severity.OK, ""),
     ],
 )
@@ -121,8 +121,8 @@ def test_kernels_that_require_copying_images_are_reported(
 def test_data_directory_inaccessible_to_containers_is_reported(host: HostView) -> None:
     (host.root / "root/data").mkdir(parents=True)
     (host.root / "root").chmod(0o700)
-    finding = findings_of(replace(host, data_directory="/root/data/fofoca"))["way to the data directory"]
-    assert (finding.severity, finding.found) == (Severity.ERROR, "/root is closed")
+    finding = findings_of(replace(host, data_directory="/root/data/fofoca"))["data directory access"]
+    assert (finding.severity, finding.found) == (Severity.ERROR, "/root is not traversable")
 
 
 def test_loadable_overlay_module_counts_as_available(host: HostView) -> None:
@@ -149,9 +149,9 @@ def test_only_disk_of_data_directory_is_checked(host: HostView, monkeypatch: pyt
     mounts.write_text(f"{mounts.read_text()}\n/dev/sdd1 /var/lib/fofoca ext4 rw 0 0")
     assert findings_of(host)["discards"].severity is Severity.OK
     monkeypatch.setattr(HostView, "free_inodes", lambda *_: 1_000)
-    assert findings_of(host)["files on disk"].severity is Severity.WARNING
+    assert findings_of(host)["inodes"].severity is Severity.WARNING
     monkeypatch.setattr(HostView, "free_inodes", lambda *_: None)
-    assert findings_of(host)["files on disk"].severity is Severity.OK
+    assert findings_of(host)["inodes"].severity is Severity.OK
 
 
 def test_root_needs_no_subids_but_user_subids_in_container_range_are_reported(host: HostView) -> None:
@@ -168,7 +168,7 @@ def test_root_needs_no_subids_but_user_subids_in_container_range_are_reported(ho
     ("layout", "paths", "lacking"),
     [
         ("v1", ["memory", "cpu", "pids", "cpuset", "blkio", "hugetlb"], set()),
-        ("v1 beside v2", ["unified", "memory", "cpu", "pids", "cpuset", "blkio"], {"cgroup hugetlb"}),
+        ("v1 and v2", ["unified", "memory", "cpu", "pids", "cpuset", "blkio"], {"cgroup hugetlb"}),
         ("v1", ["memory", "cpu"], {"cgroup pids", "cgroup cpuset", "cgroup io", "cgroup hugetlb"}),
     ],
 )

@@ -37,7 +37,7 @@ async def test_concurrent_owners_get_distinct_ranges(tmp_path: Path) -> None:
 async def test_range_exhaustion_rejects_only_new_owners(tmp_path: Path) -> None:
     ranges = UserRanges(tmp_path / "ranges.json", 100_000, 1)
     base = await ranges.base("ann")
-    with pytest.raises(RangesExhausted, match="all 1 ranges"):
+    with pytest.raises(RangesExhausted, match="All 1 user id ranges"):
         await ranges.base("bob")
     assert await ranges.base("ann") == base
 
@@ -52,7 +52,7 @@ async def test_range_is_not_assigned_if_it_cannot_be_persisted(tmp_path: Path) -
 
 def test_corrupt_file_is_reported_and_not_overwritten(tmp_path: Path) -> None:
     (tmp_path / "ranges.json").write_text("{")
-    with pytest.raises(HostError, match="is damaged"):
+    with pytest.raises(HostError, match="is corrupt"):
         UserRanges(tmp_path / "ranges.json", 100_000, 10)
 
 

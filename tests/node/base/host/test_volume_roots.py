@@ -64,7 +64,7 @@ def test_writable_root_accessible_to_local_users_is_not_offered(tmp_path: Path) 
         assert open_root.unavailable_reason() is None
     finally:
         top.rmdir()
-    assert "no directory" in (VolumeRoot("x", Path("/etc/passwd")).unavailable_reason() or "")
+    assert "not a directory" in (VolumeRoot("x", Path("/etc/passwd")).unavailable_reason() or "")
     assert "No such file" in (VolumeRoot("x", tmp_path / "missing").unavailable_reason() or "")
 
 
@@ -89,19 +89,19 @@ def test_symlink_cannot_escape_volume(tmp_path: Path, lure: str) -> None:
     (tmp_path / "root" / "way").symlink_to(lure)
     for create in (False, True):
         for directory in ("way", "way/etc", "way/new"):
-            with pytest.raises(VolumeError, match=r"leads out|link where none"):
+            with pytest.raises(VolumeError, match=r"points outside|symlink where none"):
                 resolve_directory(VolumeRoot("x", tmp_path / "root", create=create), directory)
     assert [path.name for path in tmp_path.iterdir()] == ["root"]
 
 
 def test_directories_are_created_only_if_allowed(tmp_path: Path) -> None:
-    with pytest.raises(VolumeError, match="no such folder"):
+    with pytest.raises(VolumeError, match="does not exist"):
         resolve_directory(VolumeRoot("x", tmp_path), "a/b")
     assert resolve_directory(VolumeRoot("x", tmp_path, create=True, by_owner=True), "a/b") == str(
         tmp_path / "ana" / "a" / "b"
     )
     assert (tmp_path / "ana" / "a").stat().st_mode & 0o777 == 0o700
-    with pytest.raises(VolumeError, match="no such folder"):
+    with pytest.raises(VolumeError, match="does not exist"):
         resolve_directory(VolumeRoot("x", tmp_path, by_owner=True), "", owner="bob")
 
 
@@ -111,7 +111,7 @@ def test_owner_at_restricts_directory_to_user_named_in_path(tmp_path: Path) -> N
     assert resolve_directory(root, "pool/bob", owner="bob") == str(tmp_path / "pool" / "bob")
     (tmp_path / "pool" / "ana" / "way").symlink_to("../bob")
     for directory in ("pool/bob/home", "pool/bob/ana", "pool", "", "ana", "pool/ana/way"):
-        with pytest.raises(VolumeError, match=r"has to be ana|leads out"):
+        with pytest.raises(VolumeError, match=r"must be ana|points outside"):
             resolve_directory(root, directory)
 
 
@@ -164,7 +164,7 @@ def test_mount_points_copy_mode_of_image_directories(layers: Callable[..., Path]
 
 @pytest.mark.parametrize("target", ["/run", "/run/x", "/file", "/file/x"])
 def test_symlink_or_file_in_image_cannot_be_mount_point(layers: Callable[..., Path], target: str) -> None:
-    with pytest.raises(MountPointError, match="is a link or a file"):
+    with pytest.raises(MountPointError, match="is a symlink or a file"):
         layers(target)
 
 

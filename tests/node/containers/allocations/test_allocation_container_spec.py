@@ -79,7 +79,7 @@ def test_systemd_is_detected_by_name_or_job_setting(
 def test_systemd_combined_with_init_is_rejected() -> None:
     job = JobSpec(name="job", argv=("true",), request=Resources(250, 64 * MIB), life=Life(systemd=True))
     validate(job)
-    with pytest.raises(InvalidSpec, match=r"life\.systemd.*an init is process 1"):
+    with pytest.raises(InvalidSpec, match=r"life\.systemd.*an init process is PID 1"):
         validate(msgspec.structs.replace(job, life=Life(systemd=True, init=True)))
 
 
@@ -173,7 +173,7 @@ def test_image_user_gets_supplementary_groups(tmp_path: Path) -> None:
 
 
 def test_job_without_command_raises_no_command() -> None:
-    with pytest.raises(NoCommand, match="image web has none of its own"):
+    with pytest.raises(NoCommand, match="image web has no default command"):
         make_spec(argv=(), image="web")
 
 

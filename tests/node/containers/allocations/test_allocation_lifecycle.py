@@ -117,7 +117,7 @@ async def test_missing_image_fails_attempt_with_explanation(
     disk.create_runner(nursery).start(disk.allocation("exit", "0"))
     await trio.sleep(20)
     result = disk.ended().result
-    assert "no node that answers has it" in (result.error or "")
+    assert "not available on any reachable node" in (result.error or "")
     assert result.unfit, "another node may reach it"
 
 
@@ -207,7 +207,7 @@ async def test_stop_at_any_time_reports_exactly_one_exit(
     runner.stop(ALLOCATION_ID, 1.0, "cancelled")
     await trio.sleep(20)
     result = disk.ended().result
-    assert result.exit_code == 143 or "stopped before it was started" in (result.error or "")
+    assert result.exit_code == 143 or "stopped before it started" in (result.error or "")
     assert (
         str(ALLOCATION_ID) not in disk.containers.containers
         or disk.containers.containers[str(ALLOCATION_ID)].exit is not None
@@ -302,7 +302,7 @@ async def test_container_stops_only_when_lease_is_not_renewed(
     assert not [event for event in disk.events if isinstance(event, ContainerEnded)]
     await trio.sleep(8)
     result = disk.ended().result
-    assert (result.exit_code, result.error) == (None, "its lease passed without an answer from its home")
+    assert (result.exit_code, result.error) == (None, "its lease expired without a response from its home node")
 
 
 async def test_lease_arriving_after_exit_does_not_restart_container(

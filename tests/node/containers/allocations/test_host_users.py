@@ -102,7 +102,7 @@ def test_account_from_another_host_must_match_local_account() -> None:
     user = HostUser(name=CURRENT_ACCOUNT.pw_name, uid=CURRENT_ACCOUNT.pw_uid, gid=CURRENT_ACCOUNT.pw_gid)
     Accounts().verify(user)
     for other, message in (
-        (msgspec.structs.replace(user, name="no-such-name"), "this host has no account no-such-name"),
+        (msgspec.structs.replace(user, name="no-such-name"), "account no-such-name does not exist on this host"),
         (
             msgspec.structs.replace(user, uid=4242),
             f"{CURRENT_ACCOUNT.pw_name} has uid {CURRENT_ACCOUNT.pw_uid} here, not 4242",
@@ -132,7 +132,7 @@ def test_local_caller_is_identified_by_kernel_credentials() -> None:
     with pytest.raises(NotPermitted, match=r"uid 33 .*host\.users"):
         authenticator.principal(Headers(), {LOCAL_UID: 33, ACCOUNT: None})
     odd = HostUser(name="ANA$", uid=1002, gid=1)
-    with pytest.raises(NotPermitted, match="small letters"):
+    with pytest.raises(NotPermitted, match="lowercase letters"):
         authenticator.principal(Headers(), {LOCAL_UID: 1002, ACCOUNT: odd})
 
 

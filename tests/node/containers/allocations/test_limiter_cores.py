@@ -79,7 +79,7 @@ async def test_explicitly_requested_cores_are_not_assigned_exclusively(bench: Be
 
 async def test_request_for_only_exclusively_owned_cores_is_rejected(bench: Bench) -> None:
     await bench.start("1.0.1", Limits(exclusive_cores=2))
-    with pytest.raises(NotOffered, match="0-1 are owned"):
+    with pytest.raises(NotOffered, match="0-1 are reserved exclusively"):
         await bench.limiter.add(ContainerSpec(name="2.0.1", argv=("x",)), Limits(cores="0-1"))
 
 
@@ -109,5 +109,5 @@ async def test_exclusive_cores_are_retained_when_other_limits_change(bench: Benc
 
 
 async def test_limits_of_container_that_is_not_running_cannot_change(bench: Bench) -> None:
-    with pytest.raises(NotOffered, match="does not run"):
+    with pytest.raises(NotOffered, match="is not running"):
         await bench.limiter.change(ContainerSpec(name="1.0.1", argv=("x",)), Limits())

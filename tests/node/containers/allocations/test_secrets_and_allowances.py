@@ -78,7 +78,7 @@ def test_secret_survives_key_rotation_until_its_key_is_removed() -> None:
     new = ring.add(OTHER)
     ring.use(new)
     assert JobSecrets(ring).decrypt("ana", encrypted) == PLAINTEXT
-    with pytest.raises(SecretUnreadable, match="key it was sealed under was removed"):
+    with pytest.raises(SecretUnreadable, match="key that encrypted it was removed"):
         JobSecrets(KeyRing(OTHER)).decrypt("ana", encrypted)
 
 
@@ -150,7 +150,7 @@ def test_disallowed_volume_is_rejected_by_name(tmp_path: Path, wish: JobSpec, ow
 @pytest.mark.parametrize(
     ("wish", "why"),
     [
-        (Security(seccomp="lax"), "no system call filter lax"),
+        (Security(seccomp="lax"), "no seccomp filter named lax"),
         (Security(capabilities_add=("sys_admin",)), "no sys_admin"),
     ],
 )
@@ -162,7 +162,7 @@ def test_disallowed_seccomp_profile_or_capability_is_rejected_by_name(tmp_path: 
 def test_world_writable_seccomp_profile_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "loose.seccomp").write_text("2\n")
     (tmp_path / "loose.seccomp").chmod(0o666)
-    with pytest.raises(InvalidConfig, match="only root can change"):
+    with pytest.raises(InvalidConfig, match="not be writable by group or others"):
         read_allowances(FilesSettings(), SecuritySettings(seccomp_directory=str(tmp_path)))
 
 
@@ -214,7 +214,7 @@ async def test_decrypted_secrets_stay_in_memory_until_container_exits(tmp_path: 
 def test_insufficient_free_disk_is_node_fault_so_other_nodes_are_tried(tmp_path: Path) -> None:
     allowances = Allowances(disk=tmp_path)
     allowances.check_free(1 << 20)
-    with pytest.raises(DiskFull, match="the job asks for 1P") as refused:
+    with pytest.raises(DiskFull, match="the job requests 1P") as refused:
         allowances.check_free(1 << 50)
     assert is_node_fault(refused.value)
 

@@ -84,33 +84,37 @@ FILE = entry("bin/true", content=b"x")
             [entry("a", tarfile.SYMTYPE, linkname="b"), entry("b", tarfile.SYMTYPE, linkname="a"), entry("a/x")],
             "circle",
         ),
-        ("a", [entry("a", tarfile.LNKTYPE, linkname="etc/shadow")], "no earlier entry"),
-        ("a", [entry("a", tarfile.LNKTYPE, linkname="a")], "no earlier entry"),
+        ("a", [entry("a", tarfile.LNKTYPE, linkname="etc/shadow")], "not an earlier entry"),
+        ("a", [entry("a", tarfile.LNKTYPE, linkname="a")], "not an earlier entry"),
         ("b", [entry("a", tarfile.DIRTYPE), entry("b", tarfile.LNKTYPE, linkname="a")], "directory"),
         (
             "b",
             [entry("a", tarfile.SYMTYPE, linkname="/etc"), entry("b", tarfile.LNKTYPE, linkname="a/passwd")],
             "no earlier",
         ),
-        (".", [entry(".", tarfile.SYMTYPE, linkname="/")], "root must be a directory"),
-        ("a", [entry("a", tarfile.SYMTYPE, linkname="")], "symlink's target"),
-        ("a", [entry("a", tarfile.SYMTYPE, linkname="x" * 400)], "symlink's target"),
+        (".", [entry(".", tarfile.SYMTYPE, linkname="/")], "root entry .* must be a directory"),
+        ("a", [entry("a", tarfile.SYMTYPE, linkname="")], "target of symlink"),
+        ("a", [entry("a", tarfile.SYMTYPE, linkname="x" * 400)], "target of symlink"),
         ("n" * 100, [entry("n" * 256, content=b"")], "too long"),
         ("d/d/d", [entry("d/" * 21 + "x", content=b"")], "too long"),
         ("p/pp", [entry("/".join(["p", *["pp" * 40] * 4]), content=b"")], "too long"),
         ("tmp", [entry("tmp", tarfile.SYMTYPE, linkname="../../outside")], "must be a directory"),
         ("dev", [entry("dev", content=b"x")], "must be a directory"),
-        ("etc/hosts", [entry("etc/hosts", tarfile.DIRTYPE)], "must be a file"),
+        ("etc/hosts", [entry("etc/hosts", tarfile.DIRTYPE)], "must be a regular file"),
         ("a", [entry("a", content=b"x", uid=2**32 - 1)], "out of range"),
         ("a", [entry("a", content=b"x", uid=-1)], "out of range"),
         ("a", [entry("a", content=b"x", mtime=2**50)], "out of range"),
         ("cont", [entry("cont", b"M", b"x")], "tar type"),
-        ("a", [entry("a", content=b"x", pax_headers={"GNU.sparse.major": "1"})], "sparse file is damaged"),
-        ("a", [entry("a", content=b"9" * 512, pax_headers={"GNU.sparse.major": "1"})], "sparse file is damaged"),
+        ("a", [entry("a", content=b"x", pax_headers={"GNU.sparse.major": "1"})], "sparse map of .* is damaged"),
+        ("a", [entry("a", content=b"9" * 512, pax_headers={"GNU.sparse.major": "1"})], "sparse map of .* is damaged"),
         ("a", [entry("a", content=b"200000\n", pax_headers={"GNU.sparse.major": "1"})], "more than 100000 pieces"),
-        ("a", [entry("a", content=b"3\n0\n", pax_headers={"GNU.sparse.major": "1"})], "sparse file"),
-        ("a", [entry("a", pax_headers={"GNU.sparse.map": "0,1,0,1", "GNU.sparse.size": "9"})], "does not fit"),
-        ("a", [entry("a", pax_headers={"GNU.sparse.map": "0,x"})], "sparse file is damaged"),
+        ("a", [entry("a", content=b"3\n0\n", pax_headers={"GNU.sparse.major": "1"})], "sparse map"),
+        (
+            "a",
+            [entry("a", pax_headers={"GNU.sparse.map": "0,1,0,1", "GNU.sparse.size": "9"})],
+            "does not match the file's size",
+        ),
+        ("a", [entry("a", pax_headers={"GNU.sparse.map": "0,x"})], "sparse map of .* is damaged"),
         ("a", [entry("a", pax_headers={"GNU.sparse.map": "", "GNU.sparse.size": "9" * 12})], "more than 1048576 bytes"),
         ("f48", [entry(f"f{number:02}") for number in range(51)], "more than 50 entries"),
         (
@@ -151,7 +155,7 @@ async def test_zstd_archive_that_needs_huge_window_is_rejected(tmp_path: Path) -
 async def test_decompression_bomb_is_rejected_before_it_fills_disk(tmp_path: Path, kind: str) -> None:
     bomb = COMPRESSORS[kind](tar(FILE, entry("zeros", content=bytes(900_000))))
     assert len(bomb) * SMALL.ratio_max < 900_000
-    assert "refused as a bomb" in await import_error(tmp_path, bomb)
+    assert "rejected as a decompression bomb" in await import_error(tmp_path, bomb)
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -176,13 +180,13 @@ async def test_uncompressed_archive_truncated_anywhere_is_rejected(tmp_path: Pat
 
 @pytest.mark.parametrize("content", [b"", b"hello", b"PK\x03\x04" + bytes(2000), os.urandom(5000), b"{}" * 600])
 async def test_non_tar_input_is_reported_as_such(tmp_path: Path, content: bytes) -> None:
-    assert "no tar archive" in await import_error(tmp_path, content)
+    assert "not a tar archive" in await import_error(tmp_path, content)
 
 
 async def test_archive_without_files_is_rejected(tmp_path: Path) -> None:
-    assert "holds no files" in await import_error(tmp_path, tar())
+    assert "contains no files" in await import_error(tmp_path, tar())
     shutil.rmtree(tmp_path / "images")
-    assert "holds no files" in await import_error(tmp_path, tar(entry("./", tarfile.DIRTYPE)))
+    assert "contains no files" in await import_error(tmp_path, tar(entry("./", tarfile.DIRTYPE)))
 
 
 def with_checksum(block: bytearray) -> bytes:
@@ -213,14 +217,14 @@ async def test_extended_header_cannot_exhaust_memory(tmp_path: Path, kind: bytes
     info = entry("header", kind)[0]
     info.size = 2**33 - 1
     archive = info.tobuf(tarfile.USTAR_FORMAT) + bytes(4096)
-    assert "extended tar header of" in await import_error(tmp_path, archive)
+    assert "extended tar header is too large" in await import_error(tmp_path, archive)
 
 
 async def test_endless_extended_headers_are_rejected(tmp_path: Path) -> None:
     header = entry("long", tarfile.GNUTYPE_LONGNAME, b"name\0")[0].tobuf(tarfile.GNU_FORMAT) + b"name\0".ljust(
         512, b"\0"
     )
-    assert "in a row" in await import_error(tmp_path, header * 100 + tar(FILE))
+    assert "consecutive extended headers" in await import_error(tmp_path, header * 100 + tar(FILE))
 
 
 @pytest.mark.parametrize("text", [b"999 path=x\n", b"path=x\n", b"-5 path=x\n", b"10 path=xx", b"6 path\n", b"0 x=\n"])

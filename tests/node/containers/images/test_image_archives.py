@@ -190,20 +190,20 @@ async def test_rootfs_containing_manifest_json_is_imported_as_rootfs(tmp_path: P
 
 @pytest.mark.parametrize("name", ["blobs/sha256/" + "0" * 64, "0" * 64 + ".tar.gz", "0" * 64 + "/layer.tar"])
 async def test_partial_image_archive_is_not_imported_as_rootfs(tmp_path: Path, name: str) -> None:
-    assert "pack the whole image" in await import_error(tmp_path, tar(entry(name, b"x")))
+    assert "Export the whole image" in await import_error(tmp_path, tar(entry(name, b"x")))
 
 
 @pytest.mark.parametrize(
     ("reason", "upper"),
     [
-        ("'..' in a path", [entry("opt/../../.wh.etc")]),
+        ("contains '..'", [entry("opt/../../.wh.etc")]),
         ("must name one entry", [entry("opt/.wh.")]),
         ("must name one entry", [entry("opt/.wh..")]),
         ("must name one entry", [entry("opt/.wh...")]),
         ("must name one entry", [entry("opt/.wh.d/x")]),
-        ("which is a file", [entry("opt/a/x")]),
-        ("no earlier entry", [entry("opt/.wh.a"), entry("opt/b", kind=HARD, linkname="opt/a")]),
-        ("'..' in a path", [entry("opt/b", kind=HARD, linkname="../../etc/passwd")]),
+        ("is a file", [entry("opt/a/x")]),
+        ("not an earlier entry", [entry("opt/.wh.a"), entry("opt/b", kind=HARD, linkname="opt/a")]),
+        ("contains '..'", [entry("opt/b", kind=HARD, linkname="../../etc/passwd")]),
         ("more than 60 entries", [entry(f"opt/.wh.{number}") for number in range(60)]),
         ("more than 1048576 bytes", [entry(f"opt/r{number}", os.urandom(200_000)) for number in range(6)]),
         ("must be a directory", [entry(".wh.tmp"), entry("tmp", kind=LINK, linkname="/")]),
@@ -217,7 +217,7 @@ async def test_malicious_layer_rejects_whole_image(tmp_path: Path, reason: str, 
         archive = Layout([tar(*lower), tar(*upper)]).pack()
         assert len(archive) > SMALL.total_bytes_max
     message = await import_error(tmp_path, archive, bounds)
-    assert reason in message or "larger than what is taken" in message
+    assert reason in message or "exceeds the size limit" in message
     assert "layer 2 of 2" in message or "must be" in message or "larger" in message
 
 
@@ -242,20 +242,21 @@ def _replace_config(layout: Layout, text: bytes) -> None:
 
 GONE = {"digest": "sha256:" + "0" * 64, "size": 3}
 BAD_LAYOUTS: list[tuple[str, Callable[[Layout], object]]] = [
-    ("wanted was", lambda each: _swap(each, each.manifest["layers"][0], tar(entry("opt/evil", b"x")))),
-    ("wanted was", lambda each: _swap(each, each.manifest["config"], b"{}")),
-    ("wanted was", lambda each: _swap(each, each.index["manifests"][0], b"{}")),
-    ("its descriptor says", lambda each: _update_manifest(each, layers=[{**each.manifest["layers"][0], "size": 5}])),
-    ("does not hold it", lambda each: _update_manifest(each, layers=[GONE])),
-    ("only sha256", lambda each: _update_manifest(each, layers=[{**GONE, "digest": "sha512:" + "0" * 128}])),
-    ("only sha256", lambda each: _update_manifest(each, layers=[{**GONE, "digest": "sha256:../../index.json"}])),
-    ("1 layers and digests of 2", lambda each: _replace_config(each, configuration([tar(*OLD)] * 2))),
-    ("the configuration says", lambda each: _replace_config(each, configuration([b"other"]))),
-    ("is not what an image", lambda each: _replace_config(each, b'{"rootfs": 7}')),
-    ("is not what an image", lambda each: _replace_config(each, b"[" * 100_000)),
-    ("JSON; at most", lambda each: _replace_config(each, b" " * (5 << 20))),
+    ("was expected", lambda each: _swap(each, each.manifest["layers"][0], tar(entry("opt/evil", b"x")))),
+    ("was expected", lambda each: _swap(each, each.manifest["config"], b"{}")),
+    ("was expected", lambda each: _swap(each, each.index["manifests"][0], b"{}")),
+    ("its descriptor specifies", lambda each: _update_manifest(each, layers=[{**each.manifest["layers"][0],
+        "size": 5}])),
+    ("missing from the archive", lambda each: _update_manifest(each, layers=[GONE])),
+    ("Only sha256", lambda each: _update_manifest(each, layers=[{**GONE, "digest": "sha512:" + "0" * 128}])),
+    ("Only sha256", lambda each: _update_manifest(each, layers=[{**GONE, "digest": "sha256:../../index.json"}])),
+    ("1 layers and 2 layer digests", lambda each: _replace_config(each, configuration([tar(*OLD)] * 2))),
+    ("the configuration specifies", lambda each: _replace_config(each, configuration([b"other"]))),
+    ("Cannot parse the image metadata", lambda each: _replace_config(each, b'{"rootfs": 7}')),
+    ("Cannot parse the image metadata", lambda each: _replace_config(each, b"[" * 100_000)),
+    ("limit for JSON files", lambda each: _replace_config(each, b" " * (5 << 20))),
     ("holds 0 images", lambda each: each.index.update(manifests=[])),
-    ("does not hold it", lambda each: each.index.update(manifests=[*each.index["manifests"], GONE])),
+    ("missing from the archive", lambda each: each.index.update(manifests=[*each.index["manifests"], GONE])),
     (
         "holds 0 images for linux",
         lambda each: each.index["manifests"][0].update(platform={"os": "linux", "architecture": "s390x"}),
@@ -295,7 +296,7 @@ async def test_archive_symlinks_cannot_escape_archive(tmp_path: Path) -> None:
             entry(f"{digest(text)[7:]}.json", text),
             entry("manifest.json", json.dumps(manifest).encode()),
         )
-        assert "does not hold it" in await import_error(tmp_path, archive)
+        assert "missing from the archive" in await import_error(tmp_path, archive)
 
 
 async def test_decompression_bomb_in_layer_is_rejected(tmp_path: Path) -> None:

@@ -93,7 +93,7 @@ async def test_missing_mmdebstrap_error_names_package_to_install(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(ImageError, match="install the package mmdebstrap"):
+    with pytest.raises(ImageError, match="Install the mmdebstrap package"):
         await run_build(tmp_path)
 
 
@@ -127,7 +127,7 @@ async def test_only_one_build_runs_at_a_time(tmp_path: Path, play: InstallScript
     store = await ImageStore.open(tmp_path / "images")
     async with aclosing(store.build("deb:1", REQUEST, ImagesSection())) as steps:
         await anext(steps)
-        with pytest.raises(Busy, match="builds an image already"):
+        with pytest.raises(Busy, match="already building an image"):
             await anext(store.build("deb:2", REQUEST, ImagesSection()))
     assert leftovers(tmp_path) == []
 

@@ -124,7 +124,7 @@ async def test_content_with_wrong_digest_is_rejected_and_not_stored(
 
     original_export = ImageStore.export
     monkeypatch.setattr(ImageStore, "export", export_wrong_image)
-    with pytest.raises(ImageError, match=f"wanted was {digest}"):
+    with pytest.raises(ImageError, match=f"{digest} was expected"):
         await cluster.nodes["n2"].ensure(digest)
     assert cluster.nodes["n2"].store.images() == []
 
@@ -170,7 +170,7 @@ async def test_fetch_progress_reports_source_and_percentage(cluster: Cluster, mo
 
 
 async def test_content_that_no_node_has_is_reported_missing(cluster: Cluster) -> None:
-    with pytest.raises(ImageError, match="no node that answers has it"):
+    with pytest.raises(ImageError, match="not available on any reachable node"):
         await cluster.nodes["n1"].ensure("sha256:" + "0" * 64)
     with pytest.raises(UnknownImage):
         await cluster.nodes["n1"].digest_of("Not A Name")

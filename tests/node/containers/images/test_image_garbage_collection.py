@@ -138,7 +138,7 @@ async def test_image_stack_is_acquired_completely_or_not_at_all(cluster: Cluster
     assert node.stack(digests).roots == tuple(node.store.rootfs(digest) for digest in digests)
     for digest in digests:
         node.store.release(digest, "7.0.1")
-    with pytest.raises(ImageError, match="no node that answers has it"):
+    with pytest.raises(ImageError, match="not available on any reachable node"):
         await node.acquire([*digests, "sha256:" + "0" * 64], "7.0.1")
     assert [node.store.users(digest) for digest in digests] == [[]] * 3
 

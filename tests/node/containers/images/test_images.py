@@ -231,9 +231,9 @@ async def test_names_resolve_with_and_without_tag_and_by_digest(store: ImageStor
     ],
 )
 async def test_invalid_name_is_rejected_with_valid_syntax_in_error(store: ImageStore, source: Path, name: str) -> None:
-    with pytest.raises(ImageError, match="use 1 to "):
+    with pytest.raises(ImageError, match="Use 1 to "):
         await import_folder(store, name, source)
-    with pytest.raises(ImageError, match="use 1 to "):
+    with pytest.raises(ImageError, match="Use 1 to "):
         store.resolve(name)
     assert store.images() == []
 
@@ -303,9 +303,9 @@ async def test_image_in_use_cannot_be_removed_but_its_extra_name_can(store: Imag
     store.release(image.digest)
     await store.remove("base")
     assert store.images() == []
-    with pytest.raises(ImageError, match="not on this node"):
+    with pytest.raises(ImageError, match="not stored on this node"):
         store.acquire(image.digest)
-    with pytest.raises(ImageError, match="none of that name"):
+    with pytest.raises(ImageError, match="not found"):
         await store.remove("base")
 
 
@@ -427,11 +427,11 @@ async def test_full_disk_is_reported_and_nothing_is_stored(
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     monkeypatch.setattr("node.containers.images.archive.rootfs_builder.os.write", full)
-    with pytest.raises(ArchiveError, match="no space left on the disk"):
+    with pytest.raises(ArchiveError, match="no space left on this node's disk"):
         await import_folder(store, "base", source)
     monkeypatch.undo()
     monkeypatch.setattr("node.containers.images.disk_layout.os.fsync", full)
-    with pytest.raises(ImageError, match="no space left on the disk"):
+    with pytest.raises(ImageError, match="no space left on this node's disk"):
         await import_folder(store, "base", source)
     monkeypatch.undo()
     assert [image.name for image in store.images()] in ([], [""])
@@ -649,16 +649,16 @@ async def test_builtin_busybox_image_is_reproducible(store: ImageStore, tmp_path
 
 @needs_busybox
 def test_busybox_build_rejects_existing_directory(tmp_path: Path) -> None:
-    with pytest.raises(HostError, match="exists already"):
+    with pytest.raises(HostError, match="already exists"):
         build_busybox_rootfs(tmp_path)
 
 
 def test_dynamic_busybox_is_rejected_and_error_names_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.containers.images.busybox.BUSYBOX_PATHS", (Path("/bin/ls"),))
-    with pytest.raises(HostError, match="install the package busybox-static"):
+    with pytest.raises(HostError, match="Install the busybox-static package"):
         build_busybox_rootfs(tmp_path / "x")
     monkeypatch.setattr("node.containers.images.busybox.BUSYBOX_PATHS", (tmp_path / "absent",))
-    with pytest.raises(HostError, match="no busybox"):
+    with pytest.raises(HostError, match="busybox is not installed"):
         build_busybox_rootfs(tmp_path / "x")
     assert not (tmp_path / "x").exists()
 

@@ -368,7 +368,7 @@ async def test_content_with_wrong_digest_is_rejected(tmp_path: Path, registry: D
     proxy = RegistryProxy(registry, send_wrong_content)
     try:
         error_message = await pull_through(tmp_path, proxy)
-        assert "wanted was" in error_message
+        assert "was expected" in error_message
         assert "\n" not in error_message
     finally:
         proxy.stop()
@@ -481,7 +481,7 @@ async def test_invalid_registry_settings_are_rejected(tmp_path: Path, registry: 
     allowed = AllowedRegistries(tmp_path / "registries", SecretBox(None, PURPOSE))
     with pytest.raises(InvalidValue):
         allowed.prepare(registry, None)
-    with pytest.raises(InvalidValue, match="cluster with a key"):
+    with pytest.raises(InvalidValue, match="cluster that has a key"):
         allowed.prepare(Registry("a", user="b"), "c")
 
 

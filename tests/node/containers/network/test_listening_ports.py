@@ -15,10 +15,10 @@ LOOPBACK, EVERYWHERE = "0100007F", "00000000"
 @pytest.mark.parametrize(
     ("listens", "said"),
     [
-        ([(LOOPBACK, 8080)], "it listens at 127.0.0.1 alone; have it listen at 0.0.0.0"),
-        ([("0" * 24 + "01000000", 8080)], "it listens at 127.0.0.1 alone; have it listen at 0.0.0.0"),
+        ([(LOOPBACK, 8080)], "the program listens only on 127.0.0.1 but must listen on 0.0.0.0"),
+        ([("0" * 24 + "01000000", 8080)], "the program listens only on 127.0.0.1 but must listen on 0.0.0.0"),
         ([(LOOPBACK, 8080), (EVERYWHERE, 8080)], ""),
-        ([(EVERYWHERE, 3000), (LOOPBACK, 9000)], "nothing listens there, but at port 3000"),
+        ([(EVERYWHERE, 3000), (LOOPBACK, 9000)], "nothing listens on that port, but a program listens on port 3000"),
         ([], ""),
     ],
 )

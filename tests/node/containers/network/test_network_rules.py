@@ -90,13 +90,13 @@ def test_enabling_forwarding_preserves_router_advertised_routes() -> None:
 
 
 SOURCE = f"""
-from node.containers.network.pools import Range
+from node.containers.network.pools import AddressRange
 from node.containers.network.records import Attachment, Interface, PublishedPort
 from node.containers.network.rules import RemoteContainer, RuleContext, added, all_rules, removed
 INTERFACE = {INTERFACE!r}
 PORT = {PORT!r}
 ANN = {ANN!r}
-SETTING = RuleContext("fofoca_test", ("br0",), (Range.parse("10.77.1.0/24", "fd77::/64"),), range(1024, 2048))
+SETTING = RuleContext("fofoca_test", ("br0",), (AddressRange.parse("10.77.1.0/24", "fd77::/64"),), range(1024, 2048))
 """
 
 

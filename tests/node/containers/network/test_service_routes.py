@@ -256,6 +256,6 @@ async def test_loopback_port_forwards_to_instances_while_service_has_it(nursery:
 
 def test_job_cannot_take_service_port() -> None:
     pool = PortPool(range(1024, 2048), range(1500, 1502), [])
-    with pytest.raises(PoolExhausted, match="is a service's"):
+    with pytest.raises(PoolExhausted, match="is reserved for a service"):
         pool.allocate("tcp", 1501, (), {("tcp", 1501)})
     assert pool.allocate("tcp", 0, (), {("tcp", 1500)}) == 1501

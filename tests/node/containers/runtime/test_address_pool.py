@@ -34,7 +34,7 @@ def test_released_address_cools_down_and_is_reused_last() -> None:
     assert pool.release("a", 0.0) == first
     assert pool.release("a", 0.0) is None
     assert first not in [pool.allocate(f"b{number}", 1.0) for number in range(4)]
-    with pytest.raises(NetworkError, match="1 rest for some seconds more"):
+    with pytest.raises(NetworkError, match="1 will be available again in a few seconds"):
         pool.allocate("c", QUARANTINE_MIN_S - 0.1)
     pool.release("b1", 1.0)
     assert pool.allocate("c", QUARANTINE_S) == first
@@ -80,7 +80,7 @@ def test_host_port_has_one_holder_per_protocol() -> None:
     for wanted, reason in ((1500, "is taken"), (80, "allows 1024 to 2047")):
         with pytest.raises(NetworkError, match=reason):
             ports.allocate("tcp", wanted)
-    with pytest.raises(NetworkError, match="is taken by a program of its host") as host_conflict:
+    with pytest.raises(NetworkError, match="is in use by a program on this node's host") as host_conflict:
         ports.allocate("tcp", 1600, in_use=[("tcp", 1600)])
     assert not isinstance(host_conflict.value, PoolExhausted), "that is no matter of waiting"
     assert [ports.allocate("tcp", 0), ports.allocate("tcp", 0)] == [2000, 2001]

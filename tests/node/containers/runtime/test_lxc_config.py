@@ -149,5 +149,5 @@ def test_search_domains_may_contain_uppercase_and_underscores(tmp_path: Path) ->
 
 
 def test_field_value_cannot_inject_config_lines() -> None:
-    with pytest.raises(SpecError, match="several lines"):
+    with pytest.raises(SpecError, match="cannot contain a line break"):
         text(replace(SPEC, network=NetworkSpec("br0\nlxc.cap.keep = sys_admin", "10.77.1.5/24")), PATHS, HostFacts())

@@ -297,7 +297,7 @@ def test_prebuilt_binary_is_copied_out_of_private_directory(tmp_path: Path) -> N
 
 @pytest.mark.usefixtures("source_alone")
 def test_missing_compiler_error_names_package_to_install(tmp_path: Path) -> None:
-    with pytest.raises(UnavailableError, match="install gcc"):
+    with pytest.raises(UnavailableError, match="Install gcc"):
         supervisor.build(tmp_path, ["no-such-compiler"])
 
 
