@@ -60,7 +60,8 @@ from node.containers.network.services.service_ports import ServiceRoute
 
 subprocess.run("ip link set lo up; ip address add 10.1.1.1/24 dev lo", shell=True, check=True)
 subprocess.run("ip link add v0 type veth; ip address add 10.2.2.1/24 dev v0", shell=True, check=True)
-settings = NetworkSettings({"": ("br0", AddressRange.parse("10.77.0.0/24"))}, "test", range(1024, 9000), range(9000, 9100))
+pool = AddressRange.parse("10.77.0.0/24")
+settings = NetworkSettings({"": ("br0", pool)}, "test", range(1024, 9000), range(9000, 9100))
 network = ContainerNetwork(settings, Path(sys.argv[1]), Nftables())
 network.recover(())
 client = socket.socket(type=socket.SOCK_DGRAM)

@@ -110,7 +110,7 @@ async def test_submission_rejected_for_unwritable_ledger_never_runs(
         await node.effects.flush()
         node.done.clear()
         ledger._commit_delay_s = 60.0  # etcd is unreachable.
-        node.effects._write_error = lambda: LedgerUnreachable("etcd takes nothing")
+        node.effects._write_error = lambda: LedgerUnreachable("etcd is unreachable.")
         for _ in range(2):  # The client retries.
             with pytest.raises(LedgerUnreachable, match="Nothing was submitted"):
                 await node.effects.request(SubmitJob("ann", SPEC, 0.0, "key"))
@@ -136,7 +136,7 @@ async def test_retry_with_idempotency_key_of_rejected_submission_is_also_rejecte
         await node.effects.flush()
         ledger._commit_delay_s = 3.0
         node.effects._write_error = lambda: (
-            LedgerUnreachable("etcd takes nothing") if trio.current_time() < until_s else None
+            LedgerUnreachable("etcd is unreachable.") if trio.current_time() < until_s else None
         )
         until_s = trio.current_time() + 2.5
 
@@ -150,7 +150,7 @@ async def test_retry_with_idempotency_key_of_rejected_submission_is_also_rejecte
         async with trio.open_nursery() as nursery:
             nursery.start_soon(submit, 0.0)
             nursery.start_soon(submit, 1.0)
-        assert responses == ["etcd takes nothing. Nothing was submitted"] * 2
+        assert responses == ["etcd is unreachable. Nothing was submitted."] * 2
         await trio.sleep(60)
         assert node.of(StartContainer) == []
 

@@ -69,7 +69,7 @@ async def test_restore_replaces_ledger_and_retains_previous_one(tmp_path: Path) 
     await ledger.commit([job(9_007)])
     await ledger.close()
     before = await jobs_of(path)
-    with pytest.raises(InvalidValue, match="This is a backup of n7. Use a backup of n8"):
+    with pytest.raises(InvalidValue, match=r"This is a backup of n7\. Use a backup of n8"):
         restore(path, saved, "n8")
     assert await jobs_of(path) == before
 

@@ -142,7 +142,7 @@ async def test_response_to_another_call_is_rejected():
     await first.call("n2", "echo", b"one", 5)
     earlier = wire.responses[0]
     wire.tamper = lambda response: earlier
-    with pytest.raises(PeerRefused, match="can't be opened"):
+    with pytest.raises(PeerRefused, match="[Cc]annot (be )?decrypt"):
         await first.call("n2", "echo", b"two", 5)
 
 

@@ -18,7 +18,7 @@ def test_each_holder_gets_unique_address_other_than_bridge_address() -> None:
     taken = [pool.allocate(f"c{number}", 0.0) for number in range(5)]
     assert sorted(taken) == [f"10.77.1.{last}" for last in range(2, 7)]
     assert pool.allocate("c3", 0.0) == taken[3]
-    with pytest.raises(NetworkError, match=r"no address is free in 10.77.1.0/29: 5 containers"):
+    with pytest.raises(NetworkError, match=r"No address is free in 10.77.1.0/29: 5 are in use"):
         pool.allocate("c5", 0.0)
 
 
