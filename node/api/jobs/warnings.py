@@ -53,6 +53,6 @@ async def _dependency_warning(context: RequestContext, dependency: Dependency) -
         return ""
     never = evaluate(dependency, JobProgress(known=False), 0.0) is DependencyState.NEVER
     # The sbatch of release c555c3f recognizes this warning by "no such job" and "not waited for".
-    consequence = "the dependency can never be met" if never else "the dependency is ignored and not waited for"
+    consequence = "the dependency can never be satisfied" if never else "the dependency is ignored"
     text = f"{format_dependency(dependency)}: there is no such job, or it is no longer stored, so {consequence}"
     return JobWarning(text, WarningCode.NEVER_MET if never else WarningCode.NOT_WAITED_FOR)

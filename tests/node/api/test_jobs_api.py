@@ -537,7 +537,7 @@ async def test_time_filters_accept_human_formats(cluster):
 
 
 def test_relative_times_are_forwarded_as_unix_seconds():
-    known = (Parameter("since", "moment", ""), Parameter("name", "string", ""))
+    known = (Parameter("since", "timestamp", ""), Parameter("name", "string", ""))
     assert with_unix_times(b"name=10m&since=10m", known, 1_000.0) == b"name=10m&since=400.000"
     assert with_unix_times(b"name=a%20b&since=5", known, 1_000.0) == b"name=a%20b&since=5"
 

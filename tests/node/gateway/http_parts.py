@@ -98,16 +98,16 @@ class MemorySites:
     def uses(self) -> MemorySites:
         return self
 
-    def began(self, view: SiteView) -> None:
+    def request_started(self, view: SiteView) -> None:
         assert view.keeper == "n1"
         self.open[view.key] += 1
 
-    def ended(self, view: SiteView) -> None:
+    def request_finished(self, view: SiteView) -> None:
         self.open[view.key] -= 1
         self.used += 1
         assert self.open[view.key] >= 0
 
-    def answered(self, view: SiteView) -> None:
+    def address_given(self, view: SiteView) -> None:
         self.used += 1
 
     async def report_unready(self, key: str, controller: str, reason: str) -> SiteView:

@@ -142,7 +142,7 @@ async def test_response_to_another_call_is_rejected():
     await first.call("n2", "echo", b"one", 5)
     earlier = wire.responses[0]
     wire.tamper = lambda response: earlier
-    with pytest.raises(PeerRefused, match="[Cc]annot (be )?decrypt"):
+    with pytest.raises(PeerRefused, match="cannot decrypt its response"):
         await first.call("n2", "echo", b"two", 5)
 
 
@@ -197,7 +197,7 @@ async def test_call_times_out(autojump_clock):
     second.register("hang", hang)
     start = trio.current_time()
     # The timeout can expire first on either node.
-    with pytest.raises((PeerUnreachable, PeerRefused), match="no answer"):
+    with pytest.raises((PeerUnreachable, PeerRefused), match="timed out"):
         await first.call("n2", "hang", b"", 3)
     assert trio.current_time() - start == pytest.approx(3)
 

@@ -380,7 +380,7 @@ async def test_address_exhaustion_fails_attempt_but_not_agent(
     await trio.sleep(20)
     assert len(disk.started) == 5
     (failed,) = [event for event in disk.events if isinstance(event, ContainerEnded)]
-    assert "no address is free" in (failed.result.error or "")
+    assert "No address is free" in (failed.result.error or "")
 
 
 class FaultyRuntime(FakeRuntime):

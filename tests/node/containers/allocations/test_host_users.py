@@ -129,7 +129,7 @@ def test_local_caller_is_identified_by_kernel_credentials() -> None:
     assert (ana.name, ana.role, ana.account) == ("ana", Role.USER, ANA)
     root = HostUser(name="root", uid=0, gid=0)
     assert authenticator.principal(Headers(), {LOCAL_UID: 0, ACCOUNT: root}).admin
-    with pytest.raises(NotPermitted, match=r"uid 33 .*host\.users"):
+    with pytest.raises(NotPermitted, match=r"UID 33 .*host\.users"):
         authenticator.principal(Headers(), {LOCAL_UID: 33, ACCOUNT: None})
     odd = HostUser(name="ANA$", uid=1002, gid=1)
     with pytest.raises(NotPermitted, match="lowercase letters"):
@@ -210,7 +210,7 @@ async def test_gang_script_runs_only_in_first_task() -> None:
 async def test_job_without_host_user_gets_no_host_access() -> None:
     container = await granted(allocation(user=None))
     assert (container.session, container.host_folders, container.script) == (None, None, TEXT)
-    with pytest.raises(NotAllowed, match="own users"):
+    with pytest.raises(NotAllowed, match="requires a local account"):
         await granted(allocation(user=None, image="host"))
     with pytest.raises(NotAllowed, match=r"host\.files"):
         await granted(allocation(image="host"), HostSection(files=False))

@@ -138,7 +138,7 @@ def default_labels() -> dict[str, str]:
     [
         (job(files=Files(volumes=(Volume(name="none", target="/h"),))), "ana", "no volume none"),
         (job(files=Files(volumes=(Volume(name="data", target="/h"),))), "ana", "read-only on this node"),
-        (job(files=Files(volumes=(Volume(name="private", target="/h"),))), "eve", "no volume private for eve"),
+        (job(files=Files(volumes=(Volume(name="private", target="/h"),))), "eve", "no volume private that eve can use"),
     ],
 )
 def test_disallowed_volume_is_rejected_by_name(tmp_path: Path, wish: JobSpec, owner: str, why: str) -> None:
@@ -151,7 +151,7 @@ def test_disallowed_volume_is_rejected_by_name(tmp_path: Path, wish: JobSpec, ow
     ("wish", "why"),
     [
         (Security(seccomp="lax"), "no seccomp filter named lax"),
-        (Security(capabilities_add=("sys_admin",)), "no sys_admin"),
+        (Security(capabilities_add=("sys_admin",)), "does not allow these capabilities: sys_admin"),
     ],
 )
 def test_disallowed_seccomp_profile_or_capability_is_rejected_by_name(tmp_path: Path, wish: Security, why: str) -> None:

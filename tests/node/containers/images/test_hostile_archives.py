@@ -82,7 +82,7 @@ FILE = entry("bin/true", content=b"x")
         (
             "a/x",
             [entry("a", tarfile.SYMTYPE, linkname="b"), entry("b", tarfile.SYMTYPE, linkname="a"), entry("a/x")],
-            "circle",
+            "symlink loop",
         ),
         ("a", [entry("a", tarfile.LNKTYPE, linkname="etc/shadow")], "not an earlier entry"),
         ("a", [entry("a", tarfile.LNKTYPE, linkname="a")], "not an earlier entry"),
@@ -90,9 +90,9 @@ FILE = entry("bin/true", content=b"x")
         (
             "b",
             [entry("a", tarfile.SYMTYPE, linkname="/etc"), entry("b", tarfile.LNKTYPE, linkname="a/passwd")],
-            "no earlier",
+            "not an earlier entry",
         ),
-        (".", [entry(".", tarfile.SYMTYPE, linkname="/")], "root entry .* must be a directory"),
+        (".", [entry(".", tarfile.SYMTYPE, linkname="/")], "root entry '.' must be a directory"),
         ("a", [entry("a", tarfile.SYMTYPE, linkname="")], "target of symlink"),
         ("a", [entry("a", tarfile.SYMTYPE, linkname="x" * 400)], "target of symlink"),
         ("n" * 100, [entry("n" * 256, content=b"")], "too long"),
@@ -105,16 +105,16 @@ FILE = entry("bin/true", content=b"x")
         ("a", [entry("a", content=b"x", uid=-1)], "out of range"),
         ("a", [entry("a", content=b"x", mtime=2**50)], "out of range"),
         ("cont", [entry("cont", b"M", b"x")], "tar type"),
-        ("a", [entry("a", content=b"x", pax_headers={"GNU.sparse.major": "1"})], "sparse map of .* is damaged"),
-        ("a", [entry("a", content=b"9" * 512, pax_headers={"GNU.sparse.major": "1"})], "sparse map of .* is damaged"),
-        ("a", [entry("a", content=b"200000\n", pax_headers={"GNU.sparse.major": "1"})], "more than 100000 pieces"),
+        ("a", [entry("a", content=b"x", pax_headers={"GNU.sparse.major": "1"})], "sparse map of 'a' is damaged"),
+        ("a", [entry("a", content=b"9" * 512, pax_headers={"GNU.sparse.major": "1"})], "sparse map of 'a' is damaged"),
+        ("a", [entry("a", content=b"200000\n", pax_headers={"GNU.sparse.major": "1"})], "more than 100000 segments"),
         ("a", [entry("a", content=b"3\n0\n", pax_headers={"GNU.sparse.major": "1"})], "sparse map"),
         (
             "a",
             [entry("a", pax_headers={"GNU.sparse.map": "0,1,0,1", "GNU.sparse.size": "9"})],
             "does not match the file's size",
         ),
-        ("a", [entry("a", pax_headers={"GNU.sparse.map": "0,x"})], "sparse map of .* is damaged"),
+        ("a", [entry("a", pax_headers={"GNU.sparse.map": "0,x"})], "sparse map of 'a' is damaged"),
         ("a", [entry("a", pax_headers={"GNU.sparse.map": "", "GNU.sparse.size": "9" * 12})], "more than 1048576 bytes"),
         ("f48", [entry(f"f{number:02}") for number in range(51)], "more than 50 entries"),
         (
@@ -175,7 +175,7 @@ async def test_corrupt_compressed_archive_is_rejected(tmp_path: Path, kind: str)
 async def test_uncompressed_archive_truncated_anywhere_is_rejected(tmp_path: Path, length: int) -> None:
     archive = tar(entry("data", content=b"d" * 700))
     message = await import_error(tmp_path, archive[:length])
-    assert "truncated" in message or "no tar" in message
+    assert "truncated" in message or "not a tar archive" in message
 
 
 @pytest.mark.parametrize("content", [b"", b"hello", b"PK\x03\x04" + bytes(2000), os.urandom(5000), b"{}" * 600])
