@@ -115,11 +115,12 @@ def test_links_to_headings_resolve() -> None:
 
 
 def test_architecture_page_lists_actual_packages() -> None:
-    tree = (ROOT / "docs/internals/architecture.md").read_text().partition("\n## The tree\n")[2].partition("\n## ")[0]
-    for table in re.split(r"\n\n(?=\| `\w+/` \|)", tree)[1:]:
-        (package, *_), *rows = (re.findall(r"`(\w+)/`", row.split("|")[1]) for row in table.splitlines() if "`" in row)
-        packages = {path.parent.name for path in (ROOT / package).glob("*/__init__.py")}
-        assert (package, {name for row in rows for name in row}) == (package, packages)
+    page = (ROOT / "docs/internals/architecture.md").read_text()
+    tables = dict(re.findall(r"(?m)^\| `(\w+)/` \| Responsibility \|\n((?:\|.*\n)+)", page))
+    assert tables.keys() == {"scheduler", "node", "sim"}
+    for package, rows in tables.items():
+        listed = set(re.findall(r"(?m)^\| `(\w+)/` \|", rows))
+        assert listed == {path.parent.name for path in (ROOT / package).glob("*/__init__.py")}
 
 
 def test_every_alert_links_to_its_runbook() -> None:
