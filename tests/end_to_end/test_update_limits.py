@@ -96,7 +96,7 @@ def test_rlimits_match_request(fofoca: CommandLine) -> None:
 def test_job_with_unsupported_limits_stays_pending_with_reason(fofoca: CommandLine) -> None:
     job = fofoca.submit(*SMALL, "--device", "nosuch", "--rlimit", "nofile=100000000", "--", "true")
     explanation = fofoca.ok("explain", job).out
-    assert "no device nosuch" in explanation
+    assert "no device named nosuch" in explanation
     fofoca.ok("cancel", job)
     other = fofoca.submit(*SMALL, "--swap", "1G", "--", "true")
     assert "maximum swap is below" in fofoca.ok("explain", other).out
