@@ -34,7 +34,7 @@ def invitations(clock=None, pools=(), own_pool="10.77.1.0/24", more=()):
 
 def request_join(issuer, invitation, name="n9", networks=()):
     parsed = Invitation.parse(str(invitation))
-    return parsed.decrypt(issuer.answer(parsed.encrypt(Newcomer(name, "192.168.1.9", networks))), Welcome)
+    return parsed.decrypt(issuer.handle_join(parsed.encrypt(Newcomer(name, "192.168.1.9", networks))), Welcome)
 
 
 def test_invited_host_receives_keys_and_seeds():
@@ -49,7 +49,7 @@ def test_request_and_response_are_unreadable_without_invitation():
     issuer = invitations()
     invitation, _ = issuer.create(1, 60)
     request = invitation.encrypt(Newcomer("n9", "192.168.1.9"))
-    response = issuer.answer(request)
+    response = issuer.handle_join(request)
     assert b"192.168.1.9" not in request
     assert KEYS.strip().encode() not in response
     with pytest.raises(InvalidValue, match="encrypted with this invitation"):
@@ -109,6 +109,6 @@ def test_assigned_pool_avoids_host_networks_and_other_pools():
 
 @pytest.mark.parametrize("text", ["", "abc", "é" * 44, "A" * 43, "A" * 48])
 def test_malformed_invitation_is_rejected_without_echoing_it(text):
-    with pytest.raises(InvalidValue, match="44 characters") as refusal:
+    with pytest.raises(InvalidValue, match="44-character token") as refusal:
         Invitation.parse(text)
     assert not text or text not in str(refusal.value)

@@ -78,27 +78,28 @@ async def test_connection_is_reused_for_sequential_calls(answering):
     peers = ConnectionPool()
     for body in (b"aa", b"bb", b"cc"):
         assert await peers.post(ADDRESS, body, 5, 100) == (200, body)
-    assert len(node.lines) == 1
+    assert len(node.connections) == 1
     assert (
-        node.lines[0].requests[0] == b"POST /internal/v1/rpc HTTP/1.1\r\nhost: n1:8642\r\ncontent-length: 2\r\n\r\naa"
+        node.connections[0].requests[0]
+        == b"POST /internal/v1/rpc HTTP/1.1\r\nhost: n1:8642\r\ncontent-length: 2\r\n\r\naa"
     )
     peers.close()
-    assert not node.lines[0].open
+    assert not node.connections[0].open
 
 
 async def test_ticket_is_sent_as_header(answering):
     node = answering(lambda _: ok(b""))
     await ConnectionPool().post(ADDRESS, b"", 5, 10, ticket="let me in")
-    assert b"\r\nx-fofoca-ticket: let me in\r\n" in node.lines[0].requests[0]
+    assert b"\r\nx-fofoca-ticket: let me in\r\n" in node.connections[0].requests[0]
 
 
 async def test_connection_closed_by_peer_is_not_reused(answering):
     node = answering(lambda _: ok(b""))
     peers = ConnectionPool()
     await peers.post(ADDRESS, b"", 5, 10)
-    node.lines[0].close()
+    node.connections[0].close()
     await peers.post(ADDRESS, b"", 5, 10)
-    assert len(node.lines) == 2
+    assert len(node.connections) == 2
 
 
 async def test_idle_connection_is_closed_after_keep_alive(answering, autojump_clock):
@@ -107,7 +108,7 @@ async def test_idle_connection_is_closed_after_keep_alive(answering, autojump_cl
     await peers.post(ADDRESS, b"", 5, 10)
     await trio.sleep(KEEP_ALIVE_S + 1)
     await peers.post("n2:8642", b"", 5, 10)
-    assert [line.open for line in node.lines] == [False, True]
+    assert [line.open for line in node.connections] == [False, True]
 
 
 async def test_timed_out_connection_is_discarded(answering, autojump_clock):
@@ -115,7 +116,7 @@ async def test_timed_out_connection_is_discarded(answering, autojump_clock):
     peers = ConnectionPool()
     with pytest.raises(AgentUnreachable, match="in time"):
         await peers.post(ADDRESS, b"", 2, 10)
-    assert not node.lines[0].open
+    assert not node.connections[0].open
     node.answer = lambda _: ok(b"fresh")
     assert await peers.post(ADDRESS, b"", 2, 10) == (200, b"fresh")
 
@@ -132,13 +133,13 @@ async def test_connections_in_use_are_bounded(answering, autojump_clock):
         for _ in range(8):
             nursery.start_soon(call)
         await trio.sleep(1)
-        assert len(node.lines) == 3
+        assert len(node.connections) == 3
 
 
 async def test_rejected_call_closes_its_connection(answering):
     node = answering(lambda _: ok(b"no", "401 Unauthorized"))
     assert await ConnectionPool().post(ADDRESS, b"", 5, 10) == (401, b"no")
-    assert not node.lines[0].open
+    assert not node.connections[0].open
 
 
 @pytest.mark.parametrize(
@@ -158,7 +159,7 @@ async def test_malformed_response_raises_agent_unreachable(answering, answer, wh
     node = answering(lambda _: answer)
     with pytest.raises(AgentUnreachable, match=why):
         await ConnectionPool().post(ADDRESS, b"", 5, 10)
-    assert not node.lines[0].open
+    assert not node.connections[0].open
 
 
 @pytest.mark.parametrize("address", ["nowhere", "n1:eighty", "[::1]:x"])

@@ -105,7 +105,7 @@ def test_account_from_another_host_must_match_local_account() -> None:
         (msgspec.structs.replace(user, name="no-such-name"), "account no-such-name does not exist on this host"),
         (
             msgspec.structs.replace(user, uid=4242),
-            f"{CURRENT_ACCOUNT.pw_name} has uid {CURRENT_ACCOUNT.pw_uid} here, not 4242",
+            f"{CURRENT_ACCOUNT.pw_name} has uid {CURRENT_ACCOUNT.pw_uid} on this host instead of 4242",
         ),
     ):
         with pytest.raises(AccountMismatch, match=message) as refused:

@@ -255,10 +255,10 @@ BAD_LAYOUTS: list[tuple[str, Callable[[Layout], object]]] = [
     ("Cannot parse the image metadata", lambda each: _replace_config(each, b'{"rootfs": 7}')),
     ("Cannot parse the image metadata", lambda each: _replace_config(each, b"[" * 100_000)),
     ("limit for JSON files", lambda each: _replace_config(each, b" " * (5 << 20))),
-    ("holds 0 images", lambda each: each.index.update(manifests=[])),
+    ("contains 0 images", lambda each: each.index.update(manifests=[])),
     ("missing from the archive", lambda each: each.index.update(manifests=[*each.index["manifests"], GONE])),
     (
-        "holds 0 images for linux",
+        "contains 0 images for linux",
         lambda each: each.index["manifests"][0].update(platform={"os": "linux", "architecture": "s390x"}),
     ),
     ("linux/s390x", lambda each: _replace_config(each, each.config.replace(b'"linux"', b'"linux"').replace(

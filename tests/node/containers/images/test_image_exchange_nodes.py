@@ -218,7 +218,7 @@ async def test_content_with_another_name_or_in_use_is_not_deleted(cluster: Clust
 
 @pytest.mark.parametrize("method", ["image.names", "image.read"])
 async def test_malformed_peer_request_is_rejected(method: str, cluster: Cluster) -> None:
-    with pytest.raises(PeerRefused, match=r"is not valid|can.t be understood"):
+    with pytest.raises(PeerRefused, match=r"is not valid|cannot decode"):
         await cluster.wire.nodes["n1"].call("n2", method, b"\xc1", 1.0)
 
 

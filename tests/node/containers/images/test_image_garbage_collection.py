@@ -124,7 +124,7 @@ async def test_fetch_frees_space_by_evicting_cached_copies(cluster: Cluster) -> 
         await trio.sleep(0.002)
     assert [image.name for image in small.list()] == ["app2", "app3"]
     imported = [await cluster.put("n3", f"own{number}", text=f"own {number}") for number in range(2)]
-    with pytest.raises(ImageError, match="no room"):
+    with pytest.raises(ImageError, match="Not enough space"):
         await small.ensure(digests[0])
     assert {image.digest for image in small.list()} == set(imported)
 

@@ -154,7 +154,7 @@ async def main():
     source = Path(sys.argv[2])
     store = await ImageStore.open(Path(sys.argv[1]), disk_bytes_max=5000)
     async def expendable(digest): return True
-    store.room.expendable = expendable
+    store.space.expendable = expendable
     for number in range(10_000):
         (source / "content").write_bytes(b"%d" % number + b"." * 1000)
         image = await import_folder(store, f"image:{number % 7}", source)

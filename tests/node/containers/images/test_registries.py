@@ -185,7 +185,7 @@ async def test_image_for_local_platform_is_selected(tmp_path: Path, registry: Do
         for tag in ("all", "outer"):
             root = await nodes["n1"].pull(f"{registry.host}/team/many:{tag}")
             assert (root / "srv/version").read_text() == "1"
-        with pytest.raises(ImageError, match="only for linux/s390x"):
+        with pytest.raises(ImageError, match="Available platforms: linux/s390x"):
             await nodes["n1"].pull(f"{registry.host}/team/many:others")
 
 
@@ -378,7 +378,7 @@ async def test_missing_image_and_unreachable_registry_are_reported(tmp_path: Pat
     async with cluster(tmp_path, "n1") as nodes:
         node = nodes["n1"]
         await node.registries.allow(Registry(registry.host, plain_http=True), None)
-        with pytest.raises(UnknownImage, match="it has no team/app:9"):
+        with pytest.raises(UnknownImage, match="team/app:9 not found in registry"):
             await node.images.digest_of(f"{registry.host}/team/app:9")
         await node.registries.allow(Registry(registry.host), None)
         with pytest.raises(FetchInterrupted, match="plain-http"):

@@ -45,11 +45,11 @@ import subprocess
 listing = lambda: subprocess.run(["nft", "list", "ruleset"], capture_output=True, text=True, check=True).stdout
 tables.run(all_rules(SETTING, [], []))
 empty = listing()
-tables.run(added("fofoca_test", ANN))
+tables.run(add_attachment("fofoca_test", ANN))
 tables.run(remotes_changed("fofoca_test", (), remote))
 full = listing()
 tables.run(remotes_changed("fofoca_test", remote, ()))
-tables.run(removed("fofoca_test", ANN))
+tables.run(remove_attachment("fofoca_test", ANN))
 assert listing() == empty, listing()
 tables.run(all_rules(SETTING, [ANN], remote))
 assert listing() == full, listing()
@@ -92,7 +92,7 @@ def test_enabling_forwarding_preserves_router_advertised_routes() -> None:
 SOURCE = f"""
 from node.containers.network.pools import AddressRange
 from node.containers.network.records import Attachment, Interface, PublishedPort
-from node.containers.network.rules import RemoteContainer, RuleContext, added, all_rules, removed
+from node.containers.network.rules import RemoteContainer, RuleContext, add_attachment, all_rules, remove_attachment
 INTERFACE = {INTERFACE!r}
 PORT = {PORT!r}
 ANN = {ANN!r}
