@@ -105,6 +105,6 @@ def test_volume_quota_applies_to_its_nodes_and_accounts_and_is_enforced(tmp_path
         return quota_refusal([quota], owner, {user: size << 20 for user, size in taken_mib.items()}, settings)
 
     assert quota_error("ana", ana=49, eve=500) == quota_error("cleo") == ""
-    assert "allow eve no volumes" in quota_error("eve")
-    assert quota_error("ana", ana=50) == "the volumes of ana there take 50 MiB of 50"
-    assert quota_error("ana", bo=50, cleo=50) == "the volumes of all users there take 100 MiB of 100"
+    assert "eve has no volume quota" in quota_error("eve")
+    assert quota_error("ana", ana=50) == "the volumes of ana there use 50 of 50 MiB"
+    assert quota_error("ana", bo=50, cleo=50) == "the volumes of all users there use 100 of 100 MiB"
