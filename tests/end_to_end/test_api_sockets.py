@@ -133,7 +133,7 @@ async def test_images_are_streamed_in_both_directions(tmp_path):
         exported = await call(lambda: list(agents.get_stream("/v1/images/busybox:1/export", 10.0)))
         assert sum(map(len, exported)) == 64 * 65_536
         await call(agents.delete, "/v1/images/busybox:1")
-        with pytest.raises(ApiProblem, match="Image busybox:1 not found"):
+        with pytest.raises(ApiProblem, match="no image busybox:1"):
             await call(agents.delete, "/v1/images/busybox:1")
 
 
