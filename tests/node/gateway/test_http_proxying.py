@@ -384,7 +384,7 @@ async def test_idempotent_request_fails_over_from_silent_host(
         gateway.sites.add(port=next_one.port)
         assert (await reader.read_response())[0] == 200
         status, _, body = await writer.read_response()
-        assert (status, b"another one has taken its place" in body) == (502, True)
+        assert (status, b"its container was replaced" in body) == (502, True)
         assert len(next_one.requests) == 1
 
 

@@ -247,7 +247,7 @@ def test_application_options_must_match_catalogue(tmp_path: Path) -> None:
     [
         ("[app.x]\nport = 80\n", "image"),
         ('[app.x]\nimage = "a"\nport = 0\n', "port"),
-        ('[app.x]\nimage = "a{v}"\nport = 80\n', "no option"),
+        ('[app.x]\nimage = "a{v}"\nport = 80\n', "not an option"),
         ('[app.x]\nimage = "a"\nport = 80\ncolour = 1\n', "colour"),
         ('[app.x]\nimage = "a"\nport = 80\nmemory = "lots"\n', "memory"),
         ('[app.x]\nimage = "a"\nport = 80\noptions = { v = [] }\n', "options.v"),

@@ -330,7 +330,7 @@ async def test_unschedulable_site_is_reported_immediately_and_fixed_by_next_spec
         before_s = trio.current_time()
         view = await gateway.ensure_awake(huge, 30.0)
         assert (view.phase, view.hopeless) == (SitePhase.STARTING, True)
-        assert "memory is short on 3 of 3 nodes" in view.reason
+        assert "insufficient memory on 3 of 3 nodes" in view.reason
         assert trio.current_time() - before_s < 5.0
         assert (await gateway.ensure_awake(good, 30.0)).phase is SitePhase.AWAKE
         assert len(cluster.containers()) == 1

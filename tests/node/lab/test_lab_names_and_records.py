@@ -61,7 +61,7 @@ def test_state_file_round_trips_and_is_private() -> None:
 def test_exited_agent_is_reported_with_tail_of_its_log(tmp_path: Path) -> None:
     log = tmp_path / "n2.log"
     log.write_text("first\netcd does not start\n")
-    with pytest.raises(LabFailure, match="agent of n2 ended") as failure:
+    with pytest.raises(LabFailure, match="agent of n2 exited") as failure:
         status.require_agents([node("n2", keeper_pid=os.getpid(), log=str(log))])
     assert failure.value.details[-1] == "etcd does not start"
 

@@ -64,7 +64,7 @@ async def test_restore_replaces_ledger_and_retains_previous_one(tmp_path: Path) 
     await fill_ledger(path, 3)
     ledger = await SqliteLedger.open(path)
     await ledger.copy(saved, origin("backup", "n7"))
-    with pytest.raises(LedgerLocked, match="stop it"):
+    with pytest.raises(LedgerLocked, match="Stop it"):
         restore(path, saved, "n7")
     await ledger.commit([job(9_007)])
     await ledger.close()
@@ -116,7 +116,7 @@ async def test_invalid_backup_is_rejected_with_reason(tmp_path: Path, content: o
         saved.write_bytes(content)  # type: ignore[arg-type]
     with pytest.raises(InvalidValue, match=why) as raised:
         restore(path, saved, "n7")
-    assert str(raised.value).startswith(f"FILE: {shorten(str(saved))} is not valid; expected a")
+    assert str(raised.value).startswith(f"FILE: {shorten(str(saved))} is not valid. The file ")
     assert await content_of(path) == before
 
 

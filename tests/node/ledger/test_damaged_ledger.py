@@ -83,7 +83,9 @@ async def test_wal_damaged_anywhere_is_rejected_and_left_unchanged(tmp_path: Pat
     overwrite(ledger.log, int(share * (ledger.log.stat().st_size - 8)))
     before = ledger.files()
     for _ in range(2):  # A service manager restarts the agent repeatedly.
-        with pytest.raises(LedgerCorrupt, match=r"ledger\.db-wal is damaged: up to 41 commits.*restore a backup"):
+        with pytest.raises(
+            LedgerCorrupt, match=r"ledger\.db-wal is damaged: up to 41 of the latest commits.*restore a backup"
+        ):
             await content_of(ledger.path)
         assert ledger.files() == before
 

@@ -114,7 +114,7 @@ async def test_idle_connection_is_closed_after_keep_alive(answering, autojump_cl
 async def test_timed_out_connection_is_discarded(answering, autojump_clock):
     node = answering(lambda _: None)
     peers = ConnectionPool()
-    with pytest.raises(AgentUnreachable, match="in time"):
+    with pytest.raises(AgentUnreachable, match="timed out"):
         await peers.post(ADDRESS, b"", 2, 10)
     assert not node.connections[0].open
     node.answer = lambda _: ok(b"fresh")
@@ -145,13 +145,13 @@ async def test_rejected_call_closes_its_connection(answering):
 @pytest.mark.parametrize(
     ("answer", "why"),
     [
-        (ok(b"x" * 11), "passes 10 bytes"),
+        (ok(b"x" * 11), "exceeds 10 bytes"),
         (b"", "without a response"),
         (b"HTTP/1.1 200", "middle of the headers"),
         (b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nabc", "middle of the body"),
         (b"HTTP/1.1 200 OK\r\n\r\n", "Content-Length is missing or invalid"),
         (b"HTTP/1.1 200 OK\r\ncontent-length: -1\r\n\r\n", "Content-Length is missing or invalid"),
-        (b"SSH-2.0\r\ncontent-length: 1\r\n\r\nx", "no HTTP"),
+        (b"SSH-2.0\r\ncontent-length: 1\r\n\r\nx", "not HTTP"),
         (b"HTTP/1.1 200 OK\r\na: 1\r\nA: 2\r\n\r\n", "repeated"),
     ],
 )
@@ -171,7 +171,7 @@ async def test_invalid_address_is_unreachable(address):
 async def test_head_size_is_bounded():
     line = FakeConnection(lambda _: b"")
     line._waiting = b"x" * (HEAD_BYTES_MAX + 100)
-    with pytest.raises(Malformed, match="passes"):
+    with pytest.raises(Malformed, match="headers exceed"):
         await take_head(BufferedStream(line))
 
 

@@ -181,7 +181,7 @@ async def test_handler_errors_propagate_but_bug_details_are_only_logged(caplog):
     second.register("fail", fail)
     with pytest.raises(PeerRefused, match="node n2: no such thing here"):
         await first.call("n2", "refuse", b"", 5)
-    with pytest.raises(PeerRefused, match="node n2: an error in fail") as refused:
+    with pytest.raises(PeerRefused, match="node n2: internal error in fail") as refused:
         await first.call("n2", "fail", b"", 5)
     assert "secret" not in str(refused.value)
     assert "secret" in caplog.text

@@ -80,10 +80,11 @@ exec "$@"
 @pytest.mark.skipif(not has_ipv6(), reason="no IPv6")
 def test_enabling_forwarding_preserves_router_advertised_routes() -> None:
     program = (
-        "from node.containers.network.bridges import *; forward(True); forward(True)\nfor name in ('up0', 'br8', "
+        "from node.containers.network.bridges import *; enable_forwarding(True); enable_forwarding(True)\nfor name in "
+        "('up0', 'br8', "
         "'br9'): "
     )
-    program += "print((SETTINGS / 'ipv6/conf' / name / 'accept_ra').read_text().strip())"
+    program += "print((SYSCTL_NET / 'ipv6/conf' / name / 'accept_ra').read_text().strip())"
     command = ["unshare", "--net", "--mount", "sh", "-ec", ADVERTISED, "sh", sys.executable, "-c", program]
     done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
     assert done.stdout.split() == ["2", "2", "1"], done.stderr

@@ -54,7 +54,7 @@ async def test_location_survives_restart(tmp_path: Path) -> None:
     assert etcd is not None
     assert (etcd.cluster, etcd.urls) == ("e1", ("http://127.0.0.1:1",))
     (tmp_path / "place").write_text("{")
-    with pytest.raises(LedgerError, match="place: can't be read"):
+    with pytest.raises(LedgerError, match=r"Cannot read .*place"):
         ManagedLocator(tmp_path)
 
 
