@@ -1,6 +1,7 @@
 # make demo   run a guided tour: three local nodes run jobs, survive an agent crash and a host failure, and are removed
 # make test   run all checks (ruff, mypy) and all tests
 # make docs   build the manual as a searchable site in site/, and check its links
+# make test-fast   run all checks, and the quick tests that need neither root nor real agents or containers
 # make test-references   verify tests/*/reference against real Slurm and Docker (needs root and the packages listed in the scripts there)
 # make test-guest   run the container tests in a QEMU guest that has only cgroup v2 (takes over an hour)
 # Each target first creates a virtual environment in .venv. As root on Debian or Ubuntu, it also installs LXC and related packages.
@@ -10,8 +11,12 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.complete
 # Distribute tests by file, because a file's tests share a lab. pytest-xdist's groups have no effect with pytest 9.2.
 PYTEST_ARGUMENTS ?= -n auto --dist loadfile --no-loadscope-reorder
+# These tests start real agents, containers or etcd servers.
+PROCESS_TESTS := tests/end_to_end tests/upgrade tests/node/lab tests/node/agent/test_memory.py \
+	tests/node/containers/allocations tests/node/containers/runtime tests/node/contract/test_runtime_contract.py \
+	tests/node/ledger/test_etcd_ledger.py tests/node/ledger/test_record_migration.py
 
-.PHONY: setup demo test test-references host-for-tests test-guest check docs requirements deb clean
+.PHONY: setup demo test test-fast test-references host-for-tests test-guest check docs requirements deb clean
 
 setup: $(STAMP)
 	@tools/prepare-host
@@ -29,6 +34,9 @@ demo: setup
 test:
 	@$(MAKE) --no-print-directory --jobs=2 check docs host-for-tests
 	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS)
+
+test-fast: check
+	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) -m "not (slow or root or lxc or guest)" $(PROCESS_TESTS:%=--ignore=%)
 
 host-for-tests: setup
 	@tools/prepare-host test

@@ -158,6 +158,7 @@ def test_refused_port_alone_causes_no_false_failure() -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.slow
 def test_33_percent_packet_loss_causes_no_false_failure(seed: int) -> None:
     world = make_world(20, seed, Link(loss=0.33))
     log = record(world)
@@ -427,6 +428,7 @@ def test_joining_node_syncs_full_state_from_at_least_two_peers() -> None:
 
 
 @pytest.mark.parametrize(("count", "seed"), [(2, 1), (5, 2), (24, 3)])
+@pytest.mark.slow
 def test_long_network_partition_heals_automatically(count: int, seed: int) -> None:
     world = make_world(count, seed)
     addresses = [node.address for node in world.nodes.values()]

@@ -115,6 +115,7 @@ def test_noise_raises_only_bad_packet(noise: bytes) -> None:
 
 @given(st.lists(st.lists(json_like, max_size=9), max_size=5))
 @settings(max_examples=100)
+@pytest.mark.slow
 def test_any_structure_raises_bad_packet_or_round_trips(content: list[object]) -> None:
     data = msgpack.packb(content)
     try:

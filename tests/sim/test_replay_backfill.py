@@ -202,6 +202,7 @@ def test_fast_planner_matches_reference_start_times(policy: str, jobs: list[Job]
 
 @pytest.mark.parametrize("policy", REFERENCE_PLANNERS)
 @pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.slow
 def test_fast_planner_matches_reference_on_long_queues(policy: str, seed: int) -> None:
     rng = random.Random(seed)
     now, jobs = 0.0, []

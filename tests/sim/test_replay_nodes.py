@@ -38,6 +38,7 @@ published = pytest.mark.skipif(
         ("fragmentation", 95.39),
     ],
 )
+@pytest.mark.slow
 def test_openb_allocation_matches_published_figures(policy: str, per_cent: float) -> None:
     specs, pods = read_nodes(NODES)[0], read_pods(PODS)[0]
     runs = [place(specs, inflate(pods, specs, 130, seed), policy, seed) for seed in range(2)]

@@ -38,6 +38,7 @@ def summary(policy: str, clairvoyant: bool) -> Summary:
         ("conservative", False, "88.9973"),
     ],
 )
+@pytest.mark.slow
 def test_average_bounded_slowdown_matches_published_figure(policy: str, clairvoyant: bool, slowdown: str) -> None:
     result = summary(policy, clairvoyant)
     assert result.jobs == 28_481

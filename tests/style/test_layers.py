@@ -49,6 +49,7 @@ def modules(package: str) -> list[Path]:
 
 
 @pytest.mark.parametrize("package", PACKAGES)
+@pytest.mark.slow
 def test_packages_import_in_one_direction(package: str) -> None:
     violations = []
     for path in modules(package):

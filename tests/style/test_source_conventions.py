@@ -32,6 +32,7 @@ def code_lines(path: Path) -> set[int]:
     return numbers
 
 
+@pytest.mark.slow
 def test_no_function_exceeds_line_limit() -> None:
     violations = []
     for path in SOURCES:
@@ -66,6 +67,7 @@ def test_no_source_has_unfinished_work_markers() -> None:
     assert not violations
 
 
+@pytest.mark.slow
 def test_no_variable_is_named_found_who_or_what() -> None:
     """Such names do not describe their value. Fields are exempt, because `fofoca node check --json` has one."""
     nodes = [(path, node) for path in SOURCES for node in ast.walk(parsed(path))]

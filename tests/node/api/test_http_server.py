@@ -156,6 +156,7 @@ async def test_ambiguous_request_closes_connection(tmp_path: Path, head: bytes, 
 @pytest.mark.parametrize(
     "request_", [GET.replace(b"/a%20b", b"/quoted") + b"\r\n", CHUNKED.replace(b"/chunks", b"/quoted")]
 )
+@pytest.mark.slow
 async def test_body_that_looks_like_response_head_is_sent_immediately(tmp_path: Path, request_: bytes) -> None:
     response = await exchange(tmp_path, App(), request_, until=b"HTTP/1.1 200 OK\n")
     assert response.count(b"HTTP/1.1 200") == 2

@@ -87,6 +87,7 @@ def test_invalid_duration_is_rejected(text):
 
 
 @given(st.text(max_size=60))
+@pytest.mark.slow
 def test_any_text_parses_or_raises_invalid_value(text):
     for parse in (parse_cpu, parse_size, parse_duration):
         with suppress(InvalidValue):

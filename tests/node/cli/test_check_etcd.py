@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
 from click.testing import CliRunner
 
 from node.cli.commands.check import node
@@ -20,5 +21,6 @@ def test_unreachable_etcd_is_an_error(tmp_path: Path) -> None:
     assert findings(tmp_path / "c", 'kind = "etcd"\netcd_urls = ["http://127.0.0.1:1"]\n') == {"etcd": "error"}
 
 
+@pytest.mark.slow
 def test_etcd_is_not_checked_for_sqlite_ledger(tmp_path: Path) -> None:
     assert findings(tmp_path / "c", 'kind = "sqlite"\n') == {}

@@ -99,6 +99,7 @@ def test_unset_security_options_are_omitted() -> None:
     assert fields_of(requested, OPTIONS) == {"security": {"seccomp": "strict", "capabilities_drop": ["all", "chown"]}}
 
 
+@pytest.mark.slow
 def test_node_check_has_text_and_json_output(fofoca: Callable[..., Any]) -> None:
     shown, as_json = fofoca("node", "check", "--all"), fofoca("node", "check", "--json")
     findings = json.loads(as_json.out)

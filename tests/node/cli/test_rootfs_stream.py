@@ -94,6 +94,7 @@ def test_missing_path_is_rejected(tmp_path: Path) -> None:
         upload.read(tmp_path / "nothing")
 
 
+@pytest.mark.slow
 def test_closing_stream_early_leaks_no_thread(tmp_path: Path) -> None:
     (tmp_path / "big").write_bytes(bytes(5_000_000))
     before = threading.active_count()

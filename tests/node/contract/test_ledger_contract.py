@@ -107,6 +107,7 @@ async def test_last_change_in_commit_wins(store: Store) -> None:
     assert await ledger.load() == {"t": {"1": b"y"}}
 
 
+@pytest.mark.slow
 async def test_large_batches_and_values_round_trip(store: Store) -> None:
     ledger = await store.open()
     rows = {str(number): b"%d" % number for number in range(700)}
@@ -205,6 +206,7 @@ async def test_close_completes_pending_commits(store: Store) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
+@pytest.mark.slow
 async def test_random_commits_match_dictionary_model(store: Store, seed: int) -> None:
     rng = random.Random(seed)
     print("seed", seed)

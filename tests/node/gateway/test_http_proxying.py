@@ -119,6 +119,7 @@ async def test_response_without_length_becomes_chunked() -> None:
         assert b"chunked" not in rest
 
 
+@pytest.mark.slow
 async def test_one_gibibyte_is_streamed_without_buffering() -> None:
     size = 1 << 30
 

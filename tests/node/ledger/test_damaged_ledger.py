@@ -214,6 +214,7 @@ async def test_older_database_restored_with_its_wal_is_intact_and_marked_as_olde
 
 
 @pytest.mark.parametrize("seed", range(40))
+@pytest.mark.slow
 async def test_random_corruption_is_detected_or_harmless(tmp_path: Path, seed: int) -> None:
     print("seed", seed)
     rng = random.Random(seed)

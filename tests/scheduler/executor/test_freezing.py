@@ -438,6 +438,7 @@ def test_task_stays_frozen_after_policy_change_until_cpu_is_free() -> None:
     assert cluster.frozen(low) == []
 
 
+@pytest.mark.slow
 def test_simulations_with_freezing_keep_invariants() -> None:
     frozen = 0
     for seed in range(8):

@@ -55,6 +55,7 @@ def count_calls(home: Dispatcher, event: object) -> int:
 
 
 @pytest.mark.parametrize("spec", [SPEC, LARGE_SCRIPT], ids=["plain", "script"])
+@pytest.mark.slow
 def test_submission_cost_is_independent_of_backlog_size(spec) -> None:
     home = Dispatcher()
     home.handle(SetSetting("user/*", User(jobs_max=10_000), home.now))

@@ -56,6 +56,7 @@ def test_job_list_is_persisted_in_one_outcome():
 
 
 @given(st.lists(st.integers(1, 600), min_size=1, max_size=12))
+@pytest.mark.slow
 def test_job_list_is_placed_like_individual_submissions(amounts):
     together, one_by_one = home(), home()
     submit_list(together, [spec_with_cpu(amount) for amount in amounts])

@@ -217,6 +217,7 @@ def run_with_faults(seed: int):
 
 
 @pytest.mark.parametrize("batch", range(2))
+@pytest.mark.slow
 def test_ranges_keep_invariants_under_fault_injection(batch):
     results = [run_with_faults(seed) for seed in range(batch * 8, batch * 8 + 8)]
     assert not [format_world(result) for result in results if not result.passed]

@@ -173,6 +173,7 @@ class Cluster:
 @pytest.mark.parametrize("policy", [name for name, each in POLICIES.items() if not each.uses_residue])
 @pytest.mark.parametrize("per_mille", [0, 5, 100])
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.slow
 def test_engine_matches_full_scan(policy: str, per_mille: int, seed: int) -> None:
     cluster = Cluster(seed, policy, per_mille)
     steps = 1000 // per_mille if per_mille else 1_000_000

@@ -232,6 +232,7 @@ def leader_with_queue(jobs: int, sizes: int, owners: int = 1) -> tuple[Scheduler
     return leader, reports
 
 
+@pytest.mark.slow
 def test_pass_over_100_000_pending_jobs_keeps_agent_responsive():
     leader, reports = leader_with_queue(100_000, 500)
     assert len(leader.waiting()) == 100_000

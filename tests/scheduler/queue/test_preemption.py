@@ -206,6 +206,7 @@ def test_leader_crash_during_preemption_causes_no_second_victim() -> None:
     assert len(running(cluster, low)) == 2
 
 
+@pytest.mark.slow
 def test_simulations_with_tiers_preempt_and_keep_invariants() -> None:
     preempted = 0
     for seed in range(6):

@@ -188,6 +188,7 @@ def test_reranking_long_queue_does_not_block_scheduling() -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
+@pytest.mark.slow
 def test_daily_and_per_job_usage_agree_under_faults(seed: int) -> None:
     drawn = draw_plan(seed, nodes=4, homes=2, jobs=12)
     world = World(drawn)

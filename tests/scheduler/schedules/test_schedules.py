@@ -101,6 +101,7 @@ def test_only_majority_side_of_partition_runs_schedule():
 
 
 @pytest.mark.parametrize(("missed", "made_up_for"), [(Missed.LAST, 1), (Missed.NONE, 0)])
+@pytest.mark.slow
 def test_missed_policy_catches_up_last_run_or_none_after_outage(missed, made_up_for):
     cluster = ScheduleCluster()
     first = cluster.set("1h", missed=missed).next_unix_s
@@ -161,6 +162,7 @@ def test_new_controller_sees_active_run_of_unreachable_home():
     assert shown.runs[-1].why == f"job {run.job} is still running"
 
 
+@pytest.mark.slow
 def test_schedule_can_be_paused_resumed_run_and_removed():
     cluster = ScheduleCluster()
     cluster.set("1h")

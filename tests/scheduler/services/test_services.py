@@ -625,6 +625,7 @@ def test_rollback_uses_version_that_served_without_all_replicas():
     assert cluster.serving() == [1, 1, 1]
 
 
+@pytest.mark.slow
 def test_version_without_capacity_for_ten_minutes_is_abandoned():
     cluster = ServiceCluster()
     for name in cluster.world.hosts:
@@ -692,6 +693,7 @@ def apply_random_event(cluster: ServiceCluster, draw: random.Random, down: dict[
 
 
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.slow
 def test_service_converges_to_desired_state_after_random_faults(seed: int):
     draw, down = random.Random(seed), dict[str, str]()
     cluster = ServiceCluster(4, lost_grace_s=3.0, left_grace_s=20.0)

@@ -41,6 +41,7 @@ def test_skipped_capacity_check_shrinks_to_few_steps(
     assert any(each.guarantee == shrunk.guarantee for each in shrunk.result.violations)
 
 
+@pytest.mark.slow
 def test_unpersisted_job_shrinks_to_few_steps_deterministically(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -55,6 +56,7 @@ def test_unpersisted_job_shrinks_to_few_steps_deterministically(
     assert format_shrunk(shrink(broken)) == text
 
 
+@pytest.mark.slow
 def test_shrinking_respects_run_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(intake, "put_job", lambda _fx, _record: 0)
     assert shrink(first_violating_world("acknowledged changes are durable"), runs_max=3).runs == 3
@@ -70,6 +72,7 @@ def test_more_homes_than_nodes_is_rejected() -> None:
     assert str(result.exception) == "--homes: 9 is not valid. The value must not exceed --nodes (3)."
 
 
+@pytest.mark.slow
 def test_command_prints_shrunk_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(intake, "put_job", lambda _fx, _record: 0)
     result = CliRunner().invoke(world, ["--nodes", "3", "--jobs", "5", "--seed", "0", "--shrink"])

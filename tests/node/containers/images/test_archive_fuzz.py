@@ -111,6 +111,7 @@ members = st.builds(
 
 @given(st.lists(members, min_size=1, max_size=12), st.booleans())
 @settings(max_examples=300, deadline=None)
+@pytest.mark.slow
 def test_no_member_sequence_escapes_root_or_stores_forbidden_file_types(
     sequence: list[Member], privileged: bool
 ) -> None:

@@ -168,6 +168,7 @@ trio.run(main)
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.slow
 async def test_kill_9_during_imports_evictions_and_prunes_leaves_store_consistent(
     shelf: StoreFactory, seed: int
 ) -> None:

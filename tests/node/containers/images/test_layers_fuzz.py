@@ -12,6 +12,7 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -99,6 +100,7 @@ def _kind(path: Path) -> str:
 
 @given(layers)
 @settings(max_examples=400, deadline=None)
+@pytest.mark.slow
 def test_layers_match_reference_model_or_are_rejected(drawn: list[list[Member]]) -> None:
     with tempfile.TemporaryDirectory() as directory:
         root = Path(directory) / "rootfs"
@@ -151,6 +153,7 @@ documents = st.recursive(LEAVES, lambda inner: st.lists(inner) | st.dictionaries
 
 @given(documents)
 @settings(max_examples=150, deadline=None)
+@pytest.mark.slow
 def test_arbitrary_json_as_manifest_is_rejected(document: object) -> None:
     text = json.dumps(document).encode()
     for name in ("index.json", "manifest.json"):

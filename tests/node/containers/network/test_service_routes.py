@@ -163,6 +163,7 @@ def test_instance_resolves_only_to_reachable_addresses():
 
 
 @pytest.mark.parametrize("seed", range(20))
+@pytest.mark.slow
 def test_service_addresses_are_unique_and_identical_on_all_nodes(seed: int):
     rng = Random(seed)
     keys = {f"ana/web{number}": 0 for number in range(rng.randrange(2, 400))}

@@ -86,6 +86,7 @@ def hosts(count: int, racks: int = 1) -> list[CandidateHost]:
 
 
 @pytest.mark.parametrize("seed", range(60))
+@pytest.mark.slow
 def test_members_are_replaced_as_hosts_fail_permanently_one_by_one(seed: int) -> None:
     """etcd replaces each failed member before the next host fails, until three hosts remain."""
     rng = random.Random(seed)
