@@ -36,9 +36,9 @@ from node.agent.systemd import ServiceManager
 from node.api.framework.rpc import serve_calls
 from node.api.framework.server import serve
 from node.base import logs
+from node.base.config.addresses import join_address
 from node.base.config.agent import AgentConfig
 from node.base.config.node_address import with_node_address
-from node.base.config.sections import join_address
 from node.base.errors import IdentityTaken, NodeError
 from node.base.host.boot import BootRecord
 from node.base.host.process_tree import child_pids, reap

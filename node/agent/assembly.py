@@ -27,8 +27,8 @@ from node.agent.parts import BaseParts, SchedulerParts
 from node.agent.services import NodeServices
 from node.agent.sites import NodeSites
 from node.api.framework.tls import server_context
+from node.base.config.addresses import split_address
 from node.base.config.agent import AgentConfig
-from node.base.config.sections import split_address
 from node.base.errors import Busy, NodeError
 from node.base.host.device_watch import DeviceWatch
 from node.base.host.mounts.secret_files import SecretFiles

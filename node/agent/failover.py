@@ -25,10 +25,11 @@ from dataclasses import replace
 import trio
 
 from node.base import logs
+from node.base.config.addresses import join_address
 from node.base.config.agent import AgentConfig
 from node.base.config.gateway import GatewaySection
 from node.base.config.limits import LimitsSection
-from node.base.config.sections import NetworkSection, ResourcesSection, join_address
+from node.base.config.sections import NetworkSection, ResourcesSection
 from node.base.errors import NodeError
 from node.ledger.home_record import RecordLocator
 from node.ledger.protocol import LedgerElsewhere, LedgerLocked

@@ -21,8 +21,8 @@ import trio
 from node.agent.data_directory import DataDirectory
 from node.base import logs
 from node.base.aligned_sleep import aligned_sleep
+from node.base.config.addresses import join_address
 from node.base.config.agent import AgentConfig
-from node.base.config.sections import join_address
 from node.base.errors import IdentityTaken, InvalidConfig
 from node.base.host import cgroups
 from node.base.host.process_tree import find_by_path_argument

@@ -9,8 +9,9 @@ from pathlib import Path
 import trio
 
 from node.base import logs
+from node.base.config.addresses import split_address
 from node.base.config.agent import AgentConfig
-from node.base.config.sections import BRIDGE, split_address
+from node.base.config.sections import BRIDGE
 from node.containers.network import docker, routes
 from node.containers.network.bridges import INTERFACES, NetworkError, is_agent_bridge, remove_interface
 from node.containers.network.container_network import DEFAULT_NETWORK, ContainerNetwork, NetworkSettings, open_network

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from node.base import logs
+from node.base.config.addresses import split_address
 from node.base.config.agent import AgentConfig
-from node.base.config.sections import split_address
 from node.base.host.cgroups import Demand
 from node.base.security.tokens import Principal
 from node.containers.allocations.sessions.exec_sessions import ExecSessions

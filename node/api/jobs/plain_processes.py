@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from node.api.framework.services import Services
-from node.base.config.sections import split_address
+from node.base.config.addresses import split_address
 from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobSpec
 from scheduler.model.job_warning import JobWarning, WarningCode

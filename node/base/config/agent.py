@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from node.base.config.addresses import host_name, is_loopback, split_address
 from node.base.config.api import ApiSection
 from node.base.config.gateway import GatewaySection
 from node.base.config.host import USERS_SOCKET, HostSection
@@ -34,9 +35,6 @@ from node.base.config.sections import (
     RuntimeSection,
     SchedulingSection,
     SecuritySection,
-    host_name,
-    is_loopback,
-    split_address,
 )
 from node.base.errors import InvalidConfig
 from node.base.notation.toml_files import read_toml

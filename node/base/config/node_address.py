@@ -5,8 +5,8 @@ from __future__ import annotations
 import socket
 from dataclasses import replace
 
+from node.base.config.addresses import is_loopback, split_address
 from node.base.config.agent import AgentConfig
-from node.base.config.sections import is_loopback, split_address
 from node.base.errors import InvalidConfig
 
 WILDCARD_FAMILIES = {"0.0.0.0": socket.AF_INET, "::": socket.AF_INET6}  # noqa: S104 (only compared)

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import ipaddress
-import socket
 from dataclasses import dataclass
 from typing import Any
 
+from node.base.config.addresses import split_address
 from node.base.config.section import PATH, Section, setting
 from node.base.errors import InvalidConfig
 from node.base.host.devices.device_instances import INSTANCE
@@ -635,30 +635,3 @@ class EventsSection(Section, name="events", about="The events that the node stor
         low=1_000,
         high=100_000_000,
     )
-
-
-def join_address(host: str, port: int) -> str:
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
-def split_address(name: str, address: str) -> tuple[str, int]:
-    """Split `host:port` or `[v6]:port` into host and port. Raises InvalidConfig for the setting `name` if malformed."""
-    host, colon, port = address.rpartition(":")
-    host = host.removeprefix("[").removesuffix("]")
-    if not (colon and host and port.isascii() and port.isdigit() and 0 < int(port[:6]) < 65_536):
-        raise InvalidConfig(name, address, "Use HOST:PORT, such as 10.78.0.1:7946.")
-    return host, int(port)
-
-
-def is_loopback(host: str) -> bool:
-    if host == "localhost":
-        return True
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return False
-
-
-def host_name() -> str:
-    name = socket.gethostname().split(".")[0].lower()
-    return "".join(char if char.isascii() and char.isalnum() else "-" for char in name)[:63].strip("-") or "node"

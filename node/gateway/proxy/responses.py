@@ -9,7 +9,7 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
-from node.base.config.sections import join_address
+from node.base.config.addresses import join_address
 from node.base.lazy_module import lazy_module
 from node.gateway.proxy.errors import Refused
 from node.gateway.proxy.head import Request

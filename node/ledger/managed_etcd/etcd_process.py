@@ -18,7 +18,7 @@ from pathlib import Path
 import msgspec
 
 from node.base import logs
-from node.base.config.sections import join_address
+from node.base.config.addresses import join_address
 from node.base.errors import NodeError
 from node.base.host.durable_file import write_durably
 from node.base.host.process_tree import find_by_command_prefix

@@ -18,7 +18,7 @@ import msgspec
 import trio
 
 from node.base import logs
-from node.base.config.sections import join_address
+from node.base.config.addresses import join_address
 from node.base.errors import Conflict, InvalidValue, NodeError, PeerError
 from node.ledger.managed_etcd.etcd_process import EtcdMembership
 from node.ledger.managed_etcd.ha_status import EXTERNAL_ETCD, KEY, HaNodeStatus, HaStatusTable, ProtectionStatus

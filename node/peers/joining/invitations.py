@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from node.base.config.sections import join_address
+from node.base.config.addresses import join_address
 from node.base.errors import Busy, InvalidValue, NotPermitted
 from node.peers.joining.invitation import ID_BYTES, Invitation, Newcomer, Welcome
 

@@ -1,0 +1,35 @@
+"""Parse and format the host names and addresses in the configuration."""
+
+from __future__ import annotations
+
+import ipaddress
+import socket
+
+from node.base.errors import InvalidConfig
+
+
+def join_address(host: str, port: int) -> str:
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def split_address(name: str, address: str) -> tuple[str, int]:
+    """Split `host:port` or `[v6]:port` into host and port. Raises InvalidConfig for the setting `name` if malformed."""
+    host, colon, port = address.rpartition(":")
+    host = host.removeprefix("[").removesuffix("]")
+    if not (colon and host and port.isascii() and port.isdigit() and 0 < int(port[:6]) < 65_536):
+        raise InvalidConfig(name, address, "Use HOST:PORT, such as 10.78.0.1:7946.")
+    return host, int(port)
+
+
+def is_loopback(host: str) -> bool:
+    if host == "localhost":
+        return True
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False
+
+
+def host_name() -> str:
+    name = socket.gethostname().split(".")[0].lower()
+    return "".join(char if char.isascii() and char.isalnum() else "-" for char in name)[:63].strip("-") or "node"
