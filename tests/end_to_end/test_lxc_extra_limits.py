@@ -18,10 +18,10 @@ import pytest
 import trio
 
 from node.base.host.cgroups import CgroupError, DiskRate, ExtraLimits, HugePageLimit
+from node.base.host.cgroups.memory_pool import read_swap
 from node.base.host.devices.block_devices import whole_disk
 from node.base.host.devices.cdi import Device
 from node.base.host.devices.cores import CorePool, cores_by_memory_node
-from node.base.host.swap import read_swap
 from node.containers.allocations.resources.limit_policy import LimitPolicy
 from node.containers.allocations.resources.limiter import Limiter
 from node.containers.runtime.errors import StartError, UpdateError

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from node.base.host.cgroups.control_files import MEMORY_V1, MEMORY_V2, PAYLOAD_MARGIN_BYTES
 from node.base.host.cgroups.files import read, write
@@ -20,7 +21,6 @@ from node.base.host.cgroups.groups import Cgroups
 from node.base.host.cgroups.layouts import Hierarchy
 from node.base.host.cgroups.limits import Limits
 from node.base.host.cgroups.values import child_groups, read_number
-from node.base.host.swap import read_swap
 
 PAGE_BYTES = 4096
 RECLAIMABLE_V1 = ("total_inactive_file", "total_active_file")
@@ -34,6 +34,26 @@ THROTTLE_DIVISOR = 4
 """On v2, a container is throttled when only 1/THROTTLE_DIVISOR of its headroom remains, so that its cap can be raised
 in time.
 """
+
+
+SWAPS, DISKS = Path("/proc/swaps"), Path("/sys/block")
+
+
+class Swap(NamedTuple):
+    """The state of the host's swap. `in_memory` is the average number of bytes of RAM that one swapped byte uses."""
+
+    free_bytes: int
+    in_memory: float
+
+
+def read_swap(swaps: Path = SWAPS, disks: Path = DISKS) -> Swap:
+    free = used = in_memory = 0
+    for line in swaps.read_text(errors="replace").splitlines()[1:] if swaps.exists() else ():
+        path, _, size_kib, used_kib, _ = line.rsplit(maxsplit=4)
+        free, used = free + (int(size_kib) - int(used_kib) << 10), used + (int(used_kib) << 10)
+        if path.startswith("/dev/zram"):
+            in_memory += int((disks / Path(path).name / "mm_stat").read_text().split()[2])  # mem_used_total
+    return Swap(free, min(1.0, in_memory / used) if used else 0.0)
 
 
 class MemoryPool:

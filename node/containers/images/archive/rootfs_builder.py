@@ -38,7 +38,6 @@ from node.containers.images.archive.entries import (
     normalize_path,
 )
 from node.containers.images.archive.links import resolve_symlinks
-from node.containers.images.archive.notes import ImportNotes
 from node.containers.images.errors import ArchiveError, storage_error
 
 STANDARD_DEVICES = {
@@ -75,6 +74,34 @@ WRAPPED_NOTE = (
 UNWRAPPED_NOTE = "only the contents of this directory were imported"
 ATTRIBUTES_NOTE = "imported without access control lists and extended attributes, which images do not store"
 OWNERS_NOTE = f"owned by nobody in containers, which have no IDs above {CONTAINER_ID_MAX}"
+
+
+EXAMPLES_MAX = 3
+
+
+class ImportNotes:
+    """A count and the first few example paths for each kind of note.
+
+    Memory use does not grow with the number of entries.
+    """
+
+    def __init__(self) -> None:
+        self._counts: dict[str, int] = {}
+        self._examples: dict[str, list[str]] = {}
+
+    def add(self, kind: str, name: bytes) -> None:
+        """Count an entry under `kind`, a phrase that the example paths follow in the note."""
+        self._counts[kind] = self._counts.get(kind, 0) + 1
+        examples = self._examples.setdefault(kind, [])
+        if len(examples) < EXAMPLES_MAX:
+            examples.append(format_name(name))
+
+    def lines(self) -> tuple[str, ...]:
+        return tuple(f"{kind}: {', '.join(self._examples[kind])}{self._more_suffix(kind)}" for kind in self._counts)
+
+    def _more_suffix(self, kind: str) -> str:
+        more = self._counts[kind] - len(self._examples[kind])
+        return f" and {more} more" if more else ""
 
 
 class Inode(msgspec.Struct):

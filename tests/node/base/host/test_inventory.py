@@ -10,6 +10,7 @@ import psutil
 import pytest
 
 from node.base.host.agent_limits import AgentLimits, read_agent_limits
+from node.base.host.cgroups.memory_pool import read_swap
 from node.base.host.errors import HostError
 from node.base.host.inventory import (
     UsageSampler,
@@ -17,7 +18,6 @@ from node.base.host.inventory import (
     swap_bytes,
     take_inventory,
 )
-from node.base.host.swap import read_swap
 from scheduler.model.resources import Resources
 
 GIB = 2**30
