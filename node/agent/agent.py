@@ -415,12 +415,12 @@ class Agent:
         nursery.start_soon(self._stop_on_number_conflict, base.members)
         nursery.start_soon(identity.publish_newest_sequence, base.gossip)
         self._announce_images(base, parts.driver)
-        base.images.garbage_collector.needed = parts.driver.machine.parts.schedules.needs_image
+        base.images.garbage_collector.protect(parts.driver.machine.parts.schedules.needs_image)
         nursery.start_soon(base.images.garbage_collector.run)
         if base.images.pulls is not None:
             nursery.start_soon(base.images.pulls.run)
         if base.key_rotation is not None:
-            base.key_rotation.changed = lambda: self._apply_new_keys(base, nursery)
+            base.key_rotation.subscribe(lambda: self._apply_new_keys(base, nursery))
             nursery.start_soon(base.key_rotation.run)
         if base.protection is not None:
             nursery.start_soon(base.protection.run)
@@ -509,7 +509,6 @@ class Agent:
             base.gossip.set_state(IMAGES, held)
             driver.post(GossipReceived(self._name, IMAGES, held))
 
-        base.images.store.on_remove = base.runtime.forget_rootfs
         base.images.announce(publish)
 
     @staticmethod

@@ -46,6 +46,7 @@ from node.containers.images.registry.allowed import AllowedRegistries
 from node.containers.images.registry.client import RegistryClient
 from node.containers.images.registry.shared import SharedRegistries
 from node.containers.images.store import ImageStore
+from node.containers.runtime.runtime import Runtime
 from node.containers.volumes.quotas import VolumeQuotas
 from node.containers.volumes.registry import VolumeRegistry
 from node.containers.volumes.user_volumes import UserVolumes
@@ -153,7 +154,7 @@ class Assembly:
             events=events,
             tokens=TokenRegistry(self._directory.tokens, peers, members.alive),
             suspensions=Suspensions(self._directory.suspensions, peers, members.alive),
-            images=await self._images(peers, members, client),
+            images=await self._images(peers, members, client, runtime),
             registries=SharedRegistries(allowed, client, peers, members.alive),
             volumes=volumes,
             key_rotation=self._key_rotation(gossip.key_ring, peers, members),
@@ -195,9 +196,11 @@ class Assembly:
             ),
         )
 
-    async def _images(self, peers: Peers, members: Members, client: RegistryClient) -> ImageExchange:
+    async def _images(self, peers: Peers, members: Members, client: RegistryClient, runtime: Runtime) -> ImageExchange:
         settings = self._config.images
-        store = await ImageStore.open(self._directory.images, disk_bytes_max=settings.disk_bytes_max)
+        store = await ImageStore.open(
+            self._directory.images, disk_bytes_max=settings.disk_bytes_max, on_remove=runtime.forget_rootfs
+        )
         names = ImageNames(self._directory.root / "image_names")
         return ImageExchange(store, names, peers, members.alive, settings, client)
 

@@ -134,7 +134,7 @@ async def join_cluster(
         status = gossip.state_of(member.name).get(KEY)
         if status is not None and member.name != peers.name:
             peer_networks.apply_status(member.name, status)
-    network.on_change = peer_networks.on_containers_changed
+    network.subscribe(peer_networks.on_containers_changed)
     address_of = network.service_addresses.address_of
     services = ServiceNames(peers.name, services_named, address_of, service_for_requester, routed=network.routed)
     network.names = network.names and await _start_dns(network, peer_networks.tasks_of, services, nursery)

@@ -67,9 +67,16 @@ class KeyRotation:
         self._alive = alive
         self._command_lock = trio.Lock()
         self._apply_lock = trio.Lock()
-        self.changed: Callable[[], None] = lambda: None
-        """Called after the keys have changed."""
+        self._subscribers: list[Callable[[], None]] = []
         peers.register(METHOD, self._on_keys)
+
+    def subscribe(self, callback: Callable[[], None]) -> None:
+        """Call `callback` whenever the keys have changed."""
+        self._subscribers.append(callback)
+
+    def _notify_subscribers(self) -> None:
+        for callback in self._subscribers:
+            callback()
 
     # --- Operator commands
 
@@ -195,7 +202,7 @@ class KeyRotation:
                 raise KeysNotInSync(reason) from None
             self._keys = keys
             self._ring.replace(*keys.keys)
-        self.changed()
+        self._notify_subscribers()
         primary, *others = _ids(keys)
         log.info("cluster keys changed", version=keys.version, seals=primary, others=" ".join(others))
 

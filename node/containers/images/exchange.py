@@ -96,7 +96,7 @@ class ImageExchange:
             known_as = ((image.digest, *self.store.metadata(image.digest).pulled) for image in local_images)
             publish(holdings(digest for digests in known_as for digest in digests))
 
-        self.store.on_change = changed
+        self.store.subscribe(changed)
         changed()
 
     # --- names

@@ -48,8 +48,12 @@ class ImageGarbageCollector:
         self._can_pull = can_pull
         self._unnamed_keep_s = unnamed_keep_s
         store.space.expendable = self.expendable
-        self.needed: Callable[[str], bool] = lambda _digest: False
+        self._is_needed: Callable[[str], bool] = lambda _digest: False
         """Returns whether a future job refers to this digest, even if the name has since been reassigned."""
+
+    def protect(self, is_needed: Callable[[str], bool]) -> None:
+        """Keep the images whose digest `is_needed` accepts. The scheduler provides it once it has started."""
+        self._is_needed = is_needed
 
     async def run(self) -> None:
         """Periodically remove unnamed content that has been unused for `unnamed_keep_s`. Runs until cancelled."""
@@ -74,7 +78,7 @@ class ImageGarbageCollector:
         return self._can_pull(digest) or (self._store.metadata(digest).fetched and bool(await self._holders(digest)))
 
     def _is_referenced(self, digest: str) -> bool:
-        return self._names.is_named(digest) or self._store.is_named(digest) or self.needed(digest)
+        return self._names.is_named(digest) or self._store.is_named(digest) or self._is_needed(digest)
 
     def _unused(self, for_s: float) -> list[UnusedImage]:
         return [idle for idle in self._store.idle() if idle.last_used_unix_s <= time.time() - for_s]

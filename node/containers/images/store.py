@@ -88,7 +88,11 @@ class ImageStore:
     """
 
     def __init__(
-        self, directory: Path, bounds: ArchiveLimits | None = None, disk_bytes_max: int = DISK_BYTES_MAX
+        self,
+        directory: Path,
+        bounds: ArchiveLimits | None = None,
+        disk_bytes_max: int = DISK_BYTES_MAX,
+        on_remove: Callable[[Path], None] = lambda _rootfs: None,
     ) -> None:
         self._directory = directory
         self._incoming = directory / "incoming"
@@ -102,22 +106,33 @@ class ImageStore:
         self._uses = ImageUseCounts(lambda digest: disk_layout.mark_used(self._directory / disk_layout.hex_of(digest)))
         self.space = ImageSpace(disk_bytes_max, lambda: self.stored_bytes, self.idle, self.remove_idle)
         self._building = False
-        self.on_remove: Callable[[Path], None] = lambda rootfs: None
+        self.on_remove = on_remove
         """Called in a thread before an image's files are removed."""
-        self.on_change: Callable[[], None] = lambda: None
-        """Called when the set of stored images changes."""
+        self._subscribers: list[Callable[[], None]] = []
         self._fetches = SharedFetches(self._incoming, self._archive_bytes_max)
         self._index_lock = trio.Lock()
         self._builders = trio.CapacityLimiter(IMPORTS_AT_ONCE_MAX)
         self._serial = itertools.count()
         self._exporting: tuple[str, CanonicalTar] | None = None
 
+    def subscribe(self, callback: Callable[[], None]) -> None:
+        """Call `callback` whenever the set of stored images changes."""
+        self._subscribers.append(callback)
+
+    def _notify_subscribers(self) -> None:
+        for callback in self._subscribers:
+            callback()
+
     @classmethod
     async def open(
-        cls, directory: Path, bounds: ArchiveLimits | None = None, disk_bytes_max: int = DISK_BYTES_MAX
+        cls,
+        directory: Path,
+        bounds: ArchiveLimits | None = None,
+        disk_bytes_max: int = DISK_BYTES_MAX,
+        on_remove: Callable[[Path], None] = lambda _rootfs: None,
     ) -> ImageStore:
         """Open or create the store in `directory`, and clean up after any crash."""
-        store = cls(directory, bounds, disk_bytes_max)
+        store = cls(directory, bounds, disk_bytes_max, on_remove)
         await trio.to_thread.run_sync(store._load)
         return store
 
@@ -232,7 +247,7 @@ class ImageStore:
                 metadata = msgspec.structs.replace(metadata, pulled=(*metadata.pulled, key), stop_signal=stop_signal)
                 await _run_in_thread_shielded(partial(disk_layout.write_metadata, self._directory, metadata))
                 self._stored[digest] = metadata
-                self.on_change()
+                self._notify_subscribers()
 
     async def build(
         self, name: str, request: BuildRequest, settings: ImagesSection
@@ -295,7 +310,7 @@ class ImageStore:
             self._stored[digest], self._names = metadata, names
             raise
         self._uses.forget(digest)
-        self.on_change()
+        self._notify_subscribers()
         await _run_in_thread_shielded(partial(shutil.rmtree, trash_path, ignore_errors=True))  # retried on startup
 
     async def export(self, digest: str, offset: int = 0) -> AsyncGenerator[bytes, None]:
@@ -377,7 +392,7 @@ class ImageStore:
                 await _run_in_thread_shielded(partial(disk_layout.write_metadata, self._directory, metadata))
         self._stored[metadata.digest] = metadata
         self._uses.touch(metadata.digest)
-        self.on_change()
+        self._notify_subscribers()
         return metadata
 
     async def _set_name(self, name: ImageName | None, digest: str) -> None:

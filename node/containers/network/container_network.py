@@ -148,8 +148,15 @@ class ContainerNetwork:
         """The number of times that the full rule set has been loaded."""
         self.last_missing_s = -inf
         """The monotonic time at which part of the network was last found missing."""
-        self.on_change: Callable[[], None] = lambda: None
-        """Called when a container is attached or detached."""
+        self._subscribers: list[Callable[[], None]] = []
+
+    def subscribe(self, callback: Callable[[], None]) -> None:
+        """Call `callback` whenever the attached containers change."""
+        self._subscribers.append(callback)
+
+    def _notify_subscribers(self) -> None:
+        for callback in self._subscribers:
+            callback()
 
     def make_links(self) -> None:
         """Create missing bridges and addresses, and enable forwarding.
@@ -200,7 +207,7 @@ class ContainerNetwork:
         attachment = self._find_attachment(str(allocation.id)) or self._join_shared(allocation)
         if attachment is None:
             attachment = self._attach(allocation, allocation.spec.networking, owner_mark)
-            self.on_change()
+            self._notify_subscribers()
         return self._spec(allocation, attachment)
 
     def _find_attachment(self, name: str) -> Attachment | None:
@@ -219,7 +226,7 @@ class ContainerNetwork:
         if attachment is not None:
             attachment = msgspec.structs.replace(attachment, members=(*attachment.members, str(allocation.id)))
             self._records.put(attachment)
-            self.on_change()
+            self._notify_subscribers()
         return attachment
 
     def release_exited(self, name: str) -> None:
@@ -244,11 +251,11 @@ class ContainerNetwork:
             return
         if attachment.containers != (name,):
             self._records.shrink(_without(attachment, {name}))
-            self.on_change()
+            self._notify_subscribers()
             return
         self._forget(attachment.name)
         self._remove_rules(name, rules.remove_attachment(self._context.table, attachment))
-        self.on_change()
+        self._notify_subscribers()
 
     def _remove_rules(self, name: str, text: str) -> None:
         try:
