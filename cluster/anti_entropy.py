@@ -24,7 +24,7 @@ from cluster.core import Core
 from cluster.effects import StateChanged
 from cluster.errors import BadPacket
 from cluster.member_state import MemberStateMachine
-from cluster.membership import Address, Entry
+from cluster.membership import Address, MemberEntry
 from cluster.wire import Status
 
 MEMBERS_PER_BUCKET: Final = 8
@@ -86,7 +86,7 @@ class AntiEntropy:
         for entry in core.table.sample(core.rng, 1):
             self._open(entry.address, entry.name)
 
-    def on_digest_hint(self, digest: int, sender: Entry | None) -> None:
+    def on_digest_hint(self, digest: int, sender: MemberEntry | None) -> None:
         """Synchronize with the sender of a ping if its digest differs although the local table has been stable."""
         core = self._core
         if sender is None or digest == core.buckets.root & 0xFFFFFFFF:

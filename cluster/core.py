@@ -23,7 +23,7 @@ from cluster.config import PACKET_BYTES_MAX, GossipConfig
 from cluster.dissemination import RumourQueue
 from cluster.effects import Effect, IdentityChanged, OpenStream, SendDatagram
 from cluster.encryption import ENCRYPTION_OVERHEAD_BYTES, HEADER_BYTES, SESSION_BYTES, Decryptor, Encryptor, KeyRing
-from cluster.membership import Address, Entry, Identity, MemberTable, short_id
+from cluster.membership import Address, Identity, MemberEntry, MemberTable, short_id
 from cluster.state import Buckets, StateStore
 from cluster.suspicion import LocalHealth
 
@@ -165,13 +165,13 @@ class Core:
         )
 
     def refresh_local_digest(self) -> None:
-        digest = Entry(self.alive, wire.Status.ALIVE, 0.0).compute_digest()
+        digest = MemberEntry(self.alive, wire.Status.ALIVE, 0.0).compute_digest()
         self._set_digest(self.short_id, digest ^ self.store.digest(self.identity.name))
 
-    def refresh_digest(self, entry: Entry) -> None:
+    def refresh_digest(self, entry: MemberEntry) -> None:
         self._set_digest(entry.short_id, entry.compute_digest() ^ self.store.digest(entry.name))
 
-    def drop_digest(self, entry: Entry) -> None:
+    def drop_digest(self, entry: MemberEntry) -> None:
         self._set_digest(entry.short_id, 0)
 
     def _set_digest(self, number: int, digest: int) -> None:
@@ -185,7 +185,7 @@ class Core:
         """Return the highest protocol version that both sides support, or the lowest local one for an unknown peer."""
         return self.config.protocol_min if alive is None else min(self.config.protocol_max, alive.protocol_max)
 
-    def send(self, address: Address, parts: list[bytes], to: Entry | None) -> None:
+    def send(self, address: Address, parts: list[bytes], to: MemberEntry | None) -> None:
         """Send a datagram, piggybacking rumours and state that the receiver is not known to have."""
         counters = self.counters
         if to is not None and (self.rumours or self.deltas):
@@ -207,21 +207,23 @@ class Core:
         self.counters.bytes_out_state += sum(map(len, deltas))
         return rumours + deltas
 
-    def emit(self, address: Address, parts: list[bytes], to: Entry | None) -> None:
+    def emit(self, address: Address, parts: list[bytes], to: MemberEntry | None) -> None:
         """Encrypt and send a datagram without piggybacking."""
         version = self.version_for(None if to is None else to.alive)
         data = self.datagram_encryptor.encrypt(version, wire.join(parts))
         self.counters.packets_out += 1
         self.effects.append(SendDatagram(address, data))
 
-    def encrypt_frame(self, frame: wire.Frame, to: Entry | None, request_nonce: bytes = b"") -> bytes:
+    def encrypt_frame(self, frame: wire.Frame, to: MemberEntry | None, request_nonce: bytes = b"") -> bytes:
         """Encode and encrypt a stream frame. A reply is bound to its request by `request_nonce`."""
         version = self.version_for(None if to is None else to.alive)
         data = self.stream_encryptor.encrypt(version, wire.encode(frame), request_nonce)
         self.counters.bytes_out_streams += len(data)
         return data
 
-    def open_stream(self, stream_id: int, address: Address, frame: wire.Frame, to: Entry | None, wait_s: float) -> None:
+    def open_stream(
+        self, stream_id: int, address: Address, frame: wire.Frame, to: MemberEntry | None, wait_s: float
+    ) -> None:
         data = self.encrypt_frame(frame, to)
         self.stream_nonces[stream_id] = data[:HEADER_BYTES]
         self.effects.append(OpenStream(stream_id, address, data, wait_s))

@@ -24,7 +24,7 @@ from cluster.effects import Effect, NameConflict, StreamReply
 from cluster.encryption import HEADER_BYTES, Decryptor, KeyRing
 from cluster.errors import BadPacket, InvalidConfig, NotRunning
 from cluster.member_state import MemberStateMachine
-from cluster.membership import Address, Entry, Identity, Member
+from cluster.membership import Address, Identity, Member, MemberEntry
 from cluster.probe import Prober
 from cluster.wire import Status
 
@@ -100,7 +100,7 @@ class Gossip:
             self._dispatch(message, sender, source)
         return self._take_effects()
 
-    def _dispatch(self, message: wire.Datagram, sender: Entry | None, source: Address) -> None:
+    def _dispatch(self, message: wire.Datagram, sender: MemberEntry | None, source: Address) -> None:
         prober = self._prober
         if isinstance(message, wire.Ping):
             if prober.on_ping(message, sender, source):

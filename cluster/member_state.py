@@ -16,7 +16,7 @@ from cluster import wire
 from cluster.config import MEMBERS_MAX
 from cluster.core import Core
 from cluster.effects import MemberChanged, NameConflict, StateChanged
-from cluster.membership import Entry
+from cluster.membership import MemberEntry
 from cluster.suspicion import Suspicion, timeout_s
 from cluster.wire import Status
 
@@ -29,7 +29,7 @@ class MemberStateMachine:
     `check` is called to probe a member that another node has accused.
     """
 
-    def __init__(self, core: Core, check: Callable[[Entry], None]) -> None:
+    def __init__(self, core: Core, check: Callable[[MemberEntry], None]) -> None:
         self._core = core
         self._check = check
         self.leaving = False
@@ -77,7 +77,7 @@ class MemberStateMachine:
             return
         if alive.protocol_min > config.protocol_max or alive.protocol_max < config.protocol_min:
             return
-        entry = Entry(alive, status, since_s)
+        entry = MemberEntry(alive, status, since_s)
         core.table.put(entry)
         core.refresh_digest(entry)
         core.effects.append(MemberChanged(entry.snapshot(), None, status, "joined", alive.name))
@@ -90,7 +90,7 @@ class MemberStateMachine:
         """Add a member without any notification or rumour."""
         core = self._core
         if alive.name != core.identity.name and core.table.get(alive.name) is None:
-            entry = Entry(alive, Status.ALIVE, core.now_s)
+            entry = MemberEntry(alive, Status.ALIVE, core.now_s)
             core.table.put(entry)
             core.refresh_digest(entry)
 
@@ -116,7 +116,7 @@ class MemberStateMachine:
             entry, status, {Status.LEFT: "left", Status.DOWN: "refused"}.get(status, "no response"), by, source
         )
 
-    def _is_current(self, entry: Entry, boot_epoch: int, incarnation: int) -> bool:
+    def _is_current(self, entry: MemberEntry, boot_epoch: int, incarnation: int) -> bool:
         """Return whether a statement applies to the member's current boot and incarnation.
 
         A higher incarnation is adopted.
@@ -132,11 +132,11 @@ class MemberStateMachine:
 
     # -- Local observations
 
-    def accuse(self, entry: Entry, silent: bool) -> None:
+    def accuse(self, entry: MemberEntry, silent: bool) -> None:
         """Start or confirm a suspicion with this node as the accuser."""
         self._accuse(entry, self._core.identity.name, silent, "")
 
-    def declare_down(self, entry: Entry, refused_by: list[str]) -> None:
+    def declare_down(self, entry: MemberEntry, refused_by: list[str]) -> None:
         """Mark an agent as down because its host refused packets from this node and others."""
         if entry.live:
             self._core.counters.downs += 1
@@ -151,13 +151,13 @@ class MemberStateMachine:
         if entry is not None and entry.status == Status.FAILED:
             self._mark_departed(entry, Status.LEFT, "removed", self._core.identity.name, "")
 
-    def confirm_down(self, entry: Entry) -> None:
+    def confirm_down(self, entry: MemberEntry) -> None:
         """Clear the suspicion of a member that is down, because its host still responds."""
         self._clear_suspicion(entry)
 
     # -- Suspicion
 
-    def _accuse(self, entry: Entry, by: str, silent: bool, source: str) -> None:
+    def _accuse(self, entry: MemberEntry, by: str, silent: bool, source: str) -> None:
         core = self._core
         if entry.status > Status.DOWN:
             return
@@ -177,7 +177,7 @@ class MemberStateMachine:
         core.spread_accusation(statement, source)
         self._schedule_expiry(entry, suspicion)
 
-    def _schedule_expiry(self, entry: Entry, suspicion: Suspicion) -> None:
+    def _schedule_expiry(self, entry: MemberEntry, suspicion: Suspicion) -> None:
         core = self._core
         members = len(core.table.live) + 1
         wait_s = timeout_s(core.config, members, suspicion.confirmations, suspicion.silent)
@@ -186,7 +186,7 @@ class MemberStateMachine:
             suspicion.deadline_s = deadline_s
             core.timers.at(deadline_s, self._expire, entry, suspicion, deadline_s)
 
-    def _expire(self, entry: Entry, suspicion: Suspicion, deadline_s: float) -> None:
+    def _expire(self, entry: MemberEntry, suspicion: Suspicion, deadline_s: float) -> None:
         core = self._core
         if entry.suspicion is not suspicion or suspicion.deadline_s != deadline_s:
             return
@@ -199,14 +199,14 @@ class MemberStateMachine:
         reason = f"suspected for {waited_s:.1f} s by {', '.join(suspicion.accusers)}"
         self._mark_departed(entry, Status.FAILED, reason, core.identity.name, "")
 
-    def _clear_suspicion(self, entry: Entry) -> None:
+    def _clear_suspicion(self, entry: MemberEntry) -> None:
         if entry.suspicion is not None:
             self._core.drop_accusations(entry.name, entry.suspicion.accusers)
             entry.suspicion = None
 
     # -- Transitions
 
-    def _mark_departed(self, entry: Entry, status: Status, reason: str, by: str, source: str) -> None:
+    def _mark_departed(self, entry: MemberEntry, status: Status, reason: str, by: str, source: str) -> None:
         alive = entry.alive
         about = (alive.name, alive.boot_epoch, alive.incarnation)
         statement: wire.Rumour = wire.Left(*about)
@@ -219,7 +219,9 @@ class MemberStateMachine:
         self._core.spread(alive.name, statement, source)
         self._schedule_forget(entry)
 
-    def _change(self, entry: Entry, status: Status, reason: str, by: str, alive: wire.Alive | None = None) -> None:
+    def _change(
+        self, entry: MemberEntry, status: Status, reason: str, by: str, alive: wire.Alive | None = None
+    ) -> None:
         core = self._core
         old = entry.status
         moved = alive is not None and (alive.host, alive.port, alive.boot_epoch) != (
@@ -234,7 +236,7 @@ class MemberStateMachine:
         if old != status or moved:
             core.effects.append(MemberChanged(entry.snapshot(), old, status, reason, by))
 
-    def _schedule_forget(self, entry: Entry) -> None:
+    def _schedule_forget(self, entry: MemberEntry) -> None:
         due_s = entry.since_s + self.retention_s(entry.status)
         self._core.timers.at(due_s, self._forget, entry, entry.status, entry.since_s)
 
@@ -242,7 +244,7 @@ class MemberStateMachine:
         config = self._core.config
         return config.forget_left_after_s if status == Status.LEFT else config.forget_after_s
 
-    def _forget(self, entry: Entry, status: Status, since_s: float) -> None:
+    def _forget(self, entry: MemberEntry, status: Status, since_s: float) -> None:
         core = self._core
         if (entry.status, entry.since_s) != (status, since_s) or core.table.get(entry.name) is not entry:
             return

@@ -86,7 +86,7 @@ def _digest(name: str, boot_epoch: int, incarnation: int, status: int) -> int:
     return int.from_bytes(hashlib.blake2b(text, digest_size=8).digest(), "big") >> 1
 
 
-class Entry:
+class MemberEntry:
     """A row of the member table. Only `MemberTable` modifies it, in place."""
 
     __slots__ = ("alive", "digest", "position", "ring_key", "short_id", "since_s", "status", "suspicion")
@@ -129,35 +129,35 @@ class MemberTable:
 
     def __init__(self, local_name: str) -> None:
         self._local_key = (short_id(local_name), local_name)
-        self._entries: dict[str, Entry] = {}
-        self.live: list[Entry] = []
+        self._entries: dict[str, MemberEntry] = {}
+        self.live: list[MemberEntry] = []
         """The alive and suspect members, in arbitrary order. Callers must not modify this or `failed`."""
-        self.failed: dict[str, Entry] = {}
+        self.failed: dict[str, MemberEntry] = {}
         self._ring: list[tuple[int, str]] = []
-        self._by_session: dict[bytes, Entry] = {}
+        self._by_session: dict[bytes, MemberEntry] = {}
         self._by_id: dict[int, str] = {}
-        self._by_address: dict[Address, Entry] = {}
+        self._by_address: dict[Address, MemberEntry] = {}
 
     def __len__(self) -> int:
         return len(self._entries)
 
-    def __iter__(self) -> Iterator[Entry]:
+    def __iter__(self) -> Iterator[MemberEntry]:
         return iter(self._entries.values())
 
-    def get(self, name: str) -> Entry | None:
+    def get(self, name: str) -> MemberEntry | None:
         return self._entries.get(name)
 
-    def by_session(self, session: bytes) -> Entry | None:
+    def by_session(self, session: bytes) -> MemberEntry | None:
         return self._by_session.get(session)
 
-    def by_short_id(self, number: int) -> Entry | None:
+    def by_short_id(self, number: int) -> MemberEntry | None:
         name = self._by_id.get(number)
         return None if name is None else self._entries.get(name)
 
-    def by_address(self, address: Address) -> Entry | None:
+    def by_address(self, address: Address) -> MemberEntry | None:
         return self._by_address.get(address)
 
-    def put(self, entry: Entry) -> None:
+    def put(self, entry: MemberEntry) -> None:
         self._entries[entry.name] = entry
         self._by_session[entry.alive.session] = entry
         self._by_id[entry.short_id] = entry.name
@@ -168,7 +168,7 @@ class MemberTable:
         elif entry.status == Status.FAILED:
             self.failed[entry.name] = entry
 
-    def change(self, entry: Entry, status: Status, since_s: float, alive: wire.Alive | None = None) -> None:
+    def change(self, entry: MemberEntry, status: Status, since_s: float, alive: wire.Alive | None = None) -> None:
         """Change a row's status, and its identity if `alive` is given.
 
         Raises IllegalTransition for an invalid change.
@@ -193,7 +193,7 @@ class MemberTable:
         if was_live != entry.live:
             (self._remove_live if was_live else self._add_live)(entry)
 
-    def forget(self, entry: Entry) -> None:
+    def forget(self, entry: MemberEntry) -> None:
         if entry.live:
             self._remove_live(entry)
         del self._entries[entry.name]
@@ -203,7 +203,7 @@ class MemberTable:
         self._unindex_address(entry)
         del self._ring[bisect.bisect_left(self._ring, entry.ring_key)]
 
-    def sample(self, rng: random.Random, count: int, without: str = "") -> list[Entry]:
+    def sample(self, rng: random.Random, count: int, without: str = "") -> list[MemberEntry]:
         """Return up to `count` distinct live members, chosen uniformly at random."""
         live = self.live
         if count + 1 >= len(live):
@@ -217,10 +217,10 @@ class MemberTable:
                 chosen.append(entry)
         return chosen
 
-    def ring_targets(self, down_max: int) -> list[Entry]:
+    def ring_targets(self, down_max: int) -> list[MemberEntry]:
         """Return the members that this node monitors: the next live member on the ring, and down members before it."""
         start = bisect.bisect(self._ring, self._local_key)
-        targets: list[Entry] = []
+        targets: list[MemberEntry] = []
         for step in range(len(self._ring)):
             entry = self._entries[self._ring[(start + step) % len(self._ring)][1]]
             if entry.live:
@@ -229,15 +229,15 @@ class MemberTable:
                 targets.append(entry)
         return targets
 
-    def _unindex_address(self, entry: Entry) -> None:
+    def _unindex_address(self, entry: MemberEntry) -> None:
         if self._by_address.get(entry.address) is entry:
             del self._by_address[entry.address]
 
-    def _add_live(self, entry: Entry) -> None:
+    def _add_live(self, entry: MemberEntry) -> None:
         entry.position = len(self.live)
         self.live.append(entry)
 
-    def _remove_live(self, entry: Entry) -> None:
+    def _remove_live(self, entry: MemberEntry) -> None:
         last = self.live.pop()
         if last is not entry:
             self.live[entry.position] = last

@@ -14,7 +14,7 @@ from typing import Final
 from cluster import wire
 from cluster.core import Core, Timer
 from cluster.member_state import MemberStateMachine
-from cluster.membership import Address, Entry
+from cluster.membership import Address, MemberEntry
 from cluster.wire import Status
 
 DOWN_WATCHED_MAX: Final = 8
@@ -26,7 +26,7 @@ STREAM_PROBES_MAX: Final = 32
 class _Probe:
     __slots__ = ("asked", "entry", "helpers_refused", "nacks", "refused", "sequence", "silent", "timer")
 
-    def __init__(self, entry: Entry, sequence: int) -> None:
+    def __init__(self, entry: MemberEntry, sequence: int) -> None:
         self.entry = entry
         self.sequence = sequence
         self.asked = 0
@@ -44,7 +44,9 @@ class _Relay:
 
     timer: Timer
 
-    def __init__(self, address: Address, origin: Entry | None, origin_address: Address, for_sequence: int) -> None:
+    def __init__(
+        self, address: Address, origin: MemberEntry | None, origin_address: Address, for_sequence: int
+    ) -> None:
         self.address = address
         self.origin = origin
         self.origin_address = origin_address
@@ -84,14 +86,14 @@ class Prober:
         if target is not None:
             self.probe(target)
 
-    def _next_on_ring(self) -> Entry | None:
+    def _next_on_ring(self) -> MemberEntry | None:
         targets = self._core.table.ring_targets(DOWN_WATCHED_MAX)
         if not targets:
             return None
         self._ring_count += 1
         return targets[self._ring_count % len(targets)]
 
-    def _next_in_order(self) -> Entry | None:
+    def _next_in_order(self) -> MemberEntry | None:
         table = self._core.table
         for _ in range(2):
             while self._order:
@@ -102,20 +104,20 @@ class Prober:
             self._core.rng.shuffle(self._order)
         return None
 
-    def check_soon(self, entry: Entry) -> None:
+    def check_soon(self, entry: MemberEntry) -> None:
         """Probe a member that another node accused, with a probability that makes only some nodes verify it at once."""
         core = self._core
         confirmers = core.config.confirm_probes
         if confirmers and core.rng.random() * len(core.table.live) < confirmers:
             core.timers.at(core.now_s + core.rng.random() * CONFIRM_SPREAD_S, self._check, entry, entry.suspicion)
 
-    def _check(self, entry: Entry, suspicion: object) -> None:
+    def _check(self, entry: MemberEntry, suspicion: object) -> None:
         if entry.suspicion is suspicion:
             self.probe(entry)
 
     # -- Running a probe
 
-    def probe(self, entry: Entry) -> None:
+    def probe(self, entry: MemberEntry) -> None:
         """Ping a member, unless a probe of it is in progress."""
         core = self._core
         if entry.name in self._probed:
@@ -130,7 +132,7 @@ class Prober:
         )
         self._ping(entry, sequence)
 
-    def _ping(self, entry: Entry, sequence: int) -> None:
+    def _ping(self, entry: MemberEntry, sequence: int) -> None:
         core = self._core
         parts = [wire.encode(wire.Ping(sequence, entry.short_id, core.buckets.root & 0xFFFFFFFF))]
         alive, suspicion = entry.alive, entry.suspicion
@@ -193,14 +195,14 @@ class Prober:
 
     # -- Incoming messages
 
-    def on_ping(self, ping: wire.Ping, sender: Entry | None, source: Address) -> bool:
+    def on_ping(self, ping: wire.Ping, sender: MemberEntry | None, source: Address) -> bool:
         """Acknowledge a ping if it is addressed to this node, and return whether it was."""
         if ping.target != self._core.short_id:
             return False
         self._core.send(source, [wire.encode(wire.Ack(ping.sequence))], sender)
         return True
 
-    def on_ack(self, ack: wire.Ack, sender: Entry | None) -> None:
+    def on_ack(self, ack: wire.Ack, sender: MemberEntry | None) -> None:
         """Complete a probe, or forward the ack to the node that requested the ping."""
         relay = self._relays.pop(ack.sequence, None)
         if relay is not None:
@@ -213,7 +215,7 @@ class Prober:
                 self._core.counters.acks_by_others += 1
             self._on_probe_acked(probe)
 
-    def on_nack(self, nack: wire.Nack, sender: Entry | None) -> None:
+    def on_nack(self, nack: wire.Nack, sender: MemberEntry | None) -> None:
         """Count a helper's nack, which shows that this node still receives packets."""
         probe = self._probes.get(nack.sequence)
         if probe is None:
@@ -228,7 +230,7 @@ class Prober:
             probe.helpers_refused.append(sender.name)
             self._conclude_refusal(probe)
 
-    def on_ping_request(self, request: wire.PingRequest, sender: Entry | None, source: Address) -> None:
+    def on_ping_request(self, request: wire.PingRequest, sender: MemberEntry | None, source: Address) -> None:
         """Ping a member on behalf of another node."""
         core = self._core
         entry = core.table.get(request.name)

@@ -74,7 +74,7 @@ class NetworkCounters:
 
 
 @dataclass(slots=True, eq=False)
-class Request:
+class PendingRequest:
     """A request in flight. Exactly one of its two callbacks is called, unless the request is cancelled."""
 
     on_reply: Callable[[Any], object]
@@ -187,13 +187,13 @@ class Network:
         on_failure: Callable[[str], object],
         *,
         timeout_s: float,
-    ) -> Request:
+    ) -> PendingRequest:
         """Send a request, and later call either `on_reply(payload)` or `on_failure(reason)`.
 
         The reason is `REFUSED`, `UNREACHABLE` (no connection before the timeout) or `SILENT` (connected, but no reply
         before the timeout).
         """
-        request = Request(on_reply, on_failure)
+        request = PendingRequest(on_reply, on_failure)
         request.timer = self._kernel.after(timeout_s, self._time_out, request)
         if self.reachable(source, target) and self.reachable(target, source):
             round_trip_s = self._stream_delay(source, target) + self._stream_delay(target, source)
@@ -239,7 +239,7 @@ class Network:
             retransmit_s *= 2
         return delay_s
 
-    def _connect(self, request: Request, source: Endpoint, target: Endpoint, payload: Any) -> None:
+    def _connect(self, request: PendingRequest, source: Endpoint, target: Endpoint, payload: Any) -> None:
         if request.done or not (self.reachable(source, target) and self.reachable(target, source)):
             return
         if target not in self._ports:
@@ -248,7 +248,7 @@ class Network:
         request.connected = True
         self._kernel.after(self._stream_delay(source, target), self._serve, request, source, target, payload)
 
-    def _serve(self, request: Request, source: Endpoint, target: Endpoint, payload: Any) -> None:
+    def _serve(self, request: PendingRequest, source: Endpoint, target: Endpoint, payload: Any) -> None:
         port = self._ports.get(target)
         if port is None:
             if not request.done:
@@ -263,16 +263,16 @@ class Network:
 
         port.on_request(source, payload, reply)
 
-    def _finish(self, request: Request, source: Endpoint, response: Any) -> None:
+    def _finish(self, request: PendingRequest, source: Endpoint, response: Any) -> None:
         if request.done or source not in self._ports:
             return
         request.cancel()
         request.on_reply(response)
 
-    def _time_out(self, request: Request) -> None:
+    def _time_out(self, request: PendingRequest) -> None:
         if not request.done:
             self._fail(request, SILENT if request.connected else UNREACHABLE)
 
-    def _fail(self, request: Request, reason: str) -> None:
+    def _fail(self, request: PendingRequest, reason: str) -> None:
         request.cancel()
         request.on_failure(reason)

@@ -19,7 +19,7 @@ from node.base import logs
 from node.base.aligned_sleep import aligned_sleep
 from node.base.host.durable_file import write_durably
 from node.base.host.set_aside import set_aside_if_damaged
-from node.driver.trends import Load, Trend
+from node.driver.trends import LoadSample, Trend
 from node.peers.gossip import GossipService
 from scheduler import Scheduler
 from scheduler.core.counts import Count
@@ -84,7 +84,7 @@ class LoadHistory:
             self.save()
 
     def sample(self) -> None:
-        by_node, cluster, unix_s = {self._machine.node: self._local_counters()}, Load(), self._clock()
+        by_node, cluster, unix_s = {self._machine.node: self._local_counters()}, LoadSample(), self._clock()
         for node in self._machine.nodes():
             if node.state is Membership.ALIVE and node.report is not None:
                 counters = by_node.setdefault(node.name, self._counters_of(node.name))
@@ -95,12 +95,12 @@ class LoadHistory:
         self._counters = by_node
         self.cluster.add(unix_s, cluster)
 
-    def _load(self, node: NodeStatus, counters: LoadCounters, before: LoadCounters) -> Load:
+    def _load(self, node: NodeStatus, counters: LoadCounters, before: LoadCounters) -> LoadSample:
         report, leads = node.report, node.name == self._machine.leader
         assert report is not None
         if counters.ended < before.ended:  # its agent has restarted
             before = LoadCounters()
-        return Load(
+        return LoadSample(
             nodes=1,
             containers=report.containers,
             permitted_cpu_milli=report.permitted.cpu_milli,

@@ -24,7 +24,7 @@ class Span(NamedTuple):
 SPANS = {"hours": Span(60, 180), "day": Span(900, 96), "week": Span(3600, 168)}
 
 
-class Load(msgspec.Struct, frozen=True, gc=False, array_like=True):
+class LoadSample(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The load at one point in time, or the sum of several samples."""
 
     nodes: int = 0
@@ -44,20 +44,20 @@ class Load(msgspec.Struct, frozen=True, gc=False, array_like=True):
     failed: int = 0
     """The number of those attempts that failed on their own."""
 
-    def __add__(self, other: Load) -> Load:
-        return Load(*map(add, msgspec.structs.astuple(self), msgspec.structs.astuple(other)))
+    def __add__(self, other: LoadSample) -> LoadSample:
+        return LoadSample(*map(add, msgspec.structs.astuple(self), msgspec.structs.astuple(other)))
 
 
-class Step(msgspec.Struct, frozen=True, gc=False, array_like=True):
+class TrendStep(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The sum of the samples in step `number`, counted from the Unix epoch."""
 
     number: int
     samples: int = 0
-    sum: Load = Load()
+    sum: LoadSample = LoadSample()
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(Step).decode
+_decode = msgspec.msgpack.Decoder(TrendStep).decode
 
 
 class Trend:
@@ -73,16 +73,16 @@ class Trend:
     def dump(self) -> dict[str, list[bytes]]:
         return {name: list(steps) for name, steps in self._steps.items()}
 
-    def add(self, unix_s: float, load: Load) -> None:
+    def add(self, unix_s: float, load: LoadSample) -> None:
         """Add a sample. Later steps are discarded, because they mean that the clock was set back."""
         for name, span in SPANS.items():
-            steps, now = self._steps[name], Step(int(unix_s // span.step_s))
+            steps, now = self._steps[name], TrendStep(int(unix_s // span.step_s))
             while steps and (last := _decode(steps[-1])).number >= now.number:
                 steps.pop()
                 now = last if last.number == now.number else now
-            steps.append(_encode(Step(now.number, now.samples + 1, now.sum + load)))
+            steps.append(_encode(TrendStep(now.number, now.samples + 1, now.sum + load)))
 
-    def steps(self, span: str, unix_s: float) -> list[Step]:
+    def steps(self, span: str, unix_s: float) -> list[TrendStep]:
         """Return the steps of a span that ends at `unix_s`. Steps without samples are omitted."""
         step_s, count = SPANS[span]
         first = int(unix_s // step_s) - count + 1

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from node.base.errors import InvalidValue
-from node.base.notation.job_components import Component, format_components
+from node.base.notation.job_components import JobComponent, format_components
 from node.slurm.sizes import sizes
 
 INHERITED = ("mem", "exclude")
@@ -32,7 +32,7 @@ def combine_components(components: Sequence[Mapping[str, str]]) -> tuple[dict[st
                 raise InvalidValue(name, options[name], expected)
         size, tasks = sizes({**inherited, **options})
         nodes = (size["gang"] or {"nodes": 1})["nodes"]
-        layouts.append(Component(nodes, tasks, max(1, size["cpu_milli"] // 1000 * nodes // tasks)))
+        layouts.append(JobComponent(nodes, tasks, max(1, size["cpu_milli"] // 1000 * nodes // tasks)))
         largest = _larger(largest, size) if largest else size
     largest["gang"] = {"nodes": sum(each.nodes for each in layouts)}
     return largest, sum(each.tasks for each in layouts), format_components(layouts)

@@ -14,7 +14,7 @@ from enum import Enum
 from typing import NamedTuple
 
 
-class Value(Enum):
+class ValueMode(Enum):
     """Whether an option takes a value. An optional value must be written as `--name=value` or `-xvalue`."""
 
     NONE = "none"
@@ -36,7 +36,7 @@ class Option(NamedTuple):
     name: str
     """The long name, without the leading dashes."""
     short: str = ""
-    value: Value = Value.REQUIRED
+    value: ValueMode = ValueMode.REQUIRED
     meaning: OptionSupport = OptionSupport.USED
     why: str = ""
     """The help text, or the reason why the option is ignored or rejected."""
@@ -97,7 +97,7 @@ def _shown_value(option: Option) -> str:
     name_parts = option.name.split("-")
     word = "n" if name_parts[0].endswith(COUNTED) else name_parts[-1]
     word = {"nodes": "N", "begin": "time"}.get(option.name, word)
-    return {Value.NONE: "", Value.REQUIRED: f"={word}", Value.OPTIONAL: f"[={word}]"}[option.value]
+    return {ValueMode.NONE: "", ValueMode.REQUIRED: f"={word}", ValueMode.OPTIONAL: f"[={word}]"}[option.value]
 
 
 class OptionTable:
@@ -154,10 +154,10 @@ class OptionTable:
     def _long(self, text: str, rest: list[str], parsed: ParsedOptions) -> None:
         name, equals, value = text.partition("=")
         option = self._find(name)
-        if option.value is Value.NONE:
+        if option.value is ValueMode.NONE:
             if equals:
                 raise OptionError(f"option '--{option.name}' doesn't allow an argument")
-        elif not equals and option.value is Value.REQUIRED:
+        elif not equals and option.value is ValueMode.REQUIRED:
             if not rest:
                 raise OptionError(f"option '--{option.name}' requires an argument")
             value = rest.pop(0)
@@ -182,10 +182,10 @@ class OptionTable:
             option = self._short.get(letter)
             if option is None:
                 raise OptionError(f"invalid option -- '{letter}'")
-            if option.value is Value.NONE:
+            if option.value is ValueMode.NONE:
                 parsed.put(*self.canonical(option.name, ""))
                 continue
-            if not letters and option.value is Value.REQUIRED:
+            if not letters and option.value is ValueMode.REQUIRED:
                 if not rest:
                     raise OptionError(f"option requires an argument -- '{letter}'")
                 letters = rest.pop(0)
@@ -193,7 +193,7 @@ class OptionTable:
             return
 
 
-def used(*names: str, value: Value = Value.REQUIRED) -> list[Option]:
+def used(*names: str, value: ValueMode = ValueMode.REQUIRED) -> list[Option]:
     """Return supported options from specifications of the form `name` or `name/x`, where x is the short option."""
     return [Option(name, short, value) for name, _, short in (each.partition("/") for each in names)]
 
@@ -202,5 +202,5 @@ def table_of(values: str = "", flags: str = "", optional: str = "", others: Iter
     """Return a table of supported options from the names of those with a required value, no value and an optional
     value.
     """
-    kinds = ((values, Value.REQUIRED), (flags, Value.NONE), (optional, Value.OPTIONAL))
+    kinds = ((values, ValueMode.REQUIRED), (flags, ValueMode.NONE), (optional, ValueMode.OPTIONAL))
     return OptionTable([*(option for names, value in kinds for option in used(*names.split(), value=value)), *others])

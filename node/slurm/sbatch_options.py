@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from node.slurm.option_parser import HELP, Option, OptionSupport, OptionTable, Value, used
+from node.slurm.option_parser import HELP, Option, OptionSupport, OptionTable, ValueMode, used
 
 
-def _ignored(explanation: str, *names: str, value: Value = Value.REQUIRED) -> list[Option]:
+def _ignored(explanation: str, *names: str, value: ValueMode = ValueMode.REQUIRED) -> list[Option]:
     return [each._replace(meaning=OptionSupport.IGNORED, why=explanation) for each in used(*names, value=value)]
 
 
-def _refused(explanation: str, *names: str, value: Value = Value.REQUIRED) -> list[Option]:
+def _refused(explanation: str, *names: str, value: ValueMode = ValueMode.REQUIRED) -> list[Option]:
     return [each._replace(meaning=OptionSupport.REFUSED, why=explanation) for each in used(*names, value=value)]
 
 
@@ -38,11 +38,11 @@ REQUEST = (
         "mem-per-gpu", "mincpus", "nodefile/F", "nodelist/w", "ntasks-per-gpu", "network", "partition/p", "priority",
         "reservation", "signal", "time/t", "tmp", "tres-per-task",
     )
-    + used("exclusive", "nice", value=Value.OPTIONAL)
-    + used("hold/H", "overcommit/O", "quiet/Q", "verbose/v", "version/V", "help/h", "usage", value=Value.NONE)
+    + used("exclusive", "nice", value=ValueMode.OPTIONAL)
+    + used("hold/H", "overcommit/O", "quiet/Q", "verbose/v", "version/V", "help/h", "usage", value=ValueMode.NONE)
     + [
-        Option("requeue", value=Value.NONE, implied_value="yes"),
-        Option("no-requeue", value=Value.NONE, same_as="requeue", implied_value="no"),
+        Option("requeue", value=ValueMode.NONE, implied_value="yes"),
+        Option("no-requeue", value=ValueMode.NONE, same_as="requeue", implied_value="no"),
         Option("tasks-per-node", same_as="ntasks-per-node"),
         Option("cluster", same_as="clusters"),
     ]
@@ -51,16 +51,16 @@ REQUEST = (
                    "threads-per-core", "extra-node-info/B", "tres-bind", "segment", "context")
     + _ignored("each node counts as one socket", "cores-per-socket", "ntasks-per-core", "ntasks-per-socket")
     + _ignored("it is only a preference", "prefer", "time-min")
-    + _ignored("it is only a preference", "contiguous", "spread-job", "use-min-nodes", value=Value.NONE)
+    + _ignored("it is only a preference", "contiguous", "spread-job", "use-min-nodes", value=ValueMode.NONE)
     + _ignored("there is only one cluster", "clusters/M", "cluster-constraint")
     + _ignored("it only affects Slurm's accounting records", "wckey", "profile", "acctg-freq", "extra", "mcs-label")
     + _ignored("partitions provide these settings", "qos/q")
-    + _ignored("capacity is shared according to resource requests", "oversubscribe/s", value=Value.NONE)
-    + _ignored("nodes need no preparation", "reboot", "stepmgr", value=Value.NONE)
-    + _ignored("jobs find free ports themselves", "resv-ports", value=Value.OPTIONAL)
+    + _ignored("capacity is shared according to resource requests", "oversubscribe/s", value=ValueMode.NONE)
+    + _ignored("nodes need no preparation", "reboot", "stepmgr", value=ValueMode.NONE)
+    + _ignored("jobs find free ports themselves", "resv-ports", value=ValueMode.OPTIONAL)
     + _ignored("a job starts when all its nodes are ready", "delay-boot", "wait-all-nodes")
-    + _ignored("tasks on a failed node are stopped or requeued", "no-kill/k", value=Value.OPTIONAL)
-    + _ignored("the node's resource limits apply", "propagate", value=Value.OPTIONAL)
+    + _ignored("tasks on a failed node are stopped or requeued", "no-kill/k", value=ValueMode.OPTIONAL)
+    + _ignored("the node's resource limits apply", "propagate", value=ValueMode.OPTIONAL)
     + _refused("there are no burst buffers", "bb", "bbf")
     + _refused("use --image with an image of this cluster", "container", "container-id")
     + _refused("jobs run as the submitting user", "uid", "gid")
@@ -68,7 +68,7 @@ REQUEST = (
     + _refused("use --ntasks", "ntasks-per-tres")
 )  # fmt: skip
 
-NO_LOGIN = _ignored("--export selects the job's variables", "get-user-env", value=Value.OPTIONAL)
+NO_LOGIN = _ignored("--export selects the job's variables", "get-user-env", value=ValueMode.OPTIONAL)
 IMAGE = used("image")
 """A Fofoca extension that runs the job in an image instead of on the node's own software."""
 
@@ -77,11 +77,11 @@ SBATCH = OptionTable(
     + IMAGE
     + used("array/a", "error/e", "export", "input/i", "open-mode", "output/o", "wrap")
     + used("kill-on-invalid-dep")
-    + used("get-user-env", value=Value.OPTIONAL)
-    + used("parsable", "test-only", "wait/W", value=Value.NONE)
+    + used("get-user-env", value=ValueMode.OPTIONAL)
+    + used("parsable", "test-only", "wait/W", value=ValueMode.NONE)
     + _ignored("it is only a preference", "batch")
     + _refused("list the variables in --export", "export-file")
-    + _ignored("#PBS lines are never read", "ignore-pbs", value=Value.NONE)
+    + _ignored("#PBS lines are never read", "ignore-pbs", value=ValueMode.NONE)
 )
 
 SRUN = OptionTable(
@@ -90,34 +90,34 @@ SRUN = OptionTable(
     + NO_LOGIN
     + used("distribution/m", "epilog", "error/e", "export", "gpu-bind", "het-group", "input/i", "jobid", "mpi",
             "open-mode", "output/o", "prolog", "relative/r", "task-epilog", "task-prolog", "wait/W")
-    + used("immediate/I", "kill-on-bad-exit/K", "overlap", "pty", value=Value.OPTIONAL)
+    + used("immediate/I", "kill-on-bad-exit/K", "overlap", "pty", value=ValueMode.OPTIONAL)
     + used("label/l", "multi-prog", "oversubscribe/s", "preserve-env/E", "quit-on-interrupt", "test-only", "whole",
-            value=Value.NONE)
+            value=ValueMode.NONE)
     + _ignored("other jobs may share the same cores", "cpu-bind")
     + [Option("cpu_bind", same_as="cpu-bind"), Option("mem_bind", same_as="mem-bind")]
-    + _ignored("a step always gets exactly the cores that it requests", "exact", value=Value.NONE)
+    + _ignored("a step always gets exactly the cores that it requests", "exact", value=ValueMode.NONE)
     + _ignored("srun always behaves this way", "disable-status/X", "interactive", "unbuffered/u",
         "external-launcher",
-                   value=Value.NONE)
+                   value=ValueMode.NONE)
     + _ignored("programs run from their path on each node", "bcast", "bcast-exclude", "compress",
-                   "send-libs", value=Value.OPTIONAL)
+                   "send-libs", value=ValueMode.OPTIONAL)
     + _ignored("messages use the nodes' existing connections", "accel-bind", "msg-timeout", "slurmd-debug",
                    "threads/T", "treewidth")
-    + _refused("every step must belong to a job", "no-allocate/Z", value=Value.NONE)
+    + _refused("every step must belong to a job", "no-allocate/Z", value=ValueMode.NONE)
     + [Option("pack-group", same_as="het-group")]
-    + _refused("X11 forwarding is not available", "x11", value=Value.OPTIONAL)
+    + _refused("X11 forwarding is not available", "x11", value=ValueMode.OPTIONAL)
 )  # fmt: skip
 
 SALLOC = OptionTable(
     REQUEST
     + IMAGE
     + NO_LOGIN
-    + used("bell", "no-shell", value=Value.NONE)
-    + used("immediate/I", "kill-command/K", value=Value.OPTIONAL)
+    + used("bell", "no-shell", value=ValueMode.NONE)
+    + used("immediate/I", "kill-command/K", value=ValueMode.OPTIONAL)
     + used("kill-on-invalid-dep")
     + [Option("wait", "W", same_as="immediate")]
-    + _ignored("the bell only rings with --bell", "no-bell", value=Value.NONE)
-    + _refused("X11 forwarding is not available", "x11", value=Value.OPTIONAL)
+    + _ignored("the bell only rings with --bell", "no-bell", value=ValueMode.NONE)
+    + _refused("X11 forwarding is not available", "x11", value=ValueMode.OPTIONAL)
 )
 
 _VARIABLES = {

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from scheduler.core.effects import Effects
 from scheduler.home.attempts import AdmitOptions
 from scheduler.home.jobs import Job
-from scheduler.home.lifecycle import Phase, Step, phase_of
+from scheduler.home.lifecycle import Phase, Transition, phase_of
 from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.home.unfit_nodes import exclude_unfit_nodes
 from scheduler.model.config import GANG_RESERVE_FACTOR_MAX
@@ -140,7 +140,7 @@ class Gangs(HomeComponent):
         size = _gang(job).tasks_per_node
         for index in range(position * size, (position + 1) * size):
             self._stop(job, index)
-            self._task_actions.advance(fx, job, index, Step.REFUSE, reason=reason)
+            self._task_actions.advance(fx, job, index, Transition.REFUSE, reason=reason)
             job.retry_now(index)
         state.nodes[position] = node
         for _ in range(size):
@@ -176,14 +176,14 @@ class Gangs(HomeComponent):
     def ended(self, fx: Effects, job: Job, index: int, result: Result, may_retry: bool) -> None:
         """Handle the exit or setup failure of a member's latest attempt."""
         if result.success:
-            self._task_actions.advance(fx, job, index, Step.SUCCEED, result=result)
+            self._task_actions.advance(fx, job, index, Transition.SUCCEED, result=result)
             if job.spec.has_leader:
                 self._release_others(fx, job, index)
         elif result.error is not None and result.exit_code is None and may_retry and not job.has_finished_task:
             pause_s = min(self._config.restart_s * 2 ** min(job.tasks[index].tries, 30), self._config.restart_max_s)
             self._requeue_all(fx, job, result.describe(), pause_s, {index: result})
         else:
-            self._task_actions.advance(fx, job, index, Step.FAIL, reason=result.describe(), result=result)
+            self._task_actions.advance(fx, job, index, Transition.FAIL, reason=result.describe(), result=result)
             self._cancel_others(fx, job, f"rank {index} failed: {result.describe()}")
 
     def lost(
@@ -195,7 +195,7 @@ class Gangs(HomeComponent):
         if may_retry and not job.has_finished_task:
             self._requeue_all(fx, job, reason, 0.0, {index: result})
         else:
-            self._task_actions.advance(fx, job, index, Step.LOSE, reason=reason, result=result)
+            self._task_actions.advance(fx, job, index, Transition.LOSE, reason=reason, result=result)
             self._cancel_others(fx, job, f"rank {index} was lost: {reason}")
 
     def forget(self, job: Job) -> None:
@@ -216,7 +216,7 @@ class Gangs(HomeComponent):
         for index in list(job.live):
             self._stop(job, index)
             requested = phase_of(job.tasks[index]) is Phase.REQUESTED
-            step = Step.REFUSE if requested else Step.RETRY
+            step = Transition.REFUSE if requested else Transition.RETRY
             self._task_actions.advance(fx, job, index, step, reason=reason, result=results.get(index))
             self._task_actions.retry_later(fx, job, index, pause_s)
 
@@ -225,16 +225,16 @@ class Gangs(HomeComponent):
         self.forget(job)
         for index in list(job.live):
             self._stop(job, index)
-            self._task_actions.advance(fx, job, index, Step.SUCCEED, reason=f"rank {ended} has finished")
+            self._task_actions.advance(fx, job, index, Transition.SUCCEED, reason=f"rank {ended} has finished")
 
     def _cancel_others(self, fx: Effects, job: Job, reason: str) -> None:
         self.forget(job)
         for index in list(job.live):
             self._stop(job, index)
-            self._task_actions.advance(fx, job, index, Step.CANCEL, reason=reason)
+            self._task_actions.advance(fx, job, index, Transition.CANCEL, reason=reason)
         for index in job.clear_waiting():
             self._timers.cancel(("retry", (job.id, index)))
-            self._task_actions.advance(fx, job, index, Step.CANCEL, reason=reason)
+            self._task_actions.advance(fx, job, index, Transition.CANCEL, reason=reason)
 
     # --- Helpers
 

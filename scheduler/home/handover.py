@@ -22,7 +22,7 @@ import msgspec
 from scheduler.core.effects import Effects
 from scheduler.home.fast_path import FastPath
 from scheduler.home.jobs import Job
-from scheduler.home.lifecycle import Phase, Step, phase_of
+from scheduler.home.lifecycle import Phase, Transition, phase_of
 from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.model.condition import NO_CONDITION, HealthState
 from scheduler.model.job import JobKind, OnLost
@@ -58,7 +58,7 @@ class Handovers(HomeComponent):
         job.put(index, msgspec.structs.replace(record, leaving=reason))
         self._old[job.id, index] = node, id_
         self._timers.set(("handover", (job.id, index)), fx.now + within_s)
-        self._task_actions.advance(fx, job, index, Step.RETRY, reason=reason)
+        self._task_actions.advance(fx, job, index, Transition.RETRY, reason=reason)
         self._task_actions.retry_later(fx, job, index, 0.0)
         if endpoint is not None:
             job.endpoints[index] = endpoint

@@ -41,7 +41,7 @@ from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job, check_range_count
 from scheduler.home.known_homes import UNAVAILABLE_REASONS, KnownHomes
 from scheduler.home.leases import LeaseGranter
-from scheduler.home.lifecycle import Phase, Step, phase_of
+from scheduler.home.lifecycle import Phase, Transition, phase_of
 from scheduler.home.node_responses import NodeResponses
 from scheduler.home.notices import notify_job
 from scheduler.home.queue_client import QueueClient
@@ -302,11 +302,11 @@ class Home(Component):
         fx.job_changed(job.id)
         for index in job.clear_waiting(chosen):
             self._timers.cancel(("retry", (job.id, index)))
-            self._task_actions.advance(fx, job, index, Step.CANCEL, reason=reason)
+            self._task_actions.advance(fx, job, index, Transition.CANCEL, reason=reason)
         for index in job.live_among(chosen):
             record = job.tasks[index]
             self.attempts.stop(record.node, AllocationId(job.id, index, record.attempt))
-            self._task_actions.advance(fx, job, index, Step.CANCEL, reason=reason)
+            self._task_actions.advance(fx, job, index, Transition.CANCEL, reason=reason)
 
     def _cancel_impossible(self, fx: Effects) -> None:
         """Cancel the jobs and tasks whose dependencies can never be satisfied."""

@@ -28,7 +28,7 @@ class Phase(enum.StrEnum):
     LOST = "lost"
 
 
-class Step(enum.StrEnum):
+class Transition(enum.StrEnum):
     REQUEST = "request"  # A new attempt is recorded and requested.
     ADMIT = "admit"  # The node admitted the attempt.
     REFUSE = "refuse"  # The node refused the attempt.
@@ -41,23 +41,23 @@ class Step(enum.StrEnum):
 
 
 _FINISHING_STEPS = {
-    Step.SUCCEED: Phase.SUCCEEDED,
-    Step.FAIL: Phase.FAILED,
-    Step.RETRY: Phase.WAITING,
-    Step.LOSE: Phase.LOST,
-    Step.CANCEL: Phase.CANCELLED,
+    Transition.SUCCEED: Phase.SUCCEEDED,
+    Transition.FAIL: Phase.FAILED,
+    Transition.RETRY: Phase.WAITING,
+    Transition.LOSE: Phase.LOST,
+    Transition.CANCEL: Phase.CANCELLED,
 }
 
-TRANSITIONS: dict[Phase, dict[Step, Phase]] = {
-    Phase.WAITING: {Step.REQUEST: Phase.REQUESTED, Step.CANCEL: Phase.CANCELLED},
+TRANSITIONS: dict[Phase, dict[Transition, Phase]] = {
+    Phase.WAITING: {Transition.REQUEST: Phase.REQUESTED, Transition.CANCEL: Phase.CANCELLED},
     # Messages can be reordered, so a start or an exit can arrive before the admission.
     Phase.REQUESTED: {
-        Step.ADMIT: Phase.ADMITTED,
-        Step.REFUSE: Phase.WAITING,
-        Step.START: Phase.RUNNING,
+        Transition.ADMIT: Phase.ADMITTED,
+        Transition.REFUSE: Phase.WAITING,
+        Transition.START: Phase.RUNNING,
         **_FINISHING_STEPS,
     },
-    Phase.ADMITTED: {Step.START: Phase.RUNNING, **_FINISHING_STEPS},
+    Phase.ADMITTED: {Transition.START: Phase.RUNNING, **_FINISHING_STEPS},
     Phase.RUNNING: dict(_FINISHING_STEPS),
     Phase.SUCCEEDED: {},
     Phase.FAILED: {},
@@ -68,7 +68,7 @@ TRANSITIONS: dict[Phase, dict[Step, Phase]] = {
 LIVE = frozenset({Phase.REQUESTED, Phase.ADMITTED, Phase.RUNNING})
 FINAL = frozenset(phase for phase, steps in TRANSITIONS.items() if not steps)
 
-_TRIES = frozenset({Step.SUCCEED, Step.FAIL, Step.RETRY, Step.LOSE})
+_TRIES = frozenset({Transition.SUCCEED, Transition.FAIL, Transition.RETRY, Transition.LOSE})
 _PENDING = frozenset({Phase.WAITING, Phase.REQUESTED, Phase.ADMITTED})
 
 
@@ -82,7 +82,7 @@ def phase_of(record: TaskRecord) -> Phase:
 
 def advance(
     record: TaskRecord,
-    step: Step,
+    step: Transition,
     *,
     node: str = "",
     boot_epoch: int = 0,
@@ -100,16 +100,16 @@ def advance(
     return msgspec.structs.replace(
         record,
         state=State.PENDING if phase in _PENDING else State(phase.value),
-        attempt=record.attempt + (step is Step.REQUEST),
+        attempt=record.attempt + (step is Transition.REQUEST),
         node=_node_after(record, step, phase, node),
-        boot_epoch=boot_epoch if step is Step.REQUEST else record.boot_epoch,
+        boot_epoch=boot_epoch if step is Transition.REQUEST else record.boot_epoch,
         admitted=phase in (Phase.ADMITTED, Phase.RUNNING),
         reason=reason,
         result=result if phase in FINAL else None,
         tries=record.tries + (finished and step in _TRIES and not record.leaving),
         leaving="" if finished else record.leaving,
         again=record.again and not finished,
-        previous=_extend_history(record, reason, result) if step is Step.RETRY else record.previous,
+        previous=_extend_history(record, reason, result) if step is Transition.RETRY else record.previous,
     )
 
 
@@ -141,8 +141,8 @@ def with_late_result(record: TaskRecord, attempt: int, node: str, result: Result
     return record
 
 
-def _node_after(record: TaskRecord, step: Step, phase: Phase, node: str) -> str:
-    if step is Step.REQUEST:
+def _node_after(record: TaskRecord, step: Transition, phase: Phase, node: str) -> str:
+    if step is Transition.REQUEST:
         if not node:
             raise IllegalTransition("An attempt must be requested from a node.")
         return node

@@ -11,7 +11,7 @@ from scheduler.core.effects import Effects
 from scheduler.home.fast_path import FastPath
 from scheduler.home.gangs import Gangs
 from scheduler.home.handover import Handovers
-from scheduler.home.lifecycle import Phase, Step, phase_of
+from scheduler.home.lifecycle import Phase, Transition, phase_of
 from scheduler.home.notices import notify_condition
 from scheduler.home.queue_client import QueueClient
 from scheduler.home.restart_policy import RestartPolicy
@@ -61,7 +61,7 @@ class NodeResponses(HomeComponent):
                 self._task_actions.stop_outdated(fx, node, id_)
             elif phase_of(job.tasks[index]) is Phase.REQUESTED:
                 job.refusals = 0
-                self._task_actions.advance(fx, job, index, Step.ADMIT, reason=job.tasks[index].reason)
+                self._task_actions.advance(fx, job, index, Transition.ADMIT, reason=job.tasks[index].reason)
                 self._gangs.admitted(job, index)
 
     def on_reserved(self, fx: Effects, node: str, response: Reserved) -> None:
@@ -92,7 +92,7 @@ class NodeResponses(HomeComponent):
                 continue
             if response.cause in MAY_HAVE_RUN and self._restarts.may_have_run(fx, job, index, reason):
                 continue
-            self._task_actions.advance(fx, job, index, Step.REFUSE, reason=reason)
+            self._task_actions.advance(fx, job, index, Transition.REFUSE, reason=reason)
             job.refusals += 1
             self._task_actions.retry_later(fx, job, index, self._task_actions.retry_pause_s(job))
             self._queue_client.resend(job)
@@ -118,7 +118,7 @@ class NodeResponses(HomeComponent):
             job.set_started(id_.index, unix_s)
         if phase_of(job.tasks[id_.index]) is not Phase.RUNNING:
             self._attempts.on_response(node, id_)
-            self._task_actions.advance(fx, job, id_.index, Step.START, reason=job.tasks[id_.index].reason)
+            self._task_actions.advance(fx, job, id_.index, Transition.START, reason=job.tasks[id_.index].reason)
             self._handovers.task_changed(job, id_.index)
 
     def on_condition_changed(self, fx: Effects, node: str, id_: AllocationId, condition: Condition) -> None:

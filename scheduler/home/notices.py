@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from scheduler.core.effects import Effects
 from scheduler.home.jobs import Job
-from scheduler.home.lifecycle import Phase, Step, phase_of
+from scheduler.home.lifecycle import Phase, Transition, phase_of
 from scheduler.model.condition import NO_CONDITION, NODE_PRESSURE, Condition, HealthState
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 from scheduler.model.ranges import Ranges
@@ -30,22 +30,22 @@ def notify_submitted(fx: Effects, job: Job) -> None:
     notify_job(fx, job, NoticeKind.JOB_SUBMITTED, f"submitted by {job.record.owner}: {job.spec.name}{tasks}")
 
 
-def notify_step(fx: Effects, job: Job, index: int, old: TaskRecord, step: Step, result: Result | None) -> None:
+def notify_step(fx: Effects, job: Job, index: int, old: TaskRecord, step: Transition, result: Result | None) -> None:
     """Publish the event for a task's lifecycle step, if users need one. `old` is the record before the step."""
     new = job.tasks[index]
-    if step is Step.REQUEST or step is Step.REFUSE:
+    if step is Transition.REQUEST or step is Transition.REFUSE:
         return
-    if step is Step.ADMIT or step is Step.START:
+    if step is Transition.ADMIT or step is Transition.START:
         if index not in job.resumed:
             if phase_of(old) is Phase.REQUESTED:
                 _notify_task(
                     fx, job, index, NoticeKind.TASK_PLACED, format_notice_text(new.reason or f"placed on {new.node}")
                 )
-            if step is Step.START:
+            if step is Transition.START:
                 _notify_task(fx, job, index, NoticeKind.TASK_STARTED, f"started on {new.node}")
         return
     where = f" on {old.node}" if old.node else ""
-    if step is not Step.RETRY:
+    if step is not Transition.RETRY:
         reason = new.reason or (result.describe() if result is not None else "")
         reason = "" if reason == new.state.value else reason
         _notify_task(

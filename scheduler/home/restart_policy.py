@@ -15,7 +15,7 @@ from scheduler.core.effects import Effects
 from scheduler.home.gangs import Gangs, may_restart
 from scheduler.home.jobs import Job
 from scheduler.home.leases import LeaseGranter
-from scheduler.home.lifecycle import Step
+from scheduler.home.lifecycle import Transition
 from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.home.unfit_nodes import UnfitNodes
 from scheduler.model.job import JobKind, JobSpec, OnLost
@@ -124,9 +124,9 @@ class RestartPolicy(HomeComponent):
             case NextStep.RETRY if self._may_retry(job, index):
                 self._restart_after_backoff(fx, job, index, result, False)
             case NextStep.SUCCEED:
-                self._task_actions.advance(fx, job, index, Step.SUCCEED, result=result)
+                self._task_actions.advance(fx, job, index, Transition.SUCCEED, result=result)
             case _:
-                self._task_actions.advance(fx, job, index, Step.FAIL, reason=result.describe(), result=result)
+                self._task_actions.advance(fx, job, index, Transition.FAIL, reason=result.describe(), result=result)
 
     def node_unfit(self, fx: Effects, job: Job, index: int, reason: str, result: Result | None = None) -> None:
         """Retry a task elsewhere after a fault of its node. The attempt does not count toward `attempts_max`."""
@@ -158,10 +158,10 @@ class RestartPolicy(HomeComponent):
         if job.spec.gang is not None:
             self._gangs.lost(fx, job, index, reason, self._may_retry(job, index), result)
         elif self._may_retry(job, index):
-            self._task_actions.advance(fx, job, index, Step.RETRY, reason=reason, result=result)
+            self._task_actions.advance(fx, job, index, Transition.RETRY, reason=reason, result=result)
             self._task_actions.retry_later(fx, job, index, 0.0)
         else:
-            self._task_actions.advance(fx, job, index, Step.LOSE, reason=reason, result=result)
+            self._task_actions.advance(fx, job, index, Transition.LOSE, reason=reason, result=result)
 
     def may_have_run(self, fx: Effects, job: Job, index: int, reason: str) -> bool:
         """Handle a refusal that leaves open whether the attempt ran. Return whether the task must not be retried now.
@@ -199,5 +199,5 @@ class RestartPolicy(HomeComponent):
         pause_s = job.spec.life.restart_delay_s(tries, self._config.restart_s, self._config.restart_max_s)
         if result.error is not None and result.exit_code is None:  # The node may be at fault, so prefer others.
             self._unfit_nodes.exclude(fx, job, job.tasks[index].node, result.describe(), pause_s)
-        self._task_actions.advance(fx, job, index, Step.RETRY, reason=result.describe(), result=result)
+        self._task_actions.advance(fx, job, index, Transition.RETRY, reason=result.describe(), result=result)
         self._task_actions.retry_later(fx, job, index, pause_s)

@@ -15,7 +15,7 @@ from scheduler.home.attempts import DEFAULT_OPTIONS, AdmitOptions, Attempts
 from scheduler.home.job_ids import JobIds
 from scheduler.home.jobs import Job
 from scheduler.home.leases import LeaseGranter
-from scheduler.home.lifecycle import Step, advance, with_late_result
+from scheduler.home.lifecycle import Transition, advance, with_late_result
 from scheduler.home.notices import notify_step
 from scheduler.home.usage import UsageCounters
 from scheduler.model.job import OnLost, State
@@ -29,12 +29,12 @@ REFUSALS_BEFORE_BACKOFF = 3
 
 
 COUNTED = {
-    Step.REQUEST: Count.PLACEMENT,
-    Step.RETRY: Count.RETRY,
-    Step.SUCCEED: Count.SUCCEEDED,
-    Step.FAIL: Count.FAILED,
-    Step.LOSE: Count.LOST,
-    Step.CANCEL: Count.CANCELLED,
+    Transition.REQUEST: Count.PLACEMENT,
+    Transition.RETRY: Count.RETRY,
+    Transition.SUCCEED: Count.SUCCEEDED,
+    Transition.FAIL: Count.FAILED,
+    Transition.LOSE: Count.LOST,
+    Transition.CANCEL: Count.CANCELLED,
 }
 
 
@@ -73,7 +73,7 @@ class TaskActions(Component):
     ) -> AllocationId:
         """Record a new attempt for the job's next task, and request its admission on `node`."""
         index = job.next_index()
-        self.advance(fx, job, index, Step.REQUEST, node=node, reason=reason)
+        self.advance(fx, job, index, Transition.REQUEST, node=node, reason=reason)
         id_ = AllocationId(job.id, index, job.tasks[index].attempt)
         self.attempts.request_admission(fx, id_, node, options)
         self.start_grace_if_unreachable(fx, node)
@@ -89,15 +89,15 @@ class TaskActions(Component):
             put_task(fx, job.id, index, job.tasks[index])
             self._usage.ended(fx, job, id_, result)
             return
-        self.advance(fx, job, index, Step.REQUEST, node=node, reason=reason)
-        self.advance(fx, job, index, Step.START, reason=reason)
+        self.advance(fx, job, index, Transition.REQUEST, node=node, reason=reason)
+        self.advance(fx, job, index, Transition.START, reason=reason)
         if result is None:
             self.attempts.track(fx, id_, node)
 
     def may_have_run_in_range(self, fx: Effects, job: Job, index: int, node: str, reason: str) -> None:
         """Use up the first attempt of a range's task that may have started, and queue the task for a retry."""
-        self.advance(fx, job, index, Step.REQUEST, node=node)
-        self.advance(fx, job, index, Step.REFUSE, reason=reason)
+        self.advance(fx, job, index, Transition.REQUEST, node=node)
+        self.advance(fx, job, index, Transition.REFUSE, reason=reason)
         put_task(fx, job.id, index, job.tasks[index])
         job.retry_now(index)
 
@@ -124,7 +124,7 @@ class TaskActions(Component):
         fx: Effects,
         job: Job,
         index: int,
-        step: Step,
+        step: Transition,
         *,
         node: str = "",
         reason: str = "",
@@ -141,16 +141,18 @@ class TaskActions(Component):
         # response, so it may have run and its result may still arrive. For a task that must not run twice, the refusal
         # proves that it did not run.
         durable_refusal = job.spec.gang is not None or job.spec.on_lost is not OnLost.REQUEUE
-        if step not in (Step.ADMIT, Step.START, Step.REFUSE) or (step is Step.REFUSE and durable_refusal):
+        if step not in (Transition.ADMIT, Transition.START, Transition.REFUSE) or (
+            step is Transition.REFUSE and durable_refusal
+        ):
             put_task(fx, job.id, index, new)
         notify_step(fx, job, index, old, step, result)
-        if step is Step.START:
+        if step is Transition.START:
             self._usage.on_started(AllocationId(job.id, index, old.attempt), fx.now)
         if new.state.final:
             self._on_final(job, index)
         if index not in job.live and old.node:
             id_ = AllocationId(job.id, index, old.attempt)
-            if step is not Step.REFUSE:
+            if step is not Transition.REFUSE:
                 self._usage.ended(fx, job, id_, result)
             self.attempts.ended(old.node, id_)
             self._leases.attempt_ended(id_)

@@ -89,7 +89,7 @@ class HourlyLoad:
         self.busy += (busy - self.busy) / min(self.steps, 5 * STEPS_PER_HOUR)
 
 
-class Load(NamedTuple):
+class PeakContribution(NamedTuple):
     """The contribution of one task, or of a group of tasks, to the peak."""
 
     level: float = 0.0
@@ -170,10 +170,10 @@ class PeakEstimator:
         present = sum(self.level(each.task, each.relatives, each.request) for each in samples)
         self.excess_cores = EXCESS_PERSISTENCE * (total - self._busy(hour) * present)
 
-    def load(self, task: Hashable, relatives: Relatives, request: float) -> Load:
-        return Load(self.level(task, relatives, request), request * request, request)
+    def load(self, task: Hashable, relatives: Relatives, request: float) -> PeakContribution:
+        return PeakContribution(self.level(task, relatives, request), request * request, request)
 
-    def peak_of(self, load: Load) -> float:
+    def peak_of(self, load: PeakContribution) -> float:
         """Return the worst-case demand, in cores, of tasks whose combined load is `load`."""
         if not self.days_known:
             return load.requested

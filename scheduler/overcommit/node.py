@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from scheduler.model.job import JobSpec
 from scheduler.model.report import Outlook
 from scheduler.model.resources import Resources
-from scheduler.overcommit.cpu_peak import Load, PeakEstimator, Sample
+from scheduler.overcommit.cpu_peak import PeakContribution, PeakEstimator, Sample
 from scheduler.overcommit.memory_peak import PEAK_DECAY, SAFETY_SIGMAS, MemoryEstimator
 from scheduler.overcommit.relatives import Relatives, relatives_of
 
@@ -71,7 +71,7 @@ def claim_of(owner: str, spec: JobSpec) -> Claim:
 
 
 class _Prediction(NamedTuple):
-    """The predicted usage of one task or of all tasks. The first three fields match `Load`."""
+    """The predicted usage of one task or of all tasks. The first three fields match `PeakContribution`."""
 
     level: float = 0.0
     squares: float = 0.0
@@ -157,7 +157,7 @@ class NodeOvercommit:
 
     def peak(self) -> Resources:
         """Return the predicted worst-case demand of all tasks on this node."""
-        shared = self.cpu.peak_of(Load(*self._total[:3]))
+        shared = self.cpu.peak_of(PeakContribution(*self._total[:3]))
         memory = self._total.memory_bytes + SAFETY_SIGMAS * sqrt(self._total.memory_variance)
         return Resources(self._total.guaranteed_milli + round(shared * 1000), round(memory))
 

@@ -12,9 +12,9 @@ from typing import TypeVar
 
 from cluster import Gossip
 from cluster.core import Core
-from cluster.membership import Entry, MemberTable
+from cluster.membership import MemberEntry, MemberTable
 from cluster.state import Buckets, StateStore
-from cluster.wire import Entry as StateEntry
+from cluster.wire import MemberEntry as StateEntry
 from cluster.wire import Status
 
 Key = TypeVar("Key")
@@ -50,7 +50,7 @@ class _ClusterTemplate:
     def __init__(self, cores: Sequence[Core]) -> None:
         self.table, self.state, self.digests = MemberTable(""), StateStore(), Buckets()
         for core in cores:
-            self.table.put(Entry(core.alive, Status.ALIVE, core.now_s))
+            self.table.put(MemberEntry(core.alive, Status.ALIVE, core.now_s))
             self.state.merge(core.identity.name, core.identity.boot_epoch, core.store.entries(core.identity.name))
             self.digests.put(core.short_id, core.buckets.get(core.short_id))
         self.rows = self.table.live
@@ -93,14 +93,14 @@ def converge(machines: Sequence[Gossip]) -> None:
         core.changed_s = core.now_s
 
 
-def _index(keys: Sequence[Key], rows: Sequence[Entry], without: int) -> dict[Key, Entry]:
+def _index(keys: Sequence[Key], rows: Sequence[MemberEntry], without: int) -> dict[Key, MemberEntry]:
     entries = dict(zip(keys, rows, strict=True))
     del entries[keys[without]]
     return entries
 
 
-def _copy(row: Entry) -> Entry:
-    copy = Entry.__new__(Entry)
+def _copy(row: MemberEntry) -> MemberEntry:
+    copy = MemberEntry.__new__(MemberEntry)
     copy.alive, copy.status, copy.since_s = row.alive, row.status, row.since_s
     copy.short_id, copy.ring_key, copy.suspicion, copy.digest = row.short_id, row.ring_key, None, row.digest
     return copy

@@ -27,7 +27,7 @@ STATE_KEY: Final = "note"
 
 
 @dataclass(slots=True)
-class Spread:
+class PropagationTimes:
     """Propagation times in seconds.
 
     The `each_*` fields summarize one sample per node and event. The `last_*` fields summarize the slowest node of each
@@ -62,9 +62,9 @@ class GossipReport:
     rest_packets_s: float = 0.0
     run_bytes_s: float = 0.0
     healed_s: float = -1.0
-    update: Spread = field(default_factory=Spread)
-    agent_down: Spread = field(default_factory=Spread)
-    host_failed: Spread = field(default_factory=Spread)
+    update: PropagationTimes = field(default_factory=PropagationTimes)
+    agent_down: PropagationTimes = field(default_factory=PropagationTimes)
+    host_failed: PropagationTimes = field(default_factory=PropagationTimes)
     false_deaths_healthy: int = 0
     false_deaths_starved: int = 0
     false_victims_healthy: int = 0
@@ -183,7 +183,7 @@ class _Run:
 
     # --- Measurement
 
-    def spread(self, kind: str) -> Spread:
+    def spread(self, kind: str) -> PropagationTimes:
         """Summarize all events of a kind.
 
         Nodes that were killed in the meantime do not count as having missed an event.
@@ -193,7 +193,7 @@ class _Run:
             watch.waiting -= self.failures.keys()
         each = [time_s for watch in watches for time_s in watch.times_s]
         last = [max(watch.times_s) for watch in watches if watch.times_s and not watch.waiting]
-        return Spread(
+        return PropagationTimes(
             events=len(watches),
             missed=sum(len(watch.waiting) for watch in watches),
             each_p50_s=_percentile(each, 0.5),

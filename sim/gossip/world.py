@@ -36,7 +36,7 @@ from scheduler.model.events import Event, MemberUp
 from scheduler.model.gossip import to_gossip_event, to_member_event
 from sim.gossip.converged import converge
 from sim.kernel import Handle, Kernel
-from sim.network import Network, Request
+from sim.network import Network, PendingRequest
 
 RECEIVE_BUFFER_PACKETS: Final = 256  # Linux's default of 208 KiB, at about 800 bytes per packet.
 DATAGRAM_HEADER_BYTES: Final = 28
@@ -62,7 +62,7 @@ class SimNode:
         self._waiting: deque[tuple[Callable[..., list[Effect]], tuple[Any, ...]]] = deque()
         self._timer: Handle | None = None
         self._timer_due_s = 0.0
-        self._requests: dict[int, Request] = {}
+        self._requests: dict[int, PendingRequest] = {}
 
     def boot(self, seeds: Sequence[Address], known_peers: Sequence[Address] = ()) -> None:
         world = self.world

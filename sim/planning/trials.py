@@ -15,7 +15,7 @@ from sim.replay.job_shapes import Host
 from sim.replay.jobs import AGENTS, replay_jobs
 from sim.replay.nodes import NodeSpec
 from sim.replay.overcommit import NO_OVERCOMMIT, Ratios, overcommit
-from sim.replay.tasks import Outcome, Visit, visit
+from sim.replay.tasks import PlacementOutcome, Visit, visit
 from sim.replay.usage import Usage
 from sim.replay.workload import Workload
 from sim.results.measures import Summary, summarise
@@ -117,7 +117,7 @@ class NodeInputs:
         }
 
 
-def node_figures(outcome: Outcome) -> dict[str, float]:
+def node_figures(outcome: PlacementOutcome) -> dict[str, float]:
     """Return an outcome's metrics by name. Fractions range from 0 to 1."""
     return {
         "pods": outcome.pods,

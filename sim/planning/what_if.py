@@ -107,7 +107,7 @@ class Moved(NamedTuple):
     lost: bool
 
 
-class Load(NamedTuple):
+class CommittedLoad(NamedTuple):
     """The committed fractions of a node's allocatable resources, after the changes have settled and averaged over the
     forecast.
     """
@@ -130,7 +130,7 @@ class Future(NamedTuple):
     new_jobs: list[Wait]
     refused: list[str]
     moved: list[Moved]
-    loads: list[Load]
+    loads: list[CommittedLoad]
     until_s: float
     complete: bool
 
@@ -481,13 +481,13 @@ class _LoadMeter:
         self._advance_to(now_s)
         self._settled = self._held, self._tasks
 
-    def summary(self, now_s: float) -> Load:
+    def summary(self, now_s: float) -> CommittedLoad:
         self._advance_to(now_s)
         capacity, (held, tasks) = self._host.capacity, self._settled
         cpu, memory = max(1, capacity.cpu_milli), max(1, capacity.memory_bytes)
         span_s = now_s or 1.0
         means = self._cpu_area / span_s / cpu, self._memory_area / span_s / memory
-        return Load(self._host.name, held.cpu_milli / cpu, held.memory_bytes / memory, *means, tasks)
+        return CommittedLoad(self._host.name, held.cpu_milli / cpu, held.memory_bytes / memory, *means, tasks)
 
     def _advance_to(self, now_s: float) -> None:
         self._cpu_area += (now_s - self._now_s) * self._held.cpu_milli

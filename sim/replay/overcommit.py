@@ -32,7 +32,7 @@ from sim.replay.outages import Outage
 from sim.replay.overcommit_rules import AUTO, STEP_S, Amount, NodeLimits, UsageGossip
 from sim.replay.recorded import Recordings
 from sim.replay.tasks import Landed, Visit, Watch
-from sim.replay.usage import FullUsage, Step, Usage, relatives_of
+from sim.replay.usage import FullUsage, Usage, UsageStep, relatives_of
 
 WATCH_EVERY = 512
 RATIO_MAX = 100.0
@@ -79,7 +79,7 @@ class NodeUse(NamedTuple):
     cpu_over: float = 0.0
 
 
-class Result(NamedTuple):
+class OvercommitResult(NamedTuple):
     """The result of an overcommit simulation.
 
     Fractions range from 0 to 1. Committed fractions exceed 1 if the resource is overcommitted.
@@ -127,7 +127,7 @@ def overcommit(
     seed: int = 0,
     watch: Watch | None = None,
     landed: bool = False,
-) -> Result:
+) -> OvercommitResult:
     """Replay `visits`, which must be sorted by arrival, on overcommitted nodes.
 
     Raises BadValue if the policy is unknown or a ratio is out of range.
@@ -142,7 +142,7 @@ def overcommit(
 def fill(
     specs: Sequence[NodeSpec], source: Recordings, until_s: float, policy: str, ratios: Ratios = NO_OVERCOMMIT,
     usage: Usage | None = None, seed: int = 0, watch: Watch | None = None, landed: bool = False,
-) -> Result:  # fmt: skip
+) -> OvercommitResult:  # fmt: skip
     """Keep the nodes as full as they permit from time 0 until `until_s`.
 
     Raises BadValue if the policy is unknown or a ratio is out of range.
@@ -184,8 +184,8 @@ class _Task:
         self.number, self.demand, self.leave_s = number, demand, leave_s
         self.placement: Placement | None = None
         self.cpu = self.memory = self.begun_s = self.stopped_s = 0.0
-        self.steps: Iterator[Step] = iter(())
-        self.next: Step | None = None
+        self.steps: Iterator[UsageStep] = iter(())
+        self.next: UsageStep | None = None
         self.starts = self.kills = 0
 
 
@@ -519,12 +519,12 @@ class _Run:
         cpu, memory = self._cpu, self._memory
         return Point(self.now_s, committed / cpu, (used - short) / cpu, memory_committed / memory, memory_used / memory)
 
-    def result(self, complete: bool) -> Result:
+    def result(self, complete: bool) -> OvercommitResult:
         self.meter.advance_to(self.now_s)
         span_s = self.now_s - self.began_s
         means = [area / span_s if span_s else 0.0 for area in self.meter.areas]
         nodes = [self._node_use(number, span_s) for number in range(len(self.specs))]
-        return Result(
+        return OvercommitResult(
             policy=self.policy,
             ratios=self.ratios,
             tasks=self.tasks,

@@ -82,7 +82,7 @@ class Landed(NamedTuple):
     node: str
 
 
-class Outcome(NamedTuple):
+class PlacementOutcome(NamedTuple):
     """The result of a placement replay.
 
     The *main resource* is GPUs, or CPU if the nodes have no GPUs.
@@ -153,7 +153,7 @@ def inflate(pods: Sequence[Demand], specs: Sequence[NodeSpec], percent: float, s
 def place(
     specs: Sequence[NodeSpec], arrivals: Sequence[Demand], policy: str, seed: int = 0, watch: Watch | None = None,
     landed: bool = False,
-) -> Outcome:  # fmt: skip
+) -> PlacementOutcome:  # fmt: skip
     """Place the tasks in order. The tasks never leave.
 
     `watch(arrived, time)` is called periodically, and the replay stops if it returns False. With `landed`, the outcome
@@ -167,7 +167,7 @@ def place(
 def visit(
     specs: Sequence[NodeSpec], visits: Sequence[Visit], policy: str, seed: int = 0, watch: Watch | None = None,
     landed: bool = False,
-) -> Outcome:  # fmt: skip
+) -> PlacementOutcome:  # fmt: skip
     """Replay tasks that arrive and leave.
 
     `visits` must be sorted by arrival. The other parameters are as for `place`.
@@ -176,7 +176,7 @@ def visit(
     return _play(run, visits, watch, landed)
 
 
-def _play(run: _Run, visits: Sequence[Visit], watch: Watch | None, landed: bool) -> Outcome:
+def _play(run: _Run, visits: Sequence[Visit], watch: Watch | None, landed: bool) -> PlacementOutcome:
     leaving: list[tuple[float, int, Demand, Placement]] = []
     for arrive_s, leave_s, demand in visits:
         while leaving and leaving[0][0] <= arrive_s:
@@ -238,12 +238,12 @@ class _Run:
     def is_sample_due(self, total: int) -> bool:
         return self.count % max(1, total // 100) == 0
 
-    def outcome(self, total: int) -> Outcome:
+    def outcome(self, total: int) -> PlacementOutcome:
         nodes = self.fleet.nodes()
         allocated = _allocated(nodes)
         at_the_end = allocated.gpu if self.has_gpus else allocated.cpu
         passed_s = self._now_s - (self._began_s or 0.0)
-        return Outcome(
+        return PlacementOutcome(
             policy=self.policy,
             seed=self.seed,
             timed=self.timed,
@@ -296,9 +296,9 @@ def compute_fragmentation(nodes: Sequence[Node], demands: Sequence[Demand]) -> f
     return lost / free if free else 0.0
 
 
-def write_csv(out: IO[str], outcome: Outcome | Sequence[Landed]) -> None:
+def write_csv(out: IO[str], outcome: PlacementOutcome | Sequence[Landed]) -> None:
     """Write one CSV row per task with its times, request and node. The node is empty if the task was rejected."""
-    landed = outcome.tasks if isinstance(outcome, Outcome) else outcome
+    landed = outcome.tasks if isinstance(outcome, PlacementOutcome) else outcome
     writer = csv.writer(out, lineterminator="\n")
     writer.writerow(("task", "arrive_s", "leave_s", "node", "cpu_milli", "memory_mib", "gpus", "gpu_milli"))
     for number, (arrive_s, leave_s, demand, node) in enumerate(landed, 1):

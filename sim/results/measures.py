@@ -20,7 +20,7 @@ from math import ceil, fsum, inf
 from operator import add, mul, sub
 from typing import IO, NamedTuple
 
-from sim.replay.jobs import Schedule
+from sim.replay.jobs import ReplayResult
 
 SLOWDOWN_BOUND_S = 10
 
@@ -77,7 +77,7 @@ def bounded_slowdown(wait_s: float, run_s: float) -> float:
     return slowdown if slowdown > 1.0 else 1.0
 
 
-def outcomes(schedule: Schedule) -> Iterator[Outcome]:
+def outcomes(schedule: ReplayResult) -> Iterator[Outcome]:
     """Yield the finished jobs in submission order."""
     work, starts_s = schedule.workload, schedule.starts_s
     until_s = inf if schedule.complete else schedule.until_s
@@ -87,7 +87,7 @@ def outcomes(schedule: Schedule) -> Iterator[Outcome]:
             yield each
 
 
-def summarise(schedule: Schedule) -> Summary:
+def summarise(schedule: ReplayResult) -> Summary:
     """Compute the metrics of a replay. Time and utilisation metrics are zero if no job finished."""
     ended = list(outcomes(schedule))
     _, owners, needs, submits, starts, runs, _ = zip(*ended, strict=True) if ended else [()] * 7
@@ -150,7 +150,7 @@ def jain(values: Sequence[float]) -> float:
     return fsum(values) ** 2 / (len(values) * fsum([each * each for each in values])) if values else 1.0
 
 
-def write_csv(out: IO[str], schedule: Schedule) -> None:
+def write_csv(out: IO[str], schedule: ReplayResult) -> None:
     """Write one CSV row per finished job."""
     out.write("job,user,processors,submit_s,start_s,end_s,wait_s,run_s,estimate_s,bounded_slowdown\n")
     for each in outcomes(schedule):
@@ -160,7 +160,7 @@ def write_csv(out: IO[str], schedule: Schedule) -> None:
         )
 
 
-class Step(NamedTuple):
+class OccupancyStep(NamedTuple):
     """The number of busy processors and waiting jobs from `time_s` onward."""
 
     time_s: float
@@ -168,7 +168,7 @@ class Step(NamedTuple):
     waiting: int
 
 
-def timeline(schedule: Schedule, steps_max: int = 800) -> list[Step]:
+def timeline(schedule: ReplayResult, steps_max: int = 800) -> list[OccupancyStep]:
     """Return the busy processors and waiting jobs over time, averaged over at most `steps_max` equal intervals."""
     changes: list[tuple[float, int, int]] = []
     for each in outcomes(schedule):
@@ -185,7 +185,7 @@ def timeline(schedule: Schedule, steps_max: int = 800) -> list[Step]:
         _accumulate(areas, now - first, time_s - first, width, busy, waiting)
         now, busy, waiting = time_s, busy + need, waiting + waits
     return [
-        Step(first + index * width, round(used / width), round(queue / width))
+        OccupancyStep(first + index * width, round(used / width), round(queue / width))
         for index, (used, queue) in enumerate(areas)
     ]
 

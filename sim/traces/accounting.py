@@ -17,7 +17,7 @@ from pathlib import Path
 
 from sim.replay.workload import Details
 from sim.text_files import Findings, open_text
-from sim.traces.batch_trace import BatchTrace, Row, RowBuilder, trace_of_rows
+from sim.traces.batch_trace import BatchTrace, RowBuilder, TraceRow, trace_of_rows
 from sim.values import QUOTED_CHARS_MAX, parse_duration_s
 
 _PBS = re.compile(r"\d\d/\d\d/\d{4} \d\d:\d\d:\d\d;([A-Za-z]+);([^;]*);(.*)", re.ASCII)
@@ -46,7 +46,7 @@ def read_accounting(path: str | Path, processors: int = 0, strict: bool = False)
     Raises BadTrace if the file cannot be read.
     """
     findings = Findings(path, strict)
-    rows: list[Row] = []
+    rows: list[TraceRow] = []
     reader = _Reader(findings)
     with open_text(findings) as lines:
         for number, line in enumerate(lines, 1):
@@ -67,7 +67,7 @@ class _Reader:
         self._findings = findings
         self._rows = RowBuilder()
 
-    def parse_line(self, line: str) -> Row | None:
+    def parse_line(self, line: str) -> TraceRow | None:
         """Parse a line, and return its job if it is a completion record."""
         if match := _PBS.fullmatch(line):
             return self._pbs(match[2], match[3]) if match[1] == "E" else None
@@ -77,7 +77,7 @@ class _Reader:
             raise ValueError(f"{line[:QUOTED_CHARS_MAX]!r} is not a PBS or LSF record")
         return None
 
-    def _pbs(self, job: str, text: str) -> Row | None:
+    def _pbs(self, job: str, text: str) -> TraceRow | None:
         pairs = dict(_PAIR.findall(text))
         submit_s = int(pairs.get("ctime") or pairs["qtime"])
         limit = pairs.get("Resource_List.walltime", "")
@@ -88,7 +88,7 @@ class _Reader:
         details = Details(*owner, _pbs_memory_mib(pairs, need), _pbs_gpus(pairs), nodes)
         return self._row(job, details, (submit_s, int(pairs["start"]), int(pairs["end"])), need, limit_s)
 
-    def _lsf(self, fields: list[str]) -> Row | None:
+    def _lsf(self, fields: list[str]) -> TraceRow | None:
         number: Callable[[int], int] = lambda index: int(fields[index])  # noqa: E731
         hosts = REQUESTED_HOSTS + 1 + number(REQUESTED_HOSTS)
         status = hosts + 1 + number(hosts)
@@ -120,7 +120,7 @@ class _Reader:
             amounts[name.partition("_")[0]] = ceil(float(amount) * scale * times)
         return amounts["mem"], amounts["ngpus"]
 
-    def _row(self, job: str, details: Details, times: tuple[int, int, int], need: int, limit_s: int) -> Row | None:
+    def _row(self, job: str, details: Details, times: tuple[int, int, int], need: int, limit_s: int) -> TraceRow | None:
         submit_s, start_s, end_s = times
         if start_s <= 0 or end_s <= start_s:
             self._findings.leave_out("never ran")

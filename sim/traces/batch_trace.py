@@ -46,7 +46,7 @@ class BatchTrace(NamedTuple):
         return self._replace(details={job: each._replace(memory_mib=0) for job, each in self.details.items()})
 
 
-class Row(NamedTuple):
+class TraceRow(NamedTuple):
     """A job as recorded in a file.
 
     Rows with the same `key` describe the same run. `start_s` is the actual start time, if known.
@@ -68,7 +68,7 @@ class RowBuilder:
 
     def make(
         self, job: str, details: Details, submit_s: int, start_s: int | None, run_s: int, limit_s: int, need: int
-    ) -> Row:
+    ) -> TraceRow:
         """Build the row of a job that ran.
 
         The estimate is `limit_s` (0 if there is no limit) or the run time, whichever is longer.
@@ -77,22 +77,22 @@ class RowBuilder:
         number = _NUMBER.match(job)
         owner = self._users.setdefault(details.user, len(self._users) + 1)
         parsed_job = Job(int(number[0]) if number else self._count, submit_s, run_s, max(limit_s, run_s), need, owner)
-        return Row(parsed_job, (job, submit_s, start_s), start_s, limit_s > 0, details)
+        return TraceRow(parsed_job, (job, submit_s, start_s), start_s, limit_s > 0, details)
 
 
-def trace_of_rows(findings: Findings, rows: Iterable[Row], processors: int) -> BatchTrace:
+def trace_of_rows(findings: Findings, rows: Iterable[TraceRow], processors: int) -> BatchTrace:
     """Deduplicate the rows and build a trace from them with `batch_trace`."""
     unique = deduplicate(findings, rows)
     trace = batch_trace(findings, [row.job for row in unique], processors, [] if processors else actual_runs(unique))
     return with_details(trace, unique)
 
 
-def deduplicate(findings: Findings, rows: Iterable[Row]) -> list[Row]:
+def deduplicate(findings: Findings, rows: Iterable[TraceRow]) -> list[TraceRow]:
     """Return the longest row for each run of a job, and report how many jobs have no estimate.
 
     Duplicates occur in monthly dumps: a job is still running in one dump and has finished in the next.
     """
-    longest: dict[Hashable, Row] = {}
+    longest: dict[Hashable, TraceRow] = {}
     rows = list(rows)
     for row in rows:
         known = longest.get(row.key)
@@ -104,7 +104,7 @@ def deduplicate(findings: Findings, rows: Iterable[Row]) -> list[Row]:
     return list(longest.values())
 
 
-def with_details(trace: BatchTrace, rows: Sequence[Row]) -> BatchTrace:
+def with_details(trace: BatchTrace, rows: Sequence[TraceRow]) -> BatchTrace:
     """Return the trace with the details and actual wait times of its jobs."""
     known = [(_normalize_names(row.details), row) for row in rows if row.details is not None]
     waits = [(details, row.start_s - row.job.submit_s) for details, row in known if row.start_s is not None]
@@ -120,7 +120,7 @@ def _normalize_names(details: Details) -> Details:
     return details._replace(user=user, account=account, partition=partition)
 
 
-def actual_runs(rows: Iterable[Row]) -> list[ActualRun]:
+def actual_runs(rows: Iterable[TraceRow]) -> list[ActualRun]:
     """Return the actual run intervals of the jobs that have a recorded start."""
     return [(row.start_s, row.start_s + row.job.run_s, row.job.need) for row in rows if row.start_s is not None]
 

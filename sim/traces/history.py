@@ -21,7 +21,7 @@ from sim.replay.workload import Job, Workload
 from sim.tables import first_lines, has_columns
 from sim.text_files import Findings
 from sim.traces import openb
-from sim.traces.mapped import Column, Keep, Mapping, read_mapping
+from sim.traces.mapped import Keep, Mapping, TraceColumn, read_mapping
 from sim.traces.mapped import read_visits as read_mapped_visits
 
 COLUMNS = (
@@ -30,23 +30,23 @@ COLUMNS = (
     "gang", "cpu_used_s", "memory_peak_bytes", "ran", "partition", "nodes", "gpus", "job_memory_bytes", "job_gpus",
 )  # fmt: skip
 BATCH = Mapping(
-    submit=Column("submit_unix_s", unit="s"),
-    start=Column("start_unix_s", unit="s"),
-    run=Column("run_s", unit="s"),
-    estimate=Column("limit_s", unit="s"),
-    processors=Column("processors"),
-    user=Column("owner"),
-    account=Column("account"),
+    submit=TraceColumn("submit_unix_s", unit="s"),
+    start=TraceColumn("start_unix_s", unit="s"),
+    run=TraceColumn("run_s", unit="s"),
+    estimate=TraceColumn("limit_s", unit="s"),
+    processors=TraceColumn("processors"),
+    user=TraceColumn("owner"),
+    account=TraceColumn("account"),
     id=["job", "index"],
     keep=Keep("batch", ["1"]),
 )
 TASKS = Mapping(
-    arrive=Column("start_unix_s", unit="s"),
-    leave=Column("end_unix_s", unit="s"),
-    cpu=Column("cpu_milli", unit="millicores"),
-    memory=Column("memory_bytes", unit="bytes"),
-    cpu_used=Column("cpu_used_s", unit="core-s"),
-    memory_used=Column("memory_peak_bytes", unit="bytes"),
+    arrive=TraceColumn("start_unix_s", unit="s"),
+    leave=TraceColumn("end_unix_s", unit="s"),
+    cpu=TraceColumn("cpu_milli", unit="millicores"),
+    memory=TraceColumn("memory_bytes", unit="bytes"),
+    cpu_used=TraceColumn("cpu_used_s", unit="core-s"),
+    memory_used=TraceColumn("memory_peak_bytes", unit="bytes"),
     alike=["owner", "name"],
     id=["job", "index"],
     keep=Keep("ran", ["1"]),
@@ -65,9 +65,9 @@ def mapping_of(head: Sequence[str], base: Mapping) -> Mapping:
     if not has_columns(head, ("job_memory_bytes", "job_gpus")):
         return base
     if base is TASKS:
-        return replace(base, gpus=Column("gpus"))
-    memory, gpus = Column("job_memory_bytes", unit="bytes"), Column("job_gpus")
-    return replace(base, partition=Column("partition"), nodes=Column("nodes"), memory=memory, gpus=gpus)
+        return replace(base, gpus=TraceColumn("gpus"))
+    memory, gpus = TraceColumn("job_memory_bytes", unit="bytes"), TraceColumn("job_gpus")
+    return replace(base, partition=TraceColumn("partition"), nodes=TraceColumn("nodes"), memory=memory, gpus=gpus)
 
 
 def write_history(out: IO[str], tasks: Iterable[EndedTask]) -> None:

@@ -58,7 +58,7 @@ from sim.replay.workload import Details, Job
 from sim.tables import Result, Row, Table, normalize_name, open_headerless_table, open_table, read_with_format_detection
 from sim.text_files import Findings, read_text
 from sim.traces.batch_trace import DUPLICATE, BatchTrace, trace_of_rows
-from sim.traces.batch_trace import Row as JobRow
+from sim.traces.batch_trace import TraceRow as JobRow
 from sim.traces.openb import warn_about_demand_units
 from sim.values import (
     GROUPED,
@@ -94,7 +94,7 @@ _WITH_UNIT = re.compile(r"(.*\d) ?([A-Za-z%]+)", re.ASCII)
 ROUNDING = 1e-6
 
 
-class Column(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class TraceColumn(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The location and interpretation of a column. `form` is a `strptime` date format, such as `%d.%m.%Y %H:%M`."""
 
     column: str | int
@@ -125,28 +125,28 @@ class Mapping(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     header: bool = True
     delimiter: Annotated[str, msgspec.Meta(max_length=1)] = ""
     decimal: Literal["", ".", ","] = ""
-    arrive: Column | None = None
-    leave: Column | None = None
-    duration: Column | None = None
-    cpu: Column | None = None
-    memory: Column | None = None
-    gpus: Column | None = None
-    cpu_used: Column | None = None
-    memory_used: Column | None = None
+    arrive: TraceColumn | None = None
+    leave: TraceColumn | None = None
+    duration: TraceColumn | None = None
+    cpu: TraceColumn | None = None
+    memory: TraceColumn | None = None
+    gpus: TraceColumn | None = None
+    cpu_used: TraceColumn | None = None
+    memory_used: TraceColumn | None = None
     alike: list[str | int] = []
     id: list[str | int] = []
     event: Events | None = None
-    time: Column | None = None
-    submit: Column | None = None
-    start: Column | None = None
-    end: Column | None = None
-    run: Column | None = None
-    estimate: Column | None = None
-    processors: Column | None = None
-    nodes: Column | None = None
-    user: Column | None = None
-    account: Column | None = None
-    partition: Column | None = None
+    time: TraceColumn | None = None
+    submit: TraceColumn | None = None
+    start: TraceColumn | None = None
+    end: TraceColumn | None = None
+    run: TraceColumn | None = None
+    estimate: TraceColumn | None = None
+    processors: TraceColumn | None = None
+    nodes: TraceColumn | None = None
+    user: TraceColumn | None = None
+    account: TraceColumn | None = None
+    partition: TraceColumn | None = None
     keep: Keep | None = None
 
 
@@ -183,7 +183,7 @@ def read_mapping(path: str | Path) -> Mapping:
     if mapping.event is not None and not mapping.id:
         raise BadTrace(str(path), "id: this key is required to match the events of a task")
     for name, units in UNITS.items():
-        column: Column | None = getattr(mapping, name)
+        column: TraceColumn | None = getattr(mapping, name)
         if column is not None and (column.unit or next(iter(units))) not in units:
             raise BadTrace(str(path), f"{name}: unit {column.unit!r} is not valid; use one of {', '.join(units)}")
         if column is not None and units is MEMORIES and column.unit == PERCENT and column.scale == 1:
@@ -271,7 +271,7 @@ class _FieldReaders:
 
     def __init__(self, mapping: Mapping, columns_by_name: dict[str, int], findings: Findings, separator: str) -> None:
         def reader_for(name: str) -> Reader | None:
-            column: Column | None = getattr(mapping, name)
+            column: TraceColumn | None = getattr(mapping, name)
             if column is None or columns_by_name[str(column.column)] < 0:
                 return None
             return _reader(name, column, columns_by_name[str(column.column)], findings, separator)
@@ -382,7 +382,7 @@ class _FieldReaders:
         return rounded
 
 
-def _reader(name: str, column: Column, index: int, findings: Findings, separator: str) -> Reader:
+def _reader(name: str, column: TraceColumn, index: int, findings: Findings, separator: str) -> Reader:
     """Return a function that reads one column, with a fast path for plain numbers."""
     units = UNITS[name]
     factor = (units[column.unit or next(iter(units))] or 1.0) * column.scale
@@ -420,7 +420,7 @@ def _reader(name: str, column: Column, index: int, findings: Findings, separator
     return read
 
 
-def _plain_reader(name: str, column: Column, findings: Findings, separator: str) -> Callable[[str], float]:
+def _plain_reader(name: str, column: TraceColumn, findings: Findings, separator: str) -> Callable[[str], float]:
     """Return a fast parser for the plain numbers of a column. The parser raises ValueError for any other notation."""
     if findings.decimal == "," or column.unit == "date" or column.form:
         return _never_plain

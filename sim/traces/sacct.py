@@ -29,10 +29,10 @@ from pathlib import Path
 
 from sim.errors import BadTrace
 from sim.replay.workload import Details, Job
-from sim.tables import Row as Cells
 from sim.tables import Table, normalize_name, open_table, read_with_format_detection
+from sim.tables import TraceRow as Cells
 from sim.text_files import Findings
-from sim.traces.batch_trace import BatchTrace, Row, RowBuilder, actual_runs, batch_trace, deduplicate, with_details
+from sim.traces.batch_trace import BatchTrace, RowBuilder, TraceRow, actual_runs, batch_trace, deduplicate, with_details
 from sim.values import DIGITS_MAX, MISSING_TIMES, NO_ZONE, QUOTED_CHARS_MAX, parse_duration_s
 
 HOUR_S = 3600
@@ -88,7 +88,7 @@ def read_sacct(path: str | Path, processors: int = 0, strict: bool = False) -> B
     """
     findings = Findings(path, strict)
 
-    def read(decimal_ids: bool = False) -> list[Row]:
+    def read(decimal_ids: bool = False) -> list[TraceRow]:
         with open_table(findings, COLUMNS, OPTIONAL, advice=ADVICE) as table:
             reader = _Reader(findings, table, decimal_ids)
             rows = table.read(reader.parse_row)
@@ -128,7 +128,7 @@ class _Reader:
         if normalize_name(table.names[table.columns["need"]]) not in ALLOCATED:
             findings.assume("there is no AllocCPUS column, so jobs are assumed to have received their requested CPUs")
 
-    def parse_row(self, row: Cells) -> Row | None:
+    def parse_row(self, row: Cells) -> TraceRow | None:
         columns = self._columns
         if len(row) != len(self._names):
             self._check_width(row)

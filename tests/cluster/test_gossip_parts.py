@@ -12,7 +12,7 @@ from cluster import GossipConfig, InvalidConfig, InvalidState, wire
 from cluster.config import ENTRY_BYTES_MAX, STATE_BYTES_MAX, STATE_KEYS_MAX
 from cluster.dissemination import RumourQueue
 from cluster.errors import IllegalTransition
-from cluster.membership import TRANSITIONS, Entry, MemberTable
+from cluster.membership import TRANSITIONS, MemberEntry, MemberTable
 from cluster.state import Buckets, StateStore
 from cluster.suspicion import LocalHealth, Suspicion, timeout_s
 from cluster.wire import Status
@@ -163,7 +163,7 @@ def test_member_status_follows_transition_table() -> None:
     for old in Status:
         for new in Status:
             table = MemberTable("me")
-            entry = Entry(alive("n"), old, 0.0)
+            entry = MemberEntry(alive("n"), old, 0.0)
             table.put(entry)
             if old == new or (old, new) in TRANSITIONS:
                 table.change(entry, new, 1.0)
@@ -179,7 +179,7 @@ def test_random_draws_and_ring_track_live_members(steps: list[tuple[int, Status]
     for number, status in steps:
         entry = table.get(f"n{number}")
         if entry is None:
-            table.put(Entry(alive(f"n{number}"), status, 0.0))
+            table.put(MemberEntry(alive(f"n{number}"), status, 0.0))
         elif status == Status.LEFT and entry.status != Status.ALIVE:
             table.forget(entry)
         elif (entry.status, status) in TRANSITIONS:

@@ -21,7 +21,7 @@ from sim.replay.tasks import Visit
 from sim.replay.usage import read_series
 from sim.text_files import Findings
 from sim.traces.machines import read_machines
-from sim.traces.mapped import Column, Keep, Mapping, read_jobs, read_mapping, read_visits
+from sim.traces.mapped import Keep, Mapping, TraceColumn, read_jobs, read_mapping, read_visits
 from sim.traces.openb import read_nodes, read_pods
 from sim.traces.openb import read_visits as read_pod_visits
 from sim.traces.sacct import read_sacct
@@ -151,7 +151,9 @@ def test_single_number_can_reveal_decimal_comma() -> None:
 def test_mapping_values_are_independent_of_files_decimal_separator(tmp_path: Path) -> None:
     path = tmp_path / "vms.csv"
     path.write_text("0;0,5;>24\n60;1,5;4\n")
-    mapping = Mapping(header=False, arrive=Column(0, "s"), memory=Column(1, "GiB"), cpu=Column(2, values={">24": 30.5}))
+    mapping = Mapping(
+        header=False, arrive=TraceColumn(0, "s"), memory=TraceColumn(1, "GiB"), cpu=TraceColumn(2, values={">24": 30.5})
+    )
     assert [each.demand for each in read_visits(path, mapping)[0]] == [Demand(30_500, 512), Demand(4000, 1536)]
 
 
@@ -236,7 +238,10 @@ def test_category_column_matches_after_pandas_float_conversion(tmp_path: Path) -
     path = tmp_path / "jobs.csv"
     path.write_text("kind,at,long,cores\n1.0,0,5,2\n2.0,0,5,2\n")
     mapping = Mapping(
-        submit=Column("at", "s"), run=Column("long", "s"), processors=Column("cores"), keep=Keep("kind", ["1"])
+        submit=TraceColumn("at", "s"),
+        run=TraceColumn("long", "s"),
+        processors=TraceColumn("cores"),
+        keep=Keep("kind", ["1"]),
     )
     assert len(read_jobs(path, mapping, 8).workload) == 1
     other = Mapping(submit=mapping.submit, run=mapping.run, processors=mapping.processors, keep=Keep("kind", ["web"]))
@@ -248,7 +253,7 @@ def test_fractional_gpus_are_read_and_missing_unit_is_reported(tmp_path: Path) -
     path = tmp_path / "tasks.csv"
     path.write_text("at,cores,gpus\n0,1,0.5\n0,1,1.5\n")
     visits, findings = read_visits(
-        path, Mapping(arrive=Column("at"), cpu=Column("cores", "cores"), gpus=Column("gpus"))
+        path, Mapping(arrive=TraceColumn("at"), cpu=TraceColumn("cores", "cores"), gpus=TraceColumn("gpus"))
     )
     assert [(each.demand.gpus, each.demand.gpu_milli) for each in visits] == [(1, 500), (2, 1000)]
     assert findings.assumed == [

@@ -10,7 +10,7 @@ import pytest
 from sim.errors import BadTrace
 from sim.replay.nodes import Demand
 from sim.replay.tasks import Visit
-from sim.traces.mapped import Column, Mapping, read_jobs, read_mapping, read_visits
+from sim.traces.mapped import Mapping, TraceColumn, read_jobs, read_mapping, read_visits
 
 TRACES = Path(__file__).parent / "traces"
 EXAMPLES = Path(__file__).parents[2] / "docs/examples/simulation"
@@ -177,5 +177,7 @@ def test_missing_column_is_reported(tmp_path: Path) -> None:
 def test_cells_may_include_units(tmp_path: Path) -> None:
     path = tmp_path / "pods.csv"
     path.write_text("from,to,cpu,memory\n0 s,10 min,500m,4Gi\n0,1h,50%,512 MB\n")
-    columns = Mapping(arrive=Column("from"), leave=Column("to"), cpu=Column("cpu"), memory=Column("memory"))
+    columns = Mapping(
+        arrive=TraceColumn("from"), leave=TraceColumn("to"), cpu=TraceColumn("cpu"), memory=TraceColumn("memory")
+    )
     assert read_visits(path, columns)[0] == [Visit(0, 600, Demand(500, 4096)), Visit(0, 3600, Demand(500, 488))]

@@ -12,7 +12,7 @@ from node.api.framework.parameters import Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import LocalHandler, route
 from node.api.schema.documents import Amounts
-from node.driver.trends import SPANS, Step
+from node.driver.trends import SPANS, TrendStep
 
 
 class LoadDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,7 +62,7 @@ async def show(context: RequestContext) -> TrendDocument:
     return TrendDocument(node=name, step_s=step_s, steps=[_document(step, step_s) for step in steps])
 
 
-def _document(step: Step, step_s: int) -> LoadDocument:
+def _document(step: TrendStep, step_s: int) -> LoadDocument:
     total, samples = step.sum, step.samples
 
     def amounts(name: str) -> Amounts:

@@ -15,7 +15,7 @@ from node.api.framework.services import Services
 from node.api.schema.documents import StepDocument, TaskStepsDocument
 from node.api.schema.render import to_document
 from node.base.errors import Busy, PeerRefused, PeerUnreachable
-from node.containers.runtime.steps import Step, TaskSteps
+from node.containers.runtime.steps import JobStep, TaskSteps
 from scheduler.job_list import JobFilter, ShownTasks
 from scheduler.model.ranges import ranges_contain
 from scheduler.model.task import AllocationId
@@ -69,7 +69,7 @@ async def show(context: RequestContext) -> list[TaskStepsDocument]:
     return sorted(documents, key=lambda each: each.task)
 
 
-def _step(step: Step, nodes: list[str]) -> StepDocument:
+def _step(step: JobStep, nodes: list[str]) -> StepDocument:
     return to_document(StepDocument, step, nodes=[nodes[index] for index in step.nodes if index < len(nodes)])
 
 

@@ -16,7 +16,7 @@ COMPONENT_VARIABLES = ("JOB_NODELIST", "JOB_NUM_NODES", "NTASKS", "CPUS_PER_TASK
 """The variables that exist for each component. Without a component number, they describe the first component."""
 
 
-class Component(NamedTuple):
+class JobComponent(NamedTuple):
     """The size of one component of a heterogeneous job."""
 
     nodes: int
@@ -24,14 +24,14 @@ class Component(NamedTuple):
     cpus_per_task: int
 
 
-def format_components(components: Iterable[Component]) -> str:
+def format_components(components: Iterable[JobComponent]) -> str:
     """Format components as `NODESxTASKSxCPUS,...`."""
     return ",".join("x".join(map(str, each)) for each in components)
 
 
 def variables(text: str, nodes: Sequence[str], job: str) -> dict[str, str]:
     """Return the environment variables that describe a job's components. `text` comes from `format_components`."""
-    components = [Component(*map(int, each.split("x"))) for each in text.split(",")]
+    components = [JobComponent(*map(int, each.split("x"))) for each in text.split(",")]
     env, first = {"SLURM_HET_SIZE": str(len(components))}, 0
     for index, each in enumerate(components):
         names = hosts_in_order(nodes[first : first + each.nodes])

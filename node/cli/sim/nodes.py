@@ -12,7 +12,7 @@ from node.cli.sim.progress import check_writable, open_result, watching
 
 if TYPE_CHECKING:
     from sim.replay.nodes import NodeSpec
-    from sim.replay.tasks import Outcome
+    from sim.replay.tasks import PlacementOutcome
     from sim.text_files import Findings
 
 SEEDS_MAX = 1000
@@ -50,7 +50,7 @@ def place_on_nodes(
         pods, specs, arrivals, strict, mapping, landed=csv is not None or report is not None
     )
     print_findings(pod_findings)
-    runs: dict[str, list[Outcome]] = {}
+    runs: dict[str, list[PlacementOutcome]] = {}
     for policy, each in itertools.product(policies, range(seed, seed + seeds)):
         runs.setdefault(policy, []).append(play(policy, each))
         if not runs[policy][-1].complete:
@@ -113,7 +113,7 @@ def _specs(nodes: str | None, cluster: str | None, strict: bool) -> tuple[list[N
 
 def _make_replay(
     pods: str, specs: list[NodeSpec], arrivals: str, strict: bool, mapping: str | None, landed: bool
-) -> tuple[Callable[[str, int], Outcome], Findings]:
+) -> tuple[Callable[[str, int], PlacementOutcome], Findings]:
     """Read the pods, and return a function that replays them for a policy and seed, together with the file's
     findings.
     """
@@ -126,7 +126,7 @@ def _make_replay(
         visits, findings = read_tasks(pods, mapping, strict)
         note_averaging_period(findings, visits)
 
-        def replay_visits(policy: str, seed: int) -> Outcome:
+        def replay_visits(policy: str, seed: int) -> PlacementOutcome:
             with watching(f"{policy} {seed}", len(visits)) as watch:
                 return visit(specs, visits, policy, seed, watch, landed)
 
@@ -141,7 +141,7 @@ def _make_replay(
     else:
         demands, findings = read_pods(pods, strict)
 
-    def replay_arrivals(policy: str, seed: int) -> Outcome:
+    def replay_arrivals(policy: str, seed: int) -> PlacementOutcome:
         arriving = inflate(demands, specs, percent, seed)
         with watching(f"{policy} {seed}", len(arriving)) as watch:
             return place(specs, arriving, policy, seed, watch, landed)
@@ -149,7 +149,7 @@ def _make_replay(
     return replay_arrivals, findings
 
 
-def summarize_runs(policy: str, outcomes: list[Outcome], about: dict[str, int]) -> dict[str, Any]:
+def summarize_runs(policy: str, outcomes: list[PlacementOutcome], about: dict[str, int]) -> dict[str, Any]:
     """Return the metrics averaged over all seeds, and each seed's allocated fraction.
 
     An interrupted run is included only if it is the only run.

@@ -19,7 +19,7 @@ from node.cli.sim.progress import check_writable, open_result, watching
 if TYPE_CHECKING:
     from sim.replay.nodes import NodeSpec
     from sim.replay.outages import Outage
-    from sim.replay.overcommit import Ratios, Result
+    from sim.replay.overcommit import OvercommitResult, Ratios
     from sim.replay.recorded import Recordings
     from sim.replay.tasks import Visit
     from sim.replay.usage import Usage
@@ -29,7 +29,7 @@ AUTO_COMPARISON = "auto,1,2:1,4:1,6:1,5sigma,p99,5sigma+p99"
 """The ratios and rules that are compared when the option is just `--overcommit auto`."""
 TRACE = "trace"
 DAY_S = 86_400.0
-FIGURES: dict[str, Callable[[Result], str]] = {
+FIGURES: dict[str, Callable[[OvercommitResult], str]] = {
     "PERMITTED": lambda each: str(each.ratios),
     "USABLE CPU": lambda each: f"{each.cpu_committed:.2f}",
     output.heading("OVERLOADED", "TOO LITTLE"): lambda each: f"{each.cpu_over:.3%}",
@@ -59,7 +59,7 @@ def play(
     (used, usage_findings), names = read_usage(usage, seed, visits), [spec.name for spec in specs]
     outages, outage_findings = read_failures(failures, names, visits[0].arrive_s, visits[-1].arrive_s, seed)
 
-    def play_one(policy: str, ratios: Ratios) -> Result:
+    def play_one(policy: str, ratios: Ratios) -> OvercommitResult:
         with watching(f"{policy} {ratios}", len(visits)) as watch:
             return run(
                 specs, visits, policy, ratios, used, outages, seed=seed, watch=watch, landed=bool(results["csv"])
@@ -78,7 +78,7 @@ def fill(
     source, findings = _recordings(directory, seed)
     until_s = days * DAY_S
 
-    def play_one(policy: str, ratios: Ratios) -> Result:
+    def play_one(policy: str, ratios: Ratios) -> OvercommitResult:
         with watching(f"{policy} {ratios}", round(until_s)) as watch:
             report_progress = lambda _done, now_s: watch(round(now_s), now_s)  # noqa: E731
             return run(
@@ -89,13 +89,13 @@ def fill(
 
 
 def _play_all(
-    play_one: Callable[[str, Ratios], Result], policies: Sequence[str], overcommit: str | None,
+    play_one: Callable[[str, Ratios], OvercommitResult], policies: Sequence[str], overcommit: str | None,
     files: Sequence[Findings], as_json: bool, output_paths: Mapping[str, str | None],
 ) -> bool:  # fmt: skip
     for name, path in output_paths.items():
         check_writable(f"--{name}", path)
     text = "1" if overcommit is None else overcommit.strip()
-    results: list[Result] = []
+    results: list[OvercommitResult] = []
     for policy, ratios in itertools.product(policies, parse_ratios(AUTO_COMPARISON if text == "auto" else text)):
         results.append(play_one(policy, ratios))
         if not results[-1].complete:
@@ -197,7 +197,7 @@ def read_failures(
     return outages, [findings]
 
 
-def _print(results: Sequence[Result], as_json: bool, *files: Findings) -> None:
+def _print(results: Sequence[OvercommitResult], as_json: bool, *files: Findings) -> None:
     runs = [
         {
             **{name: value for name, value in each._asdict().items() if name != "landed"},

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from scheduler.model.job import JobSpec
     from sim.planning.cluster import NodeType
     from sim.planning.live_snapshot import Live
-    from sim.planning.what_if import Addition, Comparison, Future, Load, Wait
+    from sim.planning.what_if import Addition, CommittedLoad, Comparison, Future, Wait
 
 _ADD = re.compile(r"([1-9][0-9]{0,5})x([A-Za-z0-9][A-Za-z0-9._-]{0,62})")
 JOB_FILE_BYTES_MAX = 64 << 20
@@ -269,7 +269,7 @@ def _table(head: list[str], rows: list[list[Any]]) -> None:
         print(f"... and {len(rows) - SHOWN_MAX} more (--json shows all)", file=sys.stdout)
 
 
-def _change(now: Load | None, then: Load | None, field: str) -> str:
+def _change(now: CommittedLoad | None, then: CommittedLoad | None, field: str) -> str:
     form = "d" if field == "tasks" else ".0%"
     before, after = (f"{getattr(each, field):{form}}" if each is not None else "-" for each in (now, then))
     return before if before == after else f"{before} -> {after}"

@@ -14,7 +14,7 @@ from node.base.config.sections import RuntimeSection as RuntimeSettings
 from node.containers.allocations.slurm_variables import slurm_variables
 from node.containers.images.config import EMPTY, ImageConfig
 from node.containers.images.errors import ImageError
-from node.containers.images.stack import ImageStack, User
+from node.containers.images.stack import ContainerUser, ImageStack
 from node.containers.runtime.launcher import SCRIPT
 from node.containers.runtime.protocol import Exit
 from node.containers.runtime.spec import DEFAULT_PATH, SYSTEMD_HALT, ContainerSpec
@@ -189,7 +189,7 @@ def _directory(spec: JobSpec) -> str:
 
 
 def _environment(
-    allocation: Allocation, node: str, config: ImageConfig, user: User | None, cluster: str, cores: int
+    allocation: Allocation, node: str, config: ImageConfig, user: ContainerUser | None, cluster: str, cores: int
 ) -> tuple[tuple[str, str], ...]:
     """Return a task's environment: the defaults, overridden by the image's variables and then by the job's.
 

@@ -32,7 +32,7 @@ from node.base.host.durable_file import closing_fd, sync_directory
 from node.base.host.mounts.mount_calls import list_mount_points
 from node.containers.images import config as image_config
 from node.containers.images.archive.canonical_tar import CanonicalTar
-from node.containers.images.archive.entries import Entry
+from node.containers.images.archive.entries import RootfsEntry
 from node.containers.images.config import EMPTY, ImageConfig
 from node.containers.images.errors import ImageError, ImageInUse, storage_error
 from node.containers.images.reference import DIGEST_PREFIX
@@ -134,7 +134,7 @@ def mark_used(directory: Path) -> None:
 
 def read_canonical_tar(directory: Path, metadata: ImageMetadata) -> CanonicalTar:
     try:
-        entries = msgspec.msgpack.decode((directory / "entries.msgpack").read_bytes(), type=list[Entry])
+        entries = msgspec.msgpack.decode((directory / "entries.msgpack").read_bytes(), type=list[RootfsEntry])
     except (OSError, msgspec.DecodeError) as error:
         raise ImageError(
             f"The stored image is damaged: cannot read {directory.name}/entries.msgpack: {error}."

@@ -18,7 +18,7 @@ from node.base.notation.signal_names import is_systemd_halt_signal, signal_name
 from node.containers.images import config as image_config
 from node.containers.images.archive import image_archive, oci
 from node.containers.images.archive.decompress import open_decompressed
-from node.containers.images.archive.entries import ArchiveLimits, Entry, rebase_member
+from node.containers.images.archive.entries import ArchiveLimits, RootfsEntry, rebase_member
 from node.containers.images.archive.image_archive import ArchiveFile
 from node.containers.images.archive.layers import LayeredBuilder
 from node.containers.images.archive.oci import Layer
@@ -37,7 +37,7 @@ CancelCheck = Callable[[], None]
 class UnpackedImage(msgspec.Struct, frozen=True):
     """The result of unpacking a source into a new root file system."""
 
-    entries: list[Entry]
+    entries: list[RootfsEntry]
     config: ImageConfig = image_config.EMPTY
     stop_signal: str = ""
     """The stop signal, in the form that jobs use. It is not part of the image's digest."""

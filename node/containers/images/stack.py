@@ -23,7 +23,7 @@ GROUPS_MAX = 64
 _NUMBER = re.compile(r"[0-9]{1,10}")
 
 
-class User(msgspec.Struct, frozen=True):
+class ContainerUser(msgspec.Struct, frozen=True):
     """The user that a container's command runs as, inside the container."""
 
     uid: int = 0
@@ -40,10 +40,10 @@ class ImageStack(msgspec.Struct, frozen=True):
     config: ImageConfig = EMPTY
     stop_signal: str = ""
 
-    def user(self, wanted: str = "") -> User:
+    def user(self, wanted: str = "") -> ContainerUser:
         """Look up a user, by default the image's. This call blocks. Raises ImageError if the image has no such user."""
         name = wanted or self.config.user
-        return find_user(self.roots, name) if name else User()
+        return find_user(self.roots, name) if name else ContainerUser()
 
     def groups(self, wanted: tuple[str, ...]) -> tuple[int, ...]:
         """Resolve group names or numbers to IDs. This call blocks. Raises ImageError if the image has no such group."""
@@ -111,7 +111,7 @@ def _is_directory(path: Path) -> bool:
     return stat.S_ISDIR(path.lstat().st_mode)
 
 
-def find_user(roots: tuple[Path, ...], wanted: str) -> User:
+def find_user(roots: tuple[Path, ...], wanted: str) -> ContainerUser:
     """Resolve `USER[:GROUP]`, given as names or numbers.
 
     Without a group, the user gets all supplementary groups listed in /etc/group.
@@ -126,7 +126,7 @@ def find_user(roots: tuple[Path, ...], wanted: str) -> User:
     subject = f"User {wanted!r}"
     gid = _id(subject, _group(roots, group) if group else entry[3])
     groups = () if group else _groups_of(roots, entry[0], gid)
-    return User(_id(subject, entry[2]), gid, entry[5] if entry[5].startswith("/") else "/", groups)
+    return ContainerUser(_id(subject, entry[2]), gid, entry[5] if entry[5].startswith("/") else "/", groups)
 
 
 def _groups_of(roots: tuple[Path, ...], name: str, gid: int) -> tuple[int, ...]:

@@ -78,7 +78,7 @@ class Buffer:
         return True
 
 
-class Holder:
+class SessionHolder:
     """The event loop that runs the command, buffers its streams and serves pending requests."""
 
     def __init__(self, listener: socket, metadata: bytes, argv: list[str], size: tuple[int, int]) -> None:
@@ -324,7 +324,7 @@ def main() -> None:
         os.dup2(null, number)
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     try:
-        Holder(listener, metadata.encode(), argv, (int(rows), int(columns))).run(path)
+        SessionHolder(listener, metadata.encode(), argv, (int(rows), int(columns))).run(path)
     finally:
         with Suppressed(OSError):
             os.unlink(path)

@@ -26,7 +26,7 @@ STEPS_MAX = 1024
 BYTES_MAX = _HEAD.size + STEPS_MAX * _STEP.size
 
 
-class Step(msgspec.Struct, frozen=True, array_like=True):
+class JobStep(msgspec.Struct, frozen=True, array_like=True):
     """One step of a job. `nodes` holds indexes into the job's node list. `ended_unix_s` is 0 while the step runs."""
 
     id: int
@@ -43,7 +43,7 @@ class Step(msgspec.Struct, frozen=True, array_like=True):
 class TaskSteps(msgspec.Struct, frozen=True, array_like=True):
     """The steps of a container, and the container's total usage while it is running."""
 
-    steps: tuple[Step, ...] = ()
+    steps: tuple[JobStep, ...] = ()
     cpu_s: float = 0.0
     memory_bytes: int = 0
 
@@ -53,7 +53,7 @@ def build(cache: Path) -> Path | None:
     return supervisor.ensure_compiled(SOURCE, cache)
 
 
-def read(path: Path) -> tuple[Step, ...]:
+def read(path: Path) -> tuple[JobStep, ...]:
     with suppress(OSError):
         descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
         with open(descriptor, "rb") as file:
@@ -61,13 +61,13 @@ def read(path: Path) -> tuple[Step, ...]:
     return ()
 
 
-def _steps(content: bytes) -> Iterator[Step]:
+def _steps(content: bytes) -> Iterator[JobStep]:
     complete_bytes = (len(content) - _HEAD.size) // _STEP.size * _STEP.size
     for fields in _STEP.iter_unpack(content[_HEAD.size : _HEAD.size + max(0, complete_bytes)]):
         id_, is_running, tasks, _, code, _, started_ms, ended_ms, cpu_ms, peak_kb, name, nodes = fields
         if started_ms <= 0:
             continue
-        yield Step(
+        yield JobStep(
             id_,
             name.split(b"\0")[0].decode("utf-8", "replace"),
             tasks,

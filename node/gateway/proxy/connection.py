@@ -37,7 +37,7 @@ MODES = ("answer", "forward")
 RELAYED = ("x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "forwarded", "x-real-ip")
 
 
-class Connection:
+class ClientConnection:
     """One client connection.
 
     `idle` returns a context that is held while no request is in progress. `stopping` returns whether the gateway is

@@ -30,7 +30,7 @@ IDEMPOTENT_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELET
 """The idempotent methods, which are safe to retry (RFC 9110, section 9.2.2)."""
 
 
-class Exchange(msgspec.Struct):
+class HttpExchange(msgspec.Struct):
     """One request and its response in transit, together with both connections and the outcome."""
 
     config: GatewaySection

@@ -19,7 +19,7 @@ import trio
 from node.base.errors import NodeError
 from node.gateway.proxy.connection_pool import address_of, connect
 from node.gateway.proxy.errors import BackendFailed, Refused
-from node.gateway.proxy.exchange import Exchange
+from node.gateway.proxy.exchange import HttpExchange
 from node.gateway.proxy.framing import Body
 from node.gateway.proxy.head import Request
 from node.gateway.proxy.headers import Sender, request_head
@@ -117,10 +117,10 @@ class Forwarding:
             return exchange.client_reusable
         raise AssertionError("the last attempt neither succeeded nor failed")
 
-    def _exchange(self, backend: GatewayStream, view: SiteView, cold_ms: float | None) -> Exchange:
+    def _exchange(self, backend: GatewayStream, view: SiteView, cold_ms: float | None) -> HttpExchange:
         forward_request, config = self._forward_request, self._state.config
         response_timeout_s = self._state.waker.catalogue.response_timeout_s(view.application, config.answer_timeout_s)
-        return Exchange(
+        return HttpExchange(
             config=config,
             response_timeout_s=response_timeout_s,
             client=self._client,

@@ -28,7 +28,7 @@ Length = int
 """A body's length in bytes, or CHUNKED, or UNTIL_CLOSE (responses only)."""
 
 
-class Field(NamedTuple):
+class HeaderField(NamedTuple):
     """One header field. `key` is its name in lowercase."""
 
     key: str
@@ -41,10 +41,10 @@ class Fields:
 
     __slots__ = ("_all",)
 
-    def __init__(self, fields: Iterable[Field] = ()) -> None:
+    def __init__(self, fields: Iterable[HeaderField] = ()) -> None:
         self._all = list(fields)
 
-    def __iter__(self) -> Iterator[Field]:
+    def __iter__(self) -> Iterator[HeaderField]:
         return iter(self._all)
 
     def __len__(self) -> int:
@@ -153,7 +153,7 @@ def _read(head: bytes, fields_max: int) -> tuple[str, Fields]:
         line, fields = parse_head(head)
     except Malformed as error:
         raise refused_head(error) from None
-    return line, Fields(Field(name.lower(), name, value) for name, value in fields)
+    return line, Fields(HeaderField(name.lower(), name, value) for name, value in fields)
 
 
 def _target_and_host(method: str, target: str, fields: Fields, *, needs_host: bool) -> tuple[str, str]:

@@ -14,7 +14,7 @@ from node.base import logs
 from node.base.config.gateway import GatewaySection
 from node.base.http.connections import ServerConnections
 from node.gateway.proxy.catalogue import Catalogue
-from node.gateway.proxy.connection import Connection
+from node.gateway.proxy.connection import ClientConnection
 from node.gateway.proxy.connection_pool import BackendPool
 from node.gateway.proxy.errors import Refused
 from node.gateway.proxy.limits import ConcurrencyLimits
@@ -147,7 +147,9 @@ class _Server:
 
     async def _run_connection(self, stream: GatewayStream, address: str) -> None:
         connections = self.connections
-        await Connection(self.state, stream, address, connections.while_idle, lambda: connections.shutting_down).run()
+        await ClientConnection(
+            self.state, stream, address, connections.while_idle, lambda: connections.shutting_down
+        ).run()
 
     async def _reject(self, stream: GatewayStream, refusal: Refused) -> None:
         """Send an error without reading the request, because the client is over its connection limit."""

@@ -34,7 +34,7 @@ from node.ledger.etcd.client import (
     put,
     transact,
 )
-from node.ledger.etcd.lock import ACQUIRE_TIMEOUT_S, LEASE_S, AgentLockFile, Holder, RecordLock, taken_error
+from node.ledger.etcd.lock import ACQUIRE_TIMEOUT_S, LEASE_S, AgentLockFile, LockHolder, RecordLock, taken_error
 from node.ledger.etcd.reading import Tail, read_rows, read_tail, scan
 from node.ledger.etcd.transactions import (
     Write,
@@ -101,7 +101,7 @@ class EtcdLedger:
         if etcd does not have the home node's records.
         """
         instance = AgentLockFile(path)
-        lock = RecordLock(etcd, prefix, Holder(token=instance.token, node=node, stand_in=failover), lease_s)
+        lock = RecordLock(etcd, prefix, LockHolder(token=instance.token, node=node, stand_in=failover), lease_s)
         ledger = cls(etcd, prefix, lock, instance, timeout_s)
         try:
             if failover:

@@ -35,7 +35,7 @@ ACQUIRE_TIMEOUT_S = 30.0
 log = logs.get("ledger")
 
 
-class Holder(msgspec.Struct, frozen=True, kw_only=True):
+class LockHolder(msgspec.Struct, frozen=True, kw_only=True):
     """An agent that holds a ledger. `token` is random for each start, and `node` is used in messages."""
 
     token: str
@@ -47,10 +47,10 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.json.encode(self)
 
 
-_decode = msgspec.json.Decoder(Holder).decode
+_decode = msgspec.json.Decoder(LockHolder).decode
 
 
-def read_holder(stored: bytes | None) -> Holder | None:
+def read_holder(stored: bytes | None) -> LockHolder | None:
     """Decode a stored holder, or return None if there is none."""
     try:
         return None if stored is None else _decode(stored)
@@ -90,7 +90,7 @@ class AgentLockFile:
 class RecordLock:
     """The lock on one home node's ledger in etcd. Call `acquire` to take it."""
 
-    def __init__(self, etcd: EtcdClient, prefix: str, holder: Holder, lease_s: float = LEASE_S) -> None:
+    def __init__(self, etcd: EtcdClient, prefix: str, holder: LockHolder, lease_s: float = LEASE_S) -> None:
         self._etcd = etcd
         self._lease_s = lease_s
         self._wanted_key = f"{prefix}wanted".encode()

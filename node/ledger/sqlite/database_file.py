@@ -28,7 +28,7 @@ from node.base.host.durable_file import sync_directory
 from node.ledger.origin import LedgerOrigin
 from node.ledger.protocol import Content, LedgerCorrupt, LedgerError, LedgerFull, LedgerLocked
 from node.ledger.sqlite.lock import Watermark
-from node.ledger.sqlite.write_ahead_log import NO_SALTS, LogReader, is_intact
+from node.ledger.sqlite.write_ahead_log import NO_SALTS, WalReader, is_intact
 from scheduler.core.records import HOST_LOCAL_TABLES
 from scheduler.model.actions import Change, Delete, Put
 
@@ -103,7 +103,7 @@ def check_before_opening(path: Path, watermark: Watermark | None, used: bool) ->
         raise LedgerCorrupt(f"The ledger {path} {fault}, so this node's jobs cannot be loaded. {RECOVERY_ADVICE}")
     if watermark is None:
         return FileStatus.AS_LEFT
-    reader = LogReader(log_path(path))
+    reader = WalReader(log_path(path))
     try:
         position = reader.position(watermark.log.frames)
     finally:

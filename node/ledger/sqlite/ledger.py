@@ -25,7 +25,7 @@ from node.ledger.sqlite.database_file import FileStatus
 from node.ledger.sqlite.file_watch import FileWatch
 from node.ledger.sqlite.lock import LedgerLock, Watermark
 from node.ledger.sqlite.space_reserve import SpaceReserve
-from node.ledger.sqlite.write_ahead_log import LogReader
+from node.ledger.sqlite.write_ahead_log import WalReader
 from scheduler.model.actions import Change
 
 FULL_RETRY_S = 1.0
@@ -51,7 +51,7 @@ class SqliteLedger:
         self._unsynced = unsynced
         self._connection: sqlite3.Connection | None = connection
         self._lock = lock
-        self._log = LogReader(database_file.log_path(path))
+        self._log = WalReader(database_file.log_path(path))
         self._next_number = database_file.next_number(connection)
         self._files = FileWatch(path, database_file.log_path(path))
         self._limiter = _FastLimiter()

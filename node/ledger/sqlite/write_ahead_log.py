@@ -44,7 +44,7 @@ class LogPosition(NamedTuple):
         return self.salts != NO_SALTS and 0 < steps % 2**32 < 2**31
 
 
-class LogReader:
+class WalReader:
     """Reads the write-ahead log of one ledger incrementally."""
 
     def __init__(self, path: Path) -> None:

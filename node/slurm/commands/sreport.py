@@ -30,7 +30,7 @@ class UsageRow(NamedTuple):
     core_s: int
 
 
-class Report(NamedTuple):
+class ReportDefinition(NamedTuple):
     """A report's title, its default columns and the function that computes its rows."""
 
     title: str
@@ -51,13 +51,13 @@ def _by_user(used: Counter[tuple[str, str]]) -> Iterator[UsageRow]:
 
 
 REPORTS = {
-    "cluster accountutilizationbyuser": Report(
+    "cluster accountutilizationbyuser": ReportDefinition(
         "Cluster/Account/User Utilization", "cluster,account,login,propername,used,energy", _by_account
     ),
-    "cluster userutilizationbyaccount": Report(
+    "cluster userutilizationbyaccount": ReportDefinition(
         "Cluster/User/Account Utilization", "cluster,login,propername,account,used,energy", _by_user
     ),
-    "user topusage": Report(
+    "user topusage": ReportDefinition(
         f"Top {TOP} Users", "cluster,login,propername,account,used,energy", lambda used: list(_by_user(used))[:TOP]
     ),
 }
@@ -93,7 +93,7 @@ def main(arguments: Sequence[str]) -> int:
     return 0
 
 
-def _report(words: Sequence[str]) -> Report:
+def _report(words: Sequence[str]) -> ReportDefinition:
     """Look up a report by its two names, which may be abbreviated."""
     for names, report in REPORTS.items():
         if len(words) == 2 and all(map(str.startswith, names.split(), words)):

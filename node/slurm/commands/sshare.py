@@ -10,12 +10,12 @@ from node.base.terminal.streams import verbatim
 from node.slurm.associations import associations
 from node.slurm.columns import Column, by_widths, normalize_name, record_table
 from node.slurm.commands.agent_client import AgentClient, current_user
-from node.slurm.option_parser import Option, ParsedOptions, Value, table_of
+from node.slurm.option_parser import Option, ParsedOptions, ValueMode, table_of
 
 OPTIONS = table_of(
     values="accounts/A clusters/M format/o users/u delimiter",
     flags="all/a noheader/h long/l partition/m parsable/p parsable2/P Users/U helpformat/e verbose/v help usage",
-    others=[Option("n", "n", Value.NONE, same_as="noheader")],
+    others=[Option("n", "n", ValueMode.NONE, same_as="noheader")],
 )
 DEFAULT = "Account%-20,User,RawShares,NormShares,RawUsage,EffectvUsage,FairShare"
 LONG = DEFAULT.replace("Effectv", "NormUsage,Effectv") + ",LevelFS,GrpTRESMins,TRESRunMins"

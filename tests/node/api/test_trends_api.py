@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import time
 
-from node.driver.trends import Load
+from node.driver.trends import LoadSample
 
 
 async def test_cluster_trend_is_local_and_node_trend_is_forwarded(cluster) -> None:
     now_s = time.time()
     for second in (0, 1):
-        cluster["n1"].services.load.cluster.add(now_s, Load(nodes=2 + second, used_cpu_milli=100, ended=5, failed=1))
-    cluster["n2"].services.load.local.add(now_s, Load(nodes=1, used_memory_bytes=7))
+        cluster["n1"].services.load.cluster.add(
+            now_s, LoadSample(nodes=2 + second, used_cpu_milli=100, ended=5, failed=1)
+        )
+    cluster["n2"].services.load.local.add(now_s, LoadSample(nodes=1, used_memory_bytes=7))
     async with cluster["n1"].client() as client:
         trend = (await client.get("/v1/trends")).json()
         assert (trend["node"], trend["step_s"], len(trend["steps"])) == ("", 60, 1)

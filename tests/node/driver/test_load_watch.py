@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from node.driver.load_history import GOSSIP_KEY, LoadHistory
-from node.driver.trends import SPANS, Load, Trend
+from node.driver.trends import SPANS, LoadSample, Trend
 from scheduler.model.job import ArrayRange
 from tests.scheduler.test_whole_cluster import MIB, SPEC, Cluster
 
@@ -25,7 +25,7 @@ AT_S = 1_800_000_000.0
 def test_step_sums_its_samples_and_next_step_starts_empty() -> None:
     trend = Trend()
     for second, used in ((0, 100), (15, 300), (60, 500)):
-        trend.add(AT_S + second, Load(nodes=1, used_cpu_milli=used, ended=2))
+        trend.add(AT_S + second, LoadSample(nodes=1, used_cpu_milli=used, ended=2))
     first, second = trend.steps("hours", AT_S + 60)
     assert (first.samples, first.sum.used_cpu_milli, first.sum.ended) == (2, 400, 4)
     assert (second.number, second.samples, second.sum.used_cpu_milli) == (first.number + 1, 1, 500)
@@ -37,7 +37,7 @@ def test_steps_stay_ordered_bounded_and_in_the_past_despite_clock_jumps(moves: l
     trend, now_s = Trend(), AT_S
     for move_s, ended in moves:
         now_s += move_s
-        trend.add(now_s, Load(ended=ended))
+        trend.add(now_s, LoadSample(ended=ended))
         for name, (step_s, count) in SPANS.items():
             numbers = [step.number for step in trend.steps(name, now_s)]
             assert numbers == sorted(set(numbers))
@@ -49,7 +49,7 @@ def test_steps_stay_ordered_bounded_and_in_the_past_despite_clock_jumps(moves: l
 def test_week_of_samples_stays_small() -> None:
     trend = Trend()
     for minute in range(0, 8 * 1440, 5):
-        trend.add(AT_S + 60 * minute, Load(*[1 << 40] * 12))
+        trend.add(AT_S + 60 * minute, LoadSample(*[1 << 40] * 12))
     dumped = trend.dump()
     assert {name: len(steps) for name, steps in dumped.items()} == {"hours": 180, "day": 96, "week": 168}
     assert sum(len(step) for steps in dumped.values() for step in steps) < 60_000

@@ -9,7 +9,7 @@ import re
 import pytest
 
 from node.gateway.proxy.forwarded_headers import origin_lines
-from node.gateway.proxy.head import Field, Fields
+from node.gateway.proxy.head import Fields, HeaderField
 
 REVERSE_PROXY = "10.0.0.9"
 
@@ -17,7 +17,7 @@ REVERSE_PROXY = "10.0.0.9"
 def forwarded_headers(**headers: str) -> dict[str, str]:
     """Return the headers that a container receives, by name."""
     names = {name: name.replace("_", "-") for name in headers}
-    fields = Fields(Field(names[name].lower(), names[name], value) for name, value in headers.items())
+    fields = Fields(HeaderField(names[name].lower(), names[name], value) for name, value in headers.items())
     return dict(line.split(": ", 1) for line in origin_lines(fields, REVERSE_PROXY, "inner.example"))
 
 

@@ -15,7 +15,7 @@ from trio.testing import MockClock
 
 from node.ledger.etcd.client import EtcdError
 from node.ledger.etcd.ledger import EtcdLedger
-from node.ledger.etcd.lock import LEASE_S, Holder, RecordLock
+from node.ledger.etcd.lock import LEASE_S, LockHolder, RecordLock
 from node.ledger.etcd.transactions import BYTES_MAX, OPERATIONS_MAX, last_changes, pack, plan_transactions, unpack
 from node.ledger.protocol import LedgerCorrupt, LedgerError, LedgerLocked, LedgerTaken
 from scheduler.model.actions import Change, Delete, Put
@@ -159,7 +159,7 @@ async def test_agent_is_fenced_as_soon_as_another_takes_the_lock(
 ) -> None:
     first = await open_ledger(etcd, tmp_path / "1", "host-a")
     await trio.sleep(LEASE_S + 1)
-    await RecordLock(etcd, PREFIX, Holder(token="another", node="host-b")).acquire()
+    await RecordLock(etcd, PREFIX, LockHolder(token="another", node="host-b")).acquire()
     with pytest.raises(LedgerTaken, match="host-b"):
         await first.commit([Put("t", "1", b"late")])
     assert etcd.names("/rows/") == []

@@ -20,7 +20,7 @@ from node.slurm.option_parser import (
     OptionError,
     OptionSupport,
     OptionTable,
-    Value,
+    ValueMode,
     check_support,
 )
 from node.slurm.request import Submission, job_body
@@ -62,7 +62,7 @@ def used(table: OptionTable) -> Iterator[Option]:
 
 def words(option: Option, example: str) -> tuple[list[str], list[str]]:
     """Return the arguments for the option with its value, and the accompanying arguments."""
-    *beside, value = example.split(" ") if option.value is not Value.NONE else [*example.split(), ""]
+    *beside, value = example.split(" ") if option.value is not ValueMode.NONE else [*example.split(), ""]
     return [f"--{option.name}{'=' if value else ''}{value}"], beside
 
 
@@ -106,7 +106,7 @@ def test_every_used_option_changes_job_or_step_or_is_handled_by_command(command:
 def test_ignored_option_is_reported_and_result_changing_option_is_rejected() -> None:
     for command, table in TABLES.items():
         for option in table.options.values():
-            value = {Value.REQUIRED: "=1", Value.OPTIONAL: "", Value.NONE: ""}[option.value]
+            value = {ValueMode.REQUIRED: "=1", ValueMode.OPTIONAL: "", ValueMode.NONE: ""}[option.value]
             if option.meaning is OptionSupport.USED or option.same_as:
                 continue
             parsed = table.parse([f"--{option.name}{value}"])

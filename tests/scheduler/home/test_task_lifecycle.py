@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scheduler.home.lifecycle import FINAL, LIVE, TRANSITIONS, Phase, Step, advance, phase_of
+from scheduler.home.lifecycle import FINAL, LIVE, TRANSITIONS, Phase, Transition, advance, phase_of
 from scheduler.model.errors import IllegalTransition
 from scheduler.model.job import State
 from scheduler.model.task import Result, TaskRecord
@@ -26,7 +26,7 @@ RECORDS = {
 
 
 @pytest.mark.parametrize("phase", Phase)
-@pytest.mark.parametrize("step", Step)
+@pytest.mark.parametrize("step", Transition)
 def test_every_phase_and_step_follows_table_or_raises(phase, step):
     record = RECORDS[phase]
     assert phase_of(record) is phase
@@ -43,7 +43,7 @@ def test_table_covers_all_phases_and_matches_final_states():
     assert not LIVE & FINAL
 
 
-@given(st.lists(st.sampled_from(list(Step)), max_size=30))
+@given(st.lists(st.sampled_from(list(Transition)), max_size=30))
 def test_attempts_and_tries_never_decrease_and_final_state_stays(steps):
     record = TaskRecord()
     for step in steps:
@@ -54,17 +54,17 @@ def test_attempts_and_tries_never_decrease_and_final_state_stays(steps):
             assert step not in TRANSITIONS[phase_of(before)]
             continue
         assert not before.state.final
-        assert record.attempt == before.attempt + (step is Step.REQUEST)
+        assert record.attempt == before.attempt + (step is Transition.REQUEST)
         assert before.tries <= record.tries <= record.attempt
         assert (phase_of(record) in LIVE) <= bool(record.node)
 
 
 def test_lost_attempt_counts_as_try_but_refused_attempt_does_not():
-    requested = advance(TaskRecord(), Step.REQUEST, node="n1")
-    assert advance(requested, Step.REFUSE).tries == 0
-    assert advance(advance(requested, Step.ADMIT), Step.RETRY).tries == 1
+    requested = advance(TaskRecord(), Transition.REQUEST, node="n1")
+    assert advance(requested, Transition.REFUSE).tries == 0
+    assert advance(advance(requested, Transition.ADMIT), Transition.RETRY).tries == 1
 
 
 def test_attempt_requires_node():
     with pytest.raises(IllegalTransition):
-        advance(TaskRecord(), Step.REQUEST)
+        advance(TaskRecord(), Transition.REQUEST)

@@ -5,7 +5,14 @@ import random
 
 import pytest
 
-from scheduler.overcommit.cpu_peak import PEAKS_MAX, STEPS_PER_DAY, STEPS_PER_HOUR, Load, PeakEstimator, Sample
+from scheduler.overcommit.cpu_peak import (
+    PEAKS_MAX,
+    STEPS_PER_DAY,
+    STEPS_PER_HOUR,
+    PeakContribution,
+    PeakEstimator,
+    Sample,
+)
 from scheduler.overcommit.relatives import RELATIVES_MAX
 
 CORES = 8.0
@@ -15,7 +22,7 @@ HARD, EASY = (1,), (2,)
 def peak(estimator, tasks):
     """Return the predicted peak demand in cores of `tasks`, given as tuples of name, group and request."""
     loads = [estimator.load(*each) for each in tasks]
-    return estimator.peak_of(Load(*map(sum, zip(*loads, strict=True)))) if loads else 0.0
+    return estimator.peak_of(PeakContribution(*map(sum, zip(*loads, strict=True)))) if loads else 0.0
 
 
 class Node:

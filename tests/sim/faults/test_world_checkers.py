@@ -14,7 +14,7 @@ from scheduler.executor.allocation import LocalAllocation
 from scheduler.executor.orphans import Orphans
 from scheduler.home import attempts, home, intake, jobs, queue_client, task_actions
 from scheduler.home.job_ids import JobIds
-from scheduler.home.lifecycle import LIVE, Step, phase_of
+from scheduler.home.lifecycle import LIVE, Transition, phase_of
 from scheduler.home.node_responses import NodeResponses
 from scheduler.home.restart_policy import RestartPolicy
 from scheduler.model.messages import EndedAck
@@ -211,7 +211,7 @@ def test_detects_home_that_counts_node_fault_as_attempt(monkeypatch: pytest.Monk
         if self._may_retry(job, index):
             self._restart_after_backoff(fx, job, index, result, False)
         else:
-            self._task_actions.advance(fx, job, index, Step.FAIL, reason=why, result=result)
+            self._task_actions.advance(fx, job, index, Transition.FAIL, reason=why, result=result)
 
     monkeypatch.setattr(RestartPolicy, "node_unfit", strict)
     assert is_violated("an unfit node does not consume a retry", FaultKinds(absent_images=True, arrays=True))

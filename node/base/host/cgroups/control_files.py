@@ -64,7 +64,7 @@ class CgroupSetting(msgspec.Struct, frozen=True):
     v2: tuple[ControlFile, ...]
 
 
-class Write(msgspec.Struct, frozen=True):
+class ControlWrite(msgspec.Struct, frozen=True):
     """One value to write to a control file. `key` selects the line in a file that has keyed lines."""
 
     file: ControlFile
@@ -94,16 +94,16 @@ class Write(msgspec.Struct, frozen=True):
         return lines.get(self.key, self.value if default else "").split() == self.value.split()
 
 
-def diff_writes(files: tuple[ControlFile, ...], old: Limits, new: Limits) -> Iterator[Write]:
+def diff_writes(files: tuple[ControlFile, ...], old: Limits, new: Limits) -> Iterator[ControlWrite]:
     """Yield the writes to `files` that change the limits from `old` to `new`, in the order that the kernel requires."""
     for file in files:
         before, after = file.values(old), file.values(new)
         for key in sorted(before.keys() | after.keys()):
             if before.get(key) != after.get(key):
-                yield Write(file, key, after.get(key, file.unlimited), file.optional(new))
+                yield ControlWrite(file, key, after.get(key, file.unlimited), file.optional(new))
 
 
-def order_memory_writes(changes: list[Write], memsw_bytes: int) -> list[Write]:
+def order_memory_writes(changes: list[ControlWrite], memsw_bytes: int) -> list[ControlWrite]:
     """Move v1's memory-plus-swap write before the memory write if the new memory limit exceeds `memsw_bytes`.
 
     The kernel rejects a memory limit above the current limit on memory plus swap.

@@ -26,7 +26,7 @@ from node.base.host.cgroups.control_files import (
     MEMORY_V2,
     MEMSW_V1,
     ControlFile,
-    Write,
+    ControlWrite,
     diff_writes,
     order_memory_writes,
 )
@@ -80,7 +80,7 @@ class Cgroups:
         self._devices = tuple(devices)
         self._usage_files: dict[str, tuple[str, str, str]] = {}
         self._sum_lock = threading.Lock()
-        self._writes_cache: dict[tuple[Limits, Limits], list[Write]] = {}
+        self._writes_cache: dict[tuple[Limits, Limits], list[ControlWrite]] = {}
 
     # --- Paths and queries
 
@@ -230,7 +230,7 @@ class Cgroups:
         Only the differences are written and verified. If a write fails, the earlier writes are rolled back. Raises
         CgroupError on failure, which includes a memory limit below the current usage.
         """
-        done: list[Write] = []
+        done: list[ControlWrite] = []
         rollback = {(change.file.names, change.key): change for change in self._writes(new, old)}
         try:
             for change in order_memory_writes(self._writes(old, new), self._memsw_limit_bytes(name)):
@@ -308,7 +308,7 @@ class Cgroups:
         assert hierarchy is not None, "missing controllers have already been rejected"
         return f"{hierarchy.mount}/{self.root}/{name}"
 
-    def _writes(self, old: Limits, new: Limits) -> list[Write]:
+    def _writes(self, old: Limits, new: Limits) -> list[ControlWrite]:
         """Return the writes that change `old` to `new`, each for the cgroup version that has its controller.
 
         Raises CgroupError if no hierarchy has a required controller.
@@ -320,8 +320,8 @@ class Cgroups:
             cached = self._writes_cache[old, new] = self._select_writes(old, new)
         return cached
 
-    def _select_writes(self, old: Limits, new: Limits) -> list[Write]:
-        chosen: list[Write] = []
+    def _select_writes(self, old: Limits, new: Limits) -> list[ControlWrite]:
+        chosen: list[ControlWrite] = []
         for setting in CGROUP_SETTINGS:
             v1, v2 = list(diff_writes(setting.v1, old, new)), list(diff_writes(setting.v2, old, new))
             applicable = self._filter_by_version(v1, False) or self._filter_by_version(v2, True)
@@ -336,7 +336,7 @@ class Cgroups:
             chosen += applicable
         return chosen
 
-    def _filter_by_version(self, changes: list[Write], unified: bool) -> list[Write]:
+    def _filter_by_version(self, changes: list[ControlWrite], unified: bool) -> list[ControlWrite]:
         """Return `changes` if their controller is in a hierarchy of the given version, and otherwise an empty list.
 
         All files of a setting have the same controller.
@@ -351,7 +351,7 @@ class Cgroups:
             return int(read(f"{payload}/{MEMSW_V1}"))
         return 1 << 63
 
-    def _apply(self, name: str, change: Write, *, is_empty: bool = False) -> None:
+    def _apply(self, name: str, change: ControlWrite, *, is_empty: bool = False) -> None:
         """Perform one write and verify it. `is_empty` means that the group has no processes or children yet."""
         group = (self._group if change.file.weight else self._payload)(change.file.controller, name)
         names = (f"{group}/{each}" for each in change.file.names)
@@ -376,7 +376,7 @@ class Cgroups:
         if not change.is_applied(actual):
             raise CgroupError(f"{os.path.basename(file)} is {actual.strip()} after writing {change.text.strip()}")
 
-    def _write(self, file: Path, change: Write) -> None:
+    def _write(self, file: Path, change: ControlWrite) -> None:
         if file.name == MEMORY_V2 and change.value != change.file.unlimited:
             reclaim_to_fit(file.parent, int(change.value))
         if change.file.listed and not self._is_unified(change.file.controller):

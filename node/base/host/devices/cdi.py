@@ -67,7 +67,7 @@ class Edits(msgspec.Struct, frozen=True):
         )
 
 
-class Kind(msgspec.Struct, frozen=True):
+class DeviceKind(msgspec.Struct, frozen=True):
     """The devices of one vendor and class, such as nvidia.com/gpu. The edits in `common` apply to all of them."""
 
     common: Edits = msgspec.field(default_factory=Edits)
@@ -95,9 +95,9 @@ def _natural_sort_key(name: str) -> list[tuple[int, str]]:
     return [(int(part), "") if part.isdigit() else (-1, part) for part in re.split(r"(\d+)", name)]
 
 
-def read_kinds(directories: Sequence[Path] = SPEC_DIRECTORIES) -> dict[str, Kind]:
+def read_kinds(directories: Sequence[Path] = SPEC_DIRECTORIES) -> dict[str, DeviceKind]:
     """Return all device kinds that are specified on this host. Unreadable files are logged and skipped."""
-    kinds: dict[str, Kind] = {}
+    kinds: dict[str, DeviceKind] = {}
     for path in spec_files(directories):
         skipped: set[str] = set()
         try:
@@ -107,8 +107,8 @@ def read_kinds(directories: Sequence[Path] = SPEC_DIRECTORIES) -> dict[str, Kind
             continue
         if skipped:
             log.warning("parts of a CDI spec are not applied", path=str(path), skipped="; ".join(sorted(skipped)))
-        existing = kinds.get(name, Kind())
-        kinds[name] = Kind(existing.common + kind.common, {**existing.devices, **kind.devices})
+        existing = kinds.get(name, DeviceKind())
+        kinds[name] = DeviceKind(existing.common + kind.common, {**existing.devices, **kind.devices})
     return kinds
 
 
@@ -133,7 +133,7 @@ def _load_spec(path: Path) -> Any:
         raise ValueError(str(error)) from None
 
 
-def _kind(document: Mapping[str, Any], skipped: set[str]) -> tuple[str, Kind]:
+def _kind(document: Mapping[str, Any], skipped: set[str]) -> tuple[str, DeviceKind]:
     """Return the name and devices of a spec. Edits that cannot be applied are described in `skipped`."""
     name = document["kind"]
     if re.fullmatch(KIND, name, re.ASCII) is None:
@@ -143,7 +143,7 @@ def _kind(document: Mapping[str, Any], skipped: set[str]) -> tuple[str, Kind]:
         str(each["name"]): _edits(each.get("containerEdits") or {}, common.files, skipped)
         for each in document["devices"]
     }
-    return name, Kind(common, devices)
+    return name, DeviceKind(common, devices)
 
 
 def _edits(table: Mapping[str, Any], common: Sequence[HostFile], skipped: set[str]) -> Edits:

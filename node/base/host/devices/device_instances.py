@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 
 from node.base import logs
-from node.base.host.devices.cdi import DEVICE, KIND, Edits, Kind, device_file
+from node.base.host.devices.cdi import DEVICE, KIND, DeviceKind, Edits, device_file
 from node.base.host.durable_file import write_durably
 from node.base.host.errors import HostError
 
@@ -56,7 +56,7 @@ Instances = Mapping[str, Sequence[DeviceInstance]]
 
 
 def read_instances(
-    extra: Mapping[str, str], kinds: Mapping[str, Kind], *, find: bool
+    extra: Mapping[str, str], kinds: Mapping[str, DeviceKind], *, find: bool
 ) -> dict[str, list[DeviceInstance]]:
     """Return the devices of each resource that has any. Configured devices that do not exist are omitted.
 
@@ -72,7 +72,7 @@ def read_instances(
     return {name: instances for name, instances in by_name.items() if instances}
 
 
-def _gpus(kinds: Mapping[str, Kind]) -> list[str]:
+def _gpus(kinds: Mapping[str, DeviceKind]) -> list[str]:
     """Return the CDI kinds that are GPUs, without kinds that describe the same devices again.
 
     NVIDIA's Kubernetes operator writes up to four kinds, one of which treats all GPUs as one device. The kind that
@@ -90,7 +90,7 @@ def _gpus(kinds: Mapping[str, Kind]) -> list[str]:
     return sorted(chosen)
 
 
-def _instances(name: str, entry: str, kinds: Mapping[str, Kind]) -> Iterable[DeviceInstance]:
+def _instances(name: str, entry: str, kinds: Mapping[str, DeviceKind]) -> Iterable[DeviceInstance]:
     match = _ENTRY.fullmatch(entry)
     assert match is not None
     type, source = match[1] or "", match[2]

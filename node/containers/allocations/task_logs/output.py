@@ -28,12 +28,12 @@ from node.containers.runtime.errors import UnknownContainerError
 from node.containers.runtime.logs import read_log
 from node.containers.runtime.protocol import STREAMS, LogChunk, Stream
 from node.containers.runtime.runtime import Runtime
-from node.containers.runtime.steps import Step
+from node.containers.runtime.steps import JobStep
 from scheduler.model.task import ATTEMPT_HISTORY_MAX, AllocationId
 
 _UNFINISHED = ".new"
 _encode_steps = msgspec.msgpack.Encoder().encode
-_decode_steps = msgspec.msgpack.Decoder(tuple[Step, ...]).decode
+_decode_steps = msgspec.msgpack.Decoder(tuple[JobStep, ...]).decode
 
 
 class OutputStore:
@@ -105,7 +105,7 @@ class OutputStore:
             return 0
         return (target / steps.STEPS).write_bytes(_encode_steps(steps.read(path)))
 
-    def steps(self, name: str) -> tuple[Step, ...]:
+    def steps(self, name: str) -> tuple[JobStep, ...]:
         try:
             return _decode_steps((self._directory / name / steps.STEPS).read_bytes())
         except FileNotFoundError:

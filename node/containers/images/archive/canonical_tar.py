@@ -24,20 +24,20 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from node.base.host.durable_file import closing_fd
-from node.containers.images.archive.entries import Entry, Kind, format_name
+from node.containers.images.archive.entries import EntryKind, RootfsEntry, format_name
 from node.containers.images.errors import ImageError
 
 _BLOCK_BYTES = 512
 _CHUNK_BYTES = 256 * 1024
 END_MARK = bytes(2 * _BLOCK_BYTES)
 CONFIG_RECORD = b"FOFOCA.config"
-_PAX_HEADER_ENTRY = Entry(b"pax", Kind.FILE, 0o644, 0, 0, 0)
+_PAX_HEADER_ENTRY = RootfsEntry(b"pax", EntryKind.FILE, 0o644, 0, 0, 0)
 
 
 class CanonicalTar:
     """The canonical tar of a root file system on disk. It is generated on demand and never stored."""
 
-    def __init__(self, entries: Sequence[Entry], rootfs: Path, config: bytes = b"") -> None:
+    def __init__(self, entries: Sequence[RootfsEntry], rootfs: Path, config: bytes = b"") -> None:
         self._entries = entries
         self._root = os.fsencode(rootfs)
         self._head = extended_header(b"g", {CONFIG_RECORD: config}) if config else b""
@@ -59,8 +59,8 @@ class CanonicalTar:
         yield END_MARK[max(0, offset - self._starts[-1]) :]
 
 
-def entry_header(entry: Entry) -> bytes:
-    path = entry.path + b"/" if entry.kind is Kind.DIRECTORY else entry.path
+def entry_header(entry: RootfsEntry) -> bytes:
+    path = entry.path + b"/" if entry.kind is EntryKind.DIRECTORY else entry.path
     block = _ustar(path, entry, b"%d" % entry.kind, entry.size_bytes)
     records = _pax_records_for(entry, path)
     return extended_header(b"x", records) + block if records else block
@@ -71,7 +71,7 @@ def extended_header(type_flag: bytes, records: dict[bytes, bytes]) -> bytes:
     return _ustar(_PAX_HEADER_ENTRY.path, _PAX_HEADER_ENTRY, type_flag, len(text)) + text + _padding(len(text))
 
 
-def _length(entry: Entry) -> int:
+def _length(entry: RootfsEntry) -> int:
     return len(entry_header(entry)) + entry.size_bytes + len(_padding(entry.size_bytes))
 
 
@@ -79,7 +79,7 @@ def _padding(size_bytes: int) -> bytes:
     return bytes(-size_bytes % _BLOCK_BYTES)
 
 
-def _entry_stream(entry: Entry, head: bytes, root: bytes, offset: int) -> Iterator[bytes]:
+def _entry_stream(entry: RootfsEntry, head: bytes, root: bytes, offset: int) -> Iterator[bytes]:
     yield head[offset:]
     if entry.size_bytes:
         offset = max(0, offset - len(head))
@@ -87,7 +87,7 @@ def _entry_stream(entry: Entry, head: bytes, root: bytes, offset: int) -> Iterat
         yield _padding(entry.size_bytes)[max(0, offset - entry.size_bytes) :]
 
 
-def _file_content(entry: Entry, on_disk: bytes, offset: int) -> Iterator[bytes]:
+def _file_content(entry: RootfsEntry, on_disk: bytes, offset: int) -> Iterator[bytes]:
     try:
         file_fd = os.open(on_disk, os.O_RDONLY | os.O_NOFOLLOW)
     except OSError as error:
@@ -105,7 +105,7 @@ def _file_content(entry: Entry, on_disk: bytes, offset: int) -> Iterator[bytes]:
             yield chunk
 
 
-def _pax_records_for(entry: Entry, path: bytes) -> dict[bytes, bytes]:
+def _pax_records_for(entry: RootfsEntry, path: bytes) -> dict[bytes, bytes]:
     records = {}
     for key, text in ((b"path", path), (b"linkpath", entry.target)):
         if len(text) > 100:
@@ -125,7 +125,7 @@ def _pax_records_for(entry: Entry, path: bytes) -> dict[bytes, bytes]:
     return records
 
 
-def _ustar(path: bytes, entry: Entry, type_flag: bytes, size_bytes: int) -> bytes:
+def _ustar(path: bytes, entry: RootfsEntry, type_flag: bytes, size_bytes: int) -> bytes:
     block = b"".join(
         (
             path[:100].ljust(100, b"\0"),

@@ -1,4 +1,4 @@
-"""The basic types of root file systems: `Member` (read from a source), `Entry` (stored) and `ArchiveLimits`.
+"""The basic types of root file systems: `ArchiveMember` (read from a source), `RootfsEntry` (stored) and `ArchiveLimits`.
 
 Names are bytes throughout, because a file name need not be valid text.
 """
@@ -22,7 +22,7 @@ CONTAINER_ID_MAX = 65_535
 NOBODY = 65_534
 
 
-class Kind(enum.IntEnum):
+class EntryKind(enum.IntEnum):
     """The type of an entry, numbered by its tar type flag. Devices are never stored."""
 
     FILE = 0
@@ -51,11 +51,11 @@ class ArchiveLimits:
     ratio_free_bytes: int = 256 * 2**20
 
 
-class Entry(msgspec.Struct, frozen=True, array_like=True):
+class RootfsEntry(msgspec.Struct, frozen=True, array_like=True):
     """A stored entry of a root file system. `path` is relative and unique, and has no "." or ".." components."""
 
     path: bytes
-    kind: Kind
+    kind: EntryKind
     mode: int
     uid: int
     gid: int
@@ -67,11 +67,11 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
     """The extended attribute security.capability. No other extended attribute is stored."""
 
 
-class Member(msgspec.Struct):
+class ArchiveMember(msgspec.Struct):
     """An entry as read from its source, before any validation."""
 
     name: bytes
-    kind: Kind
+    kind: EntryKind
     mode: int = 0o755
     uid: int = 0
     gid: int = 0
@@ -115,18 +115,18 @@ def normalize_path(name: bytes, bounds: ArchiveLimits) -> bytes:
     return path
 
 
-def rebase_member(directory: bytes, member: Member, bounds: ArchiveLimits) -> bool:
+def rebase_member(directory: bytes, member: ArchiveMember, bounds: ArchiveLimits) -> bool:
     """Make the member's name and hard link target relative to `directory`, and return whether the member is inside
     it.
     """
     path = normalize_path(member.name, bounds)
     member.name = path[len(directory) + 1 :]
-    if member.kind is Kind.HARD_LINK:
+    if member.kind is EntryKind.HARD_LINK:
         member.target = normalize_path(member.target, bounds).removeprefix(directory + b"/")
     return path == directory or path.startswith(directory + b"/")
 
 
-def check_attributes(member: Member) -> None:
+def check_attributes(member: ArchiveMember) -> None:
     """Raise ArchiveError if the member's owner, modification time or capability is out of range."""
     if not (0 <= member.uid <= ID_MAX and 0 <= member.gid <= ID_MAX):
         raise ArchiveError(f"The owner {member.uid}:{member.gid} of {format_name(member.name)} is out of range.")

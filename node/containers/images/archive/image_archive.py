@@ -14,7 +14,7 @@ from pathlib import Path
 
 import msgspec
 
-from node.containers.images.archive.entries import ArchiveLimits, Kind, Member, format_name, normalize_path
+from node.containers.images.archive.entries import ArchiveLimits, ArchiveMember, EntryKind, format_name, normalize_path
 from node.containers.images.errors import ArchiveError
 
 FILES_MAX = 4_096
@@ -86,7 +86,7 @@ class ArchiveFiles:
         return self._files.get(name)
 
 
-def collect(members: Iterable[Member], directory: Path, bounds: ArchiveLimits) -> ArchiveFiles | None:
+def collect(members: Iterable[ArchiveMember], directory: Path, bounds: ArchiveLimits) -> ArchiveFiles | None:
     """Copy an archive's files into a new directory.
 
     Returns None as soon as a member shows that the archive is a root file system. Names from the archive are never used
@@ -101,12 +101,12 @@ def collect(members: Iterable[Member], directory: Path, bounds: ArchiveLimits) -
         name = path.decode("utf-8", "replace")
         if ROOTFS_DIRECTORY.fullmatch(name.partition("/")[0]):
             return None
-        if member.kind is Kind.FILE:  # the last duplicate wins: Jib writes a layer once per use
+        if member.kind is EntryKind.FILE:  # the last duplicate wins: Jib writes a layer once per use
             files[name] = _copy_member(member, name, directory / str(count), remaining_bytes)
             remaining_bytes -= files[name].size_bytes
-        elif member.kind in (Kind.SYMLINK, Kind.HARD_LINK):
+        elif member.kind in (EntryKind.SYMLINK, EntryKind.HARD_LINK):
             links[name] = _targets(name, member)
-        elif member.kind is not Kind.DIRECTORY:
+        elif member.kind is not EntryKind.DIRECTORY:
             return None
         if len(files) + len(links) > FILES_MAX:
             if ArchiveFiles(files, links).has_blobs:
@@ -126,15 +126,15 @@ def _strip_top_directory(
     return inner, links
 
 
-def _targets(name: str, member: Member) -> tuple[str, str]:
+def _targets(name: str, member: ArchiveMember) -> tuple[str, str]:
     text = member.target.decode("utf-8", "replace")
     from_root = posixpath.normpath(text).lstrip("/")
-    if member.kind is Kind.HARD_LINK:
+    if member.kind is EntryKind.HARD_LINK:
         return from_root, from_root
     return posixpath.normpath(posixpath.join(posixpath.dirname(name), text)), from_root
 
 
-def _copy_member(member: Member, name: str, path: Path, remaining_bytes: int) -> ArchiveFile:
+def _copy_member(member: ArchiveMember, name: str, path: Path, remaining_bytes: int) -> ArchiveFile:
     digest, size_bytes = hashlib.sha256(), 0
     with path.open("xb") as file:
         for chunk in member.content:

@@ -10,7 +10,7 @@ leads within the image. aufs metadata that old tools left in layers, such as `.w
 
 from __future__ import annotations
 
-from node.containers.images.archive.entries import Member, format_name, normalize_path
+from node.containers.images.archive.entries import ArchiveMember, format_name, normalize_path
 from node.containers.images.archive.rootfs_builder import Inode, RootfsBuilder, join_path, wrap_os_errors
 from node.containers.images.errors import ArchiveError
 
@@ -29,7 +29,7 @@ class LayeredBuilder(RootfsBuilder):
         """Start a new layer. All existing entries now belong to lower layers."""
         self._layer_paths = set()
 
-    def add(self, member: Member) -> None:
+    def add(self, member: ArchiveMember) -> None:
         """Create an entry or apply a whiteout. Raises ArchiveError if the member is invalid."""
         path = normalize_path(member.name, self._bounds) if WHITEOUT in member.name else b""
         if any(part.startswith(WHITEOUT) for part in path.split(b"/")):

@@ -30,9 +30,9 @@ from node.containers.images.archive.entries import (
     CONTAINER_ID_MAX,
     NOBODY,
     ArchiveLimits,
-    Entry,
-    Kind,
-    Member,
+    ArchiveMember,
+    EntryKind,
+    RootfsEntry,
     check_attributes,
     format_name,
     normalize_path,
@@ -64,7 +64,7 @@ MOUNT_DIRECTORIES = {
 MOUNT_FILES = (b"etc/hosts", b"etc/resolv.conf")
 REQUIRED_DIRECTORIES = (b"dev", b"proc", b"sys", b"tmp")
 """Mount points that every container uses and that must be directories. The other mount points may be symlinks."""
-SKIPPED_KINDS = (Kind.CHARACTER_DEVICE, Kind.BLOCK_DEVICE)
+SKIPPED_KINDS = (EntryKind.CHARACTER_DEVICE, EntryKind.BLOCK_DEVICE)
 DEVICES_NOTE = "skipped because containers have their own devices"
 TYPICAL_ROOT_NAMES = frozenset((b"bin", b"etc", b"lib", b"sbin", b"usr", b"var"))
 TYPICAL_ROOT_NAMES_MIN = 3
@@ -107,7 +107,7 @@ class ImportNotes:
 class Inode(msgspec.Struct):
     """A file system object. Hard links make several paths refer to the same inode."""
 
-    kind: Kind
+    kind: EntryKind
     mode: int
     uid: int
     gid: int
@@ -116,20 +116,22 @@ class Inode(msgspec.Struct):
     target: bytes = b""
     capability: bytes = b""
 
-    def entry(self, path: bytes, first_path: bytes) -> Entry:
+    def entry(self, path: bytes, first_path: bytes) -> RootfsEntry:
         """Return the entry to store for `path`. The first path in a group of hard links carries the content."""
         if path != first_path:
-            return Entry(path, Kind.HARD_LINK, self.mode, self.uid, self.gid, self.mtime_s, target=first_path)
-        return Entry(
+            return RootfsEntry(
+                path, EntryKind.HARD_LINK, self.mode, self.uid, self.gid, self.mtime_s, target=first_path
+            )
+        return RootfsEntry(
             path, self.kind, self.mode, self.uid, self.gid, self.mtime_s, self.size_bytes, self.target, self.capability
         )
 
 
-def _node_of(member: Member) -> Inode:
+def _node_of(member: ArchiveMember) -> Inode:
     # A symlink's mode is meaningless and differs between tools.
-    mode = 0o777 if member.kind is Kind.SYMLINK else member.mode & 0o7777
-    target = member.target if member.kind is Kind.SYMLINK else b""
-    capability = member.capability if member.kind is Kind.FILE else b""
+    mode = 0o777 if member.kind is EntryKind.SYMLINK else member.mode & 0o7777
+    target = member.target if member.kind is EntryKind.SYMLINK else b""
+    capability = member.capability if member.kind is EntryKind.FILE else b""
     return Inode(member.kind, mode, member.uid, member.gid, member.mtime_s, 0, target, capability)
 
 
@@ -150,16 +152,16 @@ class RootfsBuilder:
         self._total_entries = 0
         os.mkdir(self._root, 0o700)
 
-    def add(self, member: Member) -> None:
+    def add(self, member: ArchiveMember) -> None:
         """Create one entry. After an ArchiveError, the caller must discard the whole directory."""
         self._count_entry(member.name)
         path = normalize_path(member.name, self._bounds)
         check_attributes(member)
-        if not path and member.kind is not Kind.DIRECTORY:
+        if not path and member.kind is not EntryKind.DIRECTORY:
             raise ArchiveError(
                 f"The root entry {format_name(member.name)} must be a directory, not a {member.kind.label}."
             )
-        is_standard_device = member.kind is Kind.CHARACTER_DEVICE and STANDARD_DEVICES.get(path) == member.device
+        is_standard_device = member.kind is EntryKind.CHARACTER_DEVICE and STANDARD_DEVICES.get(path) == member.device
         if is_standard_device:
             self._skipped.add(path)
         if not path or is_standard_device:
@@ -167,7 +169,7 @@ class RootfsBuilder:
         with wrap_os_errors(member.name):
             path = self._resolve_parents(path)
             if member.kind in SKIPPED_KINDS or (
-                member.kind is Kind.HARD_LINK and self._is_skipped(self._target_of(member))
+                member.kind is EntryKind.HARD_LINK and self._is_skipped(self._target_of(member))
             ):
                 self.notes.add(DEVICES_NOTE, path)
                 self._remove(path)
@@ -175,12 +177,12 @@ class RootfsBuilder:
                 return
             self._create_parents(path)
             self._create(path, member)
-        if max(member.uid, member.gid) > CONTAINER_ID_MAX and member.kind is not Kind.HARD_LINK:
+        if max(member.uid, member.gid) > CONTAINER_ID_MAX and member.kind is not EntryKind.HARD_LINK:
             self.notes.add(OWNERS_NOTE, path)
         if member.has_dropped_attributes:
             self.notes.add(ATTRIBUTES_NOTE, path)
 
-    def finish(self) -> list[Entry]:
+    def finish(self) -> list[RootfsEntry]:
         """Add missing mount points, set the attributes of directories, and return the entries sorted by path."""
         if not self._nodes:
             raise ArchiveError("The archive contains no files.")
@@ -189,7 +191,7 @@ class RootfsBuilder:
         self._create_mount_points()
         for path in sorted(self._nodes, reverse=True):
             node = self._nodes[path]
-            if node.kind is Kind.DIRECTORY:
+            if node.kind is EntryKind.DIRECTORY:
                 with wrap_os_errors(path):
                     self._set_attributes(path, node, node.mode & 0o1777 | 0o700)
         os.chmod(self._root, 0o755)  # noqa: S103 - container root, inside a private store
@@ -222,7 +224,7 @@ class RootfsBuilder:
             raise ArchiveError(f"The path {format_name(path)} contains a symlink loop.")
         return normalize_path(real + b"/" + name, self._bounds)
 
-    def _target_of(self, hard_link: Member) -> bytes:
+    def _target_of(self, hard_link: ArchiveMember) -> bytes:
         return self._resolve_parents(normalize_path(hard_link.target, self._bounds))
 
     def _is_skipped(self, path: bytes) -> bool:
@@ -230,11 +232,11 @@ class RootfsBuilder:
 
     def _target_at(self, path: bytes) -> bytes | None:
         node = self._nodes.get(path)
-        return node.target if node is not None and node.kind is Kind.SYMLINK else None
+        return node.target if node is not None and node.kind is EntryKind.SYMLINK else None
 
     def _is_directory(self, path: bytes) -> bool:
         node = self._nodes.get(path)
-        return node is not None and node.kind is Kind.DIRECTORY
+        return node is not None and node.kind is EntryKind.DIRECTORY
 
     def _create_parents(self, path: bytes) -> None:
         end = path.find(b"/")
@@ -243,27 +245,27 @@ class RootfsBuilder:
             node = self._nodes.get(parent)
             if node is None:
                 self._count_entry(path)
-                self._create(parent, Member(parent, Kind.DIRECTORY))
-            elif node.kind is not Kind.DIRECTORY:
+                self._create(parent, ArchiveMember(parent, EntryKind.DIRECTORY))
+            elif node.kind is not EntryKind.DIRECTORY:
                 raise ArchiveError(
                     f"Cannot create {format_name(path)}: its parent {format_name(parent)} is a {node.kind.label}."
                 )
             end = path.find(b"/", end + 1)
 
-    def _create(self, path: bytes, member: Member) -> None:
+    def _create(self, path: bytes, member: ArchiveMember) -> None:
         existing = self._nodes.get(path)
-        if existing is not None and existing.kind is Kind.DIRECTORY and member.kind is Kind.DIRECTORY:
+        if existing is not None and existing.kind is EntryKind.DIRECTORY and member.kind is EntryKind.DIRECTORY:
             self._record(path, _node_of(member))
             return
         self._remove(path)
-        if member.kind is Kind.DIRECTORY:
+        if member.kind is EntryKind.DIRECTORY:
             os.mkdir(self._on_disk(path), 0o700)
             self._record(path, _node_of(member))
-        elif member.kind is Kind.FILE:
+        elif member.kind is EntryKind.FILE:
             self._create_file(path, member)
-        elif member.kind is Kind.SYMLINK:
+        elif member.kind is EntryKind.SYMLINK:
             self._create_symlink(path, member)
-        elif member.kind is Kind.HARD_LINK:
+        elif member.kind is EntryKind.HARD_LINK:
             self._create_hard_link(path, member)
         else:
             self._create_fifo(path, member)
@@ -282,14 +284,14 @@ class RootfsBuilder:
             return not left
         if left or path in spared:
             return False
-        (os.rmdir if node.kind is Kind.DIRECTORY else os.unlink)(self._on_disk(path))
+        (os.rmdir if node.kind is EntryKind.DIRECTORY else os.unlink)(self._on_disk(path))
         directory, _, name = path.rpartition(b"/")
         del self._nodes[path]
         del self._children[directory][name]
         self._children.pop(path, None)
         return True
 
-    def _create_file(self, path: bytes, member: Member) -> None:
+    def _create_file(self, path: bytes, member: ArchiveMember) -> None:
         node = _node_of(member)
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
         with closing_fd(os.open(self._on_disk(path), flags, 0o600)) as file_fd:
@@ -326,7 +328,7 @@ class RootfsBuilder:
             os.fchmod(file_fd, node.mode & 0o777 | 0o400)
         os.utime(file_fd, (node.mtime_s, node.mtime_s))
 
-    def _create_symlink(self, path: bytes, member: Member) -> None:
+    def _create_symlink(self, path: bytes, member: ArchiveMember) -> None:
         if not 0 < len(member.target) <= self._bounds.path_bytes_max or b"\0" in member.target:
             raise ArchiveError(
                 f"The target of symlink {format_name(path)} must have 1 to {self._bounds.path_bytes_max} bytes and no "
@@ -341,16 +343,16 @@ class RootfsBuilder:
         os.utime(on_disk, (node.mtime_s, node.mtime_s), follow_symlinks=False)
         self._record(path, node)
 
-    def _create_fifo(self, path: bytes, member: Member) -> None:
+    def _create_fifo(self, path: bytes, member: ArchiveMember) -> None:
         node = _node_of(member)
         os.mkfifo(self._on_disk(path), 0o600)
         self._set_attributes(path, node, node.mode & 0o777 | 0o600)
         self._record(path, node)
 
-    def _create_hard_link(self, path: bytes, member: Member) -> None:
+    def _create_hard_link(self, path: bytes, member: ArchiveMember) -> None:
         target = self._target_of(member)
         node = self._nodes.get(target)
-        if node is None or node.kind is Kind.DIRECTORY:
+        if node is None or node.kind is EntryKind.DIRECTORY:
             problem = "is a directory" if node else "is not an earlier entry of the archive"
             raise ArchiveError(f"{format_name(path)} is a hard link to {format_name(member.target)}, which {problem}.")
         os.link(self._on_disk(target), self._on_disk(path), follow_symlinks=False)
@@ -369,8 +371,10 @@ class RootfsBuilder:
             path = self._resolve_parents(name)
             node = self._nodes.get(path)
             if node is None:
-                self.add(Member(path, Kind.DIRECTORY, mode))
-            elif node.kind is not Kind.DIRECTORY and (node.kind is not Kind.SYMLINK or path in REQUIRED_DIRECTORIES):
+                self.add(ArchiveMember(path, EntryKind.DIRECTORY, mode))
+            elif node.kind is not EntryKind.DIRECTORY and (
+                node.kind is not EntryKind.SYMLINK or path in REQUIRED_DIRECTORIES
+            ):
                 raise ArchiveError(
                     f"{format_name(path)} is a {node.kind.label}. It must be a directory, because containers use it "
                     "as a "
@@ -379,16 +383,16 @@ class RootfsBuilder:
         for name in MOUNT_FILES:
             path = self._resolve_parents(name)
             node = self._nodes.get(path)
-            if node is not None and node.kind is Kind.SYMLINK:
+            if node is not None and node.kind is EntryKind.SYMLINK:
                 # resolv.conf is often a symlink, which cannot serve as a mount point.
                 self._remove(path)
                 node = None
             if node is None:
-                self.add(Member(path, Kind.FILE, 0o644))
-            elif node.kind is not Kind.FILE:
+                self.add(ArchiveMember(path, EntryKind.FILE, 0o644))
+            elif node.kind is not EntryKind.FILE:
                 raise ArchiveError(f"{format_name(path)} is a {node.kind.label}. It must be a regular file.")
 
-    def _entries(self) -> list[Entry]:
+    def _entries(self) -> list[RootfsEntry]:
         first_path: dict[int, bytes] = {}
         entries = []
         for path in sorted(self._nodes):

@@ -12,7 +12,7 @@ from typing import Protocol
 
 from node.containers.images.archive import sparse
 from node.containers.images.archive.canonical_tar import CONFIG_RECORD
-from node.containers.images.archive.entries import Kind, Member, format_name
+from node.containers.images.archive.entries import ArchiveMember, EntryKind, format_name
 from node.containers.images.archive.tar_header import (
     CAPABILITY,
     DROPPED_PREFIXES,
@@ -36,17 +36,17 @@ children.
 """
 
 _KINDS = {
-    b"0": Kind.FILE,
-    b"\0": Kind.FILE,
-    b"7": Kind.FILE,
-    b"S": Kind.FILE,
-    b"1": Kind.HARD_LINK,
-    b"2": Kind.SYMLINK,
-    b"3": Kind.CHARACTER_DEVICE,
-    b"4": Kind.BLOCK_DEVICE,
-    b"5": Kind.DIRECTORY,
-    LISTED_DIRECTORY: Kind.DIRECTORY,
-    b"6": Kind.FIFO,
+    b"0": EntryKind.FILE,
+    b"\0": EntryKind.FILE,
+    b"7": EntryKind.FILE,
+    b"S": EntryKind.FILE,
+    b"1": EntryKind.HARD_LINK,
+    b"2": EntryKind.SYMLINK,
+    b"3": EntryKind.CHARACTER_DEVICE,
+    b"4": EntryKind.BLOCK_DEVICE,
+    b"5": EntryKind.DIRECTORY,
+    LISTED_DIRECTORY: EntryKind.DIRECTORY,
+    b"6": EntryKind.FIFO,
 }
 
 
@@ -79,7 +79,7 @@ class TarReader:
         """
         return self._global.get(CONFIG_RECORD, b"")
 
-    def members(self) -> Iterator[Member]:
+    def members(self) -> Iterator[ArchiveMember]:
         """Yield each member. A member's content can only be read before advancing to the next member."""
         while (block := self._next_header()) is not None:
             attributes: dict[bytes, bytes] = {}
@@ -136,14 +136,14 @@ class TarReader:
         else:
             (self._global if kind == b"g" else attributes).update(pax_records(text))
 
-    def _member(self, block: bytes, attributes: dict[bytes, bytes]) -> Member:
+    def _member(self, block: bytes, attributes: dict[bytes, bytes]) -> ArchiveMember:
         name = attributes.get(SPARSE_NAME) or attributes.get(b"path") or name_of(block)
         kind = _KINDS.get(block[156:157])
         if kind is None:
             raise ArchiveError(f"{format_name(name)} has the unsupported tar type {block[156:157]!r}.")
-        if kind is Kind.FILE and name.endswith(b"/"):
-            kind = Kind.DIRECTORY  # old tar formats had no directory type
-        member = Member(
+        if kind is EntryKind.FILE and name.endswith(b"/"):
+            kind = EntryKind.DIRECTORY  # old tar formats had no directory type
+        member = ArchiveMember(
             name=name,
             kind=kind,
             mode=parse_number(block[100:108], "mode", name) & 0o7777,
@@ -154,16 +154,16 @@ class TarReader:
             capability=attributes.get(CAPABILITY, b""),
             has_dropped_attributes=DROPPED_PREFIXES[0] in attributes,
         )
-        if kind is Kind.FILE:
+        if kind is EntryKind.FILE:
             self._begin_file(member, block, attributes)
         elif block[156:157] == LISTED_DIRECTORY:
             size_bytes = parse_number(block[124:136], "size", name)
             self._unread_bytes = size_bytes + -size_bytes % BLOCK_BYTES
-        elif kind in (Kind.CHARACTER_DEVICE, Kind.BLOCK_DEVICE):
+        elif kind in (EntryKind.CHARACTER_DEVICE, EntryKind.BLOCK_DEVICE):
             member.device = (parse_number(block[329:337], "device"), parse_number(block[337:345], "device"))
         return member
 
-    def _begin_file(self, member: Member, block: bytes, attributes: dict[bytes, bytes]) -> None:
+    def _begin_file(self, member: ArchiveMember, block: bytes, attributes: dict[bytes, bytes]) -> None:
         name = member.name
         data_bytes = numeric_attribute(attributes, b"size", block[124:136], name)
         if data_bytes < 0:

@@ -41,7 +41,7 @@ class Question(msgspec.Struct, frozen=True):
     query: Message
 
 
-class Target(msgspec.Struct, frozen=True):
+class SrvTarget(msgspec.Struct, frozen=True):
     """The host name, port and addresses of one service instance in an SRV response."""
 
     name: str
@@ -87,7 +87,7 @@ def build_response(
 
 
 def build_srv_response(
-    question: Question, targets: Sequence[Target], bytes_max: int = DATAGRAM_BYTES_MAX, ttl_s: int = TTL_S
+    question: Question, targets: Sequence[SrvTarget], bytes_max: int = DATAGRAM_BYTES_MAX, ttl_s: int = TTL_S
 ) -> bytes:
     """Build an SRV response with targets of equal weight, and with as many of their addresses as fit."""
     from dns import exception, name, rdataclass, rdatatype, rrset

@@ -14,7 +14,7 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from node.containers.network.dns.messages import Target
+from node.containers.network.dns.messages import SrvTarget
 from node.containers.network.dns.names import DOMAIN, Requester, ServiceQuery
 from node.containers.network.routes import has_route_to
 from node.containers.network.services.service_ports import backends_of
@@ -84,12 +84,12 @@ class ServiceNames:
             for address in self._reachable_addresses(node, each)
         ]
 
-    def targets(self, query: ServiceQuery, requester_owner: str) -> list[Target]:
+    def targets(self, query: ServiceQuery, requester_owner: str) -> list[SrvTarget]:
         """Return the SRV targets of the instances for the published ports that the query selects."""
         instances = [(owner, *each) for owner, served in self._matching(query, requester_owner) for each in served]
         random.shuffle(instances)
         return [
-            Target(f"job-{each.id.job}.{query.name}.{owner.lower()}.{DOMAIN}", port, tuple(addresses))
+            SrvTarget(f"job-{each.id.job}.{query.name}.{owner.lower()}.{DOMAIN}", port, tuple(addresses))
             for owner, node, each in instances[:TARGETS_MAX]
             for port, addresses in self._addresses_by_port(query, node, each).items()
         ]

@@ -75,7 +75,7 @@ def test_container_steps_are_stored_with_output(tmp_path: Path, logs: Logs) -> N
     (logs.root / "1.0.1" / "list").write_bytes(bytes(steps._HEAD.size) + first)
     assert store.has_output(cast(Runtime, logs), "1.0.1")
     adopt(store, logs, "1.0.1")
-    assert store.steps("1.0.1") == (steps.Step(4, "fit", 2, (0, 2), 3, 1.0, 2.5, 0.04, 8192),)
+    assert store.steps("1.0.1") == (steps.JobStep(4, "fit", 2, (0, 2), 3, 1.0, 2.5, 0.04, 8192),)
     assert store.steps("2.0.1") == ()
 
 

@@ -17,7 +17,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from node.containers.images.archive.canonical_tar import CanonicalTar
-from node.containers.images.archive.entries import ArchiveLimits, Kind, Member
+from node.containers.images.archive.entries import ArchiveLimits, ArchiveMember, EntryKind
 from node.containers.images.archive.rootfs_builder import RootfsBuilder
 from node.containers.images.archive.tar_reader import TarReader
 from node.containers.images.errors import ArchiveError
@@ -101,9 +101,11 @@ names = st.lists(
     st.sampled_from([b"a", b"b", b"..", b".", b"", b"dev", b"etc", b"tmp", b"null", b"hosts"]), min_size=1, max_size=4
 ).map(b"/".join)
 members = st.builds(
-    lambda name, kind, target, mode: Member(name, kind, mode, target=target, content=iter([b"content"])),
+    lambda name, kind, target, mode: ArchiveMember(name, kind, mode, target=target, content=iter([b"content"])),
     names,
-    st.sampled_from([Kind.FILE, Kind.FILE, Kind.SYMLINK, Kind.HARD_LINK, Kind.DIRECTORY, Kind.FIFO]),
+    st.sampled_from(
+        [EntryKind.FILE, EntryKind.FILE, EntryKind.SYMLINK, EntryKind.HARD_LINK, EntryKind.DIRECTORY, EntryKind.FIFO]
+    ),
     st.one_of(names, st.sampled_from([b"/", b"../..", b"/etc/passwd"])),
     st.integers(0, 0o7777),
 )
@@ -113,7 +115,7 @@ members = st.builds(
 @settings(max_examples=300, deadline=None)
 @pytest.mark.slow
 def test_no_member_sequence_escapes_root_or_stores_forbidden_file_types(
-    sequence: list[Member], privileged: bool
+    sequence: list[ArchiveMember], privileged: bool
 ) -> None:
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
@@ -144,8 +146,8 @@ def test_no_member_sequence_escapes_root_or_stores_forbidden_file_types(
 @pytest.mark.parametrize("repeated", ["a/", "dev/null", "."])
 def test_repeated_entries_count_toward_entry_limit(tmp_path: Path, repeated: str) -> None:
     builder = RootfsBuilder(tmp_path / "rootfs", BOUNDS)
-    kind = Kind.CHARACTER_DEVICE if repeated == "dev/null" else Kind.DIRECTORY
+    kind = EntryKind.CHARACTER_DEVICE if repeated == "dev/null" else EntryKind.DIRECTORY
     for _ in range(60):
-        builder.add(Member(repeated.encode(), kind, device=(1, 3)))
+        builder.add(ArchiveMember(repeated.encode(), kind, device=(1, 3)))
     with pytest.raises(ArchiveError, match="more than 60 entries"):
-        builder.add(Member(repeated.encode(), kind, device=(1, 3)))
+        builder.add(ArchiveMember(repeated.encode(), kind, device=(1, 3)))

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from node.containers.images.archive import canonical_tar
 from node.containers.images.archive.canonical_tar import CanonicalTar
-from node.containers.images.archive.entries import Entry, Kind, Member
+from node.containers.images.archive.entries import ArchiveMember, EntryKind, RootfsEntry
 from node.containers.images.archive.rootfs_builder import RootfsBuilder
 from node.containers.images.archive.tar_reader import TarReader
 from node.containers.images.errors import ImageError
@@ -26,9 +26,9 @@ numbers = st.one_of(st.integers(0, 2**32 - 2), st.integers(2**21 - 2, 2**21 + 2)
 times = st.one_of(st.integers(-(2**40), 2**40), st.sampled_from([0, -1, 8**11 - 1, 8**11]))
 entries = st.one_of(
     st.builds(
-        Entry,
+        RootfsEntry,
         paths,
-        st.just(Kind.FILE),
+        st.just(EntryKind.FILE),
         st.integers(0, 0o7777),
         numbers,
         numbers,
@@ -37,15 +37,19 @@ entries = st.one_of(
         st.just(b""),
         st.binary(max_size=64),
     ),
-    st.builds(Entry, paths, st.just(Kind.DIRECTORY), st.integers(0, 0o7777), numbers, numbers, times),
-    st.builds(Entry, paths, st.just(Kind.SYMLINK), st.just(0o777), numbers, numbers, times, st.just(0), paths),
-    st.builds(Entry, paths, st.just(Kind.HARD_LINK), st.just(0o600), numbers, numbers, times, st.just(0), paths),
+    st.builds(RootfsEntry, paths, st.just(EntryKind.DIRECTORY), st.integers(0, 0o7777), numbers, numbers, times),
+    st.builds(
+        RootfsEntry, paths, st.just(EntryKind.SYMLINK), st.just(0o777), numbers, numbers, times, st.just(0), paths
+    ),
+    st.builds(
+        RootfsEntry, paths, st.just(EntryKind.HARD_LINK), st.just(0o600), numbers, numbers, times, st.just(0), paths
+    ),
 )
 
 
 @given(st.lists(entries, min_size=1, max_size=5))
 @settings(max_examples=150, deadline=None)
-def test_headers_round_trip_through_tar_reader(listed: list[Entry]) -> None:
+def test_headers_round_trip_through_tar_reader(listed: list[RootfsEntry]) -> None:
     content = b"".join(canonical_tar.entry_header(entry) for entry in listed) + canonical_tar.END_MARK
     members = list(TarReader(io.BytesIO(content)).members())
     for entry, member in zip(listed, members, strict=True):
@@ -56,7 +60,7 @@ def test_headers_round_trip_through_tar_reader(listed: list[Entry]) -> None:
 
 @given(st.lists(entries, min_size=1, max_size=5))
 @settings(max_examples=100, deadline=None)
-def test_python_tarfile_reads_the_same_headers(listed: list[Entry]) -> None:
+def test_python_tarfile_reads_the_same_headers(listed: list[RootfsEntry]) -> None:
     content = b"".join(canonical_tar.entry_header(entry) for entry in listed) + canonical_tar.END_MARK
     with tarfile.open(fileobj=io.BytesIO(content), encoding="utf-8", errors="surrogateescape") as archive:
         infos = archive.getmembers()
@@ -69,7 +73,7 @@ def test_python_tarfile_reads_the_same_headers(listed: list[Entry]) -> None:
 
 @given(st.lists(entries, min_size=1, max_size=4))
 @settings(max_examples=100, deadline=None)
-def test_tar_reader_reads_archives_written_by_tarfile(listed: list[Entry]) -> None:
+def test_tar_reader_reads_archives_written_by_tarfile(listed: list[RootfsEntry]) -> None:
     for form in (tarfile.PAX_FORMAT, tarfile.GNU_FORMAT):
         file = io.BytesIO()
         with tarfile.open(fileobj=file, mode="w", format=form, encoding="utf-8", errors="surrogateescape") as archive:
@@ -86,12 +90,12 @@ def test_tar_reader_reads_archives_written_by_tarfile(listed: list[Entry]) -> No
             assert member.target == entry.target
 
 
-def build_sample_rootfs(directory: Path) -> tuple[list[Entry], Path]:
+def build_sample_rootfs(directory: Path) -> tuple[list[RootfsEntry], Path]:
     builder = RootfsBuilder(directory / "rootfs")
-    builder.add(Member(b"bin/small", Kind.FILE, content=iter([b"hello"])))
-    builder.add(Member(b"bin/block", Kind.FILE, content=iter([b"b" * 512])))
-    builder.add(Member(b"bin/other", Kind.HARD_LINK, target=b"bin/block"))
-    builder.add(Member(b"n" * 180, Kind.FILE, content=iter([b"c" * 700, b"d" * 301])))
+    builder.add(ArchiveMember(b"bin/small", EntryKind.FILE, content=iter([b"hello"])))
+    builder.add(ArchiveMember(b"bin/block", EntryKind.FILE, content=iter([b"b" * 512])))
+    builder.add(ArchiveMember(b"bin/other", EntryKind.HARD_LINK, target=b"bin/block"))
+    builder.add(ArchiveMember(b"n" * 180, EntryKind.FILE, content=iter([b"c" * 700, b"d" * 301])))
     return builder.finish(), directory / "rootfs"
 
 
@@ -116,11 +120,11 @@ def test_gnu_tar_finds_no_difference_from_directory(tmp_path: Path) -> None:
 
 def test_format_is_stable_byte_for_byte() -> None:
     """Images are identified by digest, so any change to this format changes the identity of every stored image."""
-    plain = canonical_tar.entry_header(Entry(b"etc/motd", Kind.FILE, 0o644, 0, 5, 1_700_000_000, 11))
+    plain = canonical_tar.entry_header(RootfsEntry(b"etc/motd", EntryKind.FILE, 0o644, 0, 5, 1_700_000_000, 11))
     assert plain[:108] == b"etc/motd".ljust(100, b"\0") + b"0000644\0"
     assert plain[108:157] == b"0000000\x000000005\x0000000000013\x0014524770400\x00010707\x00 0"
     assert plain[157:] == bytes(100) + b"ustar\x0000" + bytes(64) + b"0000000\x000000000\0" + bytes(167)
-    long = canonical_tar.entry_header(Entry(b"d" * 101, Kind.DIRECTORY, 0o755, 2**21, 0, -1))
+    long = canonical_tar.entry_header(RootfsEntry(b"d" * 101, EntryKind.DIRECTORY, 0o755, 2**21, 0, -1))
     assert len(long) == 3 * 512
     assert long[512:1024].rstrip(b"\0") == b"12 mtime=-1\n112 path=" + b"d" * 101 + b"/\n15 uid=2097152\n"
     assert hashlib.sha256(long).hexdigest() == "ed608cbfaf48ac536b972337ad24bd88c978a39e346801795e84332a8d44d01d"
@@ -164,7 +168,7 @@ def test_output_is_independent_of_member_order_and_rebuild_is_idempotent(
         directory = tmp_path_factory.mktemp("built")
         builder = RootfsBuilder(directory / "rootfs")
         for path in order:
-            builder.add(Member(path, Kind.FILE, content=iter([files.get(path, b"")])))
+            builder.add(ArchiveMember(path, EntryKind.FILE, content=iter([files.get(path, b"")])))
         return b"".join(CanonicalTar(builder.finish(), directory / "rootfs").stream())
 
     first = image(order)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from node.containers.images.errors import ImageError
-from node.containers.images.stack import User, find_user, merged_directories, real_path
+from node.containers.images.stack import ContainerUser, find_user, merged_directories, real_path
 
 PASSWD = """root:x:0:0:root:/root:/bin/sh
 web:x:33:34:Web,,,:/srv/web:/bin/false
@@ -35,15 +35,17 @@ def root(tmp_path: Path) -> Path:
 @pytest.mark.parametrize(
     ("wanted", "expected"),
     [
-        ("web", User(33, 34, "/srv/web", (44, 109))),
-        ("33", User(33, 34, "/srv/web", (44, 109))),
-        ("web:video", User(33, 44, "/srv/web")),
-        ("web:7", User(33, 7, "/srv/web")),
-        ("1000", User(1000, 0, "/")),
-        ("root", User(0, 0, "/root", (4,))),
+        ("web", ContainerUser(33, 34, "/srv/web", (44, 109))),
+        ("33", ContainerUser(33, 34, "/srv/web", (44, 109))),
+        ("web:video", ContainerUser(33, 44, "/srv/web")),
+        ("web:7", ContainerUser(33, 7, "/srv/web")),
+        ("1000", ContainerUser(1000, 0, "/")),
+        ("root", ContainerUser(0, 0, "/root", (4,))),
     ],
 )
-def test_user_without_explicit_group_gets_all_supplementary_groups(root: Path, wanted: str, expected: User) -> None:
+def test_user_without_explicit_group_gets_all_supplementary_groups(
+    root: Path, wanted: str, expected: ContainerUser
+) -> None:
     assert find_user((root,), wanted) == expected
 
 

@@ -17,7 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from node.containers.images import sources
-from node.containers.images.archive.entries import ArchiveLimits, Kind, Member
+from node.containers.images.archive.entries import ArchiveLimits, ArchiveMember, EntryKind
 from node.containers.images.archive.layers import LayeredBuilder
 from node.containers.images.archive.rootfs_builder import MOUNT_DIRECTORIES, MOUNT_FILES
 from node.containers.images.errors import ArchiveError
@@ -27,9 +27,9 @@ BOUNDS = ArchiveLimits(entries_max=200, total_bytes_max=200_000)
 PARTS = ("a", "b", "a", "b", "c", ".wh.a", ".wh.b", ".wh..wh..opq")
 names = st.lists(st.sampled_from(PARTS), min_size=1, max_size=3).map("/".join)
 members = st.builds(
-    lambda name, kind, text: Member(name.encode(), kind, target=text.encode(), content=iter([text.encode()])),
+    lambda name, kind, text: ArchiveMember(name.encode(), kind, target=text.encode(), content=iter([text.encode()])),
     names,
-    st.sampled_from([Kind.FILE, Kind.FILE, Kind.DIRECTORY, Kind.SYMLINK, Kind.HARD_LINK]),
+    st.sampled_from([EntryKind.FILE, EntryKind.FILE, EntryKind.DIRECTORY, EntryKind.SYMLINK, EntryKind.HARD_LINK]),
     st.sampled_from(["a", "b", "a/b", "/etc", ".."]),
 )
 layers = st.lists(st.lists(members, max_size=6), min_size=1, max_size=4)
@@ -65,7 +65,7 @@ def clear_path(tree: Tree, directory: str, fresh: set[str]) -> None:
             del tree[path]
 
 
-def model(tree: Tree, layer: list[Member]) -> None:
+def model(tree: Tree, layer: list[ArchiveMember]) -> None:
     """Apply a layer to `tree` one entry at a time, as a reference model of the specification."""
     fresh: set[str] = set()
     for member in layer:
@@ -80,13 +80,17 @@ def model(tree: Tree, layer: list[Member]) -> None:
             clear_path(tree, resolve_parent(tree, name.replace(".wh.", "")), fresh)
         else:
             target = tree.get(resolve_parent(tree, member.target.decode()), "")
-            if tree.get(path) != "directory" or member.kind is not Kind.DIRECTORY:
+            if tree.get(path) != "directory" or member.kind is not EntryKind.DIRECTORY:
                 clear_path(tree, path, set())
             parents = path.split("/")
             prefixes = ["/".join(parents[:depth]) for depth in range(1, len(parents) + 1)]
             fresh.update(each for each in prefixes if each not in tree or each == path)
             tree.update({each: "directory" for each in prefixes if each not in tree})
-            links = {Kind.SYMLINK: f"-> {member.target.decode()}", Kind.HARD_LINK: target, Kind.FILE: "file"}
+            links = {
+                EntryKind.SYMLINK: f"-> {member.target.decode()}",
+                EntryKind.HARD_LINK: target,
+                EntryKind.FILE: "file",
+            }
             tree[path] = links.get(member.kind, "directory")
 
 
@@ -101,7 +105,7 @@ def _kind(path: Path) -> str:
 @given(layers)
 @settings(max_examples=400, deadline=None)
 @pytest.mark.slow
-def test_layers_match_reference_model_or_are_rejected(drawn: list[list[Member]]) -> None:
+def test_layers_match_reference_model_or_are_rejected(drawn: list[list[ArchiveMember]]) -> None:
     with tempfile.TemporaryDirectory() as directory:
         root = Path(directory) / "rootfs"
         builder, expected = LayeredBuilder(root, BOUNDS), Tree()

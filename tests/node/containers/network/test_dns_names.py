@@ -17,7 +17,7 @@ from node.containers.network.dns.messages import (
     SERVER_FAILED,
     SRV,
     A,
-    Target,
+    SrvTarget,
     build_response,
     build_srv_response,
     parse,
@@ -161,8 +161,8 @@ def test_response_keeps_address_order_and_the_case_of_the_question() -> None:
 def test_srv_target_is_not_compressed_and_an_invalid_target_gives_servfail() -> None:
     question = parse(query("web.fofoca", SRV))
     assert question is not None
-    assert b"\x05job-2\x03web\x06fofoca\0" in build_srv_response(question, [Target("job-2.web.fofoca", 80, ())])
-    response = build_srv_response(question, [Target("job-2.web.a..b.fofoca", 80, ())])
+    assert b"\x05job-2\x03web\x06fofoca\0" in build_srv_response(question, [SrvTarget("job-2.web.fofoca", 80, ())])
+    response = build_srv_response(question, [SrvTarget("job-2.web.a..b.fofoca", 80, ())])
     assert dns.message.from_wire(response).rcode() == SERVER_FAILED
 
 

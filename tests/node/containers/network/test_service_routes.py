@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from node.containers.network import known_cluster
 from node.containers.network.bridges import PoolExhausted
 from node.containers.network.dns import service_names
-from node.containers.network.dns.messages import SRV, A, Target
+from node.containers.network.dns.messages import SRV, A, SrvTarget
 from node.containers.network.dns.names import Requester, parse_service
 from node.containers.network.dns.server import Resolver
 from node.containers.network.dns.service_names import ServiceNames
@@ -136,7 +136,7 @@ def resolve(known: ServiceNames, name: str, requester: str) -> list[str] | None:
     return sorted(known.addresses(query, requester)) if known.exists(query, requester) else None
 
 
-def targets(known: ServiceNames, name: str) -> list[Target]:
+def targets(known: ServiceNames, name: str) -> list[SrvTarget]:
     query = parse_service(name)
     assert query is not None
     return sorted(known.targets(query, "Ana"), key=lambda each: each.name)
@@ -198,8 +198,8 @@ def test_unrouted_service_address_uses_published_ports_and_else_local_instances(
 
 def test_srv_query_returns_all_instances():
     wanted = [
-        Target("job-2.web.ana.fofoca", 8080, ("10.77.1.2", "fd77::1:2")),
-        Target("job-3.web.ana.fofoca", 8080, ("10.77.2.3",)),
+        SrvTarget("job-2.web.ana.fofoca", 8080, ("10.77.1.2", "fd77::1:2")),
+        SrvTarget("job-3.web.ana.fofoca", 8080, ("10.77.2.3",)),
     ]
     for name in ("web", "_http._tcp.web", "_8080._tcp.web.ana", "_8088._tcp.web"):
         assert targets(names(), f"{name}.fofoca") == wanted, name

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from node.base.host.cgroups import CgroupError, Cgroups, DiskRate, Hierarchy, HugePageLimit, Layout, Limits, detect
-from node.base.host.cgroups.control_files import CGROUP_SETTINGS, Write, diff_writes, order_memory_writes
+from node.base.host.cgroups.control_files import CGROUP_SETTINGS, ControlWrite, diff_writes, order_memory_writes
 
 V1 = """\
 tmpfs /sys/fs/cgroup tmpfs rw 0 0
@@ -40,7 +40,7 @@ def test_cgroups_are_created_beside_init_scope_and_not_inside_it() -> None:
     assert [str(h.mount) for h in inside.hierarchies] == ["/sys/fs/cgroup/docker/abc"]
 
 
-def changes(unified: bool, old: Limits, new: Limits) -> list[Write]:
+def changes(unified: bool, old: Limits, new: Limits) -> list[ControlWrite]:
     return [
         write for setting in CGROUP_SETTINGS for write in diff_writes(setting.v2 if unified else setting.v1, old, new)
     ]
