@@ -28,12 +28,12 @@ if TYPE_CHECKING:
     from sim.planning.sweep import grid, sweep
     from sim.planning.targets import parse_target
     from sim.planning.what_if import Addition, Changes, Comparison, Future, what_if
-    from sim.replay.jobs import ReplayResult, replay_jobs
+    from sim.replay.jobs import Schedule, replay_jobs
     from sim.replay.nodes import Demand, NodeSpec
     from sim.replay.outages import Outage, by_rate, read_outages
     from sim.replay.overcommit import Ratios, overcommit
     from sim.replay.tasks import Landed, Visit, inflate, place, visit
-    from sim.replay.usage import Model, Series, UsageStep, read_series
+    from sim.replay.usage import Model, Series, Step, read_series
     from sim.replay.workload import Job, Workload, lublin, services
     from sim.results.measures import Summary, outcomes, summarise, timeline, write_csv
     from sim.results.report import batch_report, overcommit_report, placement_report

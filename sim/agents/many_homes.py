@@ -35,7 +35,7 @@ from sim.agents.machines import QUIET_S, Host, Links, Machines, quiet_config
 from sim.errors import BadValue
 from sim.replay.job_shapes import Host as Node
 from sim.replay.job_shapes import JobShapes
-from sim.replay.jobs import ReplayResult, RunInterval, Watch
+from sim.replay.jobs import RunInterval, Schedule, Watch
 from sim.replay.outages import Outage
 from sim.replay.workload import Details, Workload
 
@@ -291,9 +291,7 @@ def _config(setting: ManyHomesConfig) -> SchedulerConfig:
     )
 
 
-def replay_homes(
-    workload: Workload, processors: int, setting: ManyHomesConfig, watch: Watch | None = None
-) -> ReplayResult:
+def replay_homes(workload: Workload, processors: int, setting: ManyHomesConfig, watch: Watch | None = None) -> Schedule:
     """Replay a workload on `processors` single-processor nodes, or on `setting.cluster`, which must have that many in
     total.
 
@@ -337,4 +335,4 @@ def replay_homes(
         if setting.cluster
         else [RunInterval(each.start_s * faster, each.end_s * faster, each.node) for each in run.ran]
     )
-    return ReplayResult(workload, processors, name, False, exact, until_s, complete, run.figures["events"], ran)
+    return Schedule(workload, processors, name, False, exact, until_s, complete, run.figures["events"], ran)

@@ -19,7 +19,7 @@ from sim.planning.cluster import Cluster, NodeType
 from sim.planning.sweep import Parameters, sweep
 from sim.replay.agents_queue import AgentsQueue, Rules
 from sim.replay.job_shapes import Host
-from sim.replay.jobs import AGENTS, ReplayResult, Watch, replay_jobs
+from sim.replay.jobs import AGENTS, Schedule, Watch, replay_jobs
 from sim.replay.outages import Outage
 from sim.results.report import batch_report
 from sim.results.waits import Groups, describe_change, details_of, waits_table
@@ -157,19 +157,19 @@ def queue_of(source: BatchTrace, change: Scenario) -> AgentsQueue:
     return AgentsQueue(hosts_of(change.cluster, source), rules)
 
 
-def replay_site(source: BatchTrace, change: Scenario, watch: Watch | None = None) -> ReplayResult:
+def replay_site(source: BatchTrace, change: Scenario, watch: Watch | None = None) -> Schedule:
     queue = queue_of(source, change)
     schedule = replay_jobs(source.workload, change.cluster.processors, AGENTS, watch=watch, planner=queue)
     return schedule._replace(policy=change.name)
 
 
-def replay_all(source: BatchTrace, changes: Sequence[Scenario]) -> Iterator[ReplayResult]:
+def replay_all(source: BatchTrace, changes: Sequence[Scenario]) -> Iterator[Schedule]:
     """Replay all scenarios in parallel and yield their schedules.
 
     The last scenario is the slowest, so it starts first.
     """
 
-    def play(run: Parameters) -> dict[str, ReplayResult]:
+    def play(run: Parameters) -> dict[str, Schedule]:
         return {"schedule": replay_site(source, changes[run["change"]])}
 
     for _, played in sweep(({"change": index} for index in reversed(range(len(changes)))), play):
@@ -184,7 +184,7 @@ def answers_of(changes: Sequence[Scenario], columns: Mapping[str, Groups]) -> li
 
 
 def site_report(
-    name: str, source: BatchTrace, changes: Sequence[Scenario], schedules: Sequence[ReplayResult],
+    name: str, source: BatchTrace, changes: Sequence[Scenario], schedules: Sequence[Schedule],
     columns: Mapping[str, Groups], notes: Sequence[str],
 ) -> str:  # fmt: skip
     """Return an HTML report with the questions and answers, the wait times, and details of the unchanged site."""

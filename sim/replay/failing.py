@@ -20,7 +20,7 @@ from sortedcontainers import SortedList
 
 from sim.errors import BadValue
 from sim.replay.backfill import PLANNERS, Planner
-from sim.replay.jobs import WATCH_EVERY_EVENTS, ReplayResult, RunInterval, Watch, check_workload
+from sim.replay.jobs import WATCH_EVERY_EVENTS, RunInterval, Schedule, Watch, check_workload
 from sim.replay.outages import Outage
 from sim.replay.workload import Workload
 
@@ -45,7 +45,7 @@ def replay_failing(
     policy: str = "easy",
     clairvoyant: bool = False,
     watch: Watch | None = None,
-) -> ReplayResult:
+) -> Schedule:
     """Replay the workload as `replay_jobs` does, with processor failures.
 
     A job that never restarts has no start time.
@@ -60,7 +60,7 @@ def replay_failing(
     run = _Run(workload, processors, outages, policy, clairvoyant)
     complete = run.play(watch or (lambda _done, _now: True))
     name = f"{policy}, {run.failures} failure{'s'[: run.failures != 1]}"
-    return ReplayResult(workload, processors, name, clairvoyant, run.starts, run.now_s, complete, run.events, run.ran)
+    return Schedule(workload, processors, name, clairvoyant, run.starts, run.now_s, complete, run.events, run.ran)
 
 
 class _Run:

@@ -33,7 +33,7 @@ class RunInterval(NamedTuple):
     node: int
 
 
-class ReplayResult(NamedTuple):
+class Schedule(NamedTuple):
     """The result of replaying a batch workload."""
 
     workload: Workload
@@ -58,7 +58,7 @@ def replay_jobs(
     clairvoyant: bool = False,
     watch: Watch | None = None,
     planner: Planner | None = None,
-) -> ReplayResult:
+) -> Schedule:
     """Replay a workload and return the resulting schedule.
 
     `watch(jobs submitted, virtual time)` is called periodically, and the replay stops if it returns False. Pass an
@@ -74,7 +74,7 @@ def replay_jobs(
         for job in planner.waiting_jobs():  # Any earlier runs were interrupted.
             starts[job] = None
         policy = planner.name
-    return ReplayResult(workload, processors, policy, clairvoyant, starts, now_s, complete, events)
+    return Schedule(workload, processors, policy, clairvoyant, starts, now_s, complete, events)
 
 
 def agents_queue(workload: Workload, processors: int) -> AgentsQueue:

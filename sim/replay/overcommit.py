@@ -32,7 +32,7 @@ from sim.replay.outages import Outage
 from sim.replay.overcommit_rules import AUTO, STEP_S, Amount, NodeLimits, UsageGossip
 from sim.replay.recorded import Recordings
 from sim.replay.tasks import Landed, Visit, Watch
-from sim.replay.usage import FullUsage, Usage, UsageStep, relatives_of
+from sim.replay.usage import FullUsage, Step, Usage, relatives_of
 
 WATCH_EVERY = 512
 RATIO_MAX = 100.0
@@ -184,8 +184,8 @@ class _Task:
         self.number, self.demand, self.leave_s = number, demand, leave_s
         self.placement: Placement | None = None
         self.cpu = self.memory = self.begun_s = self.stopped_s = 0.0
-        self.steps: Iterator[UsageStep] = iter(())
-        self.next: UsageStep | None = None
+        self.steps: Iterator[Step] = iter(())
+        self.next: Step | None = None
         self.starts = self.kills = 0
 
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from scheduler.overcommit.relatives import Relatives
 from sim.replay.nodes import Demand
-from sim.replay.usage import STEP_S, UsageStep
+from sim.replay.usage import STEP_S, Step
 
 LIFE_S, LIFE_S_MAX = 12 * 3600.0, 72 * 3600.0
 """The mean and maximum lifetime of a task that is generated from a recording."""
@@ -43,14 +43,14 @@ class Recordings:
     def __len__(self) -> int:
         return len(self._machines)
 
-    def of(self, task: int, at_s: float) -> Iterator[UsageStep]:
+    def of(self, task: int, at_s: float) -> Iterator[Step]:
         """Yield the usage of the machine that is assigned to the task, starting at time `at_s` of its recording."""
         machine = self._draw(task)[0]
         step = int(at_s // STEP_S)
         age_s = 0.0
         while True:
             index = step % len(machine.cpu)
-            yield UsageStep(age_s, machine.cpu[index], machine.memory[index] if machine.memory else 1.0)
+            yield Step(age_s, machine.cpu[index], machine.memory[index] if machine.memory else 1.0)
             step += 1
             age_s = step * STEP_S - at_s
 

@@ -34,7 +34,7 @@ PLAUSIBLE_SHARES = (10.0, 5.0)
 STEP_S = 300.0
 
 
-class UsageStep(NamedTuple):
+class Step(NamedTuple):
     """The fractions of its requested CPU and memory that a task uses from age `age_s` onward."""
 
     age_s: float
@@ -43,7 +43,7 @@ class UsageStep(NamedTuple):
 
 
 class Usage(Protocol):
-    def of(self, task: int, at_s: float) -> Iterator[UsageStep]:
+    def of(self, task: int, at_s: float) -> Iterator[Step]:
         """Yield the usage steps of a task that starts at `at_s`.
 
         The first step has age 0, and the sequence can be endless.
@@ -59,8 +59,8 @@ def relatives_of(usage: Usage, task: int) -> Relatives:
 class FullUsage:
     """A usage source in which every task always uses its full request."""
 
-    def of(self, task: int, at_s: float) -> Iterator[UsageStep]:
-        yield UsageStep(0.0, 1.0, 1.0)
+    def of(self, task: int, at_s: float) -> Iterator[Step]:
+        yield Step(0.0, 1.0, 1.0)
 
 
 class TraceUsage:
@@ -70,8 +70,8 @@ class TraceUsage:
         self._shares = shares
         self._relatives = relatives
 
-    def of(self, task: int, at_s: float) -> Iterator[UsageStep]:
-        yield UsageStep(0.0, *self._shares[task])
+    def of(self, task: int, at_s: float) -> Iterator[Step]:
+        yield Step(0.0, *self._shares[task])
 
     def relatives(self, task: int) -> Relatives:
         return self._relatives[task] if self._relatives else ()
@@ -80,11 +80,11 @@ class TraceUsage:
 class Series:
     """A usage source that assigns one of several recorded series to each task. Create it with `read_series`."""
 
-    def __init__(self, series: list[list[UsageStep]], seed: int = 0) -> None:
+    def __init__(self, series: list[list[Step]], seed: int = 0) -> None:
         self._series = series
         self._seed = seed
 
-    def of(self, task: int, at_s: float) -> Iterator[UsageStep]:
+    def of(self, task: int, at_s: float) -> Iterator[Step]:
         """Yield the steps of the task's series in an endless loop."""
         steps = self._series[self._draw(task)]
         if len(steps) == 1:
@@ -95,7 +95,7 @@ class Series:
         begun_s = 0.0
         while True:
             for age_s, cpu, memory in steps:
-                yield UsageStep(begun_s + age_s, cpu, memory)
+                yield Step(begun_s + age_s, cpu, memory)
             begun_s += span_s
 
     def relatives(self, task: int) -> Relatives:
@@ -115,7 +115,7 @@ class Model:
                 raise BadValue(f"usage {name}", value, f"Use a value from 0 to {high:g}.")
         self.mean, self.swing, self.noise, self.seed = mean, swing, noise, seed
 
-    def of(self, task: int, at_s: float) -> Iterator[UsageStep]:
+    def of(self, task: int, at_s: float) -> Iterator[Step]:
         rng = random.Random(f"usage {self.seed} {task}")
         mean = self.mean * rng.lognormvariate(0.0, self.noise)
         phase = rng.gauss(0.0, 0.1)
@@ -125,7 +125,7 @@ class Model:
             jitter = rng.lognormvariate(0.0, self.noise / 2)
             cpu = min(SHARE_MAX, mean * (1 + self.swing * day) * jitter)
             memory = min(SHARE_MAX, mean * (1 + self.swing * day / 4))
-            yield UsageStep(age_s, cpu, memory)
+            yield Step(age_s, cpu, memory)
             age_s += STEP_S
 
 
@@ -153,9 +153,9 @@ def read_series(path: str | Path, strict: bool = False, seed: int = 0) -> tuple[
         "no usage series found"
     )
     scales = _scales([step for _, step in rows], findings)
-    steps: dict[str, list[UsageStep]] = {}
+    steps: dict[str, list[Step]] = {}
     for name, (age_s, cpu, memory) in rows:
-        step = UsageStep(age_s, cpu * scales[0], memory * scales[1])
+        step = Step(age_s, cpu * scales[0], memory * scales[1])
         if max(step.cpu, step.memory) > SHARE_MAX:
             findings.leave_out(f"usage is more than {SHARE_MAX:g} times the request")
         else:
@@ -163,14 +163,14 @@ def read_series(path: str | Path, strict: bool = False, seed: int = 0) -> tuple[
     return Series(list(steps.values()), seed) if steps else findings.refuse("no usage series found"), findings
 
 
-def _read_rows(findings: Findings) -> list[tuple[str, UsageStep]]:
+def _read_rows(findings: Findings) -> list[tuple[str, Step]]:
     """Return each valid row with the name of its series. The values are not scaled."""
     ages: dict[str, float] = {}
     share = partial(_share, findings)
     readers: dict[str, Callable[[str], float]] = {"time_s": findings.time_s, "cpu": share, "memory": share}
 
-    def parse_row(row: Row) -> tuple[str, UsageStep]:
-        step = UsageStep(*(_amount(name, readers[name], row[table.columns[name]]) for name in COLUMNS))
+    def parse_row(row: Row) -> tuple[str, Step]:
+        step = Step(*(_amount(name, readers[name], row[table.columns[name]]) for name in COLUMNS))
         series = row[table.columns["series"]].strip() if table.columns["series"] >= 0 else ""
         if series not in ages and step.age_s:
             raise ValueError("time_s: a series must start at 0")
@@ -183,7 +183,7 @@ def _read_rows(findings: Findings) -> list[tuple[str, UsageStep]]:
         return table.read(parse_row)
 
 
-def _scales(steps: list[UsageStep], findings: Findings) -> tuple[float, float]:
+def _scales(steps: list[Step], findings: Findings) -> tuple[float, float]:
     """Return the scale factors for CPU and memory: 0.01 if the values must be percentages, and otherwise 1."""
     columns = [step.cpu for step in steps], [step.memory for step in steps]
     if any(median(column) > high for column, high in zip(columns, PLAUSIBLE_SHARES, strict=True)):

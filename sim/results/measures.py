@@ -20,7 +20,7 @@ from math import ceil, fsum, inf
 from operator import add, mul, sub
 from typing import IO, NamedTuple
 
-from sim.replay.jobs import ReplayResult
+from sim.replay.jobs import Schedule
 
 SLOWDOWN_BOUND_S = 10
 
@@ -77,7 +77,7 @@ def bounded_slowdown(wait_s: float, run_s: float) -> float:
     return slowdown if slowdown > 1.0 else 1.0
 
 
-def outcomes(schedule: ReplayResult) -> Iterator[Outcome]:
+def outcomes(schedule: Schedule) -> Iterator[Outcome]:
     """Yield the finished jobs in submission order."""
     work, starts_s = schedule.workload, schedule.starts_s
     until_s = inf if schedule.complete else schedule.until_s
@@ -87,7 +87,7 @@ def outcomes(schedule: ReplayResult) -> Iterator[Outcome]:
             yield each
 
 
-def summarise(schedule: ReplayResult) -> Summary:
+def summarise(schedule: Schedule) -> Summary:
     """Compute the metrics of a replay. Time and utilisation metrics are zero if no job finished."""
     ended = list(outcomes(schedule))
     _, owners, needs, submits, starts, runs, _ = zip(*ended, strict=True) if ended else [()] * 7
@@ -150,7 +150,7 @@ def jain(values: Sequence[float]) -> float:
     return fsum(values) ** 2 / (len(values) * fsum([each * each for each in values])) if values else 1.0
 
 
-def write_csv(out: IO[str], schedule: ReplayResult) -> None:
+def write_csv(out: IO[str], schedule: Schedule) -> None:
     """Write one CSV row per finished job."""
     out.write("job,user,processors,submit_s,start_s,end_s,wait_s,run_s,estimate_s,bounded_slowdown\n")
     for each in outcomes(schedule):
@@ -168,7 +168,7 @@ class OccupancyStep(NamedTuple):
     waiting: int
 
 
-def timeline(schedule: ReplayResult, steps_max: int = 800) -> list[OccupancyStep]:
+def timeline(schedule: Schedule, steps_max: int = 800) -> list[OccupancyStep]:
     """Return the busy processors and waiting jobs over time, averaged over at most `steps_max` equal intervals."""
     changes: list[tuple[float, int, int]] = []
     for each in outcomes(schedule):

@@ -13,7 +13,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
-from sim.replay.jobs import ReplayResult
+from sim.replay.jobs import Schedule
 from sim.replay.overcommit import NodeUse
 from sim.replay.overcommit import OvercommitResult as Overcommitted
 from sim.replay.overcommit_rules import Amount
@@ -65,7 +65,7 @@ def page(
 
 
 def batch_report(
-    schedules: Sequence[ReplayResult], title: str, notes: Sequence[str] = (), waits: Sequence[Part] = (),
+    schedules: Sequence[Schedule], title: str, notes: Sequence[str] = (), waits: Sequence[Part] = (),
     begin_unix_s: float = 0.0, answers: Sequence[tuple[str, str]] = (),
 ) -> str:  # fmt: skip
     """Return an HTML report that compares several schedules of one trace.
@@ -212,7 +212,7 @@ def _heat_map(title: str, cells: Sequence[tuple[str, float]]) -> Part:
     return {"kind": "heat", "title": title, "text": f"Darker cells are fuller.{truncation_note}", "cells": shown}
 
 
-def _grids(names: list[str], schedules: Sequence[ReplayResult], ended: Sequence[list[Outcome]]) -> Iterable[Part]:
+def _grids(names: list[str], schedules: Sequence[Schedule], ended: Sequence[list[Outcome]]) -> Iterable[Part]:
     for name, schedule, jobs in zip(names, schedules, ended, strict=True):
         of_nodes = bool(schedule.ran)
         count = schedule.processors
@@ -232,7 +232,7 @@ def _grids(names: list[str], schedules: Sequence[ReplayResult], ended: Sequence[
             }
 
 
-def _name(schedule: ReplayResult) -> str:
+def _name(schedule: Schedule) -> str:
     return f"{schedule.policy}, clairvoyant" if schedule.clairvoyant else schedule.policy
 
 

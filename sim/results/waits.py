@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from sim.replay.jobs import ReplayResult
+from sim.replay.jobs import Schedule
 from sim.replay.workload import DAY_S, Details
 from sim.results.measures import format_wait, mean, outcomes, percentile
 from sim.text_files import Findings
@@ -36,12 +36,12 @@ def details_of(source: BatchTrace) -> Callable[[int], Details]:
     return lambda job: source.details.get(work.ids[job]) or Details(f"u{work.users[job]}")
 
 
-def waits_of(source: BatchTrace, schedule: ReplayResult) -> Groups:
+def waits_of(source: BatchTrace, schedule: Schedule) -> Groups:
     known = source.details
     return _grouped((known.get(each.id) or Details(f"u{each.user}"), each.wait_s) for each in outcomes(schedule))
 
 
-def waits_columns(source: BatchTrace, schedules: Sequence[ReplayResult]) -> dict[str, Groups]:
+def waits_columns(source: BatchTrace, schedules: Sequence[Schedule]) -> dict[str, Groups]:
     """Return the wait statistics of each schedule, preceded by the trace's actual waits if it records them."""
     actual = {"in fact": _grouped(source.waits)} if source.waits else {}
     return {**actual, **{each.policy: waits_of(source, each) for each in schedules}}
@@ -58,7 +58,7 @@ def _grouped(waits: Iterable[tuple[Details, float]]) -> Groups:
     return {name: Waits(len(each), mean(each), percentile(sorted(each), 95)) for name, each in groups.items()}
 
 
-def warn_about_long_tail(schedule: ReplayResult, findings: Findings) -> None:
+def warn_about_long_tail(schedule: Schedule, findings: Findings) -> None:
     """Warn if time averages include a long period after the last submission, in which the cluster only drains."""
     work = schedule.workload
     submission_span_s = work.submit_s[-1] - work.submit_s[0]

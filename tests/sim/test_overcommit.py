@@ -16,7 +16,7 @@ from sim.replay.nodes import Demand, NodeSpec
 from sim.replay.outages import Outage, by_rate, parse_rate, read_outages
 from sim.replay.overcommit import Ratios, overcommit
 from sim.replay.tasks import Visit
-from sim.replay.usage import Model, Series, UsageStep, parse_model, read_series
+from sim.replay.usage import Model, Series, Step, parse_model, read_series
 
 GIB = 1024
 
@@ -32,7 +32,7 @@ def make_visits(count: int, memory_mib: int = GIB, cpu_milli: int = 1000, leave_
 
 
 def half() -> Series:
-    return Series([[UsageStep(0.0, 0.5, 0.5)]])
+    return Series([[Step(0.0, 0.5, 0.5)]])
 
 
 def test_without_overcommit_nothing_is_killed_and_excess_is_refused() -> None:
@@ -62,10 +62,10 @@ def test_task_furthest_above_its_request_is_killed() -> None:
     The first stays within its request and survives.
     """
     grows = Series(
-        [[UsageStep(0.0, 0.1, 0.5)], [UsageStep(0.0, 0.1, 0.5), UsageStep(10.0, 0.1, 12.0), UsageStep(1e9, 0.1, 12.0)]],
+        [[Step(0.0, 0.1, 0.5)], [Step(0.0, 0.1, 0.5), Step(10.0, 0.1, 12.0), Step(1e9, 0.1, 12.0)]],
         seed=0,
     )
-    drawn = [next(islice(grows.of(number, 0.0), 1, 2), UsageStep(0, 0, 0)).memory for number in range(20)]
+    drawn = [next(islice(grows.of(number, 0.0), 1, 2), Step(0, 0, 0)).memory for number in range(20)]
     calm, wild = drawn.index(0), drawn.index(12)
     visits = [Visit(0.0, inf, Demand(10, GIB)) for _ in range(max(calm, wild) + 1)] + [Visit(20.0, 21.0, Demand(1, 1))]
     run = overcommit(nodes(2), visits, "best-fit", Ratios(1, 1), grows)
@@ -144,7 +144,7 @@ def test_usage_series_are_read_and_repeated(tmp_path: Path) -> None:
     path.write_text("series,time_s,cpu,memory\na,0,0.1,0.2\na,60,0.3,0.4\nb,5,1,1\nb,0,x,1\na,50,1,1\n")
     series, bad = read_series(path)
     assert list(islice(series.of(1, 0.0), 4)) == [
-        UsageStep(0, 0.1, 0.2), UsageStep(60, 0.3, 0.4), UsageStep(120, 0.1, 0.2), UsageStep(180, 0.3, 0.4),
+        Step(0, 0.1, 0.2), Step(60, 0.3, 0.4), Step(120, 0.1, 0.2), Step(180, 0.3, 0.4),
     ]  # fmt: skip
     assert [line for line, _ in bad.first] == [4, 5, 6]
     path.write_text("a,b\n1,2\n")

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from sim.errors import BadValue
 from sim.replay.backfill import PLANNERS
-from sim.replay.jobs import ReplayResult, replay_jobs
+from sim.replay.jobs import Schedule, replay_jobs
 from sim.replay.workload import Workload, lublin
 from sim.results.measures import outcomes, summarise
 from sim.traces.swf import read_swf, write_swf
@@ -20,7 +20,7 @@ SMALL = Path(__file__).with_name("lublin-400.swf")
 FIGURES = Path(__file__).with_name("lublin-400.txt")
 
 
-def peak_busy(schedule: ReplayResult) -> int:
+def peak_busy(schedule: Schedule) -> int:
     """Return the peak number of busy processors. At equal times, completions count before starts."""
     changes = []
     for each in outcomes(schedule):

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from scheduler.model.settings import AnySetting
     from sim.planning.cluster import Cluster
     from sim.replay.agents_queue import AgentsQueue
-    from sim.replay.jobs import ReplayResult, Watch
+    from sim.replay.jobs import Schedule, Watch
     from sim.replay.outages import Outage
     from sim.text_files import Findings
     from sim.traces.batch_trace import BatchTrace
@@ -107,7 +107,7 @@ def make_queue_replay(
     pool = cluster is None and not outages
     hosts = [Host("machine", source.processors)] if pool else hosts_of(cluster, source)
 
-    def replay(policy: str, watch: Watch) -> ReplayResult:
+    def replay(policy: str, watch: Watch) -> Schedule:
         queue = AgentsQueue(hosts, rules, pool=pool)
         record_rejected_jobs(queue, source, findings)
         return replay_jobs(source.workload, source.processors, AGENTS, clairvoyant, watch, queue)

@@ -24,7 +24,7 @@ from scheduler.model.job_id import NODE_NUMBER_MAX
 if TYPE_CHECKING:
     from sim.planning.cluster import Cluster
     from sim.replay.job_shapes import Host
-    from sim.replay.jobs import ReplayResult
+    from sim.replay.jobs import Schedule
     from sim.replay.outages import Outage
     from sim.text_files import Findings
     from sim.traces.batch_trace import BatchTrace
@@ -179,9 +179,7 @@ def _batch(
     print_findings(source.bad, rows="jobs")
     hosts, outages, failure_findings = _failures(source, shape, failures, seed)
     queue_findings = Findings(settings or trace)
-    play: Callable[..., ReplayResult] = partial(
-        replay_jobs, source.workload, source.processors, clairvoyant=clairvoyant
-    )
+    play: Callable[..., Schedule] = partial(replay_jobs, source.workload, source.processors, clairvoyant=clairvoyant)
     if homes is not None:
         agent_options: dict[str, Any] = {"real_gossip": True} if gossip == "real" else {"gossip_s": _gossip_s(gossip)}
         agent_options |= cluster_options(source, shape, rules)
@@ -193,7 +191,7 @@ def _batch(
     if AGENTS in policies and homes is None:
         play_agents_queue = make_queue_replay(source, shape, rules, outages, queue_findings, clairvoyant)
     findings = [source.bad, *failure_findings, queue_findings]
-    schedules: list[ReplayResult] = []
+    schedules: list[Schedule] = []
     for policy in policies:
         with watching(policy, len(source.workload)) as watch:
             schedules.append((play_agents_queue if policy == AGENTS else play)(policy=policy, watch=watch))
@@ -249,20 +247,20 @@ def _failures(
 
 def _through_agents(
     source: BatchTrace, outages: Sequence[Outage], seed: int, **setting: Any
-) -> Callable[..., ReplayResult]:
+) -> Callable[..., Schedule]:
     """Return a function that replays the trace with complete agents under a given policy."""
     from sim.agents.many_homes import ManyHomesConfig, replay_homes
 
     config = ManyHomesConfig(outages=tuple(outages), seed=seed, **setting)
 
-    def play(policy: str, watch: Callable[[int, float], bool]) -> ReplayResult:
+    def play(policy: str, watch: Callable[[int, float], bool]) -> Schedule:
         return replay_homes(source.workload, source.processors, replace(config, queue_policy=policy), watch)
 
     return play
 
 
 def _write_files(
-    schedules: list[ReplayResult], source: BatchTrace, findings: Sequence[Findings], files: dict[str, str | None]
+    schedules: list[Schedule], source: BatchTrace, findings: Sequence[Findings], files: dict[str, str | None]
 ) -> None:
     from sim.results.measures import write_csv
     from sim.traces.swf import write_swf
@@ -286,7 +284,7 @@ def _write_files(
 
 
 def _print(
-    schedules: list[ReplayResult], source: BatchTrace, findings: Sequence[Findings], as_json: bool, strong: str
+    schedules: list[Schedule], source: BatchTrace, findings: Sequence[Findings], as_json: bool, strong: str
 ) -> None:
     from node.cli.output import print_json, print_table
     from sim.results.measures import Summary, summarise

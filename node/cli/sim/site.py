@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from node.slurm.slurm_conf import SlurmSite
     from sim.planning.cluster import Cluster
     from sim.planning.site import Scenario
-    from sim.replay.jobs import ReplayResult
+    from sim.replay.jobs import Schedule
     from sim.results.waits import Groups
     from sim.traces.batch_trace import BatchTrace
 
@@ -175,11 +175,11 @@ def _replay(read: SlurmSite, cluster: Cluster, settings: Any, dump: str, strict:
     return len(changes) > len(others)
 
 
-def _what_ifs(source: BatchTrace, changes: Sequence[Scenario]) -> dict[str, ReplayResult]:
+def _what_ifs(source: BatchTrace, changes: Sequence[Scenario]) -> dict[str, Schedule]:
     """Return the schedule of each scenario by name. After Ctrl-C, return only the completed scenarios."""
     from sim.planning.site import replay_all
 
-    played: dict[str, ReplayResult] = {}
+    played: dict[str, Schedule] = {}
     with suppress(KeyboardInterrupt):
         advance = progress_counter(len(changes))
         for schedule in replay_all(source, changes):
@@ -189,7 +189,7 @@ def _what_ifs(source: BatchTrace, changes: Sequence[Scenario]) -> dict[str, Repl
 
 
 def _print_results(
-    read: SlurmSite, source: BatchTrace, changes: Sequence[Scenario], schedules: Sequence[ReplayResult],
+    read: SlurmSite, source: BatchTrace, changes: Sequence[Scenario], schedules: Sequence[Schedule],
     columns: Mapping[str, Groups], as_json: bool, report: str | None,
 ) -> None:  # fmt: skip
     from node.cli.output import print_json, print_table

@@ -15,7 +15,7 @@ from sim.replay.nodes import Demand, NodeSpec
 from sim.replay.outages import Outage
 from sim.replay.overcommit import overcommit
 from sim.replay.tasks import Visit, visit
-from sim.replay.usage import Series, UsageStep
+from sim.replay.usage import Series, Step
 from sim.replay.workload import Job, Workload, lublin
 from sim.results.heat_maps import busy_nodes, busy_processors
 from sim.results.measures import outcomes
@@ -124,7 +124,7 @@ def test_visit_replay_shows_mean_fill_of_each_node() -> None:
 def test_overcommit_report_shows_committed_and_used_per_node() -> None:
     nodes = [NodeSpec(name, 8000, 8192) for name in ("a", "b")]
     visits = [Visit(0, 50, Demand(8000, 8192)), Visit(0, 100, Demand(8000, 8192)), Visit(100, 101, Demand(1, 1))]
-    run = overcommit(nodes, visits, "best-fit", usage=Series([[UsageStep(0.0, 0.5, 0.25)]]))
+    run = overcommit(nodes, visits, "best-fit", usage=Series([[Step(0.0, 0.5, 0.25)]]))
     assert [(each.name, each.memory_committed, each.cpu_used, each.memory_used) for each in run.nodes] == [
         ("a", pytest.approx(0.5), pytest.approx(0.25), pytest.approx(0.125)),
         ("b", pytest.approx(1.0), pytest.approx(0.5), pytest.approx(0.25)),

@@ -1,4 +1,5 @@
-"""The basic types of root file systems: `ArchiveMember` (read from a source), `RootfsEntry` (stored) and `ArchiveLimits`.
+"""The basic types of root file systems: `ArchiveMember` (read from a source), `RootfsEntry` (stored) and
+`ArchiveLimits`.
 
 Names are bytes throughout, because a file name need not be valid text.
 """
