@@ -12,6 +12,7 @@ import msgspec
 import trio
 
 from node.base.config.ledger import LedgerSection
+from node.ledger.etcd.client import EtcdAccess, EtcdClient
 from node.ledger.home_record import HomeRecord, RecordLocator, is_same_location
 from node.ledger.origin import origin
 from node.ledger.protocol import Content, LedgerError
@@ -137,7 +138,6 @@ async def repair_record(
 
 def configured_etcd(settings: LedgerSection) -> EtcdAccess:
     """Return the access details of the configured etcd, without the password."""
-    from node.ledger.etcd.client import EtcdAccess
 
     return EtcdAccess(
         urls=settings.etcd_urls,
@@ -154,7 +154,6 @@ def make_etcd_client(settings: LedgerSection, access: EtcdAccess | None = None) 
     The password always comes from the configuration. Raises InvalidConfig or LedgerError if the credentials cannot be
     loaded.
     """
-    from node.ledger.etcd.client import EtcdClient
 
     access = msgspec.structs.replace(access or configured_etcd(settings), password=settings.etcd_password())
     try:

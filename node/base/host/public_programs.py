@@ -7,6 +7,7 @@ copies the modules only if other accounts cannot read them in place.
 from __future__ import annotations
 
 import os
+import re
 import stat
 import sys
 from collections.abc import Iterator, Mapping
@@ -190,7 +191,6 @@ def _files_to_copy() -> Iterator[tuple[Path, Path]]:
 def _with_dependencies(name: str, visited: frozenset[str] = frozenset()) -> Iterator[str]:
     """Yield a distribution and its transitive dependencies, excluding extras."""
     import importlib.metadata
-    import re
 
     yield name
     for line in importlib.metadata.requires(name) or ():

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from node.base.client.api_client import Agents, parse_address
 from node.base.client.high_availability import set_high_availability
 from node.base.errors import AgentUnreachable, ClientError
 from node.base.notation.quantities import parse_duration
@@ -173,7 +174,6 @@ def join(
     """
     import msgspec
 
-    from node.base.client.api_client import parse_address
     from node.peers.joining import host_setup
     from node.peers.joining.invitation import Invitation, Newcomer
 
@@ -276,7 +276,6 @@ def _print_invitation(response: Any) -> None:
 
 
 def _request_join(agent_address: AgentAddress, invitation: Invitation, newcomer: Newcomer) -> Welcome:
-    from node.base.client.api_client import Agents
     from node.peers.joining.invitation import PATH, Welcome
 
     agents = Agents([agent_address], None, connect.ca_file() if agent_address.tls else None)

@@ -7,6 +7,7 @@ import sys
 import time
 from collections import defaultdict
 from collections.abc import Callable
+from contextlib import redirect_stdout
 from typing import Any
 
 import click
@@ -117,7 +118,6 @@ def _counts(tasks: dict[str, int]) -> str:
 def _live(print_once: Callable[[], None]) -> None:
     """Redraw continuously without flicker. The terminal's alternate screen is used, so no output remains afterwards."""
     import io
-    from contextlib import redirect_stdout
 
     from rich.console import Console
     from rich.live import Live

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from node.cli.exit_codes import CommandError
+from node.cli.output import print_json, print_table
 from node.cli.sim.inputs import findings_document, format_findings, note_averaging_period, print_findings
 from node.cli.sim.progress import check_writable, open_result, watching
 
@@ -181,7 +182,6 @@ def summarize_runs(policy: str, outcomes: list[PlacementOutcome], about: dict[st
 
 
 def _print(runs: list[dict[str, Any]], as_json: bool, *files: Findings) -> None:
-    from node.cli.output import print_json, print_table
 
     if as_json:
         print_json(

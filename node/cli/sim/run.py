@@ -16,6 +16,7 @@ import click
 
 from node.cli import exit_codes as failures
 from node.cli.exit_codes import CommandError
+from node.cli.output import print_json, print_table
 from node.cli.sim.agents_policy import cluster_options, make_queue_replay, read_settings
 from node.cli.sim.inputs import filter_option, findings_document, format_findings, print_findings, strict_option
 from node.cli.sim.progress import check_writable, open_result, watching
@@ -286,7 +287,6 @@ def _write_files(
 def _print(
     schedules: list[Schedule], source: BatchTrace, findings: Sequence[Findings], as_json: bool, strong: str
 ) -> None:
-    from node.cli.output import print_json, print_table
     from sim.results.measures import Summary, summarise
 
     summaries = [summarise(each) for each in schedules]

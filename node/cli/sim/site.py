@@ -15,6 +15,7 @@ import click
 from node.base.errors import InvalidValue
 from node.cli import exit_codes as failures
 from node.cli.exit_codes import CommandError
+from node.cli.output import print_json, print_table
 from node.cli.sim.agents_policy import record_rejected_jobs, to_settings
 from node.cli.sim.inputs import findings_document, format_findings, print_findings, strict_option
 from node.cli.sim.progress import check_writable, open_result, progress_counter, watching
@@ -192,7 +193,6 @@ def _print_results(
     read: SlurmSite, source: BatchTrace, changes: Sequence[Scenario], schedules: Sequence[Schedule],
     columns: Mapping[str, Groups], as_json: bool, report: str | None,
 ) -> None:  # fmt: skip
-    from node.cli.output import print_json, print_table
     from sim.planning.site import BASELINE, answers_of, site_report
     from sim.results.waits import rows_of
 

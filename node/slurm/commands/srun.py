@@ -6,6 +6,7 @@ Inside a job, node/containers/runtime/srun.c handles single-node steps itself an
 from __future__ import annotations
 
 import os
+import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 
@@ -98,7 +99,6 @@ def _run_hook(parsed: ParsedOptions, option: str, words: Sequence[str]) -> None:
     program = parsed.get(option, "none")
     if program.lower() == "none":
         return
-    import subprocess
 
     try:
         subprocess.call([program, *words])
