@@ -26,6 +26,9 @@ Disk = dict[str, dict[str, bytes]]
 class Checks(Protocol):
     """The calls that report a host's actions to `Checkers`."""
 
+    started: dict[AllocationId, str]
+    clashed: set[int]
+
     def committing(self, node: str, change: Change, disk: Disk) -> None: ...
     def on_isolated_job_write(self, node: str, change: Put, disk: Disk) -> None: ...
     def sending(self, node: str, message: bytes, disk: Disk) -> None: ...

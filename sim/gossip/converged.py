@@ -14,7 +14,7 @@ from cluster import Gossip
 from cluster.core import Core
 from cluster.membership import MemberEntry, MemberTable
 from cluster.state import Buckets, StateStore
-from cluster.wire import MemberEntry as StateEntry
+from cluster.wire import Entry as StateEntry
 from cluster.wire import Status
 
 Key = TypeVar("Key")

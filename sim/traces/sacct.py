@@ -29,8 +29,8 @@ from pathlib import Path
 
 from sim.errors import BadTrace
 from sim.replay.workload import Details, Job
+from sim.tables import Row as Cells
 from sim.tables import Table, normalize_name, open_table, read_with_format_detection
-from sim.tables import TraceRow as Cells
 from sim.text_files import Findings
 from sim.traces.batch_trace import BatchTrace, RowBuilder, TraceRow, actual_runs, batch_trace, deduplicate, with_details
 from sim.values import DIGITS_MAX, MISSING_TIMES, NO_ZONE, QUOTED_CHARS_MAX, parse_duration_s
