@@ -49,6 +49,6 @@ def is_volume_helper(spec: JobSpec) -> bool:
         and spec.kind is JobKind.BATCH
         and not (spec.array is not None or spec.gang is not None or request.extra or spec.queueing.licences)
         and request.cpu_milli <= CPU_MILLI
-        and limit.cpu_milli <= CPU_LIMIT_MILLI
+        and 0 < limit.cpu_milli <= CPU_LIMIT_MILLI
         and max(request.memory_bytes, limit.memory_bytes) <= MEMORY_BYTES
     )

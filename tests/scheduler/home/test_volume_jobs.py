@@ -8,7 +8,14 @@ from scheduler.model.events import CancelJob, Drain, ResourcesMeasured, SetAccep
 from scheduler.model.job import JobSpec, State
 from scheduler.model.resources import Resources
 from scheduler.model.spec.placement import Placement
-from scheduler.model.volume_helper import CPU_MILLI, EXPORT_LABEL, HELPERS_MAX, IMPORT_LABEL, MEMORY_BYTES
+from scheduler.model.volume_helper import (
+    CPU_LIMIT_MILLI,
+    CPU_MILLI,
+    EXPORT_LABEL,
+    HELPERS_MAX,
+    IMPORT_LABEL,
+    MEMORY_BYTES,
+)
 from scheduler.model.volume_jobs import pinned_node
 from sim.faults.plan import VOLUME
 from tests.scheduler.test_whole_cluster import SPEC, Cluster
@@ -17,7 +24,8 @@ JOB = replace(SPEC, files=VOLUME)
 
 
 def helper(label: str) -> JobSpec:
-    return replace(JOB, request=Resources(CPU_MILLI, MEMORY_BYTES), placement=Placement(labels=(label,)))
+    request, limit = Resources(CPU_MILLI, MEMORY_BYTES), Resources(CPU_LIMIT_MILLI, 0)
+    return replace(JOB, request=request, limit=limit, placement=Placement(labels=(label,)))
 
 
 class VolumeCluster(Cluster):
@@ -77,5 +85,7 @@ def test_drained_node_admits_only_a_few_tiny_helpers() -> None:
     cluster.world.hosts["n2"].post(Drain(None, cluster.world.hosts["n2"].unix()))
     cluster.run(5.0)
     large = cluster.submit("n1", replace(helper(EXPORT_LABEL), request=Resources(500, MEMORY_BYTES)))
+    unlimited = cluster.submit("n1", replace(helper(EXPORT_LABEL), limit=Resources()))
+    assert cluster.states(unlimited) == [State.PENDING]
     helpers = [cluster.submit("n1", helper(EXPORT_LABEL)) for _ in range(HELPERS_MAX + 1)]
     assert cluster.states(large, *helpers) == [State.PENDING, *[State.RUNNING] * HELPERS_MAX, State.PENDING]
