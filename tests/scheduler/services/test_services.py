@@ -673,7 +673,7 @@ def apply_random_event(cluster: ServiceCluster, draw: random.Random, down: dict[
             down[host.name] = "start"
         case "lose" if len(alive) > 2:
             (host := draw.choice(alive)).lose_power()
-            down[host.name] = "get_power"
+            down[host.name] = "power_on"
         case "drain":
             (host := draw.choice(alive)).post(Drain(None, host.unix()))
         case "return" if down:
