@@ -15,6 +15,8 @@ def format_amount(dimension: str, value: int) -> str:
         return "1 core" if value == 1000 else f"{value / 1000:g} cores"
     if dimension != "memory":
         return str(value)
+    if value >= 10_000 * _GIB:  # Four significant digits would switch to scientific notation.
+        return f"{value / _GIB:.0f}G"
     return f"{value / _MIB:.0f}M" if value < _GIB else f"{value / _GIB:.4g}G"
 
 

@@ -84,7 +84,7 @@ def test_drained_node_admits_only_a_few_tiny_helpers() -> None:
     cluster = VolumeCluster()
     cluster.world.hosts["n2"].post(Drain(None, cluster.world.hosts["n2"].unix()))
     cluster.run(5.0)
-    large = cluster.submit("n1", replace(helper(EXPORT_LABEL), request=Resources(500, MEMORY_BYTES)))
+    large = cluster.submit("n1", replace(helper(EXPORT_LABEL), request=Resources(200, MEMORY_BYTES)))
     unlimited = cluster.submit("n1", replace(helper(EXPORT_LABEL), limit=Resources()))
     assert cluster.states(unlimited) == [State.PENDING]
     helpers = [cluster.submit("n1", helper(EXPORT_LABEL)) for _ in range(HELPERS_MAX + 1)]
