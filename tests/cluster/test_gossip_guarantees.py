@@ -113,7 +113,7 @@ def test_bad_link_does_not_turn_down_member_into_failed() -> None:
     assert states(world, "n3") == {Status.DOWN}
 
 
-def test_failing_a_down_member_needs_three_accusers() -> None:
+def test_member_with_stopped_agent_stays_down_when_only_two_nodes_suspect_its_host() -> None:
     world = make_world(12)
     run(world, 5)
     down = world.nodes["n3"]
@@ -381,7 +381,7 @@ def test_lost_rumour_is_repaired_by_anti_entropy() -> None:
     assert world.has_converged()
 
 
-def test_state_of_unknown_boot_does_not_make_tables_diverge() -> None:
+def test_state_from_unknown_boot_epoch_does_not_make_member_tables_diverge() -> None:
     world = make_world(4)
     run(world, 2)
     one, two, three, last = world.nodes.values()
@@ -611,7 +611,7 @@ def test_version_1_nodes_receive_and_relay_frequent_updates(count: int) -> None:
         assert node.machine.counters.packets_bad == 0
 
 
-def test_load_update_costs_less_than_half_of_other_updates() -> None:
+def test_load_update_uses_less_than_half_the_bytes_of_other_updates() -> None:
     cost = {}
     for key in ("load", "other"):
         world = make_world(200)

@@ -48,7 +48,7 @@ def test_memberlist_config_gives_memberlist_timeouts() -> None:
     assert config.retransmissions(60) == 8
 
 
-def test_accuser_counts_once() -> None:
+def test_each_node_confirms_a_suspicion_only_once() -> None:
     suspicion = Suspicion(0.0, "a", silent=False)
     assert not suspicion.confirm("a", False, 3)
     assert suspicion.confirm("b", False, 3)
@@ -143,7 +143,7 @@ def test_node_state_size_is_limited() -> None:
 
 
 @given(st.dictionaries(st.integers(0, 2**32 - 1), st.integers(1, 2**63 - 1), max_size=40), st.integers(0, 8))
-def test_buckets_show_exactly_where_tables_differ(digests: dict[int, int], power: int) -> None:
+def test_digest_buckets_differ_exactly_where_member_tables_differ(digests: dict[int, int], power: int) -> None:
     one, two = Buckets(), Buckets()
     for number, digest in digests.items():
         one.put(number, 1)
@@ -174,7 +174,9 @@ def test_member_status_follows_transition_table() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 9), st.sampled_from(Status)), max_size=60), st.randoms(use_true_random=False))
-def test_random_draws_and_ring_track_live_members(steps: list[tuple[int, Status]], rng: random.Random) -> None:
+def test_random_samples_and_probe_ring_contain_the_live_members(
+    steps: list[tuple[int, Status]], rng: random.Random
+) -> None:
     table = MemberTable("me")
     for number, status in steps:
         entry = table.get(f"n{number}")

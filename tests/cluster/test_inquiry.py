@@ -59,7 +59,7 @@ def test_node_with_wrong_key_does_not_reply_and_empty_reply_is_rejected(inquiry:
         inquiry.confirms_identity(query, b"")
 
 
-def test_unused_name_is_reclaimed(inquiry: Inquiry) -> None:
+def test_node_reclaims_its_name_from_a_conflicting_node_that_is_gone(inquiry: Inquiry) -> None:
     member = node("n1", "10.0.0.1")
     other = wire.Record(node("n1", "10.0.0.7", boot_epoch=9).alive_message, wire.Status.ALIVE, 0, ())
     packet = inquiry._encrypt(wire.Exchange((other,), ()))

@@ -50,7 +50,7 @@ def test_every_message_round_trips() -> None:
 
 
 @pytest.mark.parametrize("count", [0, 1, 15, 16, 200])
-def test_joined_messages_form_one_array(count: int) -> None:
+def test_messages_packed_into_one_datagram_are_all_decoded(count: int) -> None:
     assert len(wire.decode_datagram(wire.join([wire.encode(wire.Ack(1))] * count))) == count
 
 

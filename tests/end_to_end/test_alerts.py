@@ -48,7 +48,7 @@ def test_alerts_and_dashboard_use_existing_metrics() -> None:
 @pytest.mark.lxc
 @pytest.mark.root
 @pytest.mark.slow
-def test_extrapolated_metrics_page_only_for_failed_services(fofoca: CommandLine, tmp_path: Path) -> None:
+def test_full_cluster_or_broken_user_program_does_not_page_the_operator(fofoca: CommandLine, tmp_path: Path) -> None:
     """Neither a full cluster nor one user's broken program pages the operator."""
     fofoca.ok("lab", "up", "--nodes", 2)
     record = json.loads((Path("/run") / f"fofoca-lab-{fofoca.lab}" / "lab.json").read_text())

@@ -59,7 +59,7 @@ def confinement_fields(status: str) -> dict[str, list[str]]:
 
 
 @pytest.mark.parametrize("user", [{}, {"user": (1234, 50)}, {"user": (1234, 50), "groups": (44, 109)}])
-async def test_entering_command_is_confined_like_container(
+async def test_exec_command_is_confined_like_container(
     lxc_runtime: LxcRuntime, busybox_image: Path, user: dict[str, Any]
 ) -> None:
     await start_container(lxc_runtime, spec(busybox_image, f"{OWN_STATUS}; exec sleep 60", **user))
@@ -82,7 +82,7 @@ async def test_command_health_check_runs_in_the_container(lxc_runtime: LxcRuntim
     assert await probe(lxc_runtime, "1.1.1", "", check) == ""
 
 
-async def test_entering_command_has_containers_oom_score(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+async def test_exec_command_has_containers_oom_score(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     """A change of the score also applies to processes that are already running."""
     line = "cat /proc/self/oom_score_adj"
     wanted = spec(busybox_image, f"{line}; sleep 0.5; while :; do {line}; sleep 0.1; done", oom_score=700)
@@ -95,7 +95,7 @@ async def test_entering_command_has_containers_oom_score(lxc_runtime: LxcRuntime
     assert (output[0], output[-1]) == ("700", "20")
 
 
-async def test_entering_command_inherits_no_descriptors_or_variables(
+async def test_exec_command_inherits_no_descriptors_or_variables(
     lxc_runtime: LxcRuntime, busybox_image: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OURS", "secret")
@@ -108,15 +108,13 @@ async def test_entering_command_inherits_no_descriptors_or_variables(
     assert "OURS" not in output
 
 
-async def test_entering_commands_children_count_against_pid_limit(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+async def test_children_of_exec_command_count_against_pid_limit(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     await start_container(lxc_runtime, spec(busybox_image, "sleep 60"))
     await run_inside(lxc_runtime, "for i in $(seq 40); do sleep 5 >/dev/null 2>&1 & done")
     assert lxc_runtime.usage()["1.1.1"].pids <= 20
 
 
-async def test_frozen_container_keeps_its_memory_and_cannot_be_entered(
-    lxc_runtime: LxcRuntime, busybox_image: Path
-) -> None:
+async def test_frozen_container_keeps_its_memory_and_refuses_exec(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     await start_container(lxc_runtime, spec(busybox_image, "i=0; while :; do i=$((i+1)); echo $i; sleep 0.01; done"))
     await trio.sleep(0.1)
     await lxc_runtime.freeze("1.1.1")

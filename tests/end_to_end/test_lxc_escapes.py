@@ -69,14 +69,14 @@ async def test_no_system_call_escapes_with_all_grantable_capabilities(inside: Co
     assert {line.split(":")[0] for line in output.splitlines()} == set(names)
 
 
-async def test_ptrace_works_inside_unless_it_could_trace_entering_commands(inside: ContainerShell) -> None:
+async def test_ptrace_is_allowed_unless_container_has_cap_sys_ptrace(inside: ContainerShell) -> None:
     _, output = await inside.run("attempts ptrace")
     assert output == "ptrace got through\n"
     _, output = await inside.run("attempts ptrace", privileges=Privileges((*CAPABILITIES, "sys_ptrace")))
     assert "got through" not in output
 
 
-async def test_entering_command_cannot_escape_container(inside: ContainerShell) -> None:
+async def test_exec_command_cannot_escape_container(inside: ContainerShell) -> None:
     spec = inside.spec("sleep 60")
     await inside.runtime.prepare(spec)
     await inside.runtime.start(spec)

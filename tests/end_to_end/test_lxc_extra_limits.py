@@ -67,7 +67,7 @@ def skip_unless_supported(runtime: LxcRuntime, ability: str) -> None:
         pytest.skip(f"this kernel has no {ability}")
 
 
-async def test_capabilities_match_cgroup_layout(lxc_runtime: LxcRuntime) -> None:
+async def test_supported_cgroup_settings_match_cgroup_version(lxc_runtime: LxcRuntime) -> None:
     layout, abilities = lxc_runtime._cgroups.layout, lxc_runtime._cgroups.supported_settings()
     memory = layout.hierarchy_for("memory")
     assert memory is not None

@@ -237,7 +237,7 @@ async def test_cached_image_inspection_is_dropped_with_image(lxc_runtime: LxcRun
     await lxc_runtime.remove("1.3.1")
 
 
-async def test_only_slow_steps_run_in_threads(
+async def test_only_slow_container_setup_and_cleanup_run_in_threads(
     lxc_runtime: LxcRuntime, busybox_image: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     in_thread, threaded = trio.to_thread.run_sync, []

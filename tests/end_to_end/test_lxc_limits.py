@@ -241,7 +241,7 @@ async def test_nothing_runs_without_cgroup_join_library(lxc_runtime: LxcRuntime,
     assert not list(lxc_runtime._root.rglob("ran"))
 
 
-async def test_reserved_cgroups_have_limits_and_are_removed_on_recovery(
+async def test_cgroups_created_in_advance_have_limits_and_are_removed_on_recovery(
     lxc_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
     lxc_runtime._joiner = CgroupJoiner(None, lxc_runtime._cgroups)
@@ -260,7 +260,7 @@ async def test_reserved_cgroups_have_limits_and_are_removed_on_recovery(
     assert groups.names() == set()
 
 
-async def test_prestarted_helper_exits_once_container_runs(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+async def test_prestarted_lxc_process_exits_once_container_runs(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     lxc_runtime._joiner = CgroupJoiner(None, lxc_runtime._cgroups)
     wanted = spec(busybox_image)
     await lxc_runtime.reserve(wanted)

@@ -122,7 +122,9 @@ async def test_systemd_container_has_separate_apparmor_profile(runtime: LxcRunti
     assert (await inside.run(line, first=True, systemd=True))[1] == f"{apparmor.SYSTEMD_PROFILE} (enforce)\n"
 
 
-async def test_subgroups_are_limited_and_removed_whatever_their_names(runtime: LxcRuntime, busybox_image: Path) -> None:
+async def test_child_cgroups_are_limited_in_number_and_depth_and_always_removed(
+    runtime: LxcRuntime, busybox_image: Path
+) -> None:
     line = """cd /sys/fs/cgroup; long=$(printf %01000d 0)
         (n=0; while [ $n -lt 20 ] && mkdir $long && cd -P $long; do n=$((n + 1)); done; echo $n) 2>/dev/null
         mkdir $(seq 300) 2>/dev/null; ls -d */ | wc -l"""

@@ -96,7 +96,7 @@ def agent_of(fofoca: CommandLine) -> psutil.Process:
 
 
 @pytest.mark.parametrize("away", ["stopped", "killed"])
-def test_kernel_kills_only_bombs_while_agent_is_down(fofoca: CommandLine, away: str) -> None:
+def test_kernel_kills_only_memory_bombs_while_agent_is_down(fofoca: CommandLine, away: str) -> None:
     """By far the largest process stays within its request. Another task has a higher limit but does not use it."""
     homes = Path(f"/var/lib/fofoca-lab-{fofoca.lab}/homes/{away}")
     homes.mkdir(parents=True, exist_ok=True)

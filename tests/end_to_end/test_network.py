@@ -273,7 +273,7 @@ def test_bandwidth_limit_is_enforced(owners: Owners, option: str) -> None:
     assert time.monotonic() - before > 3.0
 
 
-def test_open_task_is_reachable_by_other_owners_but_cannot_reach_them(
+def test_task_with_open_network_is_reachable_by_other_owners_but_cannot_reach_them(
     owners: Owners, server: tuple[str, str, int]
 ) -> None:
     task = owners.wait_until_running(owners.run("bob", "n1", SERVE, "--open"), "bob")

@@ -118,7 +118,7 @@ def test_service_leaves_drained_node_without_downtime(agents: Agents, tmp_path: 
     n1.cancel(service)
 
 
-def test_single_task_runs_under_lease(agents: Agents) -> None:
+def test_at_most_once_task_runs_under_lease(agents: Agents) -> None:
     """The task's node has a lease file, which is renewed only while the home node's agent is running."""
     n2 = agents.nodes["n2"]
     job = n2.submit(argv=["sleep", "60"], on_lost="single")

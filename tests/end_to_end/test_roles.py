@@ -102,7 +102,7 @@ def documented() -> list[tuple[list[str], dict[str, str]]]:
     return [(re.findall(r"`([^`]+)`", first), dict(zip(roles, cells, strict=True))) for first, *cells in rows]
 
 
-def test_every_request_has_row_and_every_row_has_request() -> None:
+def test_permission_table_and_tested_requests_cover_each_other() -> None:
     rows = documented()
     numbers = {_row(rows, request) for request in REQUESTS}
     assert numbers == set(range(len(rows)))

@@ -127,7 +127,9 @@ def test_service_follows_its_volume_to_another_node(lab: CommandLine) -> None:
     lab.ok("service", "rm", "keeper")
 
 
-def test_copy_folders_refreshes_read_only_folders_and_keeps_written_data(lab: CommandLine, tmp_path: Path) -> None:
+def test_compose_directory_copy_refreshes_read_only_directories_and_keeps_written_data(
+    lab: CommandLine, tmp_path: Path
+) -> None:
     (tmp_path / "compose.yaml").write_text(
         "name: shop\nservices: {web: {image: busybox, command: sleep 1000, "
         "volumes: ['./html:/srv/:ro', './data:/data', './data:/backup:ro', './new:/new']}}\n"
@@ -163,7 +165,7 @@ def test_import_replaces_files_only_with_overwrite_and_leaves_no_partial_volume(
     assert {"rows", "partial"} & volumes(lab).keys() == {"rows"}
 
 
-def test_helper_runs_on_a_full_and_drained_node_and_stops_with_its_client(lab: CommandLine) -> None:
+def test_volume_transfer_job_runs_on_full_or_drained_node_and_stops_with_its_client(lab: CommandLine) -> None:
     def start(*words: str) -> subprocess.Popen[bytes]:
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
         return subprocess.Popen([FOFOCA, "volume", *words], env=lab.full_environment(), **pipes)

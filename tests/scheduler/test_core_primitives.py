@@ -143,7 +143,7 @@ def test_retransmit_timeout_adapts_to_peer_latency():
     assert sends_until_acknowledged(30, 0.12) == 2
 
 
-def test_window_limits_in_flight_messages():
+def test_send_window_limits_in_flight_messages():
     sender = RetransmitHarness(window=3)
     for key in range(7):
         sender.retransmitter.send("n2", key)
@@ -245,7 +245,7 @@ ITEMS = st.one_of(
 
 
 @given(st.lists(ITEMS, max_size=30), st.integers(100, 2000))
-def test_items_round_trip_in_order_within_size_limit(items, size_max):
+def test_scheduler_messages_round_trip_in_order_within_size_limit(items, size_max):
     messages = list(encode(items, size_max))
     assert [item for message in messages for item in decode(message, 1 << 20)] == items
     assert all(len(message) <= size_max or len(decode(message, 1 << 20)) == 1 for message in messages)

@@ -242,7 +242,7 @@ def test_placement_by_leader_is_explained():
     assert ": the fullest node with enough capacity (best-fit), " in cluster.agent("n2").explain(wide).placed[0].reason
 
 
-def test_placement_by_home_is_explained_with_runners_up():
+def test_placement_by_home_is_explained_with_alternative_nodes():
     cluster = Cluster(run_mean_s=50.0)
     job = cluster.submit("n2")
     cluster.run(1)

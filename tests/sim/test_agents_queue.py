@@ -120,7 +120,7 @@ def shares(charges: Mapping[tuple[str, str], float]) -> dict[tuple[str, str], fl
     return {owner: charge / total for owner, charge in charges.items()}
 
 
-def test_charges_are_proportional_to_those_reported_by_homes() -> None:
+def test_simulated_fair_share_usage_is_proportional_to_usage_reported_by_home_nodes() -> None:
     rng = random.Random(7)
     begin = 1_800_000_123.0
     clock = WallClock()

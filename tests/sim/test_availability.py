@@ -12,7 +12,7 @@ from sim.replay.availability import Profile, Releases
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_releases_match_sorted_list(seed: int) -> None:
+def test_expected_capacity_releases_match_sorted_list_model(seed: int) -> None:
     rng = random.Random(seed)
     releases, plain, now = Releases(), [], 0
     for _ in range(2000):
@@ -40,7 +40,7 @@ def test_releases_match_sorted_list(seed: int) -> None:
     assert sum(amount for _, amount in releases.items()) == sum(amount for _, amount in plain)
 
 
-def test_removing_unknown_release_raises_key_error() -> None:
+def test_removing_unknown_capacity_release_raises_key_error() -> None:
     releases = Releases()
     with pytest.raises(KeyError):
         releases.remove(3, 1)
@@ -50,7 +50,7 @@ def test_removing_unknown_release_raises_key_error() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_profile_matches_per_second_array(seed: int) -> None:
+def test_availability_profile_matches_per_second_array_model(seed: int) -> None:
     rng = random.Random(seed)
     profile, plain = Profile(0, 10), [10] * 400
     for _ in range(400):

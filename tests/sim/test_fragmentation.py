@@ -38,12 +38,14 @@ def reference_measure(mix: list[TaskKind], cpu_milli: int, devices: list[int]) -
     cpu_milli=st.integers(0, 20_000),
     devices=st.lists(st.sampled_from([0, 90, 100, 499, 500, 505, 999, 1000]), max_size=8),
 )
-def test_measure_matches_definition(mix: list[TaskKind], cpu_milli: int, devices: list[int]) -> None:
+def test_fragmentation_matches_reference_implementation(
+    mix: list[TaskKind], cpu_milli: int, devices: list[int]
+) -> None:
     assert Fragmentation(mix).measure(cpu_milli, devices) == pytest.approx(reference_measure(mix, cpu_milli, devices))
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_measure_is_between_zero_and_total_free_capacity(seed: int) -> None:
+def test_fragmentation_is_between_zero_and_total_free_capacity(seed: int) -> None:
     rng = random.Random(seed)
     mix = Fragmentation([TaskKind(1, 1000, 1, 500), TaskKind(1, 1000, 2, 1000)])
     for _ in range(200):
@@ -51,5 +53,5 @@ def test_measure_is_between_zero_and_total_free_capacity(seed: int) -> None:
         assert -1e-9 <= mix.measure(rng.randrange(3000), devices) <= sum(devices) + 1e-9, f"seed {seed}"
 
 
-def test_empty_mix_makes_all_capacity_unusable() -> None:
+def test_all_capacity_counts_as_fragmented_without_any_task_kinds() -> None:
     assert Fragmentation([]).measure(1000, [1000, 500]) == 1500

@@ -19,7 +19,7 @@ def share(request: tuple[int, int], free: tuple[int, int], capacity: tuple[int, 
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("shapes", [1, 4])
 @pytest.mark.slow
-def test_index_matches_linear_scan(seed: int, shapes: int) -> None:
+def test_free_capacity_index_matches_linear_scan(seed: int, shapes: int) -> None:
     rng = random.Random(seed)
     index, capacity, free, held = FreeIndex(), {}, {}, []
     for node in range(120):

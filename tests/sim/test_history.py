@@ -69,7 +69,7 @@ def test_job_sums_memory_and_gpus_of_all_ranks(tmp_path: Path) -> None:
     assert [each.demand.gpus for each in read_tasks(path)[0]] == [1] * 4
 
 
-def test_all_tasks_that_ran_become_node_visits(history: Path) -> None:
+def test_all_tasks_that_ran_are_exported_with_arrival_and_departure_times(history: Path) -> None:
     visits, bad = read_tasks(history)
     assert bad.count == 0
     assert [each.demand for each in visits] == [Demand(1500, 1024), Demand(250, 1024), *[Demand(1500, 1024)] * 5]

@@ -141,7 +141,7 @@ def test_ambiguous_thousands_separator_is_rejected() -> None:
             parse_number(none)
 
 
-def test_single_number_can_reveal_decimal_comma() -> None:
+def test_decimal_comma_is_detected_from_a_single_number() -> None:
     for text in ("0,5", "1.234,5"):
         with pytest.raises(DecimalComma):
             parse_number(text)
@@ -268,7 +268,7 @@ def test_misspelt_column_is_reported(tmp_path: Path) -> None:
     assert "did you mean 'gpu_num'?" in " ".join(read_pods(path)[1].assumed)
 
 
-def test_shares_that_must_be_percentages_are_read_as_such(tmp_path: Path) -> None:
+def test_usage_values_too_large_for_fractions_are_read_as_percentages(tmp_path: Path) -> None:
     path = tmp_path / "usage.csv"
     path.write_text("time_s,cpu,memory\n0,25,50\n300,75,50\n")
     series, findings = read_series(path)

@@ -162,7 +162,7 @@ def test_progress_is_shown_on_terminal_and_interrupt_prints_partial_results(tmp_
     assert result["jobs"] + result["jobs_unfinished"] == 30_000
 
 
-def test_a_trace_goes_through_the_agents_own_machines() -> None:
+def test_replay_through_real_scheduler_matches_central_planner() -> None:
     words = (SMALL, "--homes", "3", "--json")
     ours, central = json.loads(fofoca(*words).stdout), json.loads(fofoca(SMALL, "--json").stdout)
     assert (ours["jobs"], ours["jobs_unfinished"]) == (central["jobs"], 0)

@@ -95,7 +95,7 @@ def test_surviving_nodes_lead_queue_and_accept_jobs(lost: tuple[int, ...], homes
     assert run.starts_s == pytest.approx(work.submit_s, abs=1)
 
 
-def test_failure_list_applies_with_and_without_homes(tmp_path: Path) -> None:
+def test_failure_list_applies_to_agent_replay_and_central_planner(tmp_path: Path) -> None:
     trace, failures = tmp_path / "trace.swf", tmp_path / "failures.csv"
     trace.write_text("; MaxProcs: 2\n" + "".join(f"{n} 0 -1 50 1 -1 -1 1 60 -1 1 1 1 1 1 1 -1 -1\n" for n in (1, 2)))
     failures.write_text("node,down_s,up_s\nn1,20,200\n")
@@ -141,7 +141,9 @@ def test_accelerated_replay_reports_original_trace_times() -> None:
         (["--homes", "1", "--faster", "0"], "faster: 0.0 is not valid"),
     ],
 )
-def test_homes_options_are_validated_and_require_homes(tmp_path: Path, words: list[str], message: str) -> None:
+def test_agent_replay_options_are_validated_and_require_homes_option(
+    tmp_path: Path, words: list[str], message: str
+) -> None:
     trace = tmp_path / "trace.swf"
     trace.write_text("; MaxProcs: 2\n1 0 -1 50 1 -1 -1 1 60 -1 1 1 1 1 1 1 -1 -1\n")
     refused = CliRunner().invoke(run, [str(trace), *words])

@@ -150,7 +150,7 @@ def test_gpu_share_comes_from_one_device() -> None:
 
 
 @pytest.mark.parametrize("policy", ["best-fit", "spread"])
-def test_index_places_like_full_scan(policy: str) -> None:
+def test_indexed_placement_matches_full_scan(policy: str) -> None:
     rng = random.Random(3)
     specs = [NodeSpec(str(index), *rng.choice(((8000, 4096), (16_000, 32_768)))) for index in range(30)]
     fleet = make_fleet(specs, [], policy, 0)
@@ -203,7 +203,7 @@ def test_departure_precedes_simultaneous_arrival() -> None:
     assert result.allocated_fraction == 1
 
 
-def test_visits_are_read_with_their_times(tmp_path: Path) -> None:
+def test_tasks_are_read_with_arrival_and_departure_times(tmp_path: Path) -> None:
     path = tmp_path / "pods.csv"
     head = "cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec,creation_time,deletion_time\n"
     path.write_text(head + "1000,64,0,0,,9,12.5\n1000,64,,,,3,\n1,1,0,0,,9,8\n1,1,0,0,,soon,8\n1,1\n")
@@ -212,7 +212,7 @@ def test_visits_are_read_with_their_times(tmp_path: Path) -> None:
     assert [line for line, _ in bad.first] == [4, 5, 6]
 
 
-def test_run_can_be_stopped() -> None:
+def test_node_replay_can_be_stopped_early() -> None:
     specs, pods = cluster(1)
     result = place(specs, inflate(pods, specs, 500, 1), "best-fit", watch=lambda _done, _now: False)
     assert (result.complete, result.pods) == (False, 64)

@@ -24,7 +24,7 @@ EXAMPLES = re.findall(r"```python\n(.*?)```", (DOCS / "reference/python-api.md")
 
 
 @pytest.mark.parametrize("number", range(len(EXAMPLES)))
-def test_examples_run(number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_examples_run(number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     exec(EXAMPLES[number], {})
 
@@ -59,7 +59,7 @@ def test_public_names_are_importable_and_documented() -> None:
         sim.nothing  # noqa: B018
 
 
-def test_tour_passes_as_doctest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_python_guide_passes_as_doctest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     page = DOCS / "guides/python.md"
     text = re.sub(r"```(pycon)?\n", "\n", page.read_text())

@@ -192,7 +192,7 @@ def test_locale_specific_dates_and_thousands_separators_are_read(text: str, tmp_
     assert [(job.submit_s, job.run_s, job.need) for job in trace.workload] == [(0, 3600, 16), (691_200, 3600, 2048)]
 
 
-def test_ambiguous_point_is_rejected_until_mapping_sets_decimal(tmp_path: Path) -> None:
+def test_ambiguous_decimal_point_is_rejected_until_mapping_sets_separator(tmp_path: Path) -> None:
     path, mapping = tmp_path / "jobs.csv", tmp_path / "jobs.toml"
     path.write_text("Submitted;Run;Cores\n05.02.2026;3.600;16\n05.02.2026;600;1.024\n")
     text = 'submit = {column = "Submitted", unit = "date"}\nrun = {column = "Run"}\nprocessors = {column = "Cores"}\n'
@@ -206,7 +206,7 @@ def test_ambiguous_point_is_rejected_until_mapping_sets_decimal(tmp_path: Path) 
     assert [(job.run_s, job.need) for job in jobs] == [(3600, 16), (600, 1024)]
 
 
-def test_ambiguous_date_is_rejected_until_mapping_sets_form(tmp_path: Path) -> None:
+def test_ambiguous_date_is_rejected_until_mapping_sets_date_format(tmp_path: Path) -> None:
     path, mapping = tmp_path / "jobs.csv", tmp_path / "jobs.toml"
     path.write_text("Submitted,Run,Cores\n1/2/2026 0:00,60,1\n3/2/2026 0:00,60,1\n")
     text = 'submit = {column = "Submitted", unit = "date"}\nrun = {column = "Run"}\nprocessors = {column = "Cores"}'

@@ -47,7 +47,7 @@ def test_table_without_header_is_read_by_column_position(tmp_path: Path) -> None
     assert [line for line, _ in bad.first] == [3, 4]
 
 
-def test_events_are_paired_by_id_and_shares_are_scaled(tmp_path: Path) -> None:
+def test_task_events_are_paired_by_id_and_fractional_amounts_are_scaled(tmp_path: Path) -> None:
     rows = (
         "time,type,collection_id,instance_index,cpus,memory\n"
         "1000000,0,1,0,0.5,0.25\n2000000,0,1,1,0.25,0.5\n3000000,5,1,0,,\n3500000,9,1,1,,\n4000000,4,7,7,,\n"

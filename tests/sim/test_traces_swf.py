@@ -85,7 +85,7 @@ def test_without_filter_trace_values_are_used_as_given(tmp_path: Path) -> None:
     }
 
 
-def test_strong_filter_matches_published_rules(tmp_path: Path) -> None:
+def test_strong_swf_filter_matches_published_rules(tmp_path: Path) -> None:
     trace = read_swf(
         write(
             tmp_path,

@@ -29,7 +29,7 @@ def test_longer_workload_starts_with_same_sizes_and_run_times() -> None:
 
 
 @pytest.mark.parametrize("load", [0.3, 0.9])
-def test_load_matches_request(load: float) -> None:
+def test_generated_workload_has_requested_load(load: float) -> None:
     work = lublin(5000, 128, 3, load=load)
     area = sum(need * run for need, run in zip(work.needs, work.run_s, strict=True))
     assert area / (128 * work.submit_s[-1]) == pytest.approx(load, rel=0.001)

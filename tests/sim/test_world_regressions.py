@@ -49,14 +49,14 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], str]] = {
 
 
 @pytest.mark.parametrize("name", stored_plans.names())
-def test_a_stored_plan_violates_no_guarantee(name: str) -> None:
+def test_stored_regression_scenario_violates_no_guarantee(name: str) -> None:
     plan = stored_plans.load(name)
     result = run_world(plan.seed, plan=plan)
     assert result.passed, format_world(result)
 
 
 @pytest.mark.parametrize("name", BUGS)
-def test_a_stored_plan_still_reaches_its_bug(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stored_regression_scenario_fails_when_its_bug_is_restored(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A change to timing or messages can move a plan off its bug. Then try other values of the plan's `seed`."""
     restore_bug, guarantee = BUGS[name]
     plan = replace(stored_plans.load(name), recovery_max_s=SETTLE_S)

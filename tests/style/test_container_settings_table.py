@@ -32,7 +32,7 @@ def test_every_container_field_is_in_tables() -> None:
         assert not missing, f"{name}: {missing}"
 
 
-def test_every_row_names_existing_test() -> None:
+def test_every_documented_container_setting_names_an_existing_test() -> None:
     files: dict[str, str] = {}
     for path in (ROOT / "tests").rglob("test_*.py"):  # Files in different directories can have the same name.
         files[path.stem] = files.get(path.stem, "") + path.read_text()
@@ -42,7 +42,7 @@ def test_every_row_names_existing_test() -> None:
         assert not [f"{file}::{test}" for file, test in named if f"def {test}(" not in files.get(file, "")], row
 
 
-def test_every_listed_option_belongs_to_submit() -> None:
+def test_every_documented_container_option_is_a_submit_option() -> None:
     options = {
         name for path, command in manual.commands() if path == "submit" for each in command.params for name in each.opts
     }

@@ -15,6 +15,6 @@ def test_every_flaky_test_exists() -> None:
         assert f"def {function}(" in (ROOT / path).read_text(), name
 
 
-def test_only_the_list_marks_tests_for_a_rerun() -> None:
+def test_only_the_flaky_list_marks_tests_for_a_rerun() -> None:
     marking = {path for path in (ROOT / "tests").rglob("*.py") if "mark.flaky" in path.read_text()}
     assert marking == {ROOT / "tests" / "conftest.py", Path(__file__)}

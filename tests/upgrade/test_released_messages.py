@@ -60,7 +60,7 @@ def encode_service(spec: JobSpec) -> str:
     return message.hex()
 
 
-def test_second_release_decodes_exactly_the_options_up_to_its_number(tmp_path: Path) -> None:
+def test_second_release_decodes_only_the_service_options_that_it_supports(tmp_path: Path) -> None:
     if error := released.export(tmp_path, released.COMMITS[1]):
         pytest.skip(error)
     later = [each for each in OPTIONS if each.since > 1]
@@ -78,7 +78,7 @@ def test_second_release_decodes_exactly_the_options_up_to_its_number(tmp_path: P
 
 
 @pytest.mark.parametrize("option", [each for each in OPTIONS if each.since > 2], ids=lambda each: each.field)
-def test_newest_option_requires_node_that_supports_it(option: Option) -> None:
+def test_newest_service_option_requires_node_that_supports_it(option: Option) -> None:
     assert option.needs is not None
     label, ability = option.needs
     assert (label, (ability,)) in [(each.label, each.values) for each in requirements(spec_using(option))]

@@ -58,7 +58,7 @@ def running(users: tuple[User, User]) -> Iterator[dict[str, subprocess.Popen[str
 
 
 @pytest.mark.parametrize("name", WORKFLOWS)
-def test_client_runs_its_workflow(
+def test_third_party_slurm_client_runs_its_workflow(
     users: tuple[User, User], running: dict[str, subprocess.Popen[str]], name: str
 ) -> None:
     process = running.pop(name, None) or start(users, name)

@@ -284,7 +284,7 @@ def test_only_element_with_killed_supervisor_is_retried(ana: User) -> None:
     assert counts == [1, 1, 2, 1, 1, *[1] * 5]
 
 
-def test_killed_writer_corrupts_output_of_at_most_one_element(ana: User) -> None:
+def test_killed_output_writer_corrupts_output_of_at_most_one_array_element(ana: User) -> None:
     script = "sleep 0.02; echo $SLURM_ARRAY_TASK_ID"
     job = ana.shell('sbatch --parsable --mem=50M -o w%a --array=0-59%1 --wrap "$1"', script).out.strip()
 

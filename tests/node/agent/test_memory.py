@@ -80,6 +80,6 @@ def test_collections_scan_only_new_objects_on_large_heap() -> None:
     assert len(retained) + len(new) == 400_000
 
 
-def test_threads_share_one_heap() -> None:
+def test_agent_threads_share_one_malloc_arena() -> None:
     output = subprocess.run([sys.executable, "-c", HEAPS], capture_output=True, text=True, check=True).stdout
     assert output.count("<heap nr=") == 1

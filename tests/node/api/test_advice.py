@@ -16,13 +16,13 @@ def row(**changes: object) -> AdviceDocument:
     return AdviceDocument(**{**fields, **changes})  # type: ignore[arg-type]
 
 
-def test_advice_is_usage_of_largest_task_plus_a_fifth() -> None:
+def test_recommended_request_is_usage_of_largest_task_plus_20_percent() -> None:
     (advice,) = merge_and_advise([row(needs_cpu_milli=100), row(), row(needs_memory_bytes=100 * MIB, known_s=60.0)])
     assert (advice.tasks, advice.needs_cpu_milli, advice.needs_memory_bytes) == (3, 290, 900 * MIB)
     assert (advice.ask_cpu_milli, advice.ask_memory_bytes) == (350, 1088 * MIB)
 
 
-def test_no_advice_in_first_hour_and_advice_has_minimum() -> None:
+def test_resource_advice_needs_an_hour_of_usage_and_has_a_minimum() -> None:
     young, idle = merge_and_advise([row(known_s=3000.0), row(job=2001, needs_cpu_milli=0, needs_memory_bytes=0)])
     assert (young.ask_cpu_milli, young.ask_memory_bytes) == (None, None)
     assert (idle.ask_cpu_milli, idle.ask_memory_bytes) == (50, 16 * MIB)

@@ -107,7 +107,7 @@ class EarlierConstraint(msgspec.Struct, frozen=True, array_like=True):
     soft: bool = False
 
 
-def test_earlier_release_uses_only_first_alternative() -> None:
+def test_earlier_release_decodes_only_first_alternative_of_or_constraint() -> None:
     sent = msgspec.msgpack.encode(parse_constraints("sky|lake")[0])
     assert msgspec.msgpack.decode(sent, type=EarlierConstraint) == EarlierConstraint("sky")
     old = msgspec.msgpack.encode(EarlierConstraint("sky"))

@@ -62,7 +62,7 @@ def test_every_submission_field_is_documented_with_default():
 
 
 @pytest.mark.parametrize("part", PARTS)
-def test_every_field_of_spec_part_is_documented(part: type[Part]):
+def test_every_field_of_each_job_spec_section_is_documented(part: type[Part]):
     section = re.search(rf"^## {part.__name__.lower()}$(.*?)(?=^## |\Z)", JOB_PAGE, re.MULTILINE | re.DOTALL)
     assert section is not None
     rows = set(re.findall(r"^\| `(\w+)` \| [^|]* \|", section[1], re.MULTILINE))

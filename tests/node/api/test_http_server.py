@@ -147,7 +147,7 @@ async def test_expect_100_continue_is_honoured(tmp_path: Path) -> None:
         (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", 505),
     ],
 )
-async def test_ambiguous_request_closes_connection(tmp_path: Path, head: bytes, status: int) -> None:
+async def test_request_with_ambiguous_framing_closes_connection(tmp_path: Path, head: bytes, status: int) -> None:
     response = await exchange(tmp_path, App(), head + GET + b"\r\n", until=b"\r\n\r\n")
     assert response.startswith(b"HTTP/1.1 %d " % status)
     assert response.count(b"HTTP/1.1 ") == 1

@@ -86,7 +86,7 @@ async def test_task_parameter_selects_single_task(cluster):
     assert cluster["n1"].jobs.amended[0][2] == ((3, 3),)
 
 
-async def test_node_refusal_is_returned_with_node_name(cluster):
+async def test_update_refused_by_node_is_reported_with_node_name(cluster):
     job = await submit_job(cluster)
     cluster["n1"].jobs.amend_refusals = ("task 0 on n2: memory: needs 9 more, free 5",)
     async with cluster["n2"].client() as client:

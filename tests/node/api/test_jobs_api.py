@@ -217,7 +217,7 @@ async def test_list_merges_all_homes_and_names_missing_ones(cluster):
         assert response.headers["x-fofoca-missing"] == "n2,n3"
 
 
-async def test_whole_list_includes_cached_jobs_of_unreachable_home_or_fails(cluster):
+async def test_complete_job_list_uses_cached_jobs_of_unreachable_home_or_fails(cluster):
     """Slurm clients assume that a job that is not listed has finished."""
     for node in ("n1", "n2", "n3"):
         async with cluster[node].client() as client:

@@ -74,7 +74,7 @@ async def test_key_table_lists_every_node_with_reason_if_unavailable(cluster: An
     ]
 
 
-async def test_add_use_and_remove_are_executed(cluster: Any, keys: FakeKeys) -> None:
+async def test_keys_can_be_added_activated_and_removed(cluster: Any, keys: FakeKeys) -> None:
     for command in ('{"add": "new"}', f'{{"add": "{TEXT}"}}', '{"use": "3fa9"}', '{"remove": "3fa9"}'):
         assert (await request_keys(cluster, "POST", command)).json()["id"] == "3fa9"
     assert keys.commands == [("add", None), ("add", NEW), ("use", "3fa9"), ("remove", "3fa9")]

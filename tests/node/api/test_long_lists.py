@@ -10,7 +10,7 @@ from node.api.jobs.job_list import local_jobs
 from scheduler.job_list import JobFilter
 
 
-async def test_other_tasks_run_between_chunks_of_list() -> None:
+async def test_listing_many_jobs_yields_to_the_event_loop_between_batches() -> None:
     turns, seen = 0, []
 
     async def take_turns() -> None:

@@ -32,7 +32,7 @@ def changed(**body: object) -> JobSpec:
     return changed_spec(old, spec(body), fields_of(json.dumps(body).encode()))
 
 
-def test_empty_request_changes_nothing() -> None:
+def test_empty_service_patch_changes_nothing() -> None:
     assert changed() == msgspec.structs.replace(spec(FULL), image_digest="sha256:1")
 
 

@@ -32,7 +32,7 @@ def source_of(route: Route) -> str:
     return inspect.getsource(sys.modules[route.handler.__module__])
 
 
-def test_every_declared_parameter_is_read() -> None:
+def test_every_declared_query_parameter_is_read_by_its_route() -> None:
     unread = [
         (request, name)
         for request, route in TABLE.items()
@@ -93,7 +93,7 @@ async def test_parameter_that_could_have_no_effect_is_refused(
         assert (response.status_code, response.json()["field"]) == (400, field)
 
 
-async def test_test_only_respects_strict(cluster: FakeCluster) -> None:
+async def test_dry_run_submission_respects_strict_parameter(cluster: FakeCluster) -> None:
     cluster["n1"].jobs.would_wait = ["no node is large enough"]
     async with cluster["n1"].client() as client:
         assert (await client.post("/v1/jobs?test_only=1", json=JOB)).status_code == 200

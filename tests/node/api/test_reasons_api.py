@@ -8,7 +8,7 @@ from scheduler.model.job import State
 REASON = "preempted on n1 for job {} (tier 10)"
 
 
-async def test_reasons_name_only_callers_own_jobs(cluster) -> None:
+async def test_pending_reasons_name_only_callers_own_jobs(cluster) -> None:
     node = cluster["n1"]
     async with node.client("ana") as ana, node.client("eve") as eve, node.client("ops", "operator") as ops:
         mine, other = [(await ana.post("/v1/jobs", json={"argv": ["x"]})).json()["id"] for _ in range(2)]

@@ -31,7 +31,9 @@ GANG = JobSpec("job", (), Resources(1, 1), script=Script(text="#!/bin/sh\n"), ga
         (GANG, "all", ["all", "steps"]),  # the placeholder on the other node must survive
     ],
 )
-def test_signal_reaches_steps_script_or_all(spec: JobSpec, whom: str, received: list[str]) -> None:
+def test_signal_reaches_job_steps_or_batch_script_or_both_as_requested(
+    spec: JobSpec, whom: str, received: list[str]
+) -> None:
     assert [each for _, each in _receivers(spec, TASKS, whom)] == received
 
 

@@ -7,7 +7,7 @@ import time
 from node.driver.trends import LoadSample
 
 
-async def test_cluster_trend_is_local_and_node_trend_is_forwarded(cluster) -> None:
+async def test_cluster_load_history_is_served_locally_and_node_history_is_forwarded(cluster) -> None:
     now_s = time.time()
     for second in (0, 1):
         cluster["n1"].services.load.cluster.add(

@@ -29,7 +29,7 @@ def is_served(path: Path) -> bool:
         return client.connect_ex(str(path)) == 0
 
 
-async def test_second_agent_leaves_users_socket_alone(tmp_path: Path) -> None:
+async def test_second_agent_does_not_replace_socket_for_local_users(tmp_path: Path) -> None:
     first, second = (listening(tmp_path, name) for name in ("first", "second"))
     start = partial(serve, _nothing, _nothing)
     async with trio.open_nursery() as nursery:
@@ -46,7 +46,7 @@ async def test_second_agent_leaves_users_socket_alone(tmp_path: Path) -> None:
     assert not first.users_socket.exists()
 
 
-async def test_stale_users_socket_is_replaced(tmp_path: Path) -> None:
+async def test_stale_socket_for_local_users_is_replaced(tmp_path: Path) -> None:
     where = listening(tmp_path, "first")
     where.users_socket.parent.mkdir()
     with socket.socket(socket.AF_UNIX) as left:

@@ -30,7 +30,7 @@ async def test_damaged_file_is_preserved(tmp_path: Path, name: str) -> None:
     assert [each.read_bytes() for each in tmp_path.glob(f"{name}.aside-*")] == [DAMAGE]
 
 
-def test_set_aside_never_replaces_an_earlier_copy(tmp_path: Path) -> None:
+def test_moving_damaged_file_aside_never_replaces_an_earlier_copy(tmp_path: Path) -> None:
     for text in ("one", "two", "", "three"):
         (tmp_path / "file").write_text(text)
         set_aside(tmp_path / "file", "test")

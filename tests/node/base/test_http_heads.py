@@ -53,7 +53,7 @@ def test_content_length_must_be_single_integer(text: bytes | str) -> None:
     assert parse_content_length(text) is None
 
 
-async def test_fragmented_head_is_reassembled_and_malformed_head_fails_early() -> None:
+async def test_fragmented_http_headers_are_reassembled_and_malformed_ones_fail_early() -> None:
     async def next_of(sent: bytes, piece: int, bytes_max: int = 100) -> tuple[bytes | None, bytes]:
         buffer, pieces = bytearray(), iter([sent[at : at + piece] for at in range(0, len(sent), piece)])
 
@@ -76,7 +76,7 @@ async def test_fragmented_head_is_reassembled_and_malformed_head_fails_early() -
 
 
 @pytest.mark.parametrize("piece", [b" ", b"a ", b"a", b"a:", b"a:\r\n", b"a: \t", b"\r\n", b"\xff"])
-def test_pathological_head_is_parsed_quickly(piece: bytes) -> None:
+def test_pathological_http_headers_are_parsed_quickly(piece: bytes) -> None:
     head = b"GET / HTTP/1.1\r\nA:" + piece * (64 * 1024 // len(piece)) + b"\0"
     start_s = time.process_time()
     with pytest.raises(Malformed):
@@ -84,7 +84,7 @@ def test_pathological_head_is_parsed_quickly(piece: bytes) -> None:
     assert time.process_time() - start_s < 0.5
 
 
-def test_accepted_heads_parse_identically_in_h11() -> None:
+def test_accepted_http_headers_parse_identically_in_h11() -> None:
     rng, same = random.Random(3), 0
     pieces = (b"\r\n", b"\n", b"\r", b" ", b"\t", b":", b"\0", b"\x7f", b"\xe9", b"\x85", b"\xa0", b"\x0b", b"", b",")
     for _ in range(4_000):

@@ -43,7 +43,7 @@ def test_partial_timestamp_resolves_to_next_occurrence(text: str, moment: str) -
     assert read(text) == moment
 
 
-def test_past_mode_resolves_to_today_or_most_recent_date() -> None:
+def test_partial_timestamp_in_the_past_resolves_to_today_or_most_recent_date() -> None:
     assert read("16:00", past=True) == "2026-06-15T16:00:00"
     assert read("midnight", past=True) == "2026-06-15T00:00:00"
     assert read("12/24", past=True) == "2025-12-24T00:00:00"

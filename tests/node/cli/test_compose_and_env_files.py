@@ -264,7 +264,9 @@ def test_toml_values_are_converted_to_strings_for_env(fofoca: Callable[..., Any]
         (["submit", "--rm", "x"], "always removed"),
     ],
 )
-def test_other_tools_option_gets_hint_to_equivalent(fofoca: Callable[..., Any], words: list[str], ours: str) -> None:
+def test_option_of_another_tool_gets_hint_to_fofoca_equivalent(
+    fofoca: Callable[..., Any], words: list[str], ours: str
+) -> None:
     result = fofoca(*words)
     assert (result.code, ours in result.err) == (2, True)
 

@@ -122,7 +122,7 @@ def test_variables_and_capitalized_booleans_work_in_every_field(deploy: Deploy) 
     assert body["files"]["configs"] == [{"target": "/empty", "content": ""}]
 
 
-def test_a_folder_is_refreshed_only_if_no_service_writes_to_its_volume(tmp_path: Path) -> None:
+def test_copied_directory_is_refreshed_only_if_no_service_writes_to_its_volume(tmp_path: Path) -> None:
     def copies(other: str) -> dict[str, str]:
         file = tmp_path / "compose.yaml"
         file.write_text(f"services: {{a: {{image: x, volumes: ['./d:/d:ro']}}, b: {{image: x, volumes: [{other}]}}}}")
@@ -135,6 +135,6 @@ def test_a_folder_is_refreshed_only_if_no_service_writes_to_its_volume(tmp_path:
 
 
 @pytest.mark.parametrize("other", ["a-d", "./other/a/d"])
-def test_two_sources_cannot_share_the_volume_of_a_writable_folder(deploy: Deploy, other: str) -> None:
+def test_two_sources_cannot_share_the_volume_of_a_writable_directory(deploy: Deploy, other: str) -> None:
     result, sent = deploy(f"volumes: ['./a/d:/d', '{other}:/e']", "", "--copy-folders")
     assert (result.code, sent, "would share the volume a-d" in result.err) == (2, [], True)

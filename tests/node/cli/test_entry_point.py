@@ -221,7 +221,7 @@ def test_jobs_and_submit_do_not_import_cluster_models() -> None:
 
 
 @pytest.mark.parametrize("words", [[], ["jobs", "--help"], ["jobs", "x"], ["version", "x"], ["submit", "true"]])
-def test_other_command_lines_have_no_fast_path(words: list[str]) -> None:
+def test_uncommon_command_lines_bypass_the_fast_path(words: list[str]) -> None:
     assert find_quick_command(words) is None
 
 

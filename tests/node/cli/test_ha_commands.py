@@ -53,7 +53,7 @@ def test_cluster_status_summarizes_fault_tolerance_in_five_lines(agent, fofoca, 
     assert json.loads(fofoca("cluster", "--json").out) == answer
 
 
-def test_protect_waits_until_all_records_have_moved(agent, fofoca, monkeypatch):
+def test_cluster_protect_waits_until_all_ledgers_have_migrated(agent, fofoca, monkeypatch):
     monkeypatch.setattr(high_availability, "POLL_INTERVAL_S", 0.0)
     agent.prepare("POST", "/v1/cluster/protection", HEALTHY)
     agent.prepare("GET", "/v1/cluster", cluster_status(True, True, True, to_lose=0, moving=["n2"]), HEALTHY)

@@ -97,7 +97,7 @@ def test_every_option_named_in_a_sentence_exists():
         ("exec --mount a:/b 1 ls", "Unknown option --mount. See `fofoca exec --help`."),
     ],
 )
-def test_hint_fits_the_typed_command(fofoca, typed, hint):
+def test_usage_error_hint_matches_the_typed_command(fofoca, typed, hint):
     result = fofoca(*typed.split())
     assert (result.code, result.err.endswith(f"{hint}\n")) == (2, True), result.err
 
@@ -150,7 +150,7 @@ def test_exec_runs_in_the_working_directory(fofoca, agent, tmp_path):
     assert subprocess.run(missing, capture_output=True, check=False).returncode == 126
 
 
-def test_explanation_leads_with_the_conclusion(fofoca, agent):
+def test_pending_explanation_starts_with_the_conclusion(fofoca, agent):
     response = {"summary": "1 task waiting: a; b; queue leader n1", "reasons": [{"text": "a; b"}], "unschedulable": "x"}
     agent.prepare("GET", "/v1/jobs/1/explain", response | {"id": 1, "state": "pending"})
     agent.prepare("POST", "/v1/jobs?test_only=1", response | {"places": {}, "start_in_s": None, "waiting": 0})

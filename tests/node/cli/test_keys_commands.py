@@ -51,7 +51,7 @@ def test_add_requires_exactly_one_of_file_and_new(fofoca: Callable[..., Any], ag
     assert agent.requests == []
 
 
-def test_nodes_that_missed_command_are_named(fofoca: Callable[..., Any], agent: Any) -> None:
+def test_nodes_that_missed_key_change_are_named(fofoca: Callable[..., Any], agent: Any) -> None:
     silent = {**DOWN, "name": "n2", "why": "no answer"}
     agent.prepare("POST", "/v1/keys", {**RESPONSE, "nodes": [WITH_KEYS, silent, DOWN], "lacking": ["n2"]})
     result = fofoca("keys", "remove", "77c0")

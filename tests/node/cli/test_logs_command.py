@@ -97,7 +97,7 @@ def test_both_streams_come_from_last_attempt_with_output(fofoca: Callable[..., A
         ({"start": 5, "end": None}, 2, ("--attempt", "1"), 74),
     ],
 )
-def test_gap_is_reported_and_sets_exit_code(
+def test_missing_output_is_reported_and_sets_exit_code(
     fofoca: Callable[..., Any], one_task: Any, gap: dict[str, Any], newest: int, words: tuple[str, ...], code: int
 ) -> None:
     """The exit code stays 0 if only the possible tail of a lost attempt is missing and the command follows the next
@@ -111,7 +111,7 @@ def test_gap_is_reported_and_sets_exit_code(
     assert "n2 is gone" in result.err
 
 
-def test_gap_skipped_by_older_node_is_detected(fofoca: Callable[..., Any], one_task: Any) -> None:
+def test_missing_output_skipped_by_older_node_is_detected(fofoca: Callable[..., Any], one_task: Any) -> None:
     one_task.prepare("GET", "/v1/jobs/1/logs", piece(b"ab", 2, False), piece(b"cd", 9, True))
     result = fofoca("logs", "1", "--stdout")
     assert (result.out, result.code) == ("abcd", 74)

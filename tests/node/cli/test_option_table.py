@@ -35,7 +35,7 @@ def test_option_table_matches_job_fields() -> None:
     assert set(fields(WHOLE)) - within_one_option - as_of_health == covered
 
 
-def test_every_value_form_has_parser() -> None:
+def test_every_option_value_format_has_a_parser() -> None:
     apart = {API_ONLY.form, SAME_OPTION.form, ENVIRONMENT}
     assert {option.value.form for option in OPTIONS} - apart == set(READERS)
 
@@ -58,5 +58,5 @@ def test_default_values_require_no_node_features() -> None:
         ("nothing.like_it", ""),
     ],
 )
-def test_field_maps_to_its_option(field: str, option: str) -> None:
+def test_job_field_maps_to_its_command_line_option(field: str, option: str) -> None:
     assert option_for_field(field) == option

@@ -19,7 +19,7 @@ def test_same_seed_gives_identical_gossip_output(fofoca: Callable[..., Any]) -> 
     assert "8 nodes, seed 7" in fofoca(*words[:-1]).out
 
 
-def test_world_without_violations_exits_0(fofoca: Callable[..., Any]) -> None:
+def test_simulation_without_violations_exits_0(fofoca: Callable[..., Any]) -> None:
     one = fofoca("sim", "world", "--nodes", "4", "--homes", "2", "--seed", "3")
     assert one.code == 0
     assert "seed 3: 4 nodes, 2 homes" in one.out

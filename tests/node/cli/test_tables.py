@@ -15,7 +15,7 @@ def printed(capsys: pytest.CaptureFixture[str]) -> list[str]:
     return capsys.readouterr().out.splitlines()
 
 
-def test_pipe_gets_one_line_per_row(capsys):
+def test_piped_table_has_one_line_per_row(capsys):
     assert [len(line.split()) for line in printed(capsys)] == [3, 6, 2]
 
 

@@ -215,7 +215,7 @@ async def test_host_shutdown_marks_containers_lost(
     assert exit_status.started_unix_s is not None
 
 
-async def test_all_waiters_get_same_exit(backend: Backend) -> None:
+async def test_all_waiters_get_same_exit_status(backend: Backend) -> None:
     runtime = backend.open()
     await start_container(runtime, backend.spec("1.1.1", backend.sleeps(0.2, 3)))
     exit_statuses: list[Exit] = []
@@ -570,7 +570,7 @@ async def test_reserved_container_runs_normally(backend: Backend) -> None:
     assert (await run(runtime, spec)).exit_code == 5
 
 
-async def test_remove_releases_reservation(backend: Backend) -> None:
+async def test_removing_container_releases_resources_reserved_in_advance(backend: Backend) -> None:
     runtime, spec = backend.open(), backend.spec("1.1.1", backend.exits(5))
     await runtime.reserve(spec)
     await runtime.remove(spec.name)
@@ -716,7 +716,7 @@ async def test_time_limit_update_is_reverted_if_supervisor_does_not_acknowledge(
     assert (exit_status.exit_code, exit_status.timed_out) == (0, False)
 
 
-async def test_command_processes_lists_only_the_command(backend: Backend) -> None:
+async def test_process_list_of_container_contains_only_the_command(backend: Backend) -> None:
     runtime = backend.open()
     await start_container(runtime, backend.spec("1.1.1", ("sleep", "60")))
     with trio.fail_after(30):
@@ -794,7 +794,7 @@ async def test_frozen_container_can_be_stopped(backend: Backend, grace_s: float)
     assert not runtime.is_frozen("1.1.1")
 
 
-async def test_exited_container_cannot_be_frozen_or_entered(backend: Backend) -> None:
+async def test_exited_container_refuses_freeze_and_exec(backend: Backend) -> None:
     runtime = backend.open()
     await run(runtime, backend.spec("1.1.1", backend.exits(0)))
     for attempt in (runtime.freeze, runtime.thaw):

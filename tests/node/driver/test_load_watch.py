@@ -22,7 +22,7 @@ from tests.scheduler.test_whole_cluster import MIB, SPEC, Cluster
 AT_S = 1_800_000_000.0
 
 
-def test_step_sums_its_samples_and_next_step_starts_empty() -> None:
+def test_load_history_interval_sums_its_samples_and_next_interval_starts_empty() -> None:
     trend = Trend()
     for second, used in ((0, 100), (15, 300), (60, 500)):
         trend.add(AT_S + second, LoadSample(nodes=1, used_cpu_milli=used, ended=2))
@@ -33,7 +33,7 @@ def test_step_sums_its_samples_and_next_step_starts_empty() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(-90_000, 90_000), st.integers(0, 9)), max_size=60))
-def test_steps_stay_ordered_bounded_and_in_the_past_despite_clock_jumps(moves: list[tuple[int, int]]) -> None:
+def test_load_history_stays_ordered_and_bounded_despite_clock_jumps(moves: list[tuple[int, int]]) -> None:
     trend, now_s = Trend(), AT_S
     for move_s, ended in moves:
         now_s += move_s

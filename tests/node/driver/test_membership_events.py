@@ -129,7 +129,7 @@ def n1() -> GossipNode:
     return node
 
 
-def test_member_is_up_only_after_its_status_is_settled(n1: GossipNode) -> None:
+def test_member_is_up_only_after_its_node_number_is_final(n1: GossipNode) -> None:
     n1.set_member_status("n2")
     n1.receive("n2", ANNOUNCEMENT_KEY, encoded_status(2, settled=False))
     assert n1.events == []
@@ -180,14 +180,14 @@ def test_malformed_status_is_ignored_and_node_can_still_go_down(n1: GossipNode) 
     assert n1.events == [MemberDown("n2")]
 
 
-def test_only_report_and_leader_keys_are_forwarded(n1: GossipNode) -> None:
+def test_only_report_and_leader_gossip_keys_reach_the_scheduler(n1: GossipNode) -> None:
     n1.set_member_status("n2")
     for key in ("report", "leader", "weather"):
         n1.receive("n2", key, b"x")
     assert n1.events == [GossipReceived("n2", "report", b"x"), GossipReceived("n2", "leader", b"x")]
 
 
-def test_state_received_before_connect_is_replayed() -> None:
+def test_gossip_received_before_scheduler_connects_is_replayed() -> None:
     node = FakeGossipNetwork().join("n1")
     node.set_member_status("n2")
     node.receive("n2", ANNOUNCEMENT_KEY, encoded_status(2))

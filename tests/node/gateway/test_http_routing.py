@@ -240,7 +240,7 @@ async def test_x_instance_header_selects_instance() -> None:
 # --- Returning the backend's address instead of forwarding
 
 
-async def test_answer_mode_returns_backend_address() -> None:
+async def test_gateway_in_lookup_mode_returns_backend_address_instead_of_proxying() -> None:
     sites = MemorySites()
     async with run_gateway(sites, front_ends=LOCAL, mode="answer") as gateway:
         sites.ports[KEY] = 8080

@@ -90,7 +90,7 @@ def test_container_hostname_derives_from_backend_key(tmp_path: Path) -> None:
     assert len(named("x" * 32, 9999)) <= 63
 
 
-def test_first_min_instances_are_always_on(tmp_path: Path) -> None:
+def test_site_instances_up_to_the_configured_minimum_are_always_on(tmp_path: Path) -> None:
     apps = catalogue(tmp_path, CATALOGUE + "min_instances = 1\n")
 
     def always_on(number: int, **more: str) -> bool:
@@ -264,7 +264,7 @@ def test_invalid_catalogue_names_the_error(tmp_path: Path, text: str, why: str) 
         catalogue(tmp_path, text)
 
 
-def test_find_faults_reports_applications_that_cannot_start(tmp_path: Path) -> None:
+def test_catalogue_check_reports_applications_that_cannot_start(tmp_path: Path) -> None:
     wrong = 'memory = "512"\ncpu_limit = "0,5"\nhome = "home"\noptions = { v = ["8", "11+b"] }\n'
     apps = catalogue(tmp_path, f'[app.x]\nimage = "a-{{v}}"\nport = 80\n{wrong}')
     assert [fault.field.removeprefix("app.x.") for fault in find_faults(apps)] == [

@@ -317,7 +317,7 @@ async def test_homes_are_isolated_from_each_other(tmp_path: Path, etcd: FakeEtcd
     await other.close()
 
 
-async def test_commit_before_load_does_not_leak_parts(tmp_path: Path, etcd: FakeEtcd) -> None:
+async def test_commit_before_load_leaves_no_orphaned_parts_of_large_values(tmp_path: Path, etcd: FakeEtcd) -> None:
     ledger = await open_ledger(etcd, tmp_path / "lock")
     await ledger.commit([Put("t", "1", bytes(2 << 20))])
     await ledger.close()
@@ -339,7 +339,7 @@ async def test_row_with_missing_part_is_reported_as_corrupt(tmp_path: Path, etcd
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_every_group_fits_in_transaction_and_packing_round_trips(seed: int) -> None:
+def test_every_write_batch_fits_in_etcd_transaction_and_round_trips(seed: int) -> None:
     print("seed", seed)
     rng = random.Random(seed)
     sizes = (0, 10, 1000, 100_000, 900_000, 2_500_000)

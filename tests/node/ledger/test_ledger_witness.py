@@ -33,7 +33,7 @@ def witness_of(folder: Path) -> LedgerWitness:
     return LedgerWitness(folder / "ledger.witness", folder / "ledger.db")
 
 
-def test_plain_restart_is_not_flagged(folder: Path) -> None:
+def test_plain_restart_is_not_mistaken_for_copied_data_directory(folder: Path) -> None:
     for sequence in (7, 9):
         witness = witness_of(folder)
         assert (witness.missing, witness.copy_evidence(), witness.sequence) == (False, "", sequence)
@@ -71,7 +71,9 @@ def test_older_copy_written_over_directory_in_place_is_detected(folder: Path, tm
 
 
 @pytest.mark.parametrize("change", [replaced, restored])
-def test_copy_is_flagged_until_witness_is_renewed(change: Callable[[Path], None], folder: Path) -> None:
+def test_copied_data_directory_is_flagged_until_witness_file_is_renewed(
+    change: Callable[[Path], None], folder: Path
+) -> None:
     change(folder)
     witness = witness_of(folder)
     assert witness.copy_evidence()
@@ -80,14 +82,16 @@ def test_copy_is_flagged_until_witness_is_renewed(change: Callable[[Path], None]
     assert not witness_of(folder).copy_evidence()
 
 
-def test_different_machine_is_detected(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_data_directory_from_another_machine_is_detected(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "machine-id").write_text("another\n")
     monkeypatch.setattr(module, "MACHINE_ID", tmp_path / "machine-id")
     assert "another machine" in witness_of(folder).copy_evidence()
 
 
 @pytest.mark.parametrize("content", [b"", b"\n", b"7", b"[]", b"{", b"\xff"])
-def test_sequence_is_recovered_from_name_of_corrupt_file(content: bytes, folder: Path) -> None:
+def test_job_sequence_is_recovered_from_name_of_corrupt_witness_file(content: bytes, folder: Path) -> None:
     (folder / "ledger.witness.7").write_bytes(content)
     assert (witness_of(folder).missing, witness_of(folder).sequence) == (True, 7)
 
@@ -101,7 +105,7 @@ async def test_commit_fails_if_data_directory_was_replaced(folder: Path) -> None
         await WitnessedLedger(MemoryLedger(), witness).commit([Put("jobs", "8001", b"")])
 
 
-async def test_witness_is_updated_before_commit_returns(folder: Path) -> None:
+async def test_witness_file_has_newest_job_sequence_before_commit_returns(folder: Path) -> None:
     witness = witness_of(folder)
     witness.renew(7, 1)
     ledger = WitnessedLedger(MemoryLedger(), witness)

@@ -164,7 +164,7 @@ async def test_idle_followers_get_heartbeats_until_agent_stops(autojump_clock: o
         nursery.cancel_scope.cancel()
 
 
-def test_cursor_is_single_number_while_all_nodes_are_current() -> None:
+def test_event_cursor_is_single_number_while_all_nodes_are_current() -> None:
     cursor = Cursor()
     for name in ("n1", "n2", "n3"):
         cursor.complete(name, 1_700_000_000_000_000)

@@ -51,7 +51,7 @@ async def test_pending_events_are_flushed_on_shutdown(tmp_path: Path) -> None:
     assert len((await EventLog(tmp_path / "events").read(EventQuery())).events) == 1
 
 
-async def test_delegated_events_are_stored_only_in_the_other_log() -> None:
+async def test_events_of_failover_node_are_stored_only_in_the_log_they_are_forwarded_to() -> None:
     elsewhere = EventLog(None)
     failover_log = EventLog(None, forward_to=elsewhere.emit)
     failover_log.emit([ended(7)])
@@ -72,7 +72,7 @@ async def test_corrupt_file_is_recreated(tmp_path: Path) -> None:
     )
 
 
-async def test_new_events_never_precede_position_reported_as_complete(
+async def test_reader_misses_no_event_after_clock_jumps_back(
     tmp_path: Path,
 ) -> None:
     now = [2_000_000_000.0]

@@ -15,7 +15,7 @@ from scheduler.model.gossip import REPORT_KEY
 from scheduler.model.resources import Resources
 
 
-async def test_first_value_is_published_immediately_and_later_ones_are_coalesced(autojump_clock):
+async def test_first_gossip_value_is_published_immediately_and_later_ones_are_coalesced(autojump_clock):
     published: list[tuple[str, bytes]] = []
     async with trio.open_nursery() as nursery:
         throttle = GossipThrottle(lambda key, value, _: published.append((key, value)), nursery)
@@ -65,7 +65,7 @@ async def test_state_change_is_not_delayed_by_load_updates(autojump_clock):
     ]
 
 
-def test_load_only_report_is_flagged():
+def test_node_report_that_changes_only_load_is_published_as_load_update():
     machine, size = Scheduler(SchedulerConfig(), "n1", 1, 1, 0), Resources(4000, 1 << 33)
     machine.restore(0.0, 0.0, {})
     published = [

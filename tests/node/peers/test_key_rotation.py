@@ -144,7 +144,7 @@ async def test_removing_primary_key_or_using_invalid_key_is_rejected(nodes: KeyN
     assert "short" not in str(refused.value)
 
 
-async def test_node_that_missed_add_and_use_catches_up(nodes: KeyNodes) -> None:
+async def test_node_that_missed_key_addition_and_activation_catches_up(nodes: KeyNodes) -> None:
     key_id, _ = await nodes["n1"].exchange.add(NEW)
     await nodes["n1"].exchange.use(key_id)
     nodes.start("n4", ClusterKeys(0, (OLD,)))

@@ -87,7 +87,7 @@ async def test_connection_is_reused_for_sequential_calls(answering):
     assert not node.connections[0].open
 
 
-async def test_ticket_is_sent_as_header(answering):
+async def test_large_body_authorization_is_sent_in_ticket_header(answering):
     node = answering(lambda _: ok(b""))
     await ConnectionPool().post(ADDRESS, b"", 5, 10, ticket="let me in")
     assert b"\r\nx-fofoca-ticket: let me in\r\n" in node.connections[0].requests[0]
@@ -168,7 +168,7 @@ async def test_invalid_address_is_unreachable(address):
         await ConnectionPool().post(address, b"", 5, 10)
 
 
-async def test_head_size_is_bounded():
+async def test_http_header_size_is_bounded():
     line = FakeConnection(lambda _: b"")
     line._waiting = b"x" * (HEAD_BYTES_MAX + 100)
     with pytest.raises(Malformed, match="headers exceed"):

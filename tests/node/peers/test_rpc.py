@@ -249,7 +249,7 @@ async def test_only_members_can_send_large_bodies():
         await stranger.call("n2", "echo", large, 5)
 
 
-def test_ticket_is_single_use_and_invalid_tickets_are_ignored():
+def test_authorization_for_large_body_is_single_use_and_invalid_ones_are_ignored():
     first, second, _ = pair()
     ticket = first._new_ticket()
     encrypted = base64.b64encode(body_cipher("n1", KeyRing(KEY, label="c")).encrypt(b"other")).decode()

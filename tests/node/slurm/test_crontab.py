@@ -24,7 +24,7 @@ from node.slurm.option_parser import OptionError
         ("@daily echo 'a\\%b' c%d", "a%b c%d"),
     ],
 )
-def test_entry_output(crontab: str, output: str) -> None:
+def test_crontab_entry_prints_expected_output_when_run_by_shell(crontab: str, output: str) -> None:
     (entry,) = [*entries(crontab)]
     environment = {"HOME": "/home/ana", "PATH": "/usr/bin:/bin"}
     assert subprocess.check_output(["sh", "-c", entry.script()], env=environment, text=True) == output + "\n"

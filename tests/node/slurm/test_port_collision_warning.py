@@ -36,5 +36,5 @@ def test_colliding_port_gets_warning_with_working_fix(line, divisor):
         "echo port of $SLURM_JOB_ID",
     ],
 )
-def test_other_lines_get_no_warning(line):
+def test_script_lines_without_port_collision_get_no_warning(line):
     assert port_warning(f"#!/bin/sh\n{line}\n") == ""

@@ -17,7 +17,7 @@ def words(line: str) -> set[str]:
     return set(re.findall(r"[A-Za-z][\w-]*", re.sub(r"\\03\d", " ", line))) - {"ID", "ana"}
 
 
-def test_reference_covers_all_open_ondemand_queries() -> None:
+def test_slurm_reference_covers_all_open_ondemand_queries() -> None:
     commands = [
         line.removeprefix("asked: ")
         for line in read_reference(CLIENT_RESULTS)["Open OnDemand"]

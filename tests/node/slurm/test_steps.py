@@ -263,7 +263,7 @@ def test_task_prolog_sets_variables_and_epilog_runs_after_exit(tmp_path: Path) -
     assert (ran.returncode, ran.stdout.splitlines()) == (143, ["told", "1 2", "after 1 2"])
 
 
-def test_step_part_reads_its_instructions_and_then_stdin(job: Job) -> None:
+def test_remote_srun_reads_its_launch_spec_and_then_passes_on_stdin(job: Job) -> None:
     parsed = SRUN.parse(
         ["-l", "-n4", "-N2", "sh", "-c", "echo $SLURM_PROCID $SLURM_NODEID $A $PWD $SLURMD_NODENAME; cat"]
     )

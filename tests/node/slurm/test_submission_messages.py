@@ -46,7 +46,7 @@ def test_unknown_gres_type_is_distinguished_from_unknown_gres() -> None:
         assert sentence in unschedulable_message([INSUFFICIENT_GPU], nodes, body={"extra": extra})
 
 
-def test_warning_is_interpreted_by_its_code() -> None:
+def test_submission_warning_is_interpreted_by_its_code_and_not_its_text() -> None:
     """The warning's text does not matter. Agents of earlier releases send no code."""
     for code, sentence in (("never-met", "Job dependency problem"), ("no-such-node", "configuration is not available")):
         assert unschedulable_message(["it is: so"], [node()], codes=[code]).endswith(sentence)

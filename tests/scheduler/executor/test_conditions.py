@@ -45,7 +45,7 @@ def checked_spec(kind: JobKind, **life: object) -> JobSpec:
     return msgspec.structs.replace(SPEC, kind=kind, life=Life(**{"health": CHECK, **life}))
 
 
-def test_condition_reaches_home_and_resets_with_next_attempt() -> None:
+def test_task_health_reaches_home_and_resets_with_next_attempt() -> None:
     cluster = HealthCheckCluster()
     job = cluster.submit("n2", checked_spec(JobKind.SERVICE))
     cluster.run(1.0)
@@ -59,7 +59,7 @@ def test_condition_reaches_home_and_resets_with_next_attempt() -> None:
     assert cluster.task(job).condition == Condition()
 
 
-def test_condition_is_resent_to_restarted_home() -> None:
+def test_task_health_is_resent_to_restarted_home() -> None:
     cluster = HealthCheckCluster()
     job = cluster.submit("n2", checked_spec(JobKind.SERVICE))
     cluster.run(1.0)

@@ -319,7 +319,7 @@ def test_task_resumes_if_preempting_job_is_cancelled_before_start() -> None:
     assert cluster.frozen(low) == []
 
 
-def test_task_resumes_as_soon_as_higher_tier_hold_expires() -> None:
+def test_task_resumes_as_soon_as_capacity_hold_of_higher_tier_expires() -> None:
     cluster = FreezingCluster()
     low = cluster.submit_low_tier()
     high = cluster.submit("n1", spec("high"))
@@ -335,7 +335,7 @@ def test_task_resumes_as_soon_as_higher_tier_hold_expires() -> None:
     assert cluster.frozen(low) == []
 
 
-def test_hold_of_same_tier_does_not_block_resume() -> None:
+def test_capacity_hold_of_same_tier_does_not_block_resume() -> None:
     cluster = FreezingCluster()
     low = cluster.submit_low_tier()
     high = cluster.submit("n1", spec("high"))

@@ -15,7 +15,7 @@ def hold(sequence: int, job: int, amount: Resources = ONE) -> HoldCapacity:
     return HoldCapacity(1, sequence, "n2", job, 0, (0.0, float(job)), 0.0, amount)
 
 
-def test_released_holds_leave_tombstones_until_ttl() -> None:
+def test_released_capacity_holds_leave_tombstones_until_ttl() -> None:
     holds = NodeHolds(CONFIG)
     for job in range(1, 2001):
         holds.on_hold_capacity(0.0, hold(2 * job, job))
@@ -27,7 +27,7 @@ def test_released_holds_leave_tombstones_until_ttl() -> None:
     assert (len(holds._tombstones), holds.jobs(CONFIG.hold_ttl_s + 1.0)) == (0, [3000])
 
 
-def test_newer_hold_replaces_released_hold() -> None:
+def test_newer_capacity_hold_replaces_released_one() -> None:
     holds = NodeHolds(CONFIG)
     holds.on_hold_capacity(0.0, hold(1, 7, NOTHING))
     holds.on_hold_capacity(0.0, hold(2, 7))

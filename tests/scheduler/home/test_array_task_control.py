@@ -57,7 +57,7 @@ def test_range_operations_match_set_operations(one, other):
 
 
 @given(RANGES.filter(bool), RANGES)
-def test_numbers_in_ranges_behave_as_sequence(ranges, chosen):
+def test_index_ranges_behave_like_a_sorted_list(ranges, chosen):
     sequence, plain = RangeSequence(ranges), sorted(numbers(ranges))
     assert (list(sequence), len(sequence), sequence[-1], sequence[1:4]) == (plain, len(plain), plain[-1], plain[1:4])
     assert [sequence[place] for place in range(len(sequence))] == plain

@@ -44,7 +44,7 @@ def test_each_dependency_kind_matches_documentation(kind: After) -> None:
 
 
 @given(st.lists(st.sampled_from(list(DependencyState))), st.booleans())
-def test_combine_implements_and_and_or(verdicts: list[DependencyState], alternatives: bool) -> None:
+def test_dependency_states_combine_as_all_of_or_any_of(verdicts: list[DependencyState], alternatives: bool) -> None:
     combined = combine(verdicts, alternatives)
     if alternatives and verdicts:
         assert (combined is DependencyState.MET) == (DependencyState.MET in verdicts)

@@ -106,7 +106,7 @@ def test_overlap_is_bounded_by_drain_deadline_and_handover_timeout(deadline_s: f
 
 
 @pytest.mark.parametrize("facts", [{"spec": SINGLE}, {"spec": LICENSED}, {"handover_s": 0.0}])
-def test_service_stops_first_if_single_licensed_or_handover_is_disabled(facts: dict[str, object]) -> None:
+def test_service_stops_first_if_at_most_once_or_licensed_or_handover_is_disabled(facts: dict[str, object]) -> None:
     cluster = HandoverCluster(**facts)  # type: ignore[arg-type]
     cluster.drain()
     assert cluster.running_counts(20.0) == {0, 1}

@@ -31,7 +31,7 @@ def test_no_lease_is_granted_once_failover_is_possible(now: float, grants: bool)
     assert is_granted(leases, now)
 
 
-def test_home_held_until_event_sets_lease_deadline() -> None:
+def test_ledger_lock_expiry_sets_lease_deadline() -> None:
     machine = Scheduler(SchedulerConfig(), "n1", 1, 1, 0)
     machine.restore(0.0, 0.0, {})
     machine.handle(1.0, HomeHeldUntil(21.0))

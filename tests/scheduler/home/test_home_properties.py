@@ -302,7 +302,7 @@ def test_refused_task_is_queued_at_leader_and_not_retried_by_home():
 
 
 @pytest.mark.parametrize("cause", MAY_HAVE_RUN)
-def test_single_task_waits_for_lease_expiry_after_ambiguous_refusal(cause: str) -> None:
+def test_at_most_once_task_waits_for_lease_expiry_after_ambiguous_refusal(cause: str) -> None:
     """The home restarted, and the executing node either lost its state or is a different host with the same name."""
     home = Dispatcher(lease_s=60.0)
     job = home.submit(on_lost=OnLost.SINGLE)
@@ -542,7 +542,7 @@ def test_history_is_bounded_and_evicted_rows_are_deleted():
     assert str(job) in home.disk["jobs"]
 
 
-def test_fast_path_is_suspended_after_refusal():
+def test_direct_placement_by_home_is_suspended_after_refusal():
     home = Dispatcher()
     job = home.submit()
     ((node, id_),) = home.requested_attempts()

@@ -28,7 +28,7 @@ def view_of(nodes: int, policy: str = "best-fit") -> ClusterView:
 
 
 @pytest.mark.parametrize("policy", POLICIES)
-def test_runners_up_are_distinct_nodes_with_capacity(policy: str):
+def test_alternative_placements_are_distinct_nodes_with_capacity(policy: str):
     view = view_of(12, policy)
     (chosen,) = view.place(REQUEST, (), 1, 7)
     others = view.best(REQUEST, (), 7, count=2, avoid={chosen})

@@ -99,7 +99,7 @@ def test_transition_table_covers_every_exit_and_workload() -> None:
     assert met == {(ended, work) for ended, work in RESTART_RULES if work is not WorkloadKind.GANG}
 
 
-def test_manual_contains_transition_table() -> None:
+def test_manual_contains_restart_transition_table() -> None:
     page = (Path(__file__).parents[3] / "docs/operations/scheduling-policy.md").read_text()
     for ended in AttemptOutcome:
         assert f"| {ended.capitalize()} | {' | '.join(RESTART_RULES[ended, work] for work in WorkloadKind)} |" in page

@@ -27,7 +27,7 @@ RECORDS = {
 
 @pytest.mark.parametrize("phase", Phase)
 @pytest.mark.parametrize("step", Transition)
-def test_every_phase_and_step_follows_table_or_raises(phase, step):
+def test_every_task_transition_follows_the_table_or_raises(phase, step):
     record = RECORDS[phase]
     assert phase_of(record) is phase
     if step in TRANSITIONS[phase]:
@@ -44,7 +44,7 @@ def test_table_covers_all_phases_and_matches_final_states():
 
 
 @given(st.lists(st.sampled_from(list(Transition)), max_size=30))
-def test_attempts_and_tries_never_decrease_and_final_state_stays(steps):
+def test_attempt_counters_never_decrease_and_final_state_never_changes(steps):
     record = TaskRecord()
     for step in steps:
         before = record
@@ -59,7 +59,7 @@ def test_attempts_and_tries_never_decrease_and_final_state_stays(steps):
         assert (phase_of(record) in LIVE) <= bool(record.node)
 
 
-def test_lost_attempt_counts_as_try_but_refused_attempt_does_not():
+def test_lost_attempt_counts_toward_attempt_limit_but_refused_attempt_does_not():
     requested = advance(TaskRecord(), Transition.REQUEST, node="n1")
     assert advance(requested, Transition.REFUSE).tries == 0
     assert advance(advance(requested, Transition.ADMIT), Transition.RETRY).tries == 1

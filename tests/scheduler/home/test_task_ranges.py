@@ -119,7 +119,7 @@ def test_better_ranked_job_gets_slot_when_ranges_expire():
 
 
 @pytest.mark.parametrize("facts", [{"throttle": 3}, {"queueing": Queueing(licences={"tool": 1})}])
-def test_slots_count_toward_throttles_and_quotas(facts):
+def test_task_ranges_count_toward_throttles_and_quotas(facts):
     cluster = RangeCluster(RANGES_FOR_ALL, RANGES_FOR_ALL)
     cluster.request(SetSetting("licence/tool", Licence(count=3), cluster.world.hosts["n1"].unix()))
     job, peak = cluster.submit("n1", array(400, **facts)), 0
@@ -180,7 +180,7 @@ def test_agent_crash_during_range_runs_no_task_twice(name):
     assert (cluster.counts(job), len(cluster.checks.started)) == ({State.SUCCEEDED: 300}, 300)
 
 
-def test_range_sent_to_earlier_boot_uses_no_attempt(monkeypatch):
+def test_task_range_sent_before_agent_restart_uses_no_attempt(monkeypatch):
     cluster = RangeCluster(RANGES_FOR_ALL, RANGES_FOR_ALL)
     cluster.world.hosts["n2"].crash()
     cluster.world.hosts["n2"].start()
@@ -192,7 +192,7 @@ def test_range_sent_to_earlier_boot_uses_no_attempt(monkeypatch):
     assert Counter(task.attempt for task in cluster.tasks(job).values())[1] > 90
 
 
-def test_unfinished_tasks_of_failed_node_rerun_without_using_a_try():
+def test_unfinished_range_tasks_of_failed_node_rerun_without_counting_toward_attempt_limit():
     cluster = RangeCluster(RANGES_FOR_ALL, RANGES_FOR_ALL)
     job = cluster.submit("n1", array(200, attempts_max=1))
     cluster.run(0.25)
@@ -218,13 +218,13 @@ def run_with_faults(seed: int):
 
 @pytest.mark.parametrize("batch", range(2))
 @pytest.mark.slow
-def test_ranges_keep_invariants_under_fault_injection(batch):
+def test_task_ranges_keep_invariants_under_fault_injection(batch):
     results = [run_with_faults(seed) for seed in range(batch * 8, batch * 8 + 8)]
     assert not [format_world(result) for result in results if not result.passed]
     assert sum(result.figures["in ranges"] for result in results) > 500
 
 
-def test_ranges_of_lost_ledger_do_not_block_other_messages():
+def test_task_ranges_of_lost_ledger_do_not_block_other_messages():
     """Unacknowledged range results must not fill the send window that a node shares for all messages to their home."""
     assert run_world(104).passed
 
@@ -239,7 +239,7 @@ def test_fault_injection_detects_started_tasks_treated_as_unstarted(monkeypatch,
 
 
 @pytest.mark.parametrize("seed", [None, 1], ids=["in order", "in any order"])
-def test_packed_records_of_large_array_are_complete_and_compact(seed):
+def test_compacted_task_records_of_large_array_are_complete_and_small(seed):
     draw = random.Random(0).randrange
 
     def done(index):
@@ -262,7 +262,7 @@ def test_packed_records_of_large_array_are_complete_and_compact(seed):
     assert taken_bytes < 45 * len(records)
 
 
-def test_range_sent_to_crashed_agent_is_completed_elsewhere():
+def test_task_range_sent_to_crashed_agent_is_completed_elsewhere():
     cluster = RangeCluster(RANGES_FOR_ALL, RANGES_FOR_ALL, RANGES_FOR_ALL)
     cluster.world.hosts["n3"].crash()
     job = cluster.submit("n1", array(600))

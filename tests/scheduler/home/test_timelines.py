@@ -133,14 +133,16 @@ def test_job_ids_are_never_reused_after_ledger_loss_or_restore(number: int) -> N
         ({"empty": False, "lacks_commits": "restored"}, "restored"),
     ],
 )
-def test_start_evidence_decides_whether_new_timeline_begins(seen: dict[str, object], why: str) -> None:
+def test_signs_of_lost_or_restored_ledger_at_startup_begin_new_job_id_timeline(
+    seen: dict[str, object], why: str
+) -> None:
     reason = StartEvidence(**seen).new_timeline_reason()
     assert why in reason
     assert bool(reason) == bool(why)
 
 
 @pytest.mark.parametrize(("unix_s", "where"), [(0.0, "behind"), (ZERO_UNIX_S + 80 * YEAR_S, "ahead")])
-def test_clock_that_is_years_off_yields_no_ids(unix_s: float, where: str) -> None:
+def test_no_job_ids_are_issued_when_clock_is_years_off(unix_s: float, where: str) -> None:
     with pytest.raises(ClockUnset, match=f"years {where}"):
         first_sequence(unix_s, 9)
 
@@ -157,7 +159,7 @@ def test_home_owns_only_ids_issued_by_its_ledger() -> None:
     assert is_responsible_for((), "a", 21_009), "a home of the first release says nothing"
 
 
-def test_new_timeline_clears_restored_backup_marker() -> None:
+def test_new_job_id_timeline_clears_restored_backup_marker() -> None:
     node = Node()
     node.disk[META][MAY_LACK_COMMITS] = b"{}"
     node.boot()
@@ -240,7 +242,7 @@ def test_late_admission_from_lost_ledger_is_eventually_stopped() -> None:
     assert any(isinstance(action, StopContainer) for action in node.actions)
 
 
-def test_late_gossip_of_new_timeline_orphans_no_task() -> None:
+def test_late_gossip_about_replaced_ledger_orphans_no_task() -> None:
     node = Node(orphan_grace_s=100.0)
     begin_new_timeline(node)
     node.receive("n1", make_admit(timeline="c"))
@@ -301,12 +303,12 @@ def test_home_ignores_tasks_of_other_ledger_with_same_name() -> None:
     assert not any(isinstance(each, Stop | EndedAck) for each in home.sent_items(actions, "n1"))
 
 
-def test_sequence_row_is_readable_by_first_release(holder: Node) -> None:
+def test_stored_job_sequence_is_readable_by_first_release(holder: Node) -> None:
     holder.handle(BeginTimeline("b", LATER))
     assert int(holder.disk[META]["sequence"]) == LATER - 1
 
 
-def test_single_job_restored_from_other_machine_waits_for_manual_release() -> None:
+def test_at_most_once_job_restored_from_other_machine_waits_for_manual_release() -> None:
     home = Dispatcher()
     job = home.submit(on_lost=OnLost.SINGLE)
     ((node, id_),) = home.requested_attempts()

@@ -36,7 +36,7 @@ def home(**config):
     return home
 
 
-def test_task_moves_from_unfit_node_without_using_a_try():
+def test_task_moves_from_faulty_node_without_counting_toward_attempt_limit():
     dispatcher = home()
     job = dispatcher.submit(attempts_max=1)
     ((first, id_),) = dispatcher.requested_attempts()
@@ -74,7 +74,7 @@ def test_task_with_setup_error_is_retried_on_other_node_first():
     assert taken.error in dispatcher.machine.job(job).tasks[0].reason
 
 
-def test_unfit_node_is_retried_with_exponential_backoff():
+def test_faulty_node_is_retried_with_exponential_backoff():
     dispatcher = home(restart_s=1.0, restart_max_s=8.0, retry_max_s=8.0)
     job = dispatcher.submit(attempts_max=1)
     pauses = []
@@ -159,7 +159,7 @@ def test_slow_response_is_not_a_timeout():
     assert len({id_ for _, id_ in dispatcher.requested_attempts()}) == 1
 
 
-def test_all_array_tasks_avoid_unfit_node():
+def test_all_array_tasks_avoid_faulty_node():
     cluster = Cluster(nodes=3, run_mean_s=1.0)
     host = cluster.world.hosts["n2"]
     runs = host._run_container
@@ -211,7 +211,7 @@ def test_clock_that_differs_from_majority_is_wrong():
     assert offsets[1:] == [0, 0, 0]
 
 
-def test_lower_node_number_wins_between_two_clocks():
+def test_lower_node_number_decides_which_of_two_differing_clocks_is_right():
     assert computed_offset((1, -7200.0), (2, 0.0)) == 0
     assert abs(computed_offset((2, 0.0), (1, -7200.0)) - 7200) < 2
 

@@ -80,7 +80,7 @@ def test_job_is_released_from_a_failed_node_when_its_volume_is_deleted() -> None
     assert cluster.states(job) == [State.RUNNING]
 
 
-def test_drained_node_admits_only_a_few_tiny_helpers() -> None:
+def test_drained_node_admits_only_a_few_small_volume_transfer_jobs() -> None:
     cluster = VolumeCluster()
     cluster.world.hosts["n2"].post(Drain(None, cluster.world.hosts["n2"].unix()))
     cluster.run(5.0)

@@ -25,13 +25,13 @@ def test_new_node_takes_smallest_free_number() -> None:
     assert choose_number(claim("c", 0), {"a": claim("a", 1), "b": claim("b", 3)}) == 2
 
 
-def test_earlier_boot_wins_conflicting_claim() -> None:
+def test_node_that_booted_earlier_wins_node_number_conflict() -> None:
     early, late = claim("b", 1, boot_epoch=10), claim("a", 1, boot_epoch=11)
     assert choose_number(early, {"a": late}) == 1
     assert choose_number(late, {"b": early}) == 2
 
 
-def test_settled_claim_beats_earlier_boot() -> None:
+def test_established_node_keeps_its_number_against_node_that_booted_earlier() -> None:
     settled = claim("z", 1, boot_epoch=99, unsettled=False)
     assert choose_number(settled, {"a": claim("a", 1, boot_epoch=1)}) == 1
 

@@ -75,7 +75,7 @@ def test_new_task_is_estimated_from_similar_tasks():
 
 
 @pytest.mark.parametrize("first", [0.05, 0.2], ids=["quiet", "busy"])
-def test_task_of_unknown_kind_is_estimated_from_all_tasks_regardless_of_first_steps(first):
+def test_unfamiliar_task_is_estimated_from_all_tasks_regardless_of_their_early_usage(first):
     estimator = PeakEstimator(0.001)
     for step in range(STEPS_PER_DAY):
         used = first if step < STEPS_PER_HOUR else 0.1

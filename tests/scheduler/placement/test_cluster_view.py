@@ -169,7 +169,7 @@ def test_renumbered_node_loses_leadership_when_it_fails():
     assert (view.leader, view.alive_count) == ("n5", 1)
 
 
-def test_forget_removes_node_unless_alive_or_claimed():
+def test_forgotten_node_is_removed_unless_it_is_alive_or_has_claimed_capacity():
     view = view_of(report("n1", 1), report("n2", 1), report("n3", 1))
     view.set_membership("n2", Membership.FAILED)
     view.set_membership("n3", Membership.FAILED)

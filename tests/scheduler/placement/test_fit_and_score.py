@@ -73,6 +73,6 @@ def test_constraints_match_labels():
     assert first_unmet((Constraint("rack"),), labels) == Constraint("rack")
 
 
-def test_mix_bits_distributes_evenly():
+def test_tie_break_hash_distributes_evenly():
     assert len({mix_bits(number) % 1000 for number in range(2000)}) > 700
     assert all(0 <= mix_bits(number) < 1 << 32 for number in range(100))

@@ -38,7 +38,7 @@ def best_by_scan(finder: PlacementEngine, nodes: dict[str, Node], request: Resou
 
 @pytest.mark.parametrize("steps", [4, 20, 200])
 @pytest.mark.parametrize("world", range(12))
-def test_every_choice_matches_full_scan(world: int, steps: int):
+def test_grid_index_picks_same_node_as_full_scan(world: int, steps: int):
     rng = random.Random(f"{world} {steps}")
     finder = PlacementEngine(POLICIES["best-fit"], steps)
     extra = WHOLE if world % 2 else NOTHING  # agents' third resource affects the ordering

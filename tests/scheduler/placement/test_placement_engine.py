@@ -174,7 +174,7 @@ class Cluster:
 @pytest.mark.parametrize("per_mille", [0, 5, 100])
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.slow
-def test_engine_matches_full_scan(policy: str, per_mille: int, seed: int) -> None:
+def test_placement_engine_matches_full_scan(policy: str, per_mille: int, seed: int) -> None:
     cluster = Cluster(seed, policy, per_mille)
     steps = 1000 // per_mille if per_mille else 1_000_000
     for _ in range(120):
@@ -190,7 +190,7 @@ def test_engine_matches_full_scan(policy: str, per_mille: int, seed: int) -> Non
 
 def test_engine_matches_full_scan_after_change_log_is_truncated(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(finder, "CHANGES_MAX", 10)
-    test_engine_matches_full_scan("best-fit", 5, 1)
+    test_placement_engine_matches_full_scan("best-fit", 5, 1)
 
 
 def test_frequently_queried_index_is_never_rebuilt(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -232,7 +232,7 @@ def test_placement_respects_capacity_and_constraints(policy: str) -> None:
             assert first_unmet(query.constraints, node.labels) is None
 
 
-def test_best_returns_nodes_in_placement_order() -> None:
+def test_best_candidate_nodes_are_listed_in_placement_order() -> None:
     cluster = Cluster(5, "best-fit", 5)
     request, avoid = Resources(1, 1), set[str]()
     for name in cluster.view.best(request, (), 9, count=5):
@@ -240,7 +240,7 @@ def test_best_returns_nodes_in_placement_order() -> None:
         avoid.add(name)
 
 
-def test_buckets_are_monotonic_and_match_their_minimum() -> None:
+def test_capacity_buckets_are_monotonic_and_match_their_lower_bound() -> None:
     buckets = [bucket_of(amount) for amount in range(-5, 5000)]
     assert buckets == sorted(buckets)
     for bucket in range(1, buckets[-1]):

@@ -53,7 +53,7 @@ def spec(name: str = "web", tasks: int = 1, **placement: object) -> JobSpec:
 # --- Rule syntax and tags
 
 
-def test_running_tags_count_added_and_dropped_tasks():
+def test_affinity_tag_counts_follow_started_and_finished_tasks():
     running_tags, others = RunningTags(), spec("db", labels=("tier=db",))
     for index in range(3):
         running_tags.add(AllocationId(1001, index, 1), SPEC)
@@ -68,7 +68,7 @@ def test_running_tags_count_added_and_dropped_tasks():
     assert running_tags.as_label() == running_tags.for_report() == ""
 
 
-def test_report_has_bounded_tags_and_prefers_those_used_by_rules():
+def test_node_report_limits_affinity_tags_and_prefers_those_used_by_rules():
     running_tags = RunningTags()
     running_tags.add(AllocationId(1, 0, 1), spec("first", per_node=1))
     for job in range(2, 500):
@@ -79,7 +79,7 @@ def test_report_has_bounded_tags_and_prefers_those_used_by_rules():
     assert tag_count(running_tags.for_report(), tag("name:job499")) == 1
 
 
-def test_in_flight_tags_are_added_to_reported_tags():
+def test_affinity_tags_of_in_flight_tasks_are_added_to_reported_tags():
     runs = merge_tags(",aaaaaa:2,", {"aaaaaa": 1, "bbbbbb": 4})
     assert (tag_count(runs, "aaaaaa"), tag_count(runs, "bbbbbb"), tag_count(runs, "cccccc")) == (3, 4, 0)
 
@@ -133,7 +133,7 @@ def place(view: ClusterView, job_spec: JobSpec, count: int, job: int = 0) -> dic
     return view.place(job_spec.request, affinity_constraints(job_spec, job), count, job)
 
 
-def test_near_and_apart_select_nodes_by_running_tasks():
+def test_affinity_and_anti_affinity_select_nodes_by_running_tasks():
     view = view_of({"n1": [], "n2": [(7, spec("db"))], "n3": [(8, spec("db", labels=("hot",)))], "n4": []})
     assert set(place(view, spec(near=("name:db",)), 20)) == {"n2", "n3"}
     assert set(place(view, spec(near=("name:db",), apart=("label:hot",)), 1)) == {"n2"}

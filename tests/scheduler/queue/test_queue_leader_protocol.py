@@ -387,7 +387,7 @@ def test_reservation_for_gang_counts_releases_of_in_flight_placements():
     assert {hold.shadow_in_s for hold in reserved.values()} == {100.0}
 
 
-def test_holds_of_started_job_do_not_block_others_in_same_pass():
+def test_capacity_holds_of_started_job_do_not_block_others_in_same_pass():
     lead = leader_of_full_cluster()
     lead.report_pending("n2", 1002, cpu=500, nodes=2)
     lead.report("n2", 1000, ends=(ExpectedRelease(50_000, Resources(1000, 0)),))
@@ -403,7 +403,7 @@ def test_holds_of_started_job_do_not_block_others_in_same_pass():
     assert [go.job for go in placements_in(sent)] == [1003]
 
 
-def test_gang_gets_new_holds_after_aborted_reservation():
+def test_gang_gets_new_capacity_holds_after_aborted_reservation():
     lead = LeaderHarness().begin()
     lead.report_pending("n2", 1002, nodes=2, attempt=1)
     (gang_placement,) = gang_placements_in(lead.sent)
@@ -420,7 +420,7 @@ def test_gang_gets_new_holds_after_aborted_reservation():
     assert [go.node for go in lead.report_pending("n3", 2003, estimate_s=50.0)] == ["n2"]
 
 
-def test_holds_go_to_nodes_that_free_last_and_long_jobs_use_the_rest():
+def test_backfill_reserves_nodes_that_free_up_last_and_long_jobs_use_the_rest():
     lead = LeaderHarness(nodes=("n2", "n3", "n4", "n5")).begin()
     for name in ("n4", "n5"):
         lead.report(name, 1000, ends=(ExpectedRelease(50_000, Resources(1000, 0)),))
@@ -442,7 +442,7 @@ def test_only_job_with_reservation_gets_expected_start():
     assert starts == {1002: pytest.approx(50 - lead.now - 10), 1003: None}
 
 
-def test_short_jobs_take_held_nodes_first():
+def test_short_jobs_are_backfilled_on_reserved_nodes_first():
     lead = LeaderHarness(nodes=("n2", "n3", "n4", "n5")).begin()
     for name in ("n4", "n5"):
         lead.report(name, 1000, ends=(ExpectedRelease(50_000, Resources(1000, 0)),))
@@ -452,7 +452,7 @@ def test_short_jobs_take_held_nodes_first():
     assert go.node in held
 
 
-def test_changed_holds_are_sent_before_dependent_placements():
+def test_changed_capacity_holds_are_sent_before_dependent_placements():
     lead = LeaderHarness(nodes=("n2", "n3", "n4")).begin()
     lead.report("n2", 1000)
     lead.report_pending("n2", 1002, wanted=0)
@@ -465,7 +465,7 @@ def test_changed_holds_are_sent_before_dependent_placements():
     assert kinds == [HoldCapacity, HoldCapacity, PlaceTasks]
 
 
-def test_head_without_expected_start_holds_nothing_and_blocks_nothing():
+def test_first_job_without_expected_start_reserves_nothing_and_blocks_nothing():
     lead = LeaderHarness().begin()
     lead.report("n2", 1000)
     lead.report_pending("n2", 1002, nodes=2)
@@ -473,7 +473,7 @@ def test_head_without_expected_start_holds_nothing_and_blocks_nothing():
     assert [go.node for go in lead.report_pending("n3", 1003, estimate_s=1e6)] == ["n3"]
 
 
-def test_gang_larger_than_cluster_is_set_aside_until_cluster_grows():
+def test_gang_larger_than_cluster_is_skipped_until_cluster_grows():
     lead = LeaderHarness().begin()
     lead.report_pending("n2", 1002, nodes=3)
     assert lead.published[-1].waiting == 0
@@ -488,7 +488,7 @@ def test_queue_counts_all_tasks_of_gang():
     assert [view.wanted for view in lead.machine.waiting()] == [6]
 
 
-def test_holds_are_withdrawn_when_job_is_no_longer_pending():
+def test_capacity_holds_are_withdrawn_when_job_is_no_longer_pending():
     lead = LeaderHarness().begin()
     lead.report("n2", 1000, ends=(ExpectedRelease(50_000, Resources(1000, 0)),))
     lead.report_pending("n2", 1002, nodes=2)
@@ -496,7 +496,7 @@ def test_holds_are_withdrawn_when_job_is_no_longer_pending():
     assert {hold.amount for hold in holds(lead.sent).values()} == {Resources()}
 
 
-def test_holds_are_renewed_while_job_is_pending():
+def test_capacity_holds_are_renewed_while_job_is_pending():
     lead = LeaderHarness(hold_ttl_s=9.0).begin()
     lead.report("n2", 1000, ends=(ExpectedRelease(500_000, Resources(1000, 0)),))
     lead.report_pending("n2", 1002, nodes=2)
@@ -576,33 +576,33 @@ def test_late_release_of_older_attempt_keeps_newer_reservation():
     assert worker.started == [AllocationId(1002, 0, 2)]
 
 
-def test_hold_applies_to_others_but_not_to_its_home_or_job():
+def test_capacity_hold_applies_to_others_but_not_to_its_home_or_job():
     assert worker_with_hold().admit("n2", 1002).cause == "held for job 1004"
     assert isinstance(worker_with_hold().admit("n4", 2004), Admitted)
     assert isinstance(worker_with_hold().admit("n2", 1004), Admitted)
 
 
-def test_hold_exempts_better_ranked_jobs_and_jobs_finishing_within_5_ms_slack():
+def test_capacity_hold_exempts_better_ranked_jobs_and_jobs_finishing_within_5_ms_slack():
     assert isinstance(worker_with_hold().admit("n2", 1002, rank=(-1.0, 9.0), epoch=1001), Admitted)
     assert isinstance(worker_with_hold().admit("n2", 1002, limit_s=50.004), Admitted)
     assert isinstance(worker_with_hold().admit("n2", 1002, limit_s=50.006), Refused)
 
 
-def test_task_that_fits_beside_hold_is_admitted():
+def test_task_that_fits_beside_capacity_hold_is_admitted():
     worker = Worker()
     worker.hold(1004, amount=Resources(600, 0))
     assert isinstance(worker.admit("n2", 1002, cpu=400), Admitted)
     assert isinstance(worker.admit("n2", 2002, cpu=100), Refused)
 
 
-def test_late_hold_message_does_not_revive_released_hold():
+def test_late_message_does_not_revive_released_capacity_hold():
     worker = Worker()
     worker.hold(1004, sequence=7, amount=Resources())
     worker.hold(1004, sequence=6)
     assert isinstance(worker.admit("n2", 1002), Admitted)
 
 
-def test_hold_expires_unless_renewed():
+def test_capacity_hold_expires_unless_renewed():
     worker = Worker(hold_ttl_s=10.0)
     worker.hold(1004)
     worker.now += 9.9
@@ -611,20 +611,20 @@ def test_hold_expires_unless_renewed():
     assert isinstance(worker.admit("n2", 1002, 2), Admitted)
 
 
-def test_hold_is_released_when_job_starts_and_late_renewal_is_ignored():
+def test_capacity_hold_is_released_when_job_starts_and_late_renewal_is_ignored():
     worker = worker_with_hold()
     assert isinstance(worker.admit("n4", 1004, 1, cpu=500), Admitted)
     worker.hold(1004, sequence=2)
     assert isinstance(worker.admit("n2", 1002, cpu=500), Admitted)
 
 
-def test_hold_is_released_when_its_home_fails():
+def test_capacity_hold_is_released_when_its_home_fails():
     worker = worker_with_hold()
     worker.handle(MemberFailed("n4"))
     assert isinstance(worker.admit("n2", 1002), Admitted)
 
 
-def test_new_leader_expires_old_holds_and_fences_old_epoch():
+def test_new_leader_expires_old_capacity_holds_and_fences_old_epoch():
     worker = worker_with_hold()
     worker.receive("n1", SyncRequest(2001))
     worker.hold(2004, sequence=9, epoch=1001)
@@ -658,14 +658,14 @@ def test_node_reports_expected_releases_to_new_leader():
     assert fresh.report.clock_ms == 5000
 
 
-def test_hold_does_not_block_placement_issued_after_it():
+def test_capacity_hold_does_not_block_placement_issued_after_it():
     worker = Worker()
     worker.hold(1004, sequence=5)
     assert isinstance(worker.admit("n2", 1002, epoch=1001, directive_id=4), Refused)
     assert isinstance(worker.admit("n2", 1002, 2, epoch=1001, directive_id=6), Admitted)
 
 
-def test_holds_are_resent_until_acknowledged():
+def test_capacity_holds_are_resent_until_acknowledged():
     lead = LeaderHarness().begin()
     lead.report("n2", 1000, ends=(ExpectedRelease(50_000, Resources(1000, 0)),))
     lead.report_pending("n2", 1002, nodes=2)

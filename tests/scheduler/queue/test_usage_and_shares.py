@@ -38,7 +38,7 @@ weights = st.builds(Ranking, priority_s=st.floats(0, 1e5), share_s=st.floats(0, 
 
 
 @given(jobs, jobs, weights)
-def test_overtaking_is_bounded_by_priority_and_share_weights(
+def test_jobs_overtake_older_jobs_only_within_priority_and_fair_share_weights(
     mine: tuple[int, float, float], other: tuple[int, float, float], by: Ranking
 ) -> None:
     worth_s = (other[0] - mine[0]) * by.priority_s + (other[2] - mine[2]) * by.share_s
@@ -93,7 +93,7 @@ def test_more_shares_allow_more_usage() -> None:
     assert shares.factor("a", "ana") > shares.factor("b", "ben")
 
 
-def test_only_jobs_with_changed_factor_are_reranked_in_slices() -> None:
+def test_only_jobs_with_changed_fair_share_factor_are_reranked_in_slices() -> None:
     settings = ClusterSettings()
     shares = FairShare(settings)
     for job in range(500):
@@ -129,7 +129,9 @@ def test_other_owners_are_reranked_instead_of_dominant_owner() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_queue_order_matches_factors_after_incremental_reranking(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queue_order_matches_fair_share_factors_after_incremental_reranking(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(fair_share, "ANCHOR_JOBS_MIN", seed % 5 * 10)
     monkeypatch.setattr(fair_share, "RERANK_BATCH_SIZE", 7)
     for module in (fair_share, waitlist):

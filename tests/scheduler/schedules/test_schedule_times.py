@@ -141,17 +141,17 @@ def test_periods_count_from_start_and_keywords_match_cron():
         ("0 9 * * MON#1", "0 9 * * MON#1", "0 9 * * 1#1"), ("@monthly", "@monthly", "0 0 1 * *"),
     ],
 )  # fmt: skip
-def test_words_are_stored_in_a_spelling_that_all_releases_understand(typed: str, stored: str, cron: str):
+def test_schedule_keywords_are_stored_in_a_spelling_that_all_releases_accept(typed: str, stored: str, cron: str):
     assert canonical(typed) == stored
     assert next_times(ScheduleTimes(stored, "UTC", 0), 10**9, 9) == next_times(ScheduleTimes(cron, "UTC", 0), 10**9, 9)
 
 
 @pytest.mark.parametrize("every", ["sunrise", "months", "mon-fried", "mo", "mon,", "wedding@10:00", "hour@3:15"])
-def test_unknown_words_are_refused(every: str):
+def test_unknown_schedule_keywords_are_refused(every: str):
     with pytest.raises(InvalidSpec):
         canonical(every)
 
 
 @pytest.mark.parametrize(("stored", "cron"), [("sunrise", "0 0 * * 0"), ("monthly", "0 0 1 * *")])
-def test_words_stored_by_earlier_releases_still_run(stored: str, cron: str):
+def test_schedule_keywords_stored_by_earlier_releases_still_run(stored: str, cron: str):
     assert next_times(ScheduleTimes(stored, "UTC", 0), 10**9, 9) == next_times(ScheduleTimes(cron, "UTC", 0), 10**9, 9)

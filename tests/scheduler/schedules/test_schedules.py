@@ -102,7 +102,7 @@ def test_only_majority_side_of_partition_runs_schedule():
 
 @pytest.mark.parametrize(("missed", "made_up_for"), [(Missed.LAST, 1), (Missed.NONE, 0)])
 @pytest.mark.slow
-def test_missed_policy_catches_up_last_run_or_none_after_outage(missed, made_up_for):
+def test_missed_run_policy_catches_up_last_run_or_none_after_outage(missed, made_up_for):
     cluster = ScheduleCluster()
     first = cluster.set("1h", missed=missed).next_unix_s
     for host in cluster.world.hosts.values():

@@ -115,7 +115,7 @@ def test_rollout_converges_within_unavailability_and_surge_bounds(in_place: bool
         assert highest <= max(before, replicas) + at_once, seed
 
 
-def test_unproven_version_is_abandoned_after_two_failures_but_proven_one_is_not() -> None:
+def test_version_that_was_never_healthy_is_abandoned_after_two_failures_but_others_are_not() -> None:
     failing = RolloutInstance(7, 2, ready=False, node="n1", failures=FAILURES_MAX, why="exit code 3")
     assert next_step(RolloutGoal(2, 1, 1, proven=False), [failing]).abort_reason == "exit code 3"
     assert not next_step(RolloutGoal(2, 1, 1, proven=True), [failing]).abort_reason

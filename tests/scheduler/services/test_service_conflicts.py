@@ -11,7 +11,7 @@ from scheduler.model.spec.networking import Networking, Publish
 from tests.scheduler.services.test_services import KEY, ServiceCluster, version
 
 
-def test_controller_replicates_the_address_step_and_updates_keep_it() -> None:
+def test_service_address_choice_is_replicated_and_survives_updates() -> None:
     cluster = ServiceCluster()
     cluster.deploy(1)
     cluster.world.hosts["n2"].post(PinServiceAddress(KEY, 2))

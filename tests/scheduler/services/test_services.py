@@ -150,7 +150,7 @@ def test_three_replicas_run_on_three_nodes_and_all_nodes_route_to_them():
     assert [cluster.serving(name) for name in cluster.world.hosts] == [[1, 1, 1]] * 3
 
 
-def test_unchecked_instance_gets_requests_only_after_delay_while_others_serve():
+def test_instance_without_health_check_gets_requests_only_after_delay_while_others_serve():
     cluster = ServiceCluster()
     for number in (1, 2):
         cluster.request(cluster.deploy_event(replace(version(number), life=Life()), replicas=2))

@@ -181,7 +181,7 @@ def test_starting_site_reports_reason_and_whether_it_is_unschedulable() -> None:
     assert harness.ensure(msgspec.structs.replace(site("b:u:huge:1", "huge"), spec=huge)).hopeless
 
 
-def test_unplaceable_spec_is_replaced_by_next_spec() -> None:
+def test_unplaceable_site_spec_is_replaced_by_next_spec() -> None:
     harness = SiteHarness()
     huge = msgspec.structs.replace(site(), spec=msgspec.structs.replace(SPEC, request=Resources(250, 1 << 40)))
     first = harness.ensure(huge).job
@@ -195,7 +195,7 @@ def test_unplaceable_spec_is_replaced_by_next_spec() -> None:
     assert harness.ensure(huge).job == fixed
 
 
-def test_changed_spec_bypasses_breaker_backoff_a_limited_number_of_times() -> None:
+def test_changed_site_spec_bypasses_circuit_breaker_a_limited_number_of_times() -> None:
     harness = SiteHarness()
     specs = [msgspec.structs.replace(SPEC, pids_max=100 + number) for number in range(6)]
 
@@ -364,7 +364,7 @@ def test_request_for_stopping_site_restarts_it_after_exit() -> None:
     assert len(harness.jobs) == 2
 
 
-def test_crash_loop_opens_breaker_with_increasing_backoff() -> None:
+def test_crash_loop_opens_circuit_breaker_with_increasing_backoff() -> None:
     harness = SiteHarness()
     pauses = []
     for _ in range(3):
@@ -457,7 +457,7 @@ def test_site_is_awake_only_after_readiness_probe() -> None:
     assert harness.ensure().address == "10.77.2.5"
 
 
-def test_failed_readiness_probe_opens_breaker() -> None:
+def test_failed_readiness_probe_opens_circuit_breaker() -> None:
     harness = SiteHarness()
     job = harness.ensure().job
     harness.call("on_unready", SiteUnready(KEY, "nothing listens on port 8080", harness.start_container(job)))
@@ -653,7 +653,7 @@ def test_site_keeps_old_version_if_successor_is_unhealthy() -> None:
     assert len(harness.jobs) == 3
 
 
-def test_failed_successor_is_cancelled_and_retried() -> None:
+def test_failed_replacement_container_is_cancelled_and_retried() -> None:
     harness = SiteHarness()
     old = awake(harness)
     harness.call("on_evict", old)
@@ -668,7 +668,7 @@ def test_failed_successor_is_cancelled_and_retried() -> None:
     assert harness.ensure().job == new
 
 
-def test_starting_successor_takes_over_when_old_container_exits() -> None:
+def test_starting_replacement_container_takes_over_when_old_one_exits() -> None:
     harness = SiteHarness()
     old = awake(harness)
     harness.call("on_evict", old)
@@ -746,12 +746,12 @@ site_records = st.builds(ControlledSite, st.just(KEY), st.booleans(), st.sampled
 
 
 @given(site_records, site_records)
-def test_exactly_one_of_two_controllers_yields(mine: ControlledSite, theirs: ControlledSite) -> None:
+def test_exactly_one_of_two_conflicting_site_controllers_yields(mine: ControlledSite, theirs: ControlledSite) -> None:
     assert loses_to(mine, "n1", theirs, "n2") is not loses_to(theirs, "n2", mine, "n1")
 
 
 @given(st.permutations(["n1"] * 3 + ["n2"] * 3), st.integers(0, 50))
-def test_exactly_one_of_two_concurrent_claims_wins(order: list[str], number: int) -> None:
+def test_exactly_one_of_two_nodes_that_claim_a_site_concurrently_wins(order: list[str], number: int) -> None:
     """Each node begins its claim, is received by the other node, and receives the response.
 
     The six steps interleave in any order.
@@ -800,7 +800,7 @@ def requested_resources(harness: SiteHarness, job: int) -> tuple[int, int, int]:
     return spec.request.cpu_milli, spec.request.memory_bytes >> 20, spec.limit.memory_bytes >> 20
 
 
-def test_site_request_follows_measured_usage_and_limit_stays() -> None:
+def test_site_resource_request_follows_measured_usage_and_limit_is_unchanged() -> None:
     harness = SiteHarness()
     job = awake(harness)
     assert requested_resources(harness, job) == (10, 24, 64), "a part, while nobody knows"
@@ -831,7 +831,7 @@ def test_restart_replaces_awake_container_without_downtime_and_stops_frozen_one(
     assert harness.jobs[successor].record.cancelled
 
 
-def test_new_site_request_follows_application_usage_even_after_restart() -> None:
+def test_resource_request_of_new_site_follows_application_usage_even_after_restart() -> None:
     harness = SiteHarness()
     job = awake(harness, site(application="php"))
     harness.advance(301)

@@ -25,7 +25,7 @@ def winning_owner(*sites: Site) -> str:
     return owners.pop()
 
 
-def test_older_of_two_user_claims_wins():
+def test_older_of_two_user_claims_to_a_hostname_wins():
     ana, bob = (
         with_claims(with_declared_hosts(make_site(name), at), None, 900.0)
         for name, at in (("ana", 200.0), ("bob", 100.0))
@@ -49,7 +49,7 @@ def test_reverse_proxy_claim_beats_user_claim_and_is_not_refreshed_by_repetition
     assert with_claims(ana, ana, 700.0) == ana, "waking it says nothing of its hosts"
 
 
-def test_claims_of_earlier_releases_rank_between_reverse_proxies_and_users():
+def test_hostname_claims_of_earlier_releases_rank_between_reverse_proxies_and_users():
     old = with_claims(make_site("old"), None, 100.0)
     assert old.since == ()
     user = with_claims(with_declared_hosts(make_site("ana"), 50.0), None, 100.0)

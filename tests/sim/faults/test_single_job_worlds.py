@@ -35,7 +35,7 @@ def plan(seed: int, features: FaultKinds = FAULTS) -> Plan:
 
 @pytest.mark.parametrize("batch", range(4))
 @pytest.mark.slow
-def test_no_two_attempts_of_single_job_run_at_once(batch: int) -> None:
+def test_no_two_attempts_of_at_most_once_job_run_concurrently(batch: int) -> None:
     for seed in range(batch * 10, batch * 10 + 10):
         result = run_world(seed, plan=plan(seed))
         assert result.passed, format_world(result)
@@ -46,13 +46,13 @@ def violated_guarantees(seeds: range) -> set[str]:
 
 
 @pytest.mark.slow
-def test_two_attempts_overlap_without_waiting_for_lease(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_attempts_overlap_if_home_does_not_wait_for_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RestartPolicy, "may_still_run", lambda *_: False)
     assert "a single job never runs twice" in violated_guarantees(range(12))
 
 
 @pytest.mark.slow
-def test_single_jobs_move_from_nodes_that_stay_unreachable() -> None:
+def test_at_most_once_jobs_move_from_nodes_that_stay_unreachable() -> None:
     """This shows that the worlds above really do lose tasks."""
     moved = 0
     for seed in range(10):

@@ -13,7 +13,7 @@ def soak(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, SOAK, *arguments], capture_output=True, text=True, timeout=120, check=False)
 
 
-def test_soak_resumes_where_it_stopped(tmp_path: Path) -> None:
+def test_soak_run_resumes_at_next_untried_seed(tmp_path: Path) -> None:
     file = tmp_path / "soak.jsonl"
     first = soak("--seeds", "2", "--file", str(file))
     assert first.returncode == 0, first.stderr

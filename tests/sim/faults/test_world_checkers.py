@@ -127,7 +127,7 @@ def test_detects_home_that_never_reports_pending_jobs(monkeypatch: pytest.Monkey
     assert is_violated("every runnable job finishes")
 
 
-def test_detects_claim_that_is_never_released(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_capacity_claim_that_is_never_released(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ClusterView, "release", noop)
     assert is_violated("no resources leak")
 
@@ -137,7 +137,7 @@ def test_detects_container_that_is_never_removed(monkeypatch: pytest.MonkeyPatch
     assert is_violated("no resources leak")
 
 
-def test_detects_attempt_that_is_never_cleared(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_answered_admission_request_that_is_never_cleared(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attempts.Attempts, "on_response", noop)
     assert is_violated("no resources leak")
 
@@ -262,7 +262,7 @@ def test_detects_node_that_mistakes_new_job_for_old_one(monkeypatch: pytest.Monk
 PROTECTED = FaultKinds(protected=True, singles=True)
 
 
-def test_detects_failover_without_newest_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_failover_that_loses_newest_ledger_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     def half(self: HostLedger, other: HostLedger) -> None:
         for table in (JOBS, TASKS):
             self._host.disk[table] = dict(list(other._host.disk[table].items())[:-1])

@@ -15,19 +15,19 @@ SEEDS_EACH = 10
 
 
 @pytest.mark.parametrize("batch", range(20))
-def test_no_world_violates_guarantee(batch: int) -> None:
+def test_no_random_simulation_violates_a_guarantee(batch: int) -> None:
     for seed in range(batch * SEEDS_EACH, (batch + 1) * SEEDS_EACH):
         result = run_world(seed)
         assert result.passed, format_world(result)
 
 
-def test_world_with_many_nodes_and_homes_violates_no_guarantee() -> None:
+def test_simulation_with_many_nodes_and_homes_violates_no_guarantee() -> None:
     result = run_world(5, nodes=20, homes=5)
     assert result.passed, format_world(result)
 
 
 @pytest.mark.parametrize("batch", range(4))
-def test_no_world_violates_guarantee_with_real_gossip(batch: int) -> None:
+def test_no_simulation_with_real_gossip_violates_a_guarantee(batch: int) -> None:
     for seed in range(batch * 5, (batch + 1) * 5):
         result = run_world(seed, gossip=True)
         assert result.passed, format_world(result)
@@ -60,7 +60,7 @@ def test_same_seed_gives_identical_trace() -> None:
     assert first.figures == second.figures
 
 
-def test_passing_drawn_parameters_explicitly_gives_same_world() -> None:
+def test_passing_randomly_chosen_parameters_explicitly_gives_same_simulation() -> None:
     drawn = run_world(11)
     named = run_world(11, nodes=len(drawn.plan.nodes), homes=len(drawn.plan.homes))
     assert named.figures == drawn.figures
@@ -68,7 +68,7 @@ def test_passing_drawn_parameters_explicitly_gives_same_world() -> None:
     assert drawn.command.endswith(" --seed 11")
 
 
-def test_worlds_contain_many_faults() -> None:
+def test_random_simulations_contain_many_faults() -> None:
     results = [run_world(seed) for seed in range(12)]
     assert sum(result.figures["containers"] for result in results) > 200
     assert sum(result.figures["lost"] for result in results) > 50

@@ -62,7 +62,7 @@ def test_shrinking_respects_run_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     assert shrink(first_violating_world("acknowledged changes are durable"), runs_max=3).runs == 3
 
 
-def test_world_without_violations_cannot_be_shrunk() -> None:
+def test_simulation_without_violations_cannot_be_shrunk() -> None:
     with pytest.raises(ValueError, match="seed 1: it violated no guarantee"):
         shrink(run_world(1, nodes=2, jobs=2))
 

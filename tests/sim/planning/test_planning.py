@@ -103,7 +103,7 @@ def test_resample_keeps_days_intact_and_is_deterministic(seed: int) -> None:
             assert (job.submit_s - offset) % DAY_S == pytest.approx((by_id[job.id] - offset) % DAY_S)
 
 
-def test_resampled_visits_keep_their_duration() -> None:
+def test_resampled_tasks_keep_their_duration() -> None:
     visits = [Visit(float(at), at + 50.0, Demand(1000, 1)) for at in range(0, 1400, 10)]
     drawn = resample_visits(visits, 5)
     assert all(visit.leave_s - visit.arrive_s == pytest.approx(50) for visit in drawn)

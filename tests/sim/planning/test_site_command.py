@@ -40,7 +40,7 @@ def dump(directory: Path) -> str:
     return str(path)
 
 
-def test_simulated_waits_are_compared_with_dump_and_larger_site(tmp_path: Path) -> None:
+def test_simulated_waits_are_compared_with_sacct_dump_and_larger_cluster(tmp_path: Path) -> None:
     conf, output_dir = tmp_path / "slurm.conf", tmp_path / "made"
     conf.write_text(CONF)
     words = [str(conf), "--sacct", dump(tmp_path), "-o", str(output_dir), "--report", str(tmp_path / "weeks.html")]
@@ -64,7 +64,7 @@ def test_simulated_waits_are_compared_with_dump_and_larger_site(tmp_path: Path) 
     assert json.loads(again.stdout)["mean_wait_s"] == waits["as it is"]["all"]["mean_s"]
 
 
-def test_report_starts_with_questions_and_ends_with_assumptions(tmp_path: Path) -> None:
+def test_report_starts_with_scenarios_and_ends_with_assumptions(tmp_path: Path) -> None:
     conf, page = tmp_path / "slurm.conf", tmp_path / "weeks.html"
     conf.write_text(CONF)
     done = CliRunner().invoke(site, [str(conf), "--sacct", dump(tmp_path), "-o", str(tmp_path), "--report", str(page)])
@@ -91,7 +91,7 @@ def test_report_starts_with_questions_and_ends_with_assumptions(tmp_path: Path) 
         ("NodeName=n[3-20] CPUs=4\n", "21 a user", "What if each user were limited to 21 processors at a time?"),
     ],
 )  # fmt: skip
-def test_what_if_questions_depend_on_site(tmp_path: Path, more: str, name: str, question: str) -> None:
+def test_what_if_scenarios_depend_on_slurm_configuration(tmp_path: Path, more: str, name: str, question: str) -> None:
     conf = tmp_path / "slurm.conf"
     conf.write_text(CONF + more)
     done = CliRunner().invoke(site, [str(conf), "--sacct", dump(tmp_path), "-o", str(tmp_path), "--json"])
@@ -101,7 +101,7 @@ def test_what_if_questions_depend_on_site(tmp_path: Path, more: str, name: str, 
     assert any(question in each for each in report["answers"])
 
 
-def test_without_dump_files_are_written_and_report_is_refused(tmp_path: Path) -> None:
+def test_without_sacct_dump_cluster_files_are_written_and_report_is_refused(tmp_path: Path) -> None:
     conf = tmp_path / "slurm.conf"
     conf.write_text(CONF)
     assert CliRunner().invoke(site, [str(conf), "-o", str(tmp_path)]).exit_code == 0

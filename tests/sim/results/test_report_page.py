@@ -112,7 +112,7 @@ def test_agent_replay_shows_which_nodes_ran_jobs() -> None:
     assert [part["noun"] for part in parts if part["kind"] == "grid"] == ["node"]
 
 
-def test_visit_replay_shows_mean_fill_of_each_node() -> None:
+def test_task_replay_shows_mean_utilization_of_each_node() -> None:
     nodes = [NodeSpec(name, 8000, 8192) for name in ("a", "b")]
     visits = [Visit(0, 50, Demand(8000, 1024)), Visit(0, 1000, Demand(4000, 1024)), Visit(100, 200, Demand(1, 1))]
     run = visit(nodes, visits, "first-fit", landed=True)

@@ -21,7 +21,7 @@ def work(*jobs: Job) -> Workload:
 TWO = work(Job(1, 0, 100, 100, 4, 7), Job(2, 10, 50, 60, 4, 8))
 
 
-def test_figures_of_two_consecutive_jobs() -> None:
+def test_metrics_of_two_consecutive_jobs_match_hand_calculation() -> None:
     result = summarise(replay_jobs(TWO, 4, "fcfs"))
     assert (result.jobs, result.max_wait_s, result.mean_wait_s, result.makespan_s) == (2, 90, 45, 150)
     assert result.avg_bounded_slowdown == pytest.approx((1 + 140 / 50) / 2)

@@ -104,7 +104,7 @@ def test_gpus_are_discovered_unless_configured_explicitly(described: Path) -> No
     assert rules(instances) == ["c 1:3 rw", "c 1:3 rwm", "c 1:5 rw", "c 1:7 rw"]
 
 
-def test_gpu_described_by_several_specs_is_listed_once(described: Path) -> None:
+def test_gpu_described_by_several_cdi_files_is_listed_once(described: Path) -> None:
     again = {
         "management.nvidia.com/gpu": {"all": ["/dev/zero", "/dev/full"]},
         "k8s.device-plugin.nvidia.com/gpu": {"GPU-1": ["/dev/zero"], "GPU-2": ["/dev/full"]},
@@ -161,7 +161,7 @@ def test_device_has_one_holder_until_released(tmp_path: Path) -> None:
     assert again.acquire("c", {"gpu": 2})["gpu"] == one
 
 
-def test_typed_request_gets_its_type_and_untyped_request_avoids_rare_types(tmp_path: Path) -> None:
+def test_gpu_request_gets_its_type_and_untyped_request_avoids_rare_types(tmp_path: Path) -> None:
     device_pool = make_pool(tmp_path)
     assert [each.type for each in device_pool.acquire("a", {"gpu": 1})["gpu"]] == ["a100"]
     assert "t4" in [each.type for each in device_pool.acquire("b", {"gpu": 2, "gpu/t4": 1})["gpu"]]
@@ -169,12 +169,12 @@ def test_typed_request_gets_its_type_and_untyped_request_avoids_rare_types(tmp_p
         device_pool.acquire("c", {"gpu": 1, "gpu/t4": 1})
 
 
-def test_granting_commonly_allowed_device_yields_single_rule() -> None:
+def test_cgroup_rules_for_the_same_device_are_merged() -> None:
     """The kernel merges the rules of one device, and the cgroup is later compared with the rules that were written."""
     assert merge_rules(["c 1:7 rwm", "c 1:7 rw", "c 10:229 mr"]) == {"c 1:7 rwm", "c 10:229 rm"}
 
 
-def test_symlink_hook_is_emulated_and_other_edits_are_reported(
+def test_cdi_symlink_hook_is_emulated_and_other_hooks_are_reported(
     described: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     links = [
@@ -200,7 +200,9 @@ def test_symlink_hook_is_emulated_and_other_edits_are_reported(
     assert "update-ldcache" not in logged
 
 
-async def test_late_and_changed_specs_are_read(described: Path, autojump_clock: object, nursery: trio.Nursery) -> None:
+async def test_cdi_files_added_or_changed_after_startup_are_loaded(
+    described: Path, autojump_clock: object, nursery: trio.Nursery
+) -> None:
     late = described.with_name("late")
     watch = DeviceWatch({}, find=True, folders=[late])
     assert watch.instances == {}

@@ -35,7 +35,9 @@ def test_no_id_is_mapped_twice(own: list[int]) -> None:
 
 
 @given(own=own_ids, first=st.integers(0, 10 * WIDTH), count=st.integers(1, WIDTH), inside=st.integers(0, WIDTH - 1))
-def test_disk_mapping_covers_only_the_given_id_count(own: list[int], first: int, count: int, inside: int) -> None:
+def test_volume_id_mapping_covers_only_the_configured_number_of_ids(
+    own: list[int], first: int, count: int, inside: int
+) -> None:
     mapping = range_mapping(FIRST, WIDTH, own)
     on_host = mapping.on_disk(first, count).host_user(first + inside)
     assert on_host == (mapping.host_user(inside) if inside < count else NOBODY)

@@ -30,7 +30,7 @@ def family(tmp_path: Path) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
         yield parent, int(parent.stdout.readline())
 
 
-def test_session_holder_of_release_with_other_layout_is_recognized(family: tuple[subprocess.Popen[bytes], int]) -> None:
+def test_exec_session_process_of_earlier_release_is_recognized(family: tuple[subprocess.Popen[bytes], int]) -> None:
     parent, child = family
     assert is_child_of(child, "session_holder.py")
     assert not is_child_of(child, "holder.py")

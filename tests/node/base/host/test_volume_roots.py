@@ -105,7 +105,7 @@ def test_directories_are_created_only_if_allowed(tmp_path: Path) -> None:
         resolve_directory(VolumeRoot("x", tmp_path, by_owner=True), "", owner="bob")
 
 
-def test_owner_at_restricts_directory_to_user_named_in_path(tmp_path: Path) -> None:
+def test_owner_at_option_restricts_volume_directory_to_user_named_in_path(tmp_path: Path) -> None:
     root = VolumeRoot("x", tmp_path, create=True, owner_at=2)
     assert resolve_directory(root, "pool/ana/home") == str(tmp_path / "pool" / "ana" / "home")
     assert resolve_directory(root, "pool/bob", owner="bob") == str(tmp_path / "pool" / "bob")

@@ -121,7 +121,7 @@ async def test_check_interrupted_by_freeze_is_ignored(autojump_clock: trio.testi
     assert [each.health for each in harness.entry_message] == [HealthState.STARTING, HealthState.HEALTHY]
 
 
-def test_condition_fields_update_independently_and_only_for_live_containers() -> None:
+def test_health_and_frozen_flags_update_independently_and_only_for_live_containers() -> None:
     events: list[Event] = []
     live = {ALLOCATION_ID}
     conditions = Conditions(events.append, live.__contains__)

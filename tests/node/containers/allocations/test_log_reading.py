@@ -43,7 +43,7 @@ def reader_of(writer: Writer, directory: Path, **facts: object) -> LogReader:
     return LogReader(cast(Runtime, writer), OutputStore(directory / "output", 10, 1000), {ID: spec}.get)
 
 
-async def test_writer_waits_for_slowest_reader(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
+async def test_task_output_waits_for_slowest_log_reader(tmp_path: Path, autojump_clock: trio.abc.Clock) -> None:
     writer = Writer()
     reader = reader_of(writer, tmp_path, attached=True)
 
@@ -76,7 +76,7 @@ async def test_writer_waits_for_slowest_reader(tmp_path: Path, autojump_clock: t
         ({"kind": JobKind.SERVICE}, []),
     ],
 )
-async def test_unattached_reader_delays_writer_only_briefly(
+async def test_log_reader_that_has_not_attached_delays_task_output_only_briefly(
     tmp_path: Path, facts: dict[str, object], waits: list[float]
 ) -> None:
     writer = Writer()

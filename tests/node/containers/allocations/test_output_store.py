@@ -68,7 +68,7 @@ def test_output_is_readable_from_any_offset(tmp_path: Path, logs: Logs) -> None:
     assert store.read("2.0.1", "stdout", 5, 10) == LogChunk(5, b"", 0)
 
 
-def test_container_steps_are_stored_with_output(tmp_path: Path, logs: Logs) -> None:
+def test_slurm_job_steps_are_stored_with_container_output(tmp_path: Path, logs: Logs) -> None:
     store = OutputStore(tmp_path / "output", 10, 1 << 20)
     logs.write("1.0.1", "stdout", (0, b""))
     first = steps._STEP.pack(4, 0, 2, 1, 3, 1, 1_000, 2_500, 40, 8, b"fit", b"\x05")
@@ -137,7 +137,7 @@ def test_output_in_first_release_format_is_readable_and_counts_toward_limit(tmp_
     assert store.read("1.0.1", "stdout", 0, 10).data == b""
 
 
-def test_adopting_twice_counts_once(tmp_path: Path, logs: Logs) -> None:
+def test_storing_the_same_output_twice_counts_its_size_once(tmp_path: Path, logs: Logs) -> None:
     store = OutputStore(tmp_path / "output", 10, 2_500)
     logs.write("1.0.1", "stdout", (0, b"q" * 1000))
     for _ in range(5):
@@ -157,7 +157,7 @@ def test_failed_copy_leaves_no_files(tmp_path: Path, logs: Logs) -> None:
     assert list((tmp_path / "output").iterdir()) == []
 
 
-def test_container_without_output_has_nothing_to_adopt(tmp_path: Path, logs: Logs) -> None:
+def test_container_without_output_has_nothing_to_store(tmp_path: Path, logs: Logs) -> None:
     logs.write("1.0.1", "stdout")
     logs.write("2.0.1", "stderr", (0, b"oh"))
     assert [OutputStore.has_output(cast(Runtime, logs), name) for name in ("1.0.1", "2.0.1", "3.0.1")] == [

@@ -112,7 +112,7 @@ def make_allowances(tmp_path: Path, **volumes: str) -> Allowances:
     return read_allowances(FilesSettings(volumes=volumes), security)
 
 
-def test_node_advertises_allowances_as_labels_for_placement(tmp_path: Path) -> None:
+def test_node_advertises_allowed_volumes_and_security_options_as_labels(tmp_path: Path) -> None:
     labels = make_allowances(tmp_path, homes=f"{tmp_path}:rw", data=f"{tmp_path}", gone="/not/there").labels(
         ALL_FEATURES
     )

@@ -118,7 +118,7 @@ def test_gnu_tar_finds_no_difference_from_directory(tmp_path: Path) -> None:
     assert (compared.returncode, compared.stdout, compared.stderr) == (0, "", "")
 
 
-def test_format_is_stable_byte_for_byte() -> None:
+def test_canonical_tar_format_is_stable_byte_for_byte() -> None:
     """Images are identified by digest, so any change to this format changes the identity of every stored image."""
     plain = canonical_tar.entry_header(RootfsEntry(b"etc/motd", EntryKind.FILE, 0o644, 0, 5, 1_700_000_000, 11))
     assert plain[:108] == b"etc/motd".ljust(100, b"\0") + b"0000644\0"

@@ -222,7 +222,9 @@ async def test_malformed_peer_request_is_rejected(method: str, cluster: Cluster)
         await cluster.wire.nodes["n1"].call("n2", method, b"\xc1", 1.0)
 
 
-async def test_read_size_is_capped(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_image_chunk_requested_by_peer_is_capped_in_size(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     digest = await cluster.put("n1", text="x" * 100_000)
     monkeypatch.setattr("node.containers.images.exchange.READ_BYTES_MAX", 1000)
     request = msgspec.msgpack.encode((digest, 0, 1 << 40))

@@ -163,7 +163,7 @@ async def test_image_being_fetched_is_listed_with_progress(cluster: Cluster) -> 
     assert [(image.name, image.percent) for image in node.list()] == [("app", 100)]
 
 
-async def test_older_tags_of_name_are_outdated(cluster: Cluster) -> None:
+async def test_all_but_the_newest_tags_of_an_image_name_are_outdated(cluster: Cluster) -> None:
     for tag in ("3", "1", "2"):
         await cluster.put("n1", "app", tag, text=tag)
         await trio.sleep(0.002)

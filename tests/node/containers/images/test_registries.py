@@ -485,7 +485,7 @@ async def test_invalid_registry_settings_are_rejected(tmp_path: Path, registry: 
         allowed.prepare(Registry("a", user="b"), "c")
 
 
-async def test_change_that_cannot_be_persisted_has_no_effect(tmp_path: Path) -> None:
+async def test_registry_change_that_cannot_be_persisted_has_no_effect(tmp_path: Path) -> None:
     directory = tmp_path / "data"
     directory.mkdir()
     allowed = AllowedRegistries(directory / "registries", SecretBox(None, PURPOSE))

@@ -69,7 +69,7 @@ DIGESTS: dict[str, tuple[Callable[[], bytes], str]] = {
 
 
 @pytest.mark.parametrize("kind", DIGESTS)
-async def test_digests_match_first_release(tmp_path: Path, kind: str) -> None:
+async def test_image_digests_match_first_release(tmp_path: Path, kind: str) -> None:
     make, expected = DIGESTS[kind]
     store = await ImageStore.open(tmp_path / "images")
 

@@ -22,7 +22,9 @@ LOOPBACK, EVERYWHERE = "0100007F", "00000000"
         ([], ""),
     ],
 )
-def test_refused_connection_is_explained(tmp_path: Path, listens: list[tuple[str, int]], said: str) -> None:
+def test_connection_refused_by_container_port_is_explained(
+    tmp_path: Path, listens: list[tuple[str, int]], said: str
+) -> None:
     lines = [f"  {at}: {address}:{port:04X} 0:0 0A\n" for at, (address, port) in enumerate(listens)]
     (tmp_path / "tcp").write_text(HEAD + "".join(lines))
     assert unreachable_port_hint(8080, tmp_path) == said

@@ -101,7 +101,7 @@ SETTING = RuleContext("fofoca_test", ("br0",), (AddressRange.parse("10.77.1.0/24
 """
 
 
-def test_removal_undoes_each_added_line_in_reverse_order() -> None:
+def test_removing_container_firewall_rules_undoes_each_addition_in_reverse_order() -> None:
     additions, removals = add_attachment("t", ANN).splitlines(), remove_attachment("t", ANN).splitlines()
     assert len(additions) == len(removals)
     assert [line.split()[1:5] for line in additions] == [line.split()[1:5] for line in removals[::-1]]
@@ -157,11 +157,11 @@ def test_pool_that_conflicts_with_host_network_gets_no_route() -> None:
     ]
 
 
-def test_rate_is_given_in_bits_with_burst_for_one_packet() -> None:
+def test_bandwidth_limit_is_passed_to_tc_in_bits_with_burst_for_one_packet() -> None:
     assert script("/sbin/tc", "ffabc", 1000).endswith("root tbf rate 8000bit burst 16384 latency 100ms\n")
 
 
-def test_attachment_survives_restart_and_dropped_address_cools_down(tmp_path: Path) -> None:
+def test_network_attachment_survives_restart_and_released_address_is_quarantined(tmp_path: Path) -> None:
     records = AttachmentRecords(tmp_path)
     records.put(ANN)
     assert AttachmentRecords(tmp_path).attachments == {"1.0.1": ANN}
@@ -171,7 +171,7 @@ def test_attachment_survives_restart_and_dropped_address_cools_down(tmp_path: Pa
     assert list(again.quarantined()) == ["10.77.1.2"]
 
 
-def test_attachment_is_dropped_even_if_record_cannot_be_written(tmp_path: Path) -> None:
+def test_network_attachment_is_dropped_even_if_its_record_cannot_be_written(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     records = AttachmentRecords(tmp_path / "data")
     records.put(ANN)

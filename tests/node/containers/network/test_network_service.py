@@ -47,7 +47,7 @@ def allocation(index: int, spec: JobSpec = SPEC) -> Allocation:
     return Allocation(AllocationId(1001, index, 1), "n1", "ann", spec)
 
 
-def test_restart_preserves_attachments_and_releases_stale_ones(tmp_path: Path) -> None:
+def test_restart_preserves_network_attachments_and_releases_stale_ones(tmp_path: Path) -> None:
     tables = Tables()
     first = network(tmp_path, tables)
     assigned = [first.attach(allocation(index), 100_000) for index in range(2)]
@@ -94,7 +94,7 @@ def test_restarted_gang_does_not_join_network_of_previous_attempt(tmp_path: Path
     assert node.endpoint_of("1001.1.3").addresses
 
 
-def test_failed_attach_releases_everything(tmp_path: Path) -> None:
+def test_failed_network_attach_releases_address_and_record(tmp_path: Path) -> None:
     tables = Tables()
     node = network(tmp_path, tables)
     tables.refused = ""
@@ -107,7 +107,7 @@ def test_failed_attach_releases_everything(tmp_path: Path) -> None:
     assert node.attach(allocation(0), 100_000) is not None
 
 
-def test_attach_rebuilds_rules_after_external_flush(tmp_path: Path) -> None:
+def test_network_attach_rebuilds_firewall_rules_after_external_flush(tmp_path: Path) -> None:
     tables = Tables()
     node = network(tmp_path, tables)
     node.attach(allocation(0), 100_000)

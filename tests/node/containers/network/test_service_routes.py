@@ -48,7 +48,7 @@ ONE, TWO = instance(2, 1), instance(3, 2)
 SERVED = {"ana/web": [("n1", ONE), ("n2", TWO)]}
 
 
-def test_port_prefers_local_instances_and_falls_back_to_remote_ones():
+def test_service_port_prefers_local_instances_and_falls_back_to_remote_ones():
     (local,), (other,) = (routes_of(SERVED, node).values() for node in ("n1", "n3"))
     assert (local.four, local.six, local.remote) == ((("10.77.1.2", 8080),), (("fd77::1:2", 8080),), ())
     assert other.four == (("10.77.1.2", 8080), ("10.77.2.3", 8080))
@@ -157,7 +157,7 @@ def test_service_address_resolves_for_owner_and_for_others_if_open():
     assert resolve(names(), "shop.fofoca", "Ana") is None
 
 
-def test_instance_resolves_only_to_reachable_addresses():
+def test_service_instance_resolves_only_to_reachable_addresses():
     assert resolve(names(), "job-2.web.ana.fofoca", "Ana") == ["10.77.1.2", "fd77::1:2"]
     assert resolve(names(), "job-3.web.ana.fofoca", "Ana") == ["10.77.2.3"]
 

@@ -14,7 +14,7 @@ REQUESTERS = st.tuples(st.sampled_from("abc"), st.sampled_from("123"))
 
 
 @given(st.lists(st.tuples(REQUESTERS, st.booleans()), max_size=80))
-def test_no_owner_or_container_is_starved_by_one_with_more_slots(
+def test_no_owner_or_container_is_starved_of_shared_slots_by_a_heavier_user(
     steps: list[tuple[tuple[str, str], bool]],
 ) -> None:
     shares, held = FairSlots(SLOTS_MAX, SLOTS_PER_CONTAINER_MAX), dict[object, FairSlot]()

@@ -14,7 +14,7 @@ from node.containers.runtime.lxc import apparmor
 PARSER = shutil.which("apparmor_parser", path="/usr/sbin:/sbin:/usr/bin")
 
 
-def test_profile_denies_access_to_host() -> None:
+def test_apparmor_profile_denies_access_to_host() -> None:
     text = apparmor.profile()
     for rule in (
         "mount",
@@ -37,7 +37,7 @@ def test_host_tools_with_any_label_may_signal_and_inspect_a_container() -> None:
     ]
 
 
-def test_profile_has_one_rule_per_line() -> None:
+def test_apparmor_profile_has_one_rule_per_line() -> None:
     head, *rules, end, last = apparmor.profile("x").split("\n")
     assert (head, end, last) == ("profile x flags=(attach_disconnected,mediate_deleted) {", "}", "")
     assert all(re.fullmatch(r"  [a-z/][^,]*(, [^,]*)*,", rule) for rule in rules), rules
@@ -63,7 +63,7 @@ def test_apparmor_parser_accepts_profile(tmp_path: Path) -> None:
         ("Y\n", None, False, "unconfined"),
     ],
 )
-def test_best_available_profile_is_chosen(
+def test_best_available_apparmor_profile_is_chosen(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, enabled: str | None, loaded: str | None, loads: bool,
     expected: str | None,
 ) -> None:  # fmt: skip

@@ -24,7 +24,7 @@ def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return library
 
 
-def test_join_library_does_not_affect_other_programs(library: Path) -> None:
+def test_cgroup_join_library_does_not_affect_other_programs(library: Path) -> None:
     env = {"LD_PRELOAD": str(library), "FOFOCA_GROUPS": "/nowhere/tasks"}
     done = subprocess.run(["/bin/sh", "-c", "echo $FOFOCA_GROUPS"], env=env, capture_output=True, check=True)
     assert (done.stdout, done.stderr) == (b"/nowhere/tasks\n", b"")

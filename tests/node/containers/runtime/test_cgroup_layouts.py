@@ -71,7 +71,7 @@ def test_v2_limits_use_v2_files_and_units() -> None:
     ]
 
 
-def test_no_limits_cause_no_writes() -> None:
+def test_container_without_limits_causes_no_cgroup_writes() -> None:
     assert written(False, Limits()) == written(True, Limits()) == []
 
 
@@ -98,7 +98,7 @@ ALL = Limits(
 )
 
 
-def test_every_setting_is_written_on_v1() -> None:
+def test_every_limit_is_written_on_cgroup_v1() -> None:
     limits = dataclasses.replace(ALL, swappiness=10, net_class=0x00010010)
     assert written(False, limits) == [
         ("memory.limit_in_bytes", str((64 << 20) - V1_MARGIN_BYTES)),
@@ -119,7 +119,7 @@ def test_every_setting_is_written_on_v1() -> None:
     ]
 
 
-def test_every_setting_is_written_on_v2() -> None:
+def test_every_limit_is_written_on_cgroup_v2() -> None:
     limits = dataclasses.replace(ALL, memory_high_bytes=48 << 20, oom_group=True)
     assert written(True, limits) == [
         ("memory.max", str(64 << 20)),
@@ -317,7 +317,7 @@ def test_v2_ancestors_get_sum_of_children_soft_limits(tmp_path: Path) -> None:
     assert low("fofoca/n1/a", "fofoca/n1", "fofoca") == ["0", "4096", "4096"]
 
 
-def test_abilities_are_detected_from_control_files(tmp_path: Path) -> None:
+def test_supported_cgroup_settings_are_detected_from_control_files(tmp_path: Path) -> None:
     root = tmp_path / "fofoca"
     root.mkdir()
     for name in ("memory.max", "memory.swap.max", "memory.oom.group", "hugetlb.2MB.rsvd.max", "io.max"):

@@ -64,7 +64,7 @@ def test_directory_reuse_neither_frees_nor_allocates_inodes(tmp_path: Path) -> N
     assert list(reused.values()) == list(inodes.values())
 
 
-def test_name_conflict_leaves_existing_directory_and_spare_intact(tmp_path: Path) -> None:
+def test_container_name_conflict_leaves_existing_and_pooled_directories_intact(tmp_path: Path) -> None:
     runtime = ProcessRuntime(tmp_path, ("/bin/false",))
     root = tmp_path / "containers"
     exited_container(root, "1.0.1")
@@ -77,7 +77,7 @@ def test_name_conflict_leaves_existing_directory_and_spare_intact(tmp_path: Path
     assert sorted(os.listdir(root)) == ["1.0.1", "3.0.1"]
 
 
-def test_spares_are_bounded_and_removed_after_agent_restart(tmp_path: Path) -> None:
+def test_pooled_directories_are_bounded_and_removed_after_agent_restart(tmp_path: Path) -> None:
     former = ProcessRuntime(tmp_path, ("/bin/false",))
     root = tmp_path / "containers"
     for number in range(SPARES_MAX + 3):
@@ -89,7 +89,7 @@ def test_spares_are_bounded_and_removed_after_agent_restart(tmp_path: Path) -> N
     assert os.listdir(root) == []
 
 
-def test_missing_directory_does_not_become_spare(tmp_path: Path) -> None:
+def test_missing_container_directory_is_not_pooled_for_reuse(tmp_path: Path) -> None:
     spares = DirectoryPool(tmp_path)
     assert spares.recycle(tmp_path / "1.0.1")
     assert spares.take() is None

@@ -113,7 +113,7 @@ async def test_slow_reader_gets_every_byte_because_command_blocks(start: Start) 
     assert (ending.exit_code, ending.written) == (0, (len(seen), 4))
 
 
-async def test_current_reader_gets_output_left_in_pipe_at_exit(start: Start, tmp_path: Path) -> None:
+async def test_attached_log_reader_gets_output_left_in_pipe_at_exit(start: Start, tmp_path: Path) -> None:
     """The supervisor drains four segments between two polls.
 
     The reader has read those segments, but not the output that follows.

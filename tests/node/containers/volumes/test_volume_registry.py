@@ -64,7 +64,7 @@ def test_deleted_volumes_do_not_count_and_only_the_newest_are_remembered(tmp_pat
         registry.check_limits("bo", 2)
 
 
-def test_created_flag_survives_released_nodes_and_never_undoes_a_deletion(tmp_path: Path) -> None:
+def test_volume_created_flag_survives_relay_by_older_nodes_and_never_undoes_a_deletion(tmp_path: Path) -> None:
     class Released(msgspec.Struct, array_like=True):
         owner: str
         name: str

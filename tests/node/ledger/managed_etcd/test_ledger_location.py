@@ -48,7 +48,7 @@ async def test_ledger_moves_when_etcd_cluster_changes_but_not_when_members_chang
     await gateway.close()
 
 
-async def test_location_survives_restart(tmp_path: Path) -> None:
+async def test_ledger_location_survives_restart(tmp_path: Path) -> None:
     await ManagedLocator(tmp_path).adopt(LedgerLocation().successor("e1", MEMBERS))
     etcd = ManagedLocator(tmp_path).etcd
     assert etcd is not None
