@@ -12,7 +12,7 @@ from click.shell_completion import CompletionItem
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.task_ranges import format_ranges, parse_job
 from node.cli import names
-from node.cli.exit_codes import CommandError
+from node.command_support.exit_codes import CommandError
 from scheduler.model.options import option_for_field
 from scheduler.model.ranges import Ranges
 

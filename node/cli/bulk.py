@@ -10,7 +10,7 @@ import click
 
 from node.base.errors import ApiProblem
 from node.base.plain_text import printable
-from node.cli.exit_codes import TASK_FAILED
+from node.command_support.exit_codes import TASK_FAILED
 
 UNAUTHORIZED, CONFLICT = 401, 409
 T = TypeVar("T")

@@ -14,8 +14,8 @@ from node.base.errors import AgentUnreachable, ApiProblem, NodeError
 from node.base.plain_text import printable, redact_tokens
 from node.base.terminal.encoding import configure_stdout_encoding
 from node.base.terminal.streams import EscapedOutput
-from node.cli import exit_codes
-from node.cli.exit_codes import CommandError
+from node.command_support import exit_codes
+from node.command_support.exit_codes import CommandError
 
 Command = Callable[[list[str]], int]
 UNREACHABLE = "urn:fofoca:problem:node-unreachable"

@@ -16,10 +16,10 @@ from typing import Any
 from node.base.client.api_client import Agents
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError
 from node.base.plain_text import printable
-from node.cli.commands.exec import attach
-from node.cli.commands.wait import is_retryable
-from node.cli.exec_session import ExecSession
-from node.cli.exit_codes import TASK_FAILED, CommandError
+from node.command_support.attach import attach
+from node.command_support.exec_session import ExecSession
+from node.command_support.exit_codes import TASK_FAILED, CommandError
+from node.command_support.waiting import is_retryable
 
 PLACEHOLDER_SCRIPT = """\
 n=0

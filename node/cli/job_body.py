@@ -13,13 +13,13 @@ import click
 
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.job_syntax import job_name
-from node.cli import connect
 from node.cli.arguments import with_option_names
-from node.cli.exit_codes import CommandError
 from node.cli.options import environment, script
 from node.cli.options.forms import SELF, read
 from node.cli.options.job import DASHES, command_line_rows, parameter
-from node.cli.umask import current_umask
+from node.command_support import connect
+from node.command_support.exit_codes import CommandError
+from node.command_support.umask import current_umask
 from scheduler.model.options import OPTIONS, SAME_OPTION, Option
 
 ENVIRONMENT = "environment"

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from node.cli import connect
-from node.cli.exit_codes import CommandError
+from node.command_support import connect
+from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
     from node.base.config.agent import AgentConfig

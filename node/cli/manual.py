@@ -11,11 +11,11 @@ from pathlib import Path
 
 import click
 
-from node.cli import connect
 from node.cli.commands.submit import submit
 from node.cli.commands.update import update
 from node.cli.options.job import COMMON, JobCommand, groups
 from node.cli.program import COMMANDS, program
+from node.command_support import connect
 
 PAGE = Path(__file__).parents[2] / "docs/reference/cli.md"
 

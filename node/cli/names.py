@@ -19,8 +19,8 @@ REQUEST_TIMEOUT_S = 2.0
 
 
 def _fetch(path: str, **query: str | int) -> Any:
-    from node.cli import connect
-    from node.cli.exit_codes import CommandError
+    from node.command_support import connect
+    from node.command_support.exit_codes import CommandError
 
     with suppress(ClientError, CommandError, ValueError):
         return connect.agents().get(path, read_timeout_s=REQUEST_TIMEOUT_S, **query).json()

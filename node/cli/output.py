@@ -15,7 +15,7 @@ from typing import Any, TextIO
 
 from node.base.plain_text import printable
 from node.base.terminal.streams import verbatim
-from node.cli.exit_codes import CommandError
+from node.command_support.exit_codes import CommandError
 
 _COLOURS = {
     "succeeded": "32", "alive": "32", "running": "36", "pending": "33", "suspect": "33",

@@ -14,7 +14,8 @@ from typing import NoReturn
 
 import click
 
-from node.cli import error_handling, exit_codes, suggestions, typed_options
+from node.cli import error_handling, suggestions, typed_options
+from node.command_support import exit_codes
 
 # Maps a command name to (module in node.cli.commands, help section, summary). The function in the module has the same
 # name as the command.

@@ -11,7 +11,7 @@ import os.path
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from node.cli.exit_codes import DONE
+from node.command_support.exit_codes import DONE
 
 if TYPE_CHECKING:
     from node.cli.error_handling import Command
@@ -37,8 +37,8 @@ def _version(_: list[str]) -> int:
 
 
 def _jobs(args: list[str]) -> int:
-    from node.cli.connect import agents
     from node.cli.job_list import print_jobs
+    from node.command_support.connect import agents
 
     print_jobs(agents(), as_json="--json" in args)
     return DONE

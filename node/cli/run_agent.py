@@ -7,8 +7,8 @@ import shlex
 from pathlib import Path
 
 from node.base.errors import IdentityTaken
-from node.cli import exit_codes
-from node.cli.exit_codes import CommandError
+from node.command_support import exit_codes
+from node.command_support.exit_codes import CommandError
 
 
 def run_agent(path: Path, first_start: Path | None) -> None:

@@ -16,8 +16,8 @@ from itertools import groupby
 from typing import NamedTuple
 
 from node.base.errors import AgentUnreachable, ApiProblem
-from node.cli.commands.wait import is_retryable
 from node.cli.task_output import Stream, last_response_time
+from node.command_support.waiting import is_retryable
 
 TIME = re.compile(rb"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z) ")
 POLL_INTERVAL_S = 0.2

@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
 from node.base.errors import ClientError
-from node.cli import connect
-from node.cli.exec_session import ExecSession
 from node.cli.interactive import PLACEHOLDER_SCRIPT, SESSION_SCRIPT, wait_until_running
+from node.command_support import connect
+from node.command_support.exec_session import ExecSession
 from scheduler.model.volume_helper import CPU_LIMIT_MILLI, CPU_MILLI, EXPORT_LABEL, IMPORT_LABEL, MEMORY_BYTES
 
 MOUNT_POINT = "/volume"

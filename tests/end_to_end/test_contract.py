@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from node.cli.exit_codes import TEMPORARY_FAILURE
+from node.command_support.exit_codes import TEMPORARY_FAILURE
 from tests.end_to_end.command_line import CommandLine, eventually, stop
 
 pytestmark = [pytest.mark.slow]

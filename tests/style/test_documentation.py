@@ -132,7 +132,7 @@ def test_every_alert_links_to_its_runbook() -> None:
 
 
 def test_exit_codes_are_documented() -> None:
-    from node.cli import exit_codes
+    from node.command_support import exit_codes
 
     text = (ROOT / "docs/reference/cli.md").read_text()
     codes = {value for name, value in vars(exit_codes).items() if name.isupper() and isinstance(value, int)}
@@ -142,7 +142,7 @@ def test_exit_codes_are_documented() -> None:
 def test_every_exit_code_and_api_error_has_troubleshooting_entry() -> None:
     """Each new exit code or API error needs a row in docs/operations/troubleshooting.md."""
     from node.api.framework.problems import _PROBLEM_TYPES
-    from node.cli import exit_codes
+    from node.command_support import exit_codes
 
     text = (ROOT / "docs/operations/troubleshooting.md").read_text().partition("\n## Exit codes\n")[2]
     codes = {value for name, value in vars(exit_codes).items() if name.isupper() and isinstance(value, int)}

@@ -20,13 +20,13 @@ MAY_IMPORT = {
 }  # fmt: skip
 ONLY_HERE_SIM = "node/cli/"
 # A subpackage may import only from those to its left. "." stands for the modules directly in the package.
-# The Slurm commands are a layer of their own: they use the CLI, which uses the rest of slurm/ to read batch scripts.
 ORDER = {
     "scheduler": """model < core < overcommit < placement < settings < queue | home | executor < sites < services
         < schedules < .""",
     "cluster": ".",
     "sim": ". < gossip < replay < traces < results < faults < agents < planning",
-    "node": "base < peers < ledger | containers < driver < gateway < api < agent < lab < slurm < cli < slurm/commands",
+    "node": """base < peers < ledger | containers < driver < gateway < api < agent < lab < command_support < slurm
+        < cli""",
     "node/base": ". < terminal < notation < http < client < host < security < config",
     "node/peers": "joining | events",
     "node/ledger": "sqlite | etcd < managed_etcd",
@@ -71,8 +71,7 @@ def child_of(parent: str, module: str) -> str | None:
     path = module.replace(".", "/")
     if not path.startswith(f"{parent}/"):
         return None
-    parts = path.removeprefix(f"{parent}/").split("/")
-    child = nested if (nested := "/".join(parts[:2])) in ranks(parent) else parts[0]
+    child = path.removeprefix(f"{parent}/").split("/")[0]
     return child if (ROOT / parent / child / "__init__.py").exists() else "."
 
 
@@ -145,6 +144,7 @@ def test_cli_startup_imports_nothing_heavy() -> None:
         ROOT / "node" / "base" / "notation" / "quantities.py",
         ROOT / "node" / "base" / "errors.py",
     ]
+    light += (ROOT / "node" / "command_support").glob("*.py")
     light += (ROOT / "node" / "slurm" / "commands").glob("*.py")
     light += [*sorted((ROOT / "node" / "cli").rglob("*.py")), ROOT / "node" / "lab" / "state.py"]
     violations = []

@@ -31,7 +31,7 @@ PROGRAMS = {"fofoca": "node.cli:main", **dict.fromkeys(SLURM_COMMANDS, SLURM)}
 The Slurm commands use node/slurm/commands/program.py, which imports very little because it starts so often.
 """
 PRECOMPILED = {
-    "node": ("", "base", "base/notation", "base/terminal", "slurm", "slurm/commands", "cli"),
+    "node": ("", "base", "base/notation", "base/terminal", "command_support", "slurm", "slurm/commands", "cli"),
     "scheduler": ("", "model"),
 }
 """The subpackages to precompile, because scripts call the commands that import them in loops."""

@@ -14,10 +14,11 @@ import click
 from node.base.client.api_client import Agents, ApiResponse
 from node.base.errors import ApiProblem
 from node.base.notation.quantities import parse_duration
-from node.cli import connect, output
+from node.cli import output
 from node.cli.commands.users import describe_workloads
-from node.cli.exit_codes import TASK_FAILED, CommandError
 from node.cli.names import KEY, TOKEN
+from node.command_support import connect
+from node.command_support.exit_codes import TASK_FAILED, CommandError
 
 DEFAULT_KEY_FILE = Path("/etc/fofoca/cluster.key")
 

@@ -11,7 +11,8 @@ import click
 from node.base.client.api_client import Agents
 from node.base.errors import ApiProblem
 from node.base.plain_text import printable
-from node.cli import connect, output
+from node.cli import output
+from node.command_support import connect
 
 MIN_RELATIVE_CHANGE = 0.1
 """The fraction of the current request that a change must exceed to be recommended."""

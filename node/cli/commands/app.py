@@ -8,8 +8,9 @@ from typing import Any
 import click
 
 from node.base.plain_text import printable
-from node.cli import connect, output
-from node.cli.exit_codes import CommandError
+from node.cli import output
+from node.command_support import connect
+from node.command_support.exit_codes import CommandError
 
 APPLICATIONS = output.table(
     APPLICATION="name", OPTIONS=lambda each: _options(each["options"]), IMAGE="image", ABOUT="about"

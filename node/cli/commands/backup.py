@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING
 
 import click
 
-from node.cli import connect, output
-from node.cli.exit_codes import TASK_FAILED, CommandError
+from node.cli import output
 from node.cli.local_config import config_option, load_local_config
 from node.cli.progress import with_progress
+from node.command_support import connect
+from node.command_support.exit_codes import TASK_FAILED, CommandError
 from scheduler.core.clock import format_time
 from scheduler.model.formatting import abbreviate_list
 

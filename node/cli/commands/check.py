@@ -11,8 +11,8 @@ import click
 
 from node.cli import output
 from node.cli.commands.backup import backup, repair, restore
-from node.cli.exit_codes import TASK_FAILED, CommandError
 from node.cli.local_config import config_option, find_local_config, load_local_config
+from node.command_support.exit_codes import TASK_FAILED, CommandError
 
 if TYPE_CHECKING:
     from node.base.config.agent import AgentConfig

@@ -13,12 +13,13 @@ from node.base.client.api_client import Agents, parse_address
 from node.base.client.high_availability import set_high_availability
 from node.base.errors import AgentUnreachable, ClientError
 from node.base.notation.quantities import parse_duration
-from node.cli import connect, output
+from node.cli import output
 from node.cli.bulk import for_each
 from node.cli.commands import protection
-from node.cli.exit_codes import BAD_INPUT, TASK_FAILED, TEMPORARY_FAILURE, CommandError
 from node.cli.local_config import DEFAULT_CONFIG_PATH, load_local_config
 from node.cli.names import NODE
+from node.command_support import connect
+from node.command_support.exit_codes import BAD_INPUT, TASK_FAILED, TEMPORARY_FAILURE, CommandError
 
 STARTUP_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.5

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from node.cli import connect
 from node.cli.commands.volume import copy_into_volume, volume_nodes
-from node.cli.exit_codes import CommandError
+from node.command_support import connect
+from node.command_support.exit_codes import CommandError
 
 OWN = "own"
 """The same as `scheduler.model.spec.files.OWN`, whose import would slow down every `fofoca service` command."""

@@ -13,10 +13,10 @@ import click
 from node.base.client.api_client import Agents
 from node.base.notation.quantities import parse_duration
 from node.base.plain_text import printable
-from node.cli import connect
 from node.cli.arguments import JOB_TASKS, JobTasks, parse_task
 from node.cli.bulk import for_each
 from node.cli.names import NODE, TASK
+from node.command_support import connect
 
 IDS = click.argument("ids", nargs=-1, required=True, type=JOB_TASKS, metavar="ID[.TASKS]...")
 TASKS = click.argument("tasks", nargs=-1, required=True, type=TASK, metavar="ID[.INDEX]...")

@@ -16,10 +16,10 @@ import click
 from node.base.client.api_client import Agents
 from node.base.errors import ClientError
 from node.base.plain_text import printable
-from node.cli import connect
 from node.cli.arguments import find_task
-from node.cli.exec_session import ExecSession
-from node.cli.exit_codes import TASK_FAILED, CommandError
+from node.command_support import connect
+from node.command_support.exec_session import ExecSession
+from node.command_support.exit_codes import TASK_FAILED, CommandError
 from scheduler.model.formatting import abbreviate_list
 
 BLOCK_BYTES = 64 * 1024

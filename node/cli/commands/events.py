@@ -16,8 +16,8 @@ from node.base.errors import AgentUnreachable
 from node.base.notation.task_ranges import parse_job
 from node.base.notation.timestamps import parse_since
 from node.base.plain_text import printable
-from node.cli import connect
 from node.cli.names import EVENT_SUBJECT
+from node.command_support import connect
 
 Query = dict[str, Any]
 

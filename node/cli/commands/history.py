@@ -12,9 +12,9 @@ import click
 
 from node.base.client.api_client import Agents
 from node.base.errors import ApiProblem, ClientError
-from node.cli import connect
-from node.cli.exit_codes import CommandError
 from node.cli.sim.progress import check_writable, open_result
+from node.command_support import connect
+from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
     from scheduler.home.history import EndedTask

@@ -14,11 +14,11 @@ import click
 from node.base.client.api_client import Agents, iter_lines
 from node.base.notation.quantities import parse_duration
 from node.base.plain_text import printable
-from node.cli import connect
 from node.cli import output as show
-from node.cli.exit_codes import TASK_FAILED, CommandError
 from node.cli.names import IMAGE
 from node.cli.progress import with_progress
+from node.command_support import connect
+from node.command_support.exit_codes import TASK_FAILED, CommandError
 
 IMPORT_TIMEOUT_S = 600.0  # the node needs time to extract and sync a large image
 DONE_PERCENT = 100

@@ -13,12 +13,13 @@ import click
 from node.agent.notify.advice import advice, summarize_usage
 from node.base.errors import ApiProblem
 from node.base.plain_text import printable
-from node.cli import connect, output
+from node.cli import output
 from node.cli.arguments import JOB_TASKS, JobTasks
 from node.cli.bulk import for_each
 from node.cli.explanation import cause_lines, conclusion_lines
 from node.cli.job_list import print_jobs
-from node.cli.task_pages import fetch_full_job
+from node.command_support import connect
+from node.command_support.task_pages import fetch_full_job
 
 if TYPE_CHECKING:
     from node.base.client.api_client import Agents

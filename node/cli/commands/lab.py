@@ -14,10 +14,11 @@ from node.base.errors import InvalidConfig
 from node.base.host.public_programs import PROGRAMS_DIRECTORY, is_public
 from node.base.notation.quantities import parse_cpu, parse_size
 from node.base.terminal.streams import unfiltered
-from node.cli import connect, output
-from node.cli.exit_codes import TASK_FAILED, CommandError
+from node.cli import output
 from node.cli.names import NODE
 from node.cli.progress import progress_line
+from node.command_support import connect
+from node.command_support.exit_codes import TASK_FAILED, CommandError
 
 if TYPE_CHECKING:
     from node.lab.state import Lab, LabNode

@@ -17,14 +17,14 @@ from node.base.client.api_client import Agents
 from node.base.errors import AgentUnreachable, ApiProblem, InvalidValue
 from node.base.notation.timestamps import parse_since
 from node.base.plain_text import printable
-from node.cli import connect
 from node.cli.arguments import JOB_TASKS, JobTasks
-from node.cli.commands.wait import is_retryable
-from node.cli.exit_codes import INCOMPLETE, CommandError
 from node.cli.names import TASK_OR_SERVICE
 from node.cli.task_output import Stream, follow_with_retries
-from node.cli.task_pages import fetch_full_job
 from node.cli.timed_output import Printer, TimedStream, follow, print_existing
+from node.command_support import connect
+from node.command_support.exit_codes import INCOMPLETE, CommandError
+from node.command_support.task_pages import fetch_full_job
+from node.command_support.waiting import is_retryable
 from scheduler.model.ranges import size
 
 EXPLAINED_MAX = 3

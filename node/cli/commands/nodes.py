@@ -15,10 +15,11 @@ import click
 from node.base.client.api_client import Agents
 from node.base.errors import ApiProblem, ClientError
 from node.base.terminal.streams import verbatim
-from node.cli import connect, output
+from node.cli import output
 from node.cli.commands.protection import describe_fault_tolerance
 from node.cli.job_list import REQUEST_COLUMNS, request_cells
 from node.cli.names import NODE
+from node.command_support import connect
 from scheduler.core.clock import format_time
 from scheduler.placement.requirements import FAILOVER_LABEL, PLAIN_PROCESSES, RUNTIME, VERSION, operator_labels
 

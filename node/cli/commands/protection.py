@@ -12,8 +12,9 @@ import click
 
 from node.base.client.high_availability import set_high_availability
 from node.base.errors import ClientError, Conflict
-from node.cli import connect, output
+from node.cli import output
 from node.cli.names import NODE
+from node.command_support import connect
 
 if TYPE_CHECKING:
     from node.base.client.api_client import Agents

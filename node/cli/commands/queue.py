@@ -15,9 +15,10 @@ import click
 from node.base.client.api_client import Agents
 from node.base.plain_text import without_controls
 from node.base.terminal.streams import unfiltered
-from node.cli import connect, output
+from node.cli import output
 from node.cli.commands.nodes import print_nodes
 from node.cli.job_list import REQUEST_COLUMNS, request_cells
+from node.command_support import connect
 
 REFRESH_INTERVAL_S = 1.0
 SHOWN_IN_TOP = 15

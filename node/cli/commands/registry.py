@@ -9,8 +9,9 @@ from urllib.parse import quote
 
 import click
 
-from node.cli import connect, output
-from node.cli.exit_codes import CommandError
+from node.cli import output
+from node.command_support import connect
+from node.command_support.exit_codes import CommandError
 from node.containers.images.reference import HUB, registry_host
 
 

@@ -10,9 +10,10 @@ import click
 
 from node.base.notation.timezone import local_timezone
 from node.base.plain_text import printable
-from node.cli import connect, job_body, output
+from node.cli import job_body, output
 from node.cli.bulk import for_each
 from node.cli.names import SCHEDULE
+from node.command_support import connect
 
 name_argument = click.argument("name", type=SCHEDULE, metavar="NAME")
 names_argument = click.argument("names", nargs=-1, required=True, type=SCHEDULE, metavar="NAME...")

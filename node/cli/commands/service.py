@@ -15,16 +15,18 @@ import click
 from node.base.client.api_client import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.plain_text import printable
-from node.cli import connect, job_body, output
+from node.cli import job_body, output
 from node.cli.bulk import for_each
 from node.cli.commands import compose_volumes
-from node.cli.commands.wait import RETRY_S, describe_outcome, is_retryable, wait_for
+from node.cli.commands.wait import describe_outcome
 from node.cli.compose.values import COMPLETED, HEALTHY, SeveralServices
-from node.cli.exit_codes import TASK_FAILED, CommandError
 from node.cli.names import SERVICE
 from node.cli.options import job
 from node.cli.options.project import checked_project
 from node.cli.options.service_file import read_service_file
+from node.command_support import connect
+from node.command_support.exit_codes import TASK_FAILED, CommandError
+from node.command_support.waiting import RETRY_S, is_retryable, wait_for
 from scheduler.services.projects import LABEL, PROJECT_LENGTH_MAX, truncate_with_hash
 
 POLL_S = 10.0

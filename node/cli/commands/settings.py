@@ -15,9 +15,10 @@ from node.base.client.api_client import Agents
 from node.base.notation.quantities import parse_cpu, parse_duration, parse_size
 from node.base.notation.timestamps import parse_timestamp
 from node.base.notation.toml_files import read_stream
-from node.cli import connect, output
-from node.cli.exit_codes import CommandError
+from node.cli import output
 from node.cli.names import SETTING
+from node.command_support import connect
+from node.command_support.exit_codes import CommandError
 from scheduler.core.clock import format_time
 from scheduler.text_encoding import BadText, parse_json
 

@@ -9,9 +9,10 @@ from urllib.parse import quote
 import click
 
 from node.base.plain_text import printable
-from node.cli import connect, output
-from node.cli.exit_codes import TASK_FAILED, CommandError
+from node.cli import output
 from node.cli.names import SITE
+from node.command_support import connect
+from node.command_support.exit_codes import TASK_FAILED, CommandError
 
 if TYPE_CHECKING:
     from node.base.client.api_client import Agents

@@ -9,7 +9,7 @@ import click
 
 from node.base.host import public_programs
 from node.base.host.slurm_commands import SLURM_COMMANDS
-from node.cli.exit_codes import CommandError
+from node.command_support.exit_codes import CommandError
 
 PROGRAM = "fofoca-slurm"
 MODULES = ".fofoca-slurm"

@@ -6,9 +6,10 @@ from typing import Any
 
 import click
 
-from node.cli import connect, job_body, output
+from node.cli import job_body, output
 from node.cli.explanation import cause_lines, conclusion_lines
 from node.cli.options import job
+from node.command_support import connect
 
 
 @click.command(cls=job.JobCommand)

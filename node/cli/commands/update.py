@@ -7,9 +7,10 @@ from typing import Any
 import click
 
 from node.base.errors import InvalidValue
-from node.cli import connect, job_body, output
+from node.cli import job_body, output
 from node.cli.arguments import JOB_TASKS, JobTasks
 from node.cli.options.job import live_options
+from node.command_support import connect
 from scheduler.model.options import OPTIONS
 from scheduler.model.ranges import size
 

@@ -17,11 +17,12 @@ from urllib.parse import quote
 import click
 
 from node.base.errors import ApiProblem, ClientError
-from node.cli import connect, output
+from node.cli import output
 from node.cli.commands.cp import cp, put
-from node.cli.exec_session import ExecSession
-from node.cli.exit_codes import CommandError
 from node.cli.volume_helper import MOUNT_POINT, interrupt_on_termination, mounted
+from node.command_support import connect
+from node.command_support.exec_session import ExecSession
+from node.command_support.exit_codes import CommandError
 
 RELEASE_TIMEOUT_S, RELEASE_POLL_S = 30.0, 0.2
 

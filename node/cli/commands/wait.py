@@ -12,15 +12,12 @@ from node.base.client.api_client import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.notation.quantities import parse_duration
 from node.base.plain_text import printable
-from node.cli import connect, output
+from node.cli import output
 from node.cli.arguments import JOB_ID
-from node.cli.exit_codes import TASK_FAILED, TIMED_OUT, CommandError
+from node.command_support import connect
+from node.command_support.exit_codes import TASK_FAILED, TIMED_OUT, CommandError
+from node.command_support.waiting import wait_for
 
-FINAL_STATES = frozenset({"succeeded", "failed", "cancelled", "lost"})
-LONG_POLL_S = 30.0  # how long the node may hold one request
-READ_MARGIN_S = 10.0
-RETRY_S = 0.3
-UNREACHABLE_S_MAX = 120.0  # how long to retry an unreachable home node when there is no timeout
 FAILED_TASKS_SHOWN = 3
 UNAVAILABLE = 503
 
@@ -72,45 +69,6 @@ def _check_ids(agents: Agents, ids: tuple[int, ...]) -> None:
         except ApiProblem as problem:
             if problem.status != UNAVAILABLE:
                 raise
-
-
-def wait_for(agents: Agents, job_id: int, deadline: float | None, *, known: bool = False) -> dict[str, Any] | None:
-    """Wait for a job to finish and return it, or return None at the deadline.
-
-    If `known` is true, the job is known to exist, and restarts of its home node are tolerated from the start. Otherwise
-    an agent must accept the first request.
-    """
-    began_at = time.monotonic()
-    last_response_at = began_at if known else None
-    while True:
-        left = LONG_POLL_S if deadline is None else max(0.0, min(LONG_POLL_S, deadline - time.monotonic()))
-        if last_response_at is None:
-            left = 0.0
-        try:
-            response = agents.get(f"/v1/jobs/{job_id}", read_timeout_s=left + READ_MARGIN_S, wait_s=round(left, 3))
-            last_response_at = time.monotonic()
-            job: dict[str, Any] = response.json()
-            if job["state"] in FINAL_STATES:
-                return job
-        except (AgentUnreachable, ApiProblem) as error:
-            no_response = isinstance(error, AgentUnreachable) and error.is_unresponsive
-            if not is_retryable(error, last_response_at or (began_at if no_response else None)):
-                raise
-            time.sleep(RETRY_S)
-        if deadline is not None and time.monotonic() >= deadline:
-            return None
-
-
-def is_retryable(error: AgentUnreachable | ApiProblem, last_response_at: float | None) -> bool:
-    """Return whether the error may be caused by an agent restart and should be retried.
-
-    `last_response_at` is the monotonic time of the last response, or None if there was none.
-    """
-    if isinstance(error, ApiProblem) and error.status != 503:
-        return False
-    if last_response_at is None:
-        return isinstance(error, ApiProblem)
-    return time.monotonic() - last_response_at < UNREACHABLE_S_MAX
 
 
 def describe_outcome(job: dict[str, Any]) -> str:

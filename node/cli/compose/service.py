@@ -37,9 +37,9 @@ from node.cli.compose.values import (
     parse_bool,
     table_of,
 )
-from node.cli.exit_codes import CommandError
 from node.cli.options import project
 from node.cli.options.environment import read_lines, read_variables
+from node.command_support.exit_codes import CommandError
 from scheduler.model.options import OPTIONS
 from scheduler.services import completion
 from scheduler.services.aliases import labels_of

@@ -16,7 +16,7 @@ from node.cli.compose.values import (
     list_of,
     table_of,
 )
-from node.cli.exit_codes import CommandError
+from node.command_support.exit_codes import CommandError
 
 
 def shared_fields(path: str, name: str, service: Any, variables: Mapping[str, str | None]) -> Table:

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping
 
 from node.base.notation.toml_files import read_text
-from node.cli.exit_codes import CommandError
+from node.command_support.exit_codes import CommandError
 from scheduler.text_encoding import BadText
 
 EXPANDED_MAX = 1 << 20

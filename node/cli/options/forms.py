@@ -27,7 +27,7 @@ from node.base.notation.job_syntax import (
 )
 from node.base.notation.quantities import parse_cpu, parse_duration, parse_size
 from node.base.notation.timestamps import parse_timestamp
-from node.cli.exit_codes import CommandError
+from node.command_support.exit_codes import CommandError
 
 Reader = Callable[[Any, str], Any]
 SELF = "self"

@@ -8,7 +8,7 @@ import zlib
 from collections.abc import Mapping
 from pathlib import Path
 
-from node.cli.exit_codes import CommandError
+from node.command_support.exit_codes import CommandError
 
 VARIABLE = "COMPOSE_PROJECT_NAME"
 _NAME = re.compile(r"[a-z0-9][a-z0-9_-]*", re.ASCII)

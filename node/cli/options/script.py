@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from node.base.host.login_environment import login_environment
-from node.cli.exit_codes import CommandError
-from node.cli.umask import current_umask
+from node.command_support.exit_codes import CommandError
+from node.command_support.umask import current_umask
 from node.slurm.directives import check_script, is_script, script_components
 from node.slurm.host_files import expand_host_files
 from node.slurm.option_parser import OptionError, check_support

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from node.base.errors import InvalidValue
-from node.cli.exit_codes import CommandError
+from node.command_support.exit_codes import CommandError
 from scheduler.text_encoding import BadText, parse_json
 
 if TYPE_CHECKING:

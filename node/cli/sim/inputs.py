@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from node.cli.exit_codes import CommandError
+from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
     from sim.replay.tasks import Visit

@@ -6,10 +6,10 @@ import itertools
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from node.cli.exit_codes import CommandError
 from node.cli.output import print_json, print_table
 from node.cli.sim.inputs import findings_document, format_findings, note_averaging_period, print_findings
 from node.cli.sim.progress import check_writable, open_result, watching
+from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
     from sim.replay.nodes import NodeSpec

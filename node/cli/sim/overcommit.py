@@ -12,9 +12,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from node.cli import output
-from node.cli.exit_codes import CommandError
 from node.cli.sim.inputs import findings_document, format_findings, print_findings
 from node.cli.sim.progress import check_writable, open_result, watching
+from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
     from sim.replay.nodes import NodeSpec

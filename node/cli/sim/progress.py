@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from node.cli import output
-from node.cli.exit_codes import CommandError
 from node.cli.progress import replace_line
+from node.command_support.exit_codes import CommandError
 
 REFRESH_S = 0.1
 

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from node.cli import exit_codes as failures
-from node.cli.exit_codes import CommandError
 from node.cli.output import print_json, print_table
 from node.cli.sim.agents_policy import cluster_options, make_queue_replay, read_settings
 from node.cli.sim.inputs import filter_option, findings_document, format_findings, print_findings, strict_option
 from node.cli.sim.progress import check_writable, open_result, watching
+from node.command_support import exit_codes as failures
+from node.command_support.exit_codes import CommandError
 from scheduler.model.job_id import NODE_NUMBER_MAX
 
 if TYPE_CHECKING:

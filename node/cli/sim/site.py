@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from node.base.errors import InvalidValue
-from node.cli import exit_codes as failures
-from node.cli.exit_codes import CommandError
 from node.cli.output import print_json, print_table
 from node.cli.sim.agents_policy import record_rejected_jobs, to_settings
 from node.cli.sim.inputs import findings_document, format_findings, print_findings, strict_option
 from node.cli.sim.progress import check_writable, open_result, progress_counter, watching
+from node.command_support import exit_codes as failures
+from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
     from node.slurm.slurm_conf import SlurmSite

@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from node.cli import exit_codes, output
-from node.cli.exit_codes import CommandError
+from node.cli import output
 from node.cli.progress import progress_line
 from node.cli.sim.agents_policy import (
     Settings,
@@ -19,6 +18,8 @@ from node.cli.sim.agents_policy import (
     without_nodes,
 )
 from node.cli.sim.inputs import filter_option, findings_document, print_findings, strict_option
+from node.command_support import exit_codes
+from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
     from sim.planning.cluster import NodeType

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import click
 
-from node.cli import connect
-from node.cli.exit_codes import CommandError
 from node.cli.sim import snapshot_client
+from node.command_support import connect
+from node.command_support.exit_codes import CommandError
 
 
 @click.command(short_help="Save a snapshot of the cluster and its jobs.")

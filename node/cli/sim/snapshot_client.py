@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from node.base.errors import ApiProblem, ClientError
-from node.cli import connect
-from node.cli.exit_codes import CommandError
+from node.command_support import connect
+from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
     from sim.planning.live_snapshot import Live

@@ -8,12 +8,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from node.cli import exit_codes, output
-from node.cli.exit_codes import CommandError
+from node.cli import output
 from node.cli.sim.agents_policy import applicable_settings, read_settings, record_rejected_jobs, settings_option
 from node.cli.sim.inputs import filter_option, fingerprint, print_findings, strict_option
 from node.cli.sim.overcommit import parse_ratios, read_usage
 from node.cli.sim.progress import check_writable, progress_counter
+from node.command_support import exit_codes
+from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
     from sim.planning.cluster import Cluster

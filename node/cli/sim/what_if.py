@@ -10,11 +10,12 @@ import click
 
 from node.base.errors import InvalidValue
 from node.base.notation.quantities import parse_duration
-from node.cli import connect, output
-from node.cli.exit_codes import INTERRUPTED, CommandError
+from node.cli import output
 from node.cli.sim import snapshot_client
 from node.cli.sim.inputs import print_findings
 from node.cli.sim.progress import watching
+from node.command_support import connect
+from node.command_support.exit_codes import INTERRUPTED, CommandError
 
 if TYPE_CHECKING:
     from scheduler.model.job import JobSpec

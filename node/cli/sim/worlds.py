@@ -8,8 +8,8 @@ from typing import Any
 import click
 
 from node.cli import output
-from node.cli.exit_codes import INTERRUPTED, TASK_FAILED, CommandError
 from node.cli.progress import replace_line
+from node.command_support.exit_codes import INTERRUPTED, TASK_FAILED, CommandError
 
 
 @click.command(short_help="Simulate gossip in a large cluster.")

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from node.base.client.http_connection import BadResponse, Connection
 from node.base.client.json_body import encode_body
 from node.base.errors import AgentUnreachable, ApiProblem, NoAgent, NodeError
-from node.cli.task_pages import TASKS_PER_PAGE, tasks_from
+from node.command_support.task_pages import TASKS_PER_PAGE, tasks_from
 
 if TYPE_CHECKING:
     from node.base.client.api_client import ApiResponse as HttpAnswer
@@ -195,7 +195,7 @@ class AgentClient:
 
 def _by_cli(method: str, target: str, body: Any) -> HttpAnswer:
     """Send a request as `fofoca` does, using its variables, its configuration or the lab, with tokens and TLS."""
-    from node.cli.connect import agents
+    from node.command_support.connect import agents
 
     return agents().request(method, target, body)
 

@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 
 from node.base.client.api_client import Agents
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError, NodeError
-from node.cli.commands.wait import is_retryable
-from node.cli.exec_session import ExecSession
-from node.cli.umask import current_umask
+from node.command_support.exec_session import ExecSession
+from node.command_support.umask import current_umask
+from node.command_support.waiting import is_retryable
 from node.slurm.commands.agent_client import with_retries
 from node.slurm.commands.submission import SendRequest, on_enough_nodes, submit, submit_line
 from node.slurm.host_files import expand_host_files

@@ -14,7 +14,7 @@ import threading
 from collections.abc import Sequence
 
 from node.base.terminal.streams import verbatim
-from node.cli import connect
+from node.command_support import connect
 from node.slurm.commands.allocation import (
     ABORT_SIGNALS,
     HOLD,

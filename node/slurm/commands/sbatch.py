@@ -10,8 +10,8 @@ from typing import Any
 
 from node.base.errors import NodeError
 from node.base.host.login_environment import login_environment
-from node.cli.task_pages import with_all_tasks
-from node.cli.umask import current_umask
+from node.command_support.task_pages import with_all_tasks
+from node.command_support.umask import current_umask
 from node.slurm.commands.agent_client import AgentClient
 from node.slurm.commands.submission import on_enough_nodes, submit, submit_line
 from node.slurm.directives import SCRIPT_BYTES_MAX, check_script, script_components
@@ -119,8 +119,8 @@ def _submit(body: dict[str, Any], options: Mapping[str, str]) -> int:
     if "wait" not in options:
         return 0
     sys.stdout.flush()
-    from node.cli import connect
-    from node.cli.commands.wait import wait_for
+    from node.command_support import connect
+    from node.command_support.waiting import wait_for
 
     now = wait_for(connect.agents(), job, None, known=True) or {}
     if now["state"] == "succeeded":

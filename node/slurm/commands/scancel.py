@@ -78,8 +78,8 @@ def _is_signal(name: str) -> bool:
 
 def _cancel_step(parsed: ParsedOptions, step: re.Match[str]) -> int:
     """Signal a step such as `7.0` or `7_3.0` through its `srun`, which forwards the signal."""
-    from node.cli.connect import agents
-    from node.cli.exec_session import ExecSession
+    from node.command_support.connect import agents
+    from node.command_support.exec_session import ExecSession
 
     words = [PROGRAM, "--signal", step[3], str(parse_signal(parsed.get("signal", "TERM")))]
     job, tasks = parse_job(step[0].rpartition(".")[0])

@@ -70,7 +70,7 @@ def _agents() -> Agents:
     api_address = os.environ.get("FOFOCA_API", "")
     if "FOFOCA_JOB_ID" in os.environ and api_address.startswith("unix:"):
         return Agents([parse_address(api_address)], None)
-    from node.cli import connect
+    from node.command_support import connect
 
     return connect.agents()
 

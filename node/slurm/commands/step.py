@@ -21,8 +21,8 @@ from typing import Protocol
 
 from node.base.client.api_client import Agents
 from node.base.errors import ClientError, NodeError
-from node.cli.exec_session import ExecSession
-from node.cli.umask import current_umask
+from node.command_support.exec_session import ExecSession
+from node.command_support.umask import current_umask
 from node.slurm.commands.mpi import detect_mpi, launcher, wrap_in_launcher
 from node.slurm.commands.output_files import truncate_output_files
 from node.slurm.option_parser import ParsedOptions

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from node.base.client.api_client import Agents
-from node.cli.commands.exec import attach
+from node.command_support.attach import attach
 from node.slurm.commands.step import JobContainers, StepClaim
 from node.slurm.option_parser import ParsedOptions
 from node.slurm.steps import SlurmAllocation, StepRequest, step_request

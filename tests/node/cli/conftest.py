@@ -12,8 +12,8 @@ import pytest
 
 from node.base.client.api_client import ApiResponse, target
 from node.base.errors import ApiProblem
-from node.cli import connect
 from node.cli.program import run
+from node.command_support import connect
 
 
 @dataclass

@@ -5,9 +5,10 @@ import pytest
 from click.shell_completion import ShellComplete, get_completion_class
 
 from node.base.errors import AgentUnreachable
-from node.cli import completion, connect
+from node.cli import completion
 from node.cli.options.job import FULL_HELP
 from node.cli.program import program
+from node.command_support import connect
 
 
 def completed(*words):

@@ -9,8 +9,8 @@ import pytest
 
 from node.base.client.api_client import Agents
 from node.base.errors import InvalidValue
-from node.cli import connect
-from node.cli.exit_codes import CommandError
+from node.command_support import connect
+from node.command_support.exit_codes import CommandError
 from node.lab import state
 from node.lab.state import Lab, LabNode
 

@@ -13,7 +13,7 @@ import pytest
 
 from node.base.errors import AgentUnreachable
 from node.cli.commands import cp
-from node.cli.exit_codes import CommandError
+from node.command_support.exit_codes import CommandError
 from node.containers.runtime import copy_files
 
 

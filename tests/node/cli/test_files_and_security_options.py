@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from node.cli.exit_codes import CommandError
 from node.cli.job_body import fields_of
+from node.command_support.exit_codes import CommandError
 from scheduler.model.options import OPTIONS
 
 

@@ -12,7 +12,7 @@ import pytest
 from node.base.client.api_client import ApiResponse
 from node.base.errors import AgentUnreachable, ApiProblem, NoAgent
 from node.base.notation.job_syntax import job_name
-from node.cli import task_pages
+from node.command_support import task_pages
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import Resources
 from scheduler.model.validate import validate

@@ -12,7 +12,7 @@ from click.testing import CliRunner, Result
 
 from node.base.errors import NodeError
 from node.cli.commands.sim import sim as command_of_sim
-from node.cli.exit_codes import CommandError
+from node.command_support.exit_codes import CommandError
 from scheduler import SchedulerConfig
 from scheduler.model.events import SetAccepting, SubmitJob
 from scheduler.model.job import ArrayRange, JobKind, JobSpec, OnLost

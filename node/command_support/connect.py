@@ -18,7 +18,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from node.base.client.api_client import AgentAddress, Agents, parse_address, url_of
-from node.cli.exit_codes import CommandError
+from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
     import click

@@ -1,0 +1,87 @@
+"""Attach this process's terminal, standard streams and signals to a command that runs inside a task."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import shutil
+import signal
+import sys
+import termios
+import tty as terminals
+from collections.abc import Iterator
+from types import FrameType
+
+from node.command_support.exec_session import CHUNK_BYTES, ExecSession
+
+FORWARDED_SIGNALS = {signal.SIGINT: "INT", signal.SIGTERM: "TERM", signal.SIGHUP: "HUP", signal.SIGQUIT: "QUIT"}
+
+
+def attach(session: ExecSession, *, interactive: bool, tty: bool) -> int:
+    """Attach this terminal to a session until its command exits, and return the exit code."""
+    try:
+        with _forward_signals(session, tty), _raw_terminal(tty and interactive and sys.stdin.isatty()):
+            return _run(session, interactive)
+    finally:
+        session.close()
+
+
+def _run(session: ExecSession, interactive: bool) -> int:
+    if interactive:
+        with contextlib.suppress(OSError):  # enlarge the pipe buffer if the kernel allows it
+            fcntl.fcntl(0, fcntl.F_SETPIPE_SZ, CHUNK_BYTES)
+        session.feed(lambda size: os.read(sys.stdin.fileno(), size))
+    else:
+        session.end_input()
+    code = 0
+    for out, err, exit_code in session.output():
+        for data, stream in ((out, sys.stdout), (err, sys.stderr)):
+            if data:
+                stream.buffer.write(data)
+                stream.buffer.flush()
+        code = code if exit_code is None else exit_code
+    return code
+
+
+@contextlib.contextmanager
+def _raw_terminal(enabled: bool) -> Iterator[None]:
+    """Put the terminal in raw mode, so that every key, including Ctrl-C, reaches the command.
+
+    The terminal is restored on every exit that the process can handle.
+    """
+    if not enabled:
+        yield
+        return
+    descriptor = sys.stdin.fileno()
+    before = termios.tcgetattr(descriptor)
+    terminals.setraw(descriptor)
+    try:
+        yield
+    finally:
+        termios.tcsetattr(descriptor, termios.TCSADRAIN, before)
+
+
+@contextlib.contextmanager
+def _forward_signals(session: ExecSession, tty: bool) -> Iterator[None]:
+    """Forward signals to the command. A second signal of the same kind interrupts this process."""
+    seen: set[int] = set()
+
+    def forward(number: int, _frame: FrameType | None) -> None:
+        if number in seen:
+            raise KeyboardInterrupt
+        seen.add(number)
+        session.control(signal=FORWARDED_SIGNALS[signal.Signals(number)])
+
+    def resize(_number: int, _frame: FrameType | None) -> None:
+        size = shutil.get_terminal_size()
+        session.control(rows=size.lines, columns=size.columns)
+
+    handlers = {number: signal.signal(number, forward) for number in FORWARDED_SIGNALS}
+    if tty:
+        handlers[signal.SIGWINCH] = signal.signal(signal.SIGWINCH, resize)
+    try:
+        yield
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)

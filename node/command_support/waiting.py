@@ -1,0 +1,54 @@
+"""Wait for a job to finish, and retry while its home node restarts."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from node.base.client.api_client import Agents
+from node.base.errors import AgentUnreachable, ApiProblem
+
+FINAL_STATES = frozenset({"succeeded", "failed", "cancelled", "lost"})
+LONG_POLL_S = 30.0  # how long the node may hold one request
+READ_MARGIN_S = 10.0
+RETRY_S = 0.3
+UNREACHABLE_S_MAX = 120.0  # how long to retry an unreachable home node when there is no timeout
+
+
+def wait_for(agents: Agents, job_id: int, deadline: float | None, *, known: bool = False) -> dict[str, Any] | None:
+    """Wait for a job to finish and return it, or return None at the deadline.
+
+    If `known` is true, the job is known to exist, and restarts of its home node are tolerated from the start. Otherwise
+    an agent must accept the first request.
+    """
+    began_at = time.monotonic()
+    last_response_at = began_at if known else None
+    while True:
+        left = LONG_POLL_S if deadline is None else max(0.0, min(LONG_POLL_S, deadline - time.monotonic()))
+        if last_response_at is None:
+            left = 0.0
+        try:
+            response = agents.get(f"/v1/jobs/{job_id}", read_timeout_s=left + READ_MARGIN_S, wait_s=round(left, 3))
+            last_response_at = time.monotonic()
+            job: dict[str, Any] = response.json()
+            if job["state"] in FINAL_STATES:
+                return job
+        except (AgentUnreachable, ApiProblem) as error:
+            no_response = isinstance(error, AgentUnreachable) and error.is_unresponsive
+            if not is_retryable(error, last_response_at or (began_at if no_response else None)):
+                raise
+            time.sleep(RETRY_S)
+        if deadline is not None and time.monotonic() >= deadline:
+            return None
+
+
+def is_retryable(error: AgentUnreachable | ApiProblem, last_response_at: float | None) -> bool:
+    """Return whether the error may be caused by an agent restart and should be retried.
+
+    `last_response_at` is the monotonic time of the last response, or None if there was none.
+    """
+    if isinstance(error, ApiProblem) and error.status != 503:
+        return False
+    if last_response_at is None:
+        return isinstance(error, ApiProblem)
+    return time.monotonic() - last_response_at < UNREACHABLE_S_MAX
