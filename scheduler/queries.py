@@ -144,7 +144,10 @@ class Queries:
         return {each: services.serving(each) for each in services.table.services()} if services.table.settled else None
 
     def service_address_steps(self) -> dict[str, int]:
-        """Return each service's `address_step` by key. The oldest service comes first, on every node."""
+        """Map each service's key to its `address_step`, which selects another address after a collision.
+
+        The oldest service comes first, on every node.
+        """
         services = sorted(self.parts.services.definitions.all(), key=lambda each: (each.born, each.key))
         return {each.key: each.address_step for each in services}
 
@@ -199,9 +202,9 @@ class Queries:
         return NodeStatus(node.name, node.number, node.membership, node.report) if node is not None else None
 
     def waiting(self, now: float = 0.0, owner: str | None = None, count: int | None = None) -> list[WaitingView]:
-        """Return the queue in order, if this node is the leader.
+        """Return the waiting jobs in queue order, if this node is the queue leader.
 
-        Jobs that are set aside come last, with position -1.
+        Jobs that exceed a quota or the cluster's capacity come last, with position -1.
         """
         return queue_view(self.parts.leader, now, owner, count)
 
@@ -364,7 +367,7 @@ class Queries:
 
     @property
     def timelines(self) -> tuple[Timeline, ...]:
-        """The timelines that this home is responsible for, newest first."""
+        """The timelines (spans of job IDs) that this home is responsible for, newest first."""
         return self.parts.home.job_ids.timelines
 
     @property

@@ -352,8 +352,8 @@ def startable_wait_s(leader: QueueLeader, view: ClusterView, now: float) -> floa
 def queue_view(leader: QueueLeader, now: float, owner: str | None, count: int | None) -> list[WaitingView]:
     """Return the first `count` waiting jobs in order, optionally for one owner only, if this node is the leader.
 
-    Jobs that are set aside come last, with position -1. The limit matters because the queue can have 100,000 jobs, and
-    the agent serves no other request during this call.
+    Jobs that exceed a quota or the cluster's capacity come last, with position -1. The limit matters because the queue
+    can have 100,000 jobs, and the agent serves no other request during this call.
     """
     starts_s, queued = leader.expected_starts_s(), len(leader.waitlist.queue)
     shown = (

@@ -76,7 +76,7 @@ class Retransmitter(Generic[K]):
         timers.handle(**{kind: self.on_timeout})
 
     def send(self, peer: str, key: K) -> None:
-        """Send an entry at the end of the current event, and resend it until it is acknowledged."""
+        """Send the message for `key` at the end of the current event, and resend it until the peer acknowledges it."""
         state = self._peers.get(peer)
         if state is None:
             state = self._peers[peer] = _Peer(self._slow.get(peer, self._wait_s))
@@ -85,7 +85,7 @@ class Retransmitter(Generic[K]):
         self._touched[peer] = None
 
     def acknowledge(self, peer: str, key: K) -> None:
-        """Stop resending an entry. An acknowledgement shows that the peer is responsive, so its backoff is reset."""
+        """Stop resending the message for `key`, and reset the backoff because the peer is responsive."""
         state = self._peers.get(peer)
         if state is None:
             return
@@ -100,7 +100,7 @@ class Retransmitter(Generic[K]):
         return state is not None and (key in state.sent or key in state.unsent)
 
     def resend_all(self, peer: str) -> None:
-        """Send all of a peer's entries again, because the peer has become reachable."""
+        """Resend all unacknowledged messages to a peer that has become reachable."""
         state = self._peers.get(peer)
         if state is not None:
             state.unsent = {**dict.fromkeys(state.sent), **state.unsent}
@@ -110,7 +110,7 @@ class Retransmitter(Generic[K]):
             self._touched[peer] = None
 
     def forget(self, peer: str) -> None:
-        """Discard all entries and state of a peer."""
+        """Discard the unacknowledged messages and the backoff state of a peer."""
         self._slow.pop(peer, None)
         self._drop(peer)
 
@@ -119,7 +119,7 @@ class Retransmitter(Generic[K]):
         self._timers.cancel((self.kind, peer))
 
     def on_timeout(self, fx: Effects, peer: str) -> None:
-        """Handle a peer's timeout by resending the entries that were already unacknowledged at the previous timeout."""
+        """Resend the messages that a peer has not acknowledged since its previous timeout, and double the timeout."""
         state = self._peers.get(peer)
         if state is None or not self._reachable(peer):
             return
@@ -131,7 +131,7 @@ class Retransmitter(Generic[K]):
         self._touched[peer] = None
 
     def flush(self, fx: Effects) -> None:
-        """Send new entries, as far as the window allows. Call this once at the end of every event."""
+        """Send new messages, up to each peer's limit of unacknowledged ones. Call this at the end of every event."""
         if self._touched:
             touched, self._touched = self._touched, {}
             for peer in touched:

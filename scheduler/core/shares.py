@@ -12,5 +12,9 @@ THRESHOLD_FACTOR = 4
 
 
 def is_below_threshold(owned: int, taken: int, limit: int) -> bool:
-    """Return whether an owner that holds `owned` units may take one more, if all owners hold `taken` of `limit`."""
+    """Return whether one owner may take another unit of a shared resource of size `limit`.
+
+    The owner has `owned` units, and all owners together have `taken`. An owner must stay below `THRESHOLD_FACTOR` times
+    the free units.
+    """
     return owned < THRESHOLD_FACTOR * (limit - taken)

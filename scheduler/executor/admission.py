@@ -96,12 +96,15 @@ class Admission(NodePart):
         return self._blocked_by_hold(fx, home, request, free)
 
     def _has_helper_slot(self) -> bool:
-        """Return whether one more volume helper may start regardless of capacity. Backups must not have to wait."""
+        """Return whether one more job that exports or imports a volume may start here, even if the node is full.
+
+        These helper jobs ignore capacity so that backups do not have to wait.
+        """
         running = (each.allocation.spec for each in self._allocations.values() if each.live)
         return not self._capacity.exclusive and sum(map(is_volume_helper, running)) < HELPERS_MAX
 
     def _volume_being_imported(self, request: Admit) -> str:
-        """Return a volume of the job that a helper is still filling, or "" if there is none."""
+        """Return a volume of the job into which data is still being imported, or "" if there is none."""
         if not request.spec.files.volumes or is_volume_helper(request.spec):
             return ""
         filling = {
@@ -121,7 +124,7 @@ class Admission(NodePart):
         return labels
 
     def _blocked_by_hold(self, fx: Effects, home: str, request: Admit, free: Resources) -> Refusal | None:
-        """Return a refusal if the task would use capacity that is held for a higher-ranked job."""
+        """Return a refusal if the task would use capacity that the queue leader reserved for a higher-ranked job."""
         need, run_s = request.spec.request, expected_run_s(request.spec, self._config)
         leader_position = (request.epoch, request.directive_id)
         hold = self._holds.blocking_hold(fx.now, home, request.job, request.rank, leader_position, run_s, need, free)

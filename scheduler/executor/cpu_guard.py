@@ -76,9 +76,9 @@ class CpuGuard(NodePart):
             self._evict_one(fx, live)
 
     def _update_weights(self, fx: Effects, live: Mapping[AllocationId, TaskUse]) -> None:
-        """Throttle tasks that exceed their request until they drop below it or the shortage ends.
+        """Lower the CPU weight of tasks that use more than they requested, while the node is short of CPU.
 
-        A task below its request gets its full weight back, so that all tasks share the shortage equally.
+        A task gets its full weight back when it drops below its request or the shortage ends.
         """
         excess = {
             id_: each.cpu_milli - self._allocations[id_].allocation.spec.request.cpu_milli for id_, each in live.items()

@@ -82,7 +82,10 @@ class DrainState(NodePart):
                 self._evictions.send(local.allocation.home, id_)
 
     def on_adopted(self, fx: Effects, allocation: Allocation) -> None:
-        """Evict a task that was promoted from a range to an allocation, if the deadline has passed."""
+        """Request the eviction of a task if the node's drain deadline has passed.
+
+        The task started in a task range and has just become a regular allocation, so the drain has not covered it yet.
+        """
         if self._deadline_unix_s is not None and self._clock.unix_s(fx.now) >= self._deadline_unix_s:
             self._evictions.send(allocation.home, allocation.id)
 

@@ -218,7 +218,7 @@ class Executor(Component):
         self._acknowledge_placement(fx, request)
 
     def on_stop(self, fx: Effects, home: str, request: Stop) -> None:
-        """Stop an attempt on behalf of its home node. An unknown attempt is fenced, so that it never starts."""
+        """Stop an attempt at the request of its home node. An unknown attempt is barred from starting later."""
         local = self._allocations.get(request.id)
         if local is None:
             if self.gang_reservations.release(home, request.id):
@@ -358,7 +358,11 @@ class Executor(Component):
     # --- Membership changes and timers
 
     def on_timelines(self, fx: Effects, home: str) -> None:
-        """Handle a change in a home node's timelines. Allocations from any other timeline become orphans."""
+        """Update which local allocations are orphans after a home node announced new timelines.
+
+        A timeline is a span of job IDs that one ledger issued. An allocation is an orphan if its job ID belongs to none
+        of the home node's timelines, for example because that node lost its ledger.
+        """
         lost, regained = self.orphans.reconcile(fx, home)
         for id_ in lost:
             self._results.acknowledge(home, id_)
@@ -374,14 +378,20 @@ class Executor(Component):
             self._timers.set(("allocation_status", home), fx.now)
 
     def on_stop_orphans(self, fx: Effects, event: StopOrphans) -> int:
-        """Stop a job's orphaned tasks on request, without waiting for the grace period. Return their number."""
+        """Stop a job's orphaned tasks now, without waiting for the grace period, and return their number.
+
+        A task is orphaned if its home node no longer has the ledger that issued the job.
+        """
         ids = self.orphans.running(event.job)
         for id_ in ids:
             self.on_orphan_timer(fx, id_)
         return len(ids)
 
     def on_orphan_timer(self, fx: Effects, id_: AllocationId) -> None:
-        """Stop an orphan whose grace period has expired. When the timer fires again, remove the orphan."""
+        """Stop an orphan whose grace period has expired. When the timer fires again, remove the orphan.
+
+        An orphan is an allocation whose home node no longer has the ledger that issued the job.
+        """
         local = self._allocations.get(id_)
         if local is not None and local.result is None:
             self._stop(fx, local, f"{local.allocation.home} {ORPHANED_REASON}")
@@ -400,7 +410,7 @@ class Executor(Component):
             self._timers.set(("allocation_status", name), fx.now)
 
     def on_home_unreachable(self, fx: Effects, name: str) -> None:
-        """Drop the holds and preemption requests that depend on a home node that has become unreachable."""
+        """Drop the capacity holds and preemption requests that depend on a home node that has become unreachable."""
         self.holds.on_home_unreachable(name)
         self.drain_state.on_home_unreachable()
         self.preemption.on_home_unreachable(fx, name)
@@ -412,7 +422,7 @@ class Executor(Component):
             self._timers.cancel(("allocation_status", name))
 
     def on_new_epoch(self, fx: Effects, leader: str, epoch: int) -> None:
-        """Send the current report to a new queue leader. Holds that it does not renew expire soon."""
+        """Send the current report to a new queue leader, and let earlier capacity holds expire unless it renews them."""
         self.reporter.push()
         self.holds.on_new_epoch(fx.now, epoch, SETTLE_S)
 
@@ -525,7 +535,10 @@ class Executor(Component):
             fx.act(StartContainer(local.allocation))
 
     def _adopt(self, fx: Effects, allocation: Allocation) -> None:
-        """Turn a long-running task of a range into an allocation. It takes the slot that the range released."""
+        """Start tracking a long-running task of a task range as a regular allocation.
+
+        The allocation takes over the capacity that the range has released for it.
+        """
         if allocation.id not in self._allocations:
             self.admission.raise_fence(allocation.id)
             self._admit(fx, LocalAllocation(allocation))
@@ -553,7 +566,7 @@ class Executor(Component):
             self._homes[local.allocation.home].live.pop(id_, None)
 
     def _send_report(self, fx: Effects, home: str) -> None:
-        """Send the latest report to `home` ahead of the response, and push it to the queue leader."""
+        """Send this node's resource report to `home` and to the queue leader, ahead of the response to `home`."""
         self.reporter.send_to(fx, home)
         self.reporter.push()
 
@@ -595,7 +608,7 @@ class Executor(Component):
         self.capacity.limit_end(local.allocation.id, fx.now + grace_s + STOP_S)
 
     def _update_overcommit_halt(self) -> None:
-        """Suspend learned overcommit while CPU or memory is under pressure, and resume it afterwards."""
+        """Stop overcommitting by the learned ratio while CPU or memory is under pressure, and resume afterwards."""
         under_pressure = self.memory_guard.under_pressure or self.cpu_guard.under_pressure
         if under_pressure != self.capacity.overcommit.halted:
             self.capacity.overcommit.halted = under_pressure

@@ -117,7 +117,7 @@ class PreemptionFreezer(NodePart):
         ]
 
     def cpu_owed(self) -> list[CpuOwed]:
-        """Return the CPU that each frozen task is waiting for, in the order in which the tasks thaw."""
+        """Return the CPU that each frozen task must regain before it can thaw, in the order in which the tasks thaw."""
         owed = []
         for task in sorted(self._all_frozen(), key=self._thaw_order):
             request = task.local.allocation.spec.request
@@ -126,7 +126,7 @@ class PreemptionFreezer(NodePart):
         return [task for task in owed if task.cpu_milli]
 
     def tiers(self) -> set[int]:
-        """Return the tiers of frozen tasks that have regained some CPU, which a higher tier could take."""
+        """Return the preemption tiers of the frozen tasks that have regained some CPU, which a higher tier could take."""
         return {self._tier(task) for id_, task in self._frozen.items() if self._has_cpu(id_, task)}
 
     def grace_s(self, local: LocalAllocation) -> float:

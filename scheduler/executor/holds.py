@@ -42,7 +42,7 @@ class NodeHolds:
         return [job for job, entry in self._holds.items() if entry.until_s > now]
 
     def cpu_above(self, now: float, tier: int) -> int:
-        """Return the CPU that is held for jobs above `tier`, in millicores."""
+        """Return the millicores that are reserved here for waiting jobs whose preemption tier is above `tier`."""
         return sum(
             entry.hold.amount.cpu_milli
             for entry in self._holds.values()
@@ -50,11 +50,11 @@ class NodeHolds:
         )
 
     def next_expiry_s(self, now: float) -> float:
-        """Return the time at which the next hold expires unless renewed, or infinity if there is none."""
+        """Return when the next capacity hold expires unless the queue leader renews it, or infinity if there is none."""
         return min((entry.until_s for entry in self._holds.values() if entry.until_s > now), default=inf)
 
     def on_hold_capacity(self, now: float, hold: HoldCapacity) -> None:
-        """Apply a hold from the queue leader, unless a newer one has already arrived."""
+        """Reserve or release capacity for a waiting job, as the queue leader requests. Outdated requests are ignored."""
         self._expire(now)
         existing = self._holds.get(hold.job) or self._tombstones.get(hold.job)
         if existing is not None:
@@ -71,13 +71,13 @@ class NodeHolds:
         (self._holds if entry.hold.amount != NOTHING else self._tombstones)[entry.hold.job] = entry
 
     def on_new_epoch(self, now: float, epoch: int, within_s: float) -> None:
-        """Make the holds of earlier queue leaders expire after `within_s`, unless the new leader renews them."""
+        """Make the capacity holds of earlier queue leaders expire after `within_s`, unless the new leader renews them."""
         for entry in (*self._holds.values(), *self._tombstones.values()):
             if entry.hold.epoch < epoch:
                 entry.until_s = min(entry.until_s, now + within_s)
 
     def on_started(self, job: int, attempt: int) -> None:
-        """Release a job's hold because `attempt` has received its capacity here."""
+        """Release the capacity that was held for a waiting job, because its `attempt` has been admitted here."""
         entry = self._holds.get(job) or self._tombstones.get(job)
         if entry is not None:
             entry.started_attempt = max(entry.started_attempt, attempt)
@@ -85,7 +85,7 @@ class NodeHolds:
             self._store(entry)
 
     def on_home_unreachable(self, node: str) -> None:
-        """Drop the holds of an unreachable home node, whose jobs cannot start."""
+        """Release the capacity that is held for the jobs of an unreachable home node, because they cannot start."""
         for holds in (self._holds, self._tombstones):
             for job in [job for job, entry in holds.items() if entry.hold.owner == node]:
                 del holds[job]
@@ -101,7 +101,9 @@ class NodeHolds:
         need: Resources,
         free: Resources,
     ) -> HoldCapacity | None:
-        """Return a hold that prevents a task that needs `need` from starting in `free` now, or None.
+        """Return a capacity hold that prevents a task that needs `need` from starting in `free` now, or None.
+
+        A hold reserves capacity for a waiting job. Its shadow time is that job's expected start.
 
         These holds are ignored:
 

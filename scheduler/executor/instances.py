@@ -80,7 +80,7 @@ class InstanceAnnouncer(Component):
     # --- Announcements
 
     def on_peer(self, node: str) -> None:
-        """Send all announcements to a node that has come up or has just become able to receive them."""
+        """Announce all local service instances to a node that has come up or has just become able to receive them."""
         for key in self._announced:
             self._messages.send(node, key)
 
@@ -148,7 +148,7 @@ def _state(local: LocalAllocation) -> InstanceState:
 
 
 def _instance(local: LocalAllocation) -> Instance | None:
-    """Return the announcement for a container, or None if other nodes no longer need it."""
+    """Return the service instance record to announce for a container, or None if other nodes no longer need it."""
     allocation, member, state = local.allocation, local.allocation.spec.service, _state(local)
     if member is None or local.result is not None or (state is InstanceState.LEAVING and not local.running):
         return None

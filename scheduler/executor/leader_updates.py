@@ -40,11 +40,14 @@ class LeaderUpdates(Component):
         self._updates = self._retransmitter("leader_updates", self._send_pending, QUICK_RETRY_S)
 
     def queue_report(self) -> None:
-        """Queue the latest report for the leader."""
+        """Queue this node's latest resource report for the queue leader."""
         self._send(None)
 
     def acknowledge_placement(self, fx: Effects, epoch: int, go: int, count: int) -> None:
-        """Notify the leader that the latest report accounts for `count` tasks of one of its placements."""
+        """Notify the queue leader that this node has admitted or refused `count` tasks of a placement directive.
+
+        `epoch` and `go` identify the directive. The latest resource report includes the admitted tasks.
+        """
         answered = DirectiveProcessed(epoch, go, count)
         if self._view.leader == self._me:
             fx.send(self._me, answered)
@@ -52,7 +55,7 @@ class LeaderUpdates(Component):
             self._send(answered)
 
     def gang_member_ended(self, fx: Effects, ended: GangMemberEnded) -> None:
-        """Notify the leader that the latest report includes part of the capacity that a finishing gang releases."""
+        """Notify the queue leader that a gang member has exited, so that it can wait for the rest of the gang."""
         if self._view.leader == self._me:
             self._on_local_member_ended(fx, ended)
         else:

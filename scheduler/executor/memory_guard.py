@@ -135,7 +135,7 @@ class MemoryGuard(NodePart):
     # --- Events
 
     def on_restored(self, local: LocalAllocation) -> None:
-        """Record that a previous agent may have set a cap on the task."""
+        """Mark a burstable task's memory cap as unknown after a restart, because the previous agent may have set one."""
         if _is_burstable(local.allocation.spec):
             self._caps[local.allocation.id] = UNKNOWN, False
 
@@ -255,7 +255,11 @@ class MemoryGuard(NodePart):
             )
 
     def _relieve(self, fx: Effects, used: Mapping[AllocationId, int]) -> None:
-        """Choose a task and stop it. Only one is stopped at a time, because that may be enough."""
+        """Stop one task to relieve a memory shortage, or freeze one if all tasks are within their requests.
+
+        `used` is each task's memory use in bytes. Nothing happens while another task is being evicted, because that may
+        free enough. Tasks within their requests are affected only if memory is overcommitted.
+        """
         if any(each.eviction_reason and each.result is None for each in self._allocations.values()):
             return
         live = ((self._allocations[id_], size) for id_, size in used.items())

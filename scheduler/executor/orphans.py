@@ -35,13 +35,14 @@ class Orphans(Component):
         return id_ in self._ids
 
     def is_claimed(self, allocation: Allocation) -> bool:
-        """Return whether the home node's published timelines include the one that issued the allocation's job ID."""
+        """Return whether an allocation's home node still has the ledger that issued its job ID."""
         return is_responsible_for(self._view.timelines(allocation.home), allocation.timeline, allocation.id.job)
 
     def reconcile(self, fx: Effects, home: str) -> tuple[list[AllocationId], list[AllocationId]]:
-        """Compare the local allocations with a home node's timelines.
+        """Update the orphans of a home node, and return the IDs of (new orphans, former orphans).
 
-        Return the newly orphaned and the reclaimed IDs.
+        An allocation is an orphan while its job ID belongs to none of the timelines (spans of job IDs) that the home
+        node publishes. Each new orphan gets a timer for its grace period.
         """
         lost, regained = [], []
         for id_, local in self._allocations.items():
@@ -63,7 +64,10 @@ class Orphans(Component):
         return lost, regained
 
     def _emit_events(self, fx: Effects, home: str, ids: tuple[AllocationId, ...], grace_s: float | None) -> None:
-        """Emit one event per job, because the jobs may have different owners."""
+        """Emit an event for each job whose allocations `ids` have lost their record at the home node.
+
+        The tasks stop after `grace_s`. If `grace_s` is None, the event reports that the home node has the record again.
+        """
         by_job: dict[int, list[AllocationId]] = {}
         for id_ in ids:
             by_job.setdefault(id_.job, []).append(id_)

@@ -111,9 +111,9 @@ class NodePreemption(NodePart):
         self.refresh()
 
     def on_preempt(self, fx: Effects, leader: str, item: Preempt) -> None:
-        """Preempt tasks for a job that has a hold here.
+        """Stop or freeze lower-tier tasks for a waiting job, and report to the queue leader whether that frees enough.
 
-        Without a hold the request is ignored, and the leader retries.
+        The request is ignored unless this node already holds capacity for the job. The leader then retries.
         """
         if not self.is_enabled or item.epoch != self._reporter.epoch or item.job not in self._holds.jobs(fx.now):
             return
@@ -228,7 +228,10 @@ class NodePreemption(NodePart):
         return fits(item.amount, self._free(item.tier, chosen))
 
     def _free(self, tier: int, chosen: Sequence[AllocationId]) -> Resources:
-        """Return the free capacity without `chosen`, the stopping tasks and the frozen tasks below `tier`."""
+        """Return the capacity that would be free for a job of `tier` if the `chosen` tasks were preempted.
+
+        This includes the capacity of tasks that are already stopping, and the CPU of frozen tasks below `tier`.
+        """
         gone, frozen = self._stopping_ids(), self._freezer.lending_below(tier)
         (frozen if self._freezes else gone).extend(chosen)
         return self._capacity.free_without(gone, frozen)

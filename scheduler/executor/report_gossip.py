@@ -119,7 +119,8 @@ def _urgent_fields(report: Report) -> tuple[object, ...]:
 
 
 def _non_load_fields(report: Report) -> tuple[object, ...]:
-    """Return the fields that only a full report carries, except those that only the queue leader needs and gets
-    directly.
+    """Return the report fields whose change requires gossiping a full report rather than a load update.
+
+    Fields that only the queue leader needs are omitted, because the leader receives them directly.
     """
     return *_urgent_fields(report), report.runs, report.orphans, report.clock_off_s

@@ -171,7 +171,7 @@ class NodeReporter(Component):
         self.push()
 
     def refresh(self) -> None:
-        """Mark the report as outdated and push it to the queue leader."""
+        """Mark this node's resource report for rebuilding, and send it to the queue leader at the end of the event."""
         self._changed = True
         self.push()
 
@@ -273,9 +273,9 @@ def _without_zeros(amount: Resources) -> Resources:
 
 
 def _after_cpu_owed(releases: list[Release], owed: list[CpuOwed]) -> list[Release]:
-    """Return the releases that remain for other tasks.
+    """Return the expected capacity releases, minus the CPU that frozen tasks need in order to thaw.
 
-    Frozen tasks reclaim their CPU first, and release their full request when they finish.
+    Frozen tasks get their `owed` CPU first, and release their full request when they finish.
     """
     remaining, numbers = [], itertools.count()
     upcoming = [(at_s, next(numbers), amount) for at_s, amount in releases]

@@ -46,11 +46,14 @@ class SleepingSites(NodePart):
         return id_ in self._asleep
 
     def longest_asleep(self) -> list[AllocationId]:
-        """Return a list with the longest-sleeping container, or an empty list if none is asleep."""
+        """Return a list with the ID of the site container that has been frozen longest, or an empty list."""
         return list(islice(self._asleep, 1))
 
     def on_condition(self, local: LocalAllocation) -> None:
-        """Update a site's reservation when its container freezes or thaws, even if `wake` was not called first."""
+        """Release the CPU and memory of a site's container when it freezes, and reserve them again when it thaws.
+
+        This also covers a container that thaws without an earlier call of `wake`.
+        """
         id_ = local.allocation.id
         if local.condition.frozen and local.live and is_site_job(local.allocation.spec):
             self._asleep.setdefault(id_, False)

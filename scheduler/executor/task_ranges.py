@@ -81,7 +81,11 @@ class NodeRanges(NodePart):
         self._timers.handle(range_expiry=self._forget)
 
     def on_bind(self, fx: Effects, home: str, bind: BindRange) -> None:
-        """Admit a range with as many of its slots as fit, or refuse it."""
+        """Accept a task range from its home node, or refuse it, and send the range's status in response.
+
+        A task range is a batch of array tasks that this node runs in a few parallel slots. The range gets as many of
+        the requested slots as fit.
+        """
         if bind.id not in self._ranges and bind.id not in self._closed:
             self._admit(fx, home, bind)
         self._reporter.send_to(fx, home)
@@ -93,7 +97,10 @@ class NodeRanges(NodePart):
             )
 
     def on_check(self, fx: Effects, home: str, check: CheckRange) -> None:
-        """Shorten a range as its home node requests. An unknown range is closed, so that it never starts."""
+        """Limit a task range to the number of tasks that its home node requests, and respond with its status.
+
+        An unknown range is recorded as closed, so that it never starts.
+        """
         local_range = self._ranges.get(check.id)
         if local_range is not None and local_range.home == home:
             self._shorten(fx, check.id, local_range, check.keep)
@@ -113,7 +120,7 @@ class NodeRanges(NodePart):
             self._forget(fx, ack.id)
 
     def on_progress(self, fx: Effects, event: RangeProgressed) -> None:
-        """Release the slots that a range no longer needs, and forward its tasks' outcomes to the home node."""
+        """Forward the outcomes of a task range's tasks to the home node, and release the capacity of its unused slots."""
         progress = event.progress
         local_range = self._ranges.setdefault(progress.id, _LocalRange(event.home))
         local_range.cause = progress.cause
@@ -172,7 +179,10 @@ class NodeRanges(NodePart):
         fx.act(StartRange(work))
 
     def _overlap(self, work: TaskRange) -> Refusal | None:
-        """Refuse a range whose tasks are already here, which happens if the home node reverted to an older ledger."""
+        """Return a refusal if this node already has some tasks of a new task range, or else None.
+
+        This happens if the home node reverted to an older ledger.
+        """
         local_indices = {id_.index for id_ in self._allocations if id_.job == work.id.job}
         return (ANSWERED_BEFORE, 0, 0) if local_indices and not local_indices.isdisjoint(work.indices()) else None
 
@@ -194,7 +204,7 @@ class NodeRanges(NodePart):
             self._closed.popitem(last=False)
 
     def _forget(self, fx: Effects, id_: RangeId) -> None:
-        """Remove a range whose home node has acknowledged every outcome or has failed permanently."""
+        """Remove a task range whose home node has acknowledged every outcome or has failed permanently."""
         local_range = self._ranges.pop(id_)
         for index in local_range.unacknowledged:
             self._progress.acknowledge(local_range.home, (id_, index))

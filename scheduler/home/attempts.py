@@ -63,13 +63,16 @@ class Attempts(Component):
         self._timers.handle(reconcile=self.on_reconcile_timer)
 
     def on_node(self, node: str) -> list[AllocationId]:
-        """Return the live attempts that are bound to a node, oldest first."""
+        """Return the live attempts that are assigned to a node, oldest first."""
         return list(self._by_node.get(node, ()))
 
     def request_admission(
         self, fx: Effects, id_: AllocationId, node: str, options: AdmitOptions = DEFAULT_OPTIONS
     ) -> None:
-        """Bind a recorded attempt to a node, claim its resources and request its admission until the node responds."""
+        """Assign an attempt to a node, and resend the admission request until the node responds.
+
+        Until then, the attempt's resources count as taken in the local cluster view.
+        """
         self.track(fx, id_, node)
         spec = self._jobs[id_.job].spec
         end_s = fx.now + expected_run_s(spec, self._config)
@@ -77,22 +80,23 @@ class Attempts(Component):
         self.send_admit_request(fx, id_, node, options)
 
     def send_admit_request(self, fx: Effects, id_: AllocationId, node: str, options: AdmitOptions) -> None:
-        """Send the admission request of a bound attempt with new options, for example to start a reserved gang
-        member.
-        """
+        """Send an attempt's admission request with the given options, for example to start a reserved gang member."""
         if options != DEFAULT_OPTIONS:
             self._options[id_] = options
         (self._gang_admit_requests if options.reserve_s or options.gang_nodes else self._admit_requests).send(node, id_)
         self._timers.set_if_unset(("response_timeout", node), self._response_deadline_s(fx))
 
     def rebind(self, fx: Effects, id_: AllocationId, node: str) -> None:
-        """Bind an attempt after a restart and repeat its admission request. The node may already have the attempt."""
+        """Track an attempt on its node again after a restart, and resend the admission request.
+
+        The node may already have the attempt.
+        """
         self.track(fx, id_, node)
         self._admit_requests.send(node, id_)
         self._timers.set_if_unset(("response_timeout", node), self._response_deadline_s(fx))
 
     def track(self, fx: Effects, id_: AllocationId, node: str) -> None:
-        """Bind an attempt to a node without sending an admission request."""
+        """Record that an attempt is assigned to a node, without sending an admission request."""
         self._by_node.setdefault(node, {})[id_] = None
         self._timers.set_if_unset(("reconcile", node), fx.now + self._config.census_interval_s)
 
@@ -127,17 +131,19 @@ class Attempts(Component):
         return sorted(owed & before)
 
     def owes_response(self, node: str, never_responded: bool) -> bool:
-        """Return whether a missing response counts as the node's fault. Unreachable hosts have a grace period instead.
+        """Return whether a node should have responded, so that its silence counts as a timeout.
 
-        If only the node's agent is down, admitted attempts keep running. A request that the agent never answered would
-        wait forever, so it does count.
+        This is true for a live node. It is false for an unreachable host, which gets a grace period instead. If only
+        the agent is down, it is true only with `never_responded`, because admitted attempts keep running but an
+        unanswered request would wait forever.
         """
         return self._view.alive(node) or (never_responded and self._view.membership(node) is Membership.DOWN)
 
     def on_response(self, node: str, id_: AllocationId) -> None:
-        """Handle a node's response for an attempt.
+        """Stop resending an attempt's admission request, because the node has responded.
 
-        The claim is released, because the node's report now covers the attempt.
+        The attempt's resources no longer count separately in the cluster view, because the node's report now covers
+        them.
         """
         self._admit_requests.acknowledge(node, id_)
         self._gang_admit_requests.acknowledge(node, id_)
@@ -225,7 +231,7 @@ def _as_sent(spec: JobSpec) -> JobSpec:
 
 
 def _gang_nodes(job: Job) -> tuple[str, ...]:
-    """Return the nodes of a gang in rank order, or () if some members are not bound."""
+    """Return the nodes of a gang in rank order, or () if some members have no node yet."""
     gang = job.spec.gang
     assert gang is not None
     nodes = tuple(job.task(first).node for first in range(0, gang.size, gang.tasks_per_node))

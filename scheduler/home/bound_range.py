@@ -39,7 +39,7 @@ class BoundRange:
         self.initial_slots = self.slots
 
     def remaining_s(self, now: float) -> float:
-        """Estimate how long the node needs for the remaining tasks at its rate so far."""
+        """Estimate how long the node needs for the remaining tasks of this task range, at its rate so far."""
         return (self.keep - self.started) * (now - self.bound_s) / max(1, self.started)
 
 
@@ -60,9 +60,9 @@ class RangeSizer:
         self.known = True
 
     def learn(self, bound: BoundRange) -> None:
-        """Size the next ranges to twice the number of tasks that a finished range started.
+        """Size the job's next task ranges to twice the tasks per slot that the finished range `bound` started.
 
-        Returning unstarted tasks is cheap.
+        A range that is too long costs little, because the node returns the unstarted tasks.
         """
         twice = 2 * bound.started // max(1, bound.initial_slots)
         self.per_slot = max(twice, self.per_slot if bound.started >= bound.keep else PER_SLOT_MIN)

@@ -39,7 +39,7 @@ class JobProgress:
 
     @property
     def is_final(self) -> bool:
-        """Whether the facts can no longer change."""
+        """Whether this job status can no longer change, because the job has finished or is unknown."""
         return self.ended or not self.known
 
     def merge(self, newer: JobProgress) -> None:
@@ -54,7 +54,10 @@ def progress_of(job: Job) -> JobProgress:
 
 
 def progress_of_task(job: Job, index: int, now: float) -> JobProgress:
-    """Return the facts about one task of a local job. A started task counts as started at `now`."""
+    """Return whether one task of a local job has started, finished and succeeded, for evaluating dependencies.
+
+    The start time of a started task is reported as `now`.
+    """
     state = State.CANCELLED if job.is_cancelled(index) and index not in job.tasks else job.task(index).state
     begun_s = None if state is State.PENDING else now
     return JobProgress(True, begun_s, state.final, state is State.SUCCEEDED)

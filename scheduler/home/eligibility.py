@@ -84,7 +84,7 @@ class Eligibility(Component):
                 to_visit += (each.job for each in other.spec.queueing.after)
 
     def replace_spec(self, fx: Effects, job: Job, spec: JobSpec) -> Job:
-        """Replace a job's spec, and update its watches if its dependencies changed."""
+        """Replace and store a job's spec, and re-evaluate whether it may start. Changed dependencies are tracked again."""
         former, queueing = job.spec.queueing, spec.queueing
         dependencies_changed = (former.after, former.singleton) != (queueing.after, queueing.singleton)
         if dependencies_changed:
@@ -129,7 +129,7 @@ class Eligibility(Component):
         return job
 
     def changed(self, fx: Effects, job: Job) -> None:
-        """Propagate a change of a local job to the jobs that depend on it."""
+        """Record a local job's start time if all its tasks have started, and notify the jobs that depend on it."""
         if job.begun_s is None and job.all_started:
             job.begun_s = fx.now
         self.job_watches.job_changed(fx, job)
@@ -147,7 +147,7 @@ class Eligibility(Component):
         return self._update_holds(fx, job, fields)
 
     def hold_restored(self, fx: Effects, job: Job) -> Job:
-        """Hold a restored job until a user confirms that the host it came from is off."""
+        """Put a job from a restored ledger on hold until a user confirms that the ledger's former host is off."""
         return self._update_holds(fx, job, {"held": job.record.held or RESTORED})
 
     def release(self, fx: Effects, job: Job, event: ReleaseJob) -> Job:
@@ -266,7 +266,10 @@ class Eligibility(Component):
             self.job_watches.unwatch(other, job.record.owner, job.id)
 
     def _release(self, fx: Effects, job: Job, dependency: Dependency, status: WatchedJobStatus) -> None:
-        """Release the tasks whose corresponding tasks have succeeded."""
+        """For an `aftercorr` dependency, unblock each task whose counterpart in the other job has succeeded.
+
+        Once the other job has finished, the tasks that are still blocked are cancelled if the job's spec requests that.
+        """
         job.release_tasks(status.ranges)
         if status.known and self.job_watches.is_final(status.job, job.record.owner):
             position = job.spec.queueing.after.index(dependency)

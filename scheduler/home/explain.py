@@ -157,7 +157,10 @@ def last_failure(job: Job) -> Failure | None:
 
 
 def self_imposed_reasons(job: Job) -> tuple[PendingReason, ...]:
-    """Return the reason if the job's own rules, rather than any node, hold back all its waiting tasks."""
+    """Return why a job's tasks are waiting if the cause is the job itself rather than the nodes, or else ().
+
+    Examples are held tasks, an array's concurrency limit and a retry backoff.
+    """
     if job.finished or job.placeable or not job.waiting:
         return ()
     if job.held_waiting == job.waiting:
@@ -227,7 +230,10 @@ def _describe_unschedulable(job: Job, diagnosis: Diagnosis) -> str:
 
 
 def _excluded(job: Job, diagnosis: Diagnosis) -> tuple[tuple[str, int], ...]:
-    """Return the constraints that exclude nodes, except the one for unfit nodes, which are listed by name."""
+    """Return (constraint description, node count) for each constraint that excludes nodes for a job.
+
+    The exclusion of nodes that recently failed to run the job is omitted, because those are listed by name.
+    """
     unfit = {describe_missing(each) for each in exclude_unfit_nodes(job)}
     return tuple(sorted(pair for pair in diagnosis.excluded.items() if pair[0] not in unfit))
 

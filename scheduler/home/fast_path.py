@@ -46,13 +46,18 @@ class FastPath(HomeComponent):
         return now >= self._contended_until_s and not self._queue_client.has_waiting_jobs()
 
     def refused(self, now: float) -> None:
-        """Close the fast path after a refusal, which shows that the view is stale, until newer reports should have
+        """Send jobs through the queue leader for a while, because a node has refused a task.
+
+        A refusal shows that the local cluster view is stale. Direct placement resumes when newer reports should have
         arrived.
         """
         self._contended_until_s = now + max(CONTENDED_S, busy_interval_s(self._config, self._view.alive_count))
 
     def place(self, fx: Effects, job: Job) -> None:
-        """Request as many of a job's tasks as fit according to the local view."""
+        """Place as many of a job's tasks as fit in the local cluster view, without involving the queue leader.
+
+        A job that is subject to a quota is not placed.
+        """
         count = min(job.placeable, BATCH_MAX)
         if not count or self._quotas.demands(job):  # Only the leader knows how much of a quota is left.
             return
@@ -73,9 +78,9 @@ class FastPath(HomeComponent):
             all_slots -= slots
 
     def place_helper(self, fx: Effects, job: Job) -> bool:
-        """Request a volume's helper job on the volume's node, even if that is full or drained.
+        """Place a job that exports or imports a volume on the volume's node, even if that node is full or drained.
 
-        Return whether the job was requested. If the node refuses it, it waits in the queue like any other job.
+        Return whether admission was requested. If the node refuses, the job waits in the queue like any other job.
         """
         node = pinned_node(job.spec) if is_volume_helper(job.spec) else ""
         if not (job.placeable and node and self._view.alive(node) and self._view.boot_epoch(node)):
@@ -84,7 +89,7 @@ class FastPath(HomeComponent):
         return True
 
     def place_at(self, fx: Effects, job: Job, node: str) -> None:
-        """Request one task on a specific node, unless the job must go through the queue."""
+        """Place one task on a specific node directly, unless the job must go through the leader's queue."""
         independent = not job.spec.placement.depends_on_siblings and not self._quotas.demands(job)
         if independent and job.placeable and not job.queue_status.wanted and self.is_open(fx.now):
             self._task_actions.request_attempt(fx, job, node, f"placed on {node} by its home node")

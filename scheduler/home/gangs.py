@@ -68,7 +68,7 @@ class Gangs(HomeComponent):
     # --- Placement
 
     def place_now(self, fx: Effects, job: Job) -> None:
-        """Place a gang on the fast path, using the local view."""
+        """Place a gang without involving the queue leader, if the local cluster view has enough nodes with capacity."""
         gang = _gang(job)
         nodes = self._choose(job, gang.nodes, ())
         if len(nodes) == gang.nodes:
@@ -221,7 +221,10 @@ class Gangs(HomeComponent):
             self._task_actions.retry_later(fx, job, index, pause_s)
 
     def _release_others(self, fx: Effects, job: Job, ended: int) -> None:
-        """Stop the members that only reserved capacity for the script, after the script has succeeded."""
+        """Stop the remaining members of a gang and mark them as succeeded, after its script has succeeded.
+
+        The script ran in rank `ended`. The other members only reserved capacity for it.
+        """
         self.forget(job)
         for index in list(job.live):
             self._stop(job, index)

@@ -42,9 +42,10 @@ class Handovers(HomeComponent):
         self._timers.handle(handover=self.on_timer)
 
     def begin(self, fx: Effects, job: Job, index: int, within_s: float, cause: str) -> bool:
-        """Start a task's next attempt before stopping the current one, if the job allows that.
+        """Start a task's next attempt on another node while the current one keeps running. Return whether it did.
 
-        Return whether it does.
+        The old attempt stops when the new one is ready, or after at most `within_s`. Nothing happens if the job does
+        not allow overlapping attempts, or if no other node has capacity.
         """
         record, within_s = job.tasks[index], min(within_s, self._config.handover_s)
         if within_s <= 0 or (job.id, index) in self._old or not self._can_overlap(job, index):
@@ -70,7 +71,7 @@ class Handovers(HomeComponent):
         return self._old.get((id_.job, id_.index)) == (node, id_)
 
     def task_changed(self, job: Job, index: int) -> None:
-        """Stop the old attempt if the task's latest attempt is running and healthy, or the task has finished."""
+        """Stop a moving task's old attempt once its replacement is running and healthy, or the task has finished."""
         if (job.id, index) not in self._old:
             return
         record = job.task(index)
@@ -88,7 +89,7 @@ class Handovers(HomeComponent):
             self._attempts.stop(*old)
 
     def finish_all(self, job: Job) -> None:
-        """Stop all old attempts of a job."""
+        """Stop all attempts of a job that were left running until their replacements are ready."""
         for key in [key for key in self._old if key[0] == job.id]:
             self.finish(key)
 

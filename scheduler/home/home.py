@@ -165,7 +165,11 @@ class Home(Component):
             self._task_actions.start_grace_if_unreachable(fx, record.node)
 
     def on_begin_timeline(self, fx: Effects, event: BeginTimeline) -> None:
-        """Start a new timeline. If the ledger is incomplete, guard against attempts that it may have lost."""
+        """Start a new span of job IDs (a timeline), so that IDs which the ledger may have lost are never reused.
+
+        Unless this is the home's first timeline, the ledger may also lack attempts. Gangs are then repaired, and jobs
+        that must not run twice are prevented from starting again too early.
+        """
         self.job_ids.begin_timeline(fx, event)
         if event.first == 1:
             return
@@ -247,7 +251,10 @@ class Home(Component):
         notify_job(fx, job, NoticeKind.JOB_RELEASED, "released", by=event.by, tasks=event.tasks)
 
     def on_lease_request(self, fx: Effects, node: str, request: LeaseRequest) -> None:
-        """Renew the leases of a node's current `single` attempts."""
+        """Renew the leases that a node requests for its current attempts.
+
+        Only jobs with `on_lost=single` use leases, which ensure that two attempts of a task never run at once.
+        """
         jobs = self._jobs
         self.leases.on_lease_request(
             fx, node, request, lambda id_: id_.job in jobs and jobs[id_.job].is_current(id_, node)
@@ -268,7 +275,7 @@ class Home(Component):
             self._on_reviewed(fx, self.eligibility.review(fx, self._jobs[job_id]))
 
     def _on_reviewed(self, fx: Effects, job: Job) -> None:
-        """Handle a change of a job's pending reasons. If the job is now eligible, try the fast path."""
+        """Handle a change of a job's pending reasons. If it may now start, try to place it without the queue leader."""
         self._changed[job.id] = None
         fx.job_changed(job.id)
         if job.placeable and not job.queue_status.wanted and self._fast_path.is_open(fx.now):
@@ -383,7 +390,7 @@ class Home(Component):
         self._timers.set(("node_grace", node), fx.now + grace_s)
 
     def on_forgotten(self, fx: Effects, node: str) -> None:
-        """Handle a node that gossip has dropped. Attempts that are still bound to it are lost immediately."""
+        """Handle a node that gossip has dropped. Attempts that are still assigned to it are lost immediately."""
         self.known_homes.on_forgotten(fx, node)
         self._timers.cancel(("node_grace", node))
         self.on_node_grace_expired(fx, node)
@@ -395,7 +402,10 @@ class Home(Component):
             self.eligibility.review(fx, self._jobs[job_id])
 
     def on_node_grace_expired(self, fx: Effects, node: str) -> None:
-        """Fence and reschedule the attempts on a node whose grace period has expired."""
+        """Treat the attempts on a node as lost, because the node stayed unreachable for the whole grace period.
+
+        Each task is retried or marked as lost according to its job's `on_lost` policy.
+        """
         if self._view.alive(node):
             return
         self.attempts.on_lost(node)
@@ -446,7 +456,7 @@ class Home(Component):
             self._changed[job_id] = None
 
     def send_charges(self, fx: Effects) -> None:
-        """Send the recent usage to the leader, if it is reachable, and schedule the next report."""
+        """Send this home's fair-share usage to the queue leader, if it is reachable, and schedule the next report."""
         if self._view.alive(self._view.leader):
             settings = self._job_policy.settings
             charged = partial(charged_account, settings)
@@ -483,7 +493,10 @@ class Home(Component):
     # --- Placement
 
     def _allowed(self, fx: Effects, job: Job, leader: str, directive: PlaceTasks, count: int) -> int:
-        """Return how many tasks of a directive the job's placement rules allow on the node, and decline the rest."""
+        """Return how many of the `count` tasks that the queue leader placed on a node satisfy the job's spread rules.
+
+        The remaining placements are declined.
+        """
         if not job.spec.placement.depends_on_siblings:
             return count
         allowed = TopologySpread(job, self._view).allowed_on(directive.node, count)

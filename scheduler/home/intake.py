@@ -39,9 +39,9 @@ class IdempotencyKeys:
         self._jobs: dict[tuple[str, str], Job] = {}
 
     def find(self, event: SubmitJob) -> int | None:
-        """Return the ID of an earlier submission with this key.
+        """Return the ID of the job that was submitted earlier with the same idempotency key, or None.
 
-        Raises OperationNotAllowed if that was a different job.
+        Raises OperationNotAllowed if the key was used for a different submission.
         """
         job = self._jobs.get((event.owner, event.key)) if event.key else None
         if job is None:
@@ -99,7 +99,7 @@ class Intake(Component):
             self._register(job, len(rows[JOBS][str(record.id)]))
 
     def forget(self, fx: Effects, job: Job) -> None:
-        """Release the key and the script quota of a dropped job, and ensure that its ID is never reused."""
+        """Release a deleted job's idempotency key and script storage, and ensure that its ID is never reused."""
         self.idempotency_keys.forget(job)
         self._script_bytes -= _large_script_size(job.spec)
         self._job_ids.save_sequence(fx)

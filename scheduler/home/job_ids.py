@@ -43,7 +43,7 @@ def last_sequence(rows: Rows, number: int = 0) -> int:
 
 
 def stored_timelines(rows: Rows) -> Timelines:
-    """Return the timelines that a ledger records, newest first."""
+    """Return the timelines (spans of issued job IDs) that a ledger records, newest first."""
     stored = rows.get(META, {}).get(TIMELINES)
     return _decoder.decode(stored) if stored else ()
 
@@ -96,7 +96,10 @@ class JobIds:
         put_meta_number(fx, "sequence", self._sequence)
 
     def timeline_of(self, job_id: int) -> str:
-        """Return the timeline that issued one of this ledger's job IDs, for the nodes that store state for the job."""
+        """Return the ID of the timeline (span of job IDs) that contains a job ID, or "" if there is none.
+
+        Other nodes store this ID with the job's state, to tell apart equal job IDs from different ledgers.
+        """
         return timeline_of(self.timelines, job_id) or ""
 
     def has_issued(self, job_id: int) -> bool:
@@ -115,7 +118,7 @@ class JobIds:
         return unix_s - unix_s_of(first, self._number) if split_job_id(job_id)[0] < first else None
 
     def begin_timeline(self, fx: Effects, event: BeginTimeline) -> None:
-        """Start a timeline above all IDs that any other ledger of this home may have issued."""
+        """Start and store a new timeline (span of job IDs), above all IDs that this home may have issued before."""
         last = self._sequence
         earlier = [
             each if each.last else msgspec.structs.replace(each, last=last)

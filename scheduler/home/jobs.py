@@ -171,7 +171,7 @@ class Job:
 
     @property
     def unpacked(self) -> Mapping[int, TaskRecord]:
-        """The uncompressed task records, which are fast to iterate. Only records of succeeded tasks can be missing."""
+        """The task records that are stored uncompressed. They are fast to iterate, but may omit succeeded tasks."""
         return self.tasks.others if isinstance(self.tasks, PackedRecords) else self.tasks
 
     def succeeded(self) -> Iterator[int]:
@@ -230,7 +230,7 @@ class Job:
 
     @property
     def quotes_failures(self) -> bool:
-        """Whether the last output lines of the next failure may be stored with its task."""
+        """Whether the next failed task's last output lines may be stored in its record."""
         return self._failures <= QUOTED_TASKS_MAX or len(self.indices) <= QUOTED_TASKS_MAX
 
     # --- Waiting tasks
@@ -242,7 +242,7 @@ class Job:
 
     @property
     def unattempted_ranges(self) -> tuple[Ranges, Ranges]:
-        """The positions of the unattempted tasks, as (not held, held)."""
+        """The array positions of the tasks that were never attempted, as the pair (not held, held)."""
         bound = subtract_ranges(self._bound, self.record.cancelled_tasks)
         return union_ranges(subtract_ranges(self._untried.all_positions, self._untried.held), bound), self._untried.held
 
@@ -255,12 +255,15 @@ class Job:
 
     @property
     def slots(self) -> int:
-        """The number of tasks that may be running: the live tasks plus the slots of the bound ranges."""
+        """The number of tasks that may be running now: the live tasks plus the parallel slots of the job's task ranges."""
         return len(self.live) + sum(each.slots for each in self.ranges.values()) if self.ranges else len(self.live)
 
     @property
     def open_count(self) -> int:
-        """The number of unattempted tasks that are not held, locked by a dependency or bound in a range."""
+        """The number of tasks that are ready for their first attempt.
+
+        This excludes tasks that are held, wait for a dependency, or are already assigned to a node in a task range.
+        """
         return self._untried.open_count
 
     @property
@@ -286,7 +289,7 @@ class Job:
 
     @property
     def held_waiting(self) -> int:
-        """The number of waiting tasks that are individually held."""
+        """The number of waiting tasks that were put on hold individually, rather than with the whole job."""
         return 0 if self.record.cancelled else size(self._untried.held) + len(self._held_retries)
 
     def select_positions(self, tasks: Ranges) -> Ranges:
@@ -322,13 +325,13 @@ class Job:
         return [index for index in self.live if self.is_among(index, chosen)]
 
     def release_tasks(self, indices: Ranges) -> None:
-        """Unlock the tasks with these indices, whose corresponding tasks have succeeded."""
+        """Unblock the tasks with these indices, because their `aftercorr` counterparts have succeeded."""
         self.released_ranges = union_ranges(self.released_ranges, indices)
         self._untried.unlock(positions_in(self.indices, indices), self.record.holds)
 
     @property
     def never_released(self) -> Ranges:
-        """The positions of the unattempted tasks whose corresponding tasks have not succeeded."""
+        """The positions of the tasks that still wait for their counterparts in the `aftercorr` dependency to succeed."""
         return self._untried.locked
 
     def next_index(self) -> int:
@@ -336,15 +339,21 @@ class Job:
         return heapq.heappop(self._retries) if self._retries else self.indices[self._untried.take()]
 
     def take_open(self, count: int) -> Ranges:
-        """Remove and return the positions of the first `count` open tasks, for a range."""
+        """Remove and return the positions of the first `count` tasks that are ready for a first attempt.
+
+        The caller assigns them to a node as a task range.
+        """
         return self._untried.take_many(count)
 
     def return_unstarted(self, indices: Iterable[int]) -> None:
-        """Return the unstarted tasks of a range to the pool of unattempted tasks."""
+        """Make tasks available for placement again, because the node that had them in a task range never started them."""
         self._untried.add(subtract_ranges(self._positions_of(indices), self.record.cancelled_tasks), self.record.holds)
 
     def uncancel(self, index: int) -> None:
-        """Remove a task from `cancelled_tasks`, because it had already started in a range and gets its own record."""
+        """Undo the cancellation of an unattempted task, because it had already started in a task range.
+
+        The caller gives the task its own record.
+        """
         cancelled = subtract_ranges(self.record.cancelled_tasks, self._positions_of((index,)))
         self.record = msgspec.structs.replace(self.record, cancelled_tasks=cancelled)
         self._cancelled_untried = size(cancelled)
@@ -365,7 +374,7 @@ class Job:
         return index in self._delayed
 
     def apply_holds(self) -> None:
-        """Update the waiting tasks after a change of the record's per-task holds."""
+        """Apply a change of the job's per-task holds, so that held tasks do not start and released ones can."""
         self._untried.apply_holds(self.record.holds)
         waiting = [*self._retries, *self._held_retries]
         self._retries, self._held_retries = [], {}

@@ -88,7 +88,7 @@ class KnownHomes(Component):
             self._put(fx, number, KnownHome(node, gone=True))
 
     def unseen_nodes(self) -> list[str]:
-        """Return the expected nodes that have not been seen since the restart."""
+        """Return the nodes that were members before this agent restarted and have not been seen since."""
         return [node.name for node in self._view.nodes() if node.membership is Membership.UNHEARD]
 
     def _put(self, fx: Effects, number: int, home: KnownHome) -> None:

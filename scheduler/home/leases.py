@@ -40,7 +40,7 @@ class LeaseGranter(Component):
         """The time from which another node may have taken over this home. No lease is granted after it."""
 
     def hold_home_until(self, until_s: float) -> None:
-        """Set the time after which another node may take over this home, and no lease is granted."""
+        """Set the time until which this node may grant leases. After that time, another node may take over its jobs."""
         self.home_until_s = until_s
 
     def assume_granted(self, now: float, id_: AllocationId) -> None:
@@ -50,8 +50,9 @@ class LeaseGranter(Component):
     def on_lease_request(
         self, fx: Effects, node: str, request: LeaseRequest, is_current: Callable[[AllocationId], bool]
     ) -> None:
-        """Grant leases to the requested attempts that are current and not revoked, provided that this node is certainly
-        the home.
+        """Grant the requested leases to the attempts that are current and whose lease was not revoked.
+
+        Nothing is granted once a failover node may have taken over this node's jobs.
         """
         if fx.now >= self.home_until_s:
             return

@@ -68,10 +68,10 @@ class QueueClient(Component):
             self._send(job)
 
     def _enqueue(self, job: Job) -> None:
-        """Count a job as waiting.
+        """Count a job as waiting, and as feasible if some node could run it when empty.
 
-        A job with a quota is not counted as feasible. It may wait despite free capacity, and only the leader can
-        determine whether it blocks other jobs.
+        A job with a quota is never counted as feasible. It may wait despite free capacity, and only the queue leader
+        can determine whether it blocks other jobs.
         """
         request = self._queued[job.id] = (
             None if self._quotas.demands(job) else (job.spec.request, requirements(job.spec))
@@ -92,7 +92,10 @@ class QueueClient(Component):
     # --- Messages from the leader
 
     def accept_directive(self, fx: Effects, leader: str, directive: PlaceTasks | PlaceGang) -> int:
-        """Return the number of tasks to place for a directive. An outdated or duplicate directive places none."""
+        """Return how many tasks to place for a placement directive from the queue leader, and decline the rest.
+
+        An outdated or duplicate directive places none.
+        """
         if directive.epoch < self._epoch:
             return 0
         self._epoch = directive.epoch
@@ -130,7 +133,7 @@ class QueueClient(Component):
         return count
 
     def directive_done(self, job: Job) -> None:
-        """Report a job after a directive's attempts were created, which acknowledges the directive."""
+        """Send a job's new waiting count to the queue leader, which acknowledges the latest placement directive."""
         self._send(job)
 
     def on_pending_job_status(self, fx: Effects, leader: str, status: PendingJobStatus) -> None:

@@ -25,7 +25,7 @@ class QuotaReporter(Component):
         self._usage: Retransmitter[Hashable] = self._retransmitter("quota_usage", self._send_pending)
 
     def demands(self, job: Job) -> Draws:
-        """Return the quotas that one task of the job needs, or its whole gang."""
+        """Return (quota name, amount) for each quota that one task of the job uses, or its whole gang."""
         return quota_demands(self._settings, job.record.owner, job.spec)
 
     def update_job(self, job: Job) -> None:
@@ -45,12 +45,12 @@ class QuotaReporter(Component):
             self._demands.pop(job.id, None)
 
     def resend_all(self) -> None:
-        """Send the usage of all quotas again."""
+        """Send this home's usage of all quotas to the queue leader again."""
         for name in self._sums:
             self._usage.send(self._view.leader, name)
 
     def on_leader_changed(self, old_leader: str) -> None:
-        """Switch to a new leader."""
+        """Start reporting this home's quota usage to the new queue leader instead of `old_leader`."""
         self._usage.forget(old_leader)
         self.resend_all()
 

@@ -164,9 +164,10 @@ class RestartPolicy(HomeComponent):
             self._task_actions.advance(fx, job, index, Transition.LOSE, reason=reason, result=result)
 
     def may_have_run(self, fx: Effects, job: Job, index: int, reason: str) -> bool:
-        """Handle a refusal that leaves open whether the attempt ran. Return whether the task must not be retried now.
+        """Handle a node's refusal of an attempt that may already have run. Return True if it must not be retried now.
 
-        The ledger does not record admissions, so a home that has restarted cannot rule out that the attempt ran.
+        The ledger does not record admissions, so a home that has restarted cannot rule out that the attempt ran. A job
+        with `on_lost=fail` then loses the task, and one with `on_lost=single` waits for the lease to expire.
         """
         if job.spec.on_lost is OnLost.FAIL and index in job.resumed:
             self.attempt_lost(fx, job, index, reason)
@@ -174,9 +175,9 @@ class RestartPolicy(HomeComponent):
         return self.may_still_run(fx, job, index, reason)
 
     def may_still_run(self, fx: Effects, job: Job, index: int, reason: str) -> bool:
-        """Return whether the lost attempt of a `single` job may still be running.
+        """Revoke the lease of a lost attempt, and return whether the attempt may still be running.
 
-        If so, the retry waits for its lease to expire.
+        If so, the retry waits for the lease to expire. Only jobs with `on_lost=single` have leases.
         """
         if job.spec.on_lost is not OnLost.SINGLE:
             return False

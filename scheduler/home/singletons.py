@@ -71,7 +71,10 @@ class Singletons(Component):
             self._names.pop(name, None)
 
     def pending_reasons(self, job: Job) -> Iterator[PendingReason]:
-        """Yield the reason why a singleton must wait. If there is none, the job is permanently cleared to start."""
+        """Yield the reason why a singleton job must wait for other jobs with the same name.
+
+        If there is no such reason, the job is permanently cleared to start.
+        """
         name, order = _name(job), _submission_order(job)
         queue = self._queues.get(name, ())
         if order not in queue:
@@ -93,8 +96,9 @@ class Singletons(Component):
             self._dequeue(name, job)
 
     def on_singleton_query(self, fx: Effects, home: str, query: SingletonQuery) -> list[Job]:
-        """Respond to another home's query, and return the head of the local queue if it must wait for the querying
-        job.
+        """Respond to another home with the local job, if any, that blocks its singleton job.
+
+        If the first local singleton with that name must wait for the querying job, return it for re-evaluation.
         """
         name, order = (query.owner, query.name), (query.submitted_unix_s, query.job)
         fx.send(home, SingletonResponse(query.job, self._find_blocker(name, order, query.job)))
@@ -120,7 +124,7 @@ class Singletons(Component):
             responses.pop(home, None)
 
     def on_timer(self, fx: Effects) -> list[Job]:
-        """Repeat the queries for a batch of queue heads.
+        """Query the other homes again for a batch of waiting singleton jobs, each the first with its name.
 
         Return those jobs for re-evaluation, because homes may have become unreachable.
         """
@@ -151,9 +155,9 @@ class Singletons(Component):
         return 0
 
     def _query_homes(self, fx: Effects, name: SingletonKey) -> None:
-        """Query the homes that have not responded, or that reported a blocking job, for the head of a queue.
+        """Query the other homes for jobs that block the first waiting singleton job with this name.
 
-        Nothing is sent while a local job blocks the head.
+        Homes that have already reported no such job are skipped. Nothing is sent while a local job blocks it.
         """
         queue = self._queues.get(name)
         if not queue or self._find_blocker(name, queue[0], queue[0][1]):

@@ -80,7 +80,7 @@ class TaskActions(Component):
         return id_
 
     def ran_in_range(self, fx: Effects, job: Job, index: int, node: str, reason: str, result: Result | None) -> None:
-        """Record that a task of a range has started. `result` is None if the task is still running."""
+        """Record that a node has started a task from a task range. `result` is None if the task is still running."""
         id_ = AllocationId(job.id, index, FIRST_ATTEMPT)
         if job.is_cancelled(index):
             job.uncancel(index)
@@ -95,7 +95,7 @@ class TaskActions(Component):
             self.attempts.track(fx, id_, node)
 
     def may_have_run_in_range(self, fx: Effects, job: Job, index: int, node: str, reason: str) -> None:
-        """Use up the first attempt of a range's task that may have started, and queue the task for a retry."""
+        """Record a first attempt for a task that may have started in a task range, and queue the task for a retry."""
         self.advance(fx, job, index, Transition.REQUEST, node=node)
         self.advance(fx, job, index, Transition.REFUSE, reason=reason)
         put_task(fx, job.id, index, job.tasks[index])
@@ -109,7 +109,7 @@ class TaskActions(Component):
         return self._job_ids.has_issued(job_id)
 
     def start_grace_if_unreachable(self, fx: Effects, node: str) -> None:
-        """Start the grace period of a node that is already unreachable when an attempt is bound to it.
+        """Start the grace period of a node that is already unreachable when an attempt is assigned to it.
 
         This happens after a restart, or if the leader can reach the node but this home cannot.
         """

@@ -73,8 +73,9 @@ class HomeRanges(HomeComponent):
         self._timers.handle(range_check=self.on_check_timer)
 
     def restore(self, fx: Effects, rows: Rows) -> None:
-        """Load the previous agent's ranges and recall their unstarted tasks, because a hold or cancellation may have
-        been pending.
+        """Load the task ranges from the ledger, and take their unstarted tasks back from the nodes.
+
+        A hold or cancellation may have been pending when the previous agent stopped.
         """
         for key, row in rows.get(META, {}).items():
             if not key.startswith(RANGE):
@@ -95,11 +96,11 @@ class HomeRanges(HomeComponent):
     def fill(
         self, fx: Effects, job: Job, node: str, slots: int, all_slots: int, reason: str, options: AdmitOptions
     ) -> None:
-        """Fill `slots` free slots of a node with a job's tasks, as a range if that is worthwhile and otherwise
-        individually.
+        """Assign a job's tasks to a node that has capacity for `slots` of them at once.
 
-        `all_slots` is the total number of slots, on this and other nodes, that may be about to receive tasks of the
-        job.
+        If it is worthwhile, the node gets a task range, which is a longer batch that it runs `slots` at a time.
+        Otherwise each task is requested individually. `all_slots` is the total number of slots, on this and other
+        nodes, that may be about to receive tasks of the job.
         """
         length = _range_length(job, slots, all_slots) if slots and self._should_use_range(job, node) else 0
         if not length:
@@ -138,10 +139,10 @@ class HomeRanges(HomeComponent):
     # --- Responses from nodes
 
     def on_status(self, fx: Effects, node: str, status: RangeStatus) -> None:
-        """Process and acknowledge a range's progress.
+        """Record and acknowledge the task outcomes that a node reports for a task range.
 
-        Progress for another ledger's job is acknowledged too, because it would block all later reports. If that ledger
-        is recovered, its tasks tolerate running twice.
+        An unknown range is acknowledged too, because it would otherwise block all later reports. It may belong to a
+        lost ledger. If that ledger is recovered, its tasks tolerate running twice.
         """
         progress = status.progress
         if indices := progress.indices():
@@ -206,7 +207,7 @@ class HomeRanges(HomeComponent):
             self._write(fx, bound)
 
     def _retry_unknown(self, fx: Effects, job: Job, bound: BoundRange, indices: Iterable[int], reason: str) -> None:
-        """Retry tasks that may have run.
+        """Retry the tasks of a task range that may have run on its node.
 
         This uses up their first attempt number, but does not count toward `attempts_max`.
         """
@@ -222,7 +223,11 @@ class HomeRanges(HomeComponent):
         self._settle(fx, job, bound)
 
     def _settle(self, fx: Effects, job: Job, bound: BoundRange) -> None:
-        """Finish a change to a range. If it has no unreported tasks, drop it and adjust the size of later ranges."""
+        """Mark the job as changed, and drop the task range `bound` if the node has reported all of its tasks.
+
+        Dropping a range adjusts the size of later ranges. If the job has no more tasks to place, some are taken back
+        from its slowest range.
+        """
         self._task_actions.mark_changed(fx, job)
         if bound.left:
             return
@@ -232,7 +237,7 @@ class HomeRanges(HomeComponent):
             self._reclaim_tail(fx.now, max(job.ranges.values(), key=lambda each: each.remaining_s(fx.now)))
 
     def _reclaim_tail(self, now: float, busy: BoundRange) -> None:
-        """Reclaim half of a busy range's unstarted tasks for slots that have become idle."""
+        """Take back half of the unstarted tasks of the slow task range `busy`, so that idle nodes can run them."""
         spare = (busy.keep - busy.started - busy.slots) // 2
         if spare > 0 and busy.remaining_s(now) > RECLAIM_S:
             self._shorten(busy, busy.keep - spare)
@@ -240,9 +245,7 @@ class HomeRanges(HomeComponent):
     # --- Jobs, membership and timers
 
     def review(self, job: Job) -> None:
-        """Stop a job's ranges from starting more tasks if the job's record has changed or the job is no longer
-        eligible.
-        """
+        """Stop a job's task ranges from starting more tasks if the job has changed or may no longer start."""
         for bound in job.ranges.values():
             if bound.record is not job.record or job.pending_reasons:
                 self._shorten(bound, 0)
@@ -259,7 +262,7 @@ class HomeRanges(HomeComponent):
             self._on_range_lost(fx, bound, f"node {node} failed")
 
     def on_check_timer(self, fx: Effects, id_: RangeId) -> None:
-        """Check a range with its node.
+        """Request a task range's status from its node, and schedule the next check.
 
         A node that does not respond in time loses the range and gets no more ranges of this job.
         """
@@ -305,9 +308,10 @@ class HomeRanges(HomeComponent):
 
 
 def _range_length(job: Job, slots: int, all_slots: int) -> int:
-    """Return the number of tasks for a new range, which is the node's share of the open tasks.
+    """Return how many tasks to put in a new task range for a node, or 0 to request the tasks individually.
 
-    Return 0 if all of them fit into the slots and may be long-running.
+    The node gets at most about `slots / all_slots` of the tasks that are ready. The result is 0 if they can all start
+    at once and may be long-running.
     """
     share = max(-(-job.open_count * slots // all_slots), PER_SLOT_MIN * slots if job.range_sizer.known else 0)
     length = min(share, slots * job.range_sizer.per_slot, job.open_count, RANGE_TASKS_MAX)
@@ -315,7 +319,7 @@ def _range_length(job: Job, slots: int, all_slots: int) -> int:
 
 
 def _mark_started(bound: BoundRange, index: int) -> bool:
-    """Remove a started task from its range. Return False if it had already been removed."""
+    """Count a task of the task range `bound` as started. Return False if it was already reported."""
     if index not in bound.left:
         return False
     bound.left.remove(index)

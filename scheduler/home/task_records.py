@@ -91,7 +91,7 @@ class PackedRecords(Mapping[int, TaskRecord]):
         return len(self.others) + self._count
 
     def packed(self) -> Iterator[int]:
-        """Yield the indices of the packed records in order."""
+        """Yield, in order, the indices of the tasks whose records are stored compressed."""
         return compress(self._indices, self._is_packed)
 
     def _has_packed(self, index: int) -> bool:

@@ -26,7 +26,7 @@ class UntriedTasks:
         return union_ranges(self._open, self.held, self.locked)
 
     def take(self) -> int:
-        """Remove and return the first open position."""
+        """Remove and return the position of the first task that is ready for its first attempt."""
         first, last = self._open.popleft()
         if first < last:
             self._open.appendleft((first + 1, last))
@@ -34,7 +34,7 @@ class UntriedTasks:
         return first
 
     def take_many(self, count: int) -> Ranges:
-        """Remove and return the first `count` open positions. At least that many must be open."""
+        """Remove and return the positions of the first `count` tasks that are ready. At least that many must be ready."""
         taken = []
         self.open_count -= count
         while count:
@@ -47,17 +47,20 @@ class UntriedTasks:
         return tuple(taken)
 
     def add(self, positions: Ranges, holds: Ranges) -> None:
-        """Put positions back. They become open unless they are in `holds`."""
+        """Put unattempted tasks back. They are ready to start unless they are on hold, as listed in `holds`."""
         self._split_by_holds(union_ranges(self._open, self.held, positions), holds)
 
     def unlock(self, positions: Ranges, holds: Ranges) -> None:
-        """Unlock tasks. They become open unless they are in `holds`."""
+        """Mark tasks as no longer waiting for a dependency. They become ready unless `holds` has them on hold."""
         unlocked = intersect_ranges(self.locked, positions)
         self.locked = subtract_ranges(self.locked, unlocked)
         self.add(unlocked, holds)
 
     def apply_holds(self, holds: Ranges) -> None:
-        """Hold exactly the unlocked tasks that are in `holds`."""
+        """Put the tasks at the positions `holds` on hold, and release the rest.
+
+        Tasks that wait for a dependency are not affected.
+        """
         self._split_by_holds(union_ranges(self._open, self.held), holds)
 
     def remove(self, positions: Ranges) -> None:

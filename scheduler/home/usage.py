@@ -122,9 +122,9 @@ class UsageCounters:
     def charges_s(
         self, now: float, half_life_s: float, charged: Callable[[str, str], str] = lambda _user, account: account
     ) -> dict[tuple[str, str], float]:
-        """Return the decayed charges in core seconds, by (account, user).
+        """Return the fair-share usage in core seconds by (account, user). Past usage is halved every `half_life_s`.
 
-        `charged` maps a user and a job's account to the account whose share the job uses.
+        `charged` maps a user and a job's account to the account that the usage counts against.
         """
         today = self._clock.unix_s(now)
         charges: dict[tuple[str, str], float] = {}
@@ -136,7 +136,7 @@ class UsageCounters:
         return charges
 
     def send_charges(self, fx: Effects, leader: str, half_life_s: float, charged: Callable[[str, str], str]) -> None:
-        """Send the leader the largest charges, as many as fit into one item."""
+        """Send the queue leader the fair-share usage of the `BATCH_MAX` (account, user) pairs that have used the most."""
         charges = sorted(self.charges_s(fx.now, half_life_s, charged).items(), key=lambda each: -each[1])[:BATCH_MAX]
         if charges:
             fx.send(leader, UsageCharges(tuple((*key, charge_s) for key, charge_s in charges)))

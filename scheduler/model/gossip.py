@@ -107,12 +107,15 @@ def with_labels(report: Report, overflow: OverflowLabels | None) -> Report:
 
 
 def load_of(report: Report, since: int) -> Load:
-    """Return the report's load as a delta against the full report with the sequence number `since`."""
+    """Return a load update, which is the frequently changing part of a node's report.
+
+    `since` is the sequence number of the full report that the update applies to.
+    """
     return Load(report.boot_epoch, since, *(getattr(report, name) for name in LOAD_FIELDS))
 
 
 def with_load(report: Report | None, load: Load) -> Report | None:
-    """Apply a load to the stored report. Return None if the load is stale or is not based on that report."""
+    """Return a node's report with a load update applied, or None if the update is stale or belongs to another report."""
     if report is None or report.boot_epoch != load.boot_epoch or not load.since <= report.sequence < load.sequence:
         return None
     changed = {name: getattr(load, name) for name in LOAD_FIELDS}

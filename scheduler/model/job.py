@@ -82,7 +82,7 @@ class Operator(enum.StrEnum):
 
     @property
     def depends_on_tasks(self) -> bool:
-        """Whether the result depends on the running tasks rather than on a fixed property of the node."""
+        """Whether this constraint operator tests the tasks running on a node, rather than a fixed property of it."""
         return self in (Operator.EVEN, Operator.NEAR, Operator.AT_MOST)
 
 
@@ -259,7 +259,7 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def holds(self) -> Ranges:
-        """The positions of all individually held tasks."""
+        """The array positions of the tasks that the owner or an operator has put on hold individually."""
         return union_ranges(self.owner_holds, self.operator_holds)
 
 

@@ -217,7 +217,7 @@ def _check_names(users: tuple[str, ...], accounts: tuple[str, ...]) -> None:
 def limits_as_resources(value: Account | User | Licence) -> Resources:
     """Return a setting's concurrency limits as resources, where 0 means no limit.
 
-    Tasks and licences are extra resources.
+    A task limit or a licence count is stored in the extra resource `TASKS`.
     """
     if isinstance(value, Licence):
         return Resources(0, 0, ((TASKS, value.count),))

@@ -140,10 +140,10 @@ class Site(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         return msgspec.structs.replace(self, **same)
 
     def with_known_hosts(self, previous: Site) -> Site:
-        """Return this definition with the requested host names of an earlier one, if both declare the same names.
+        """Return this site with the host names that visitors have used for `previous` added.
 
         Visitors use several names, such as with and without www. Each request carries only one name, which must not
-        replace the others.
+        replace the others. If the two definitions declare different names, this one is returned unchanged.
         """
         if self.declared != previous.declared:
             return self

@@ -66,7 +66,7 @@ class TaskRange(msgspec.Struct, frozen=True, gc=False):
         return list(map(self.spec.indices().__getitem__, RangeSequence(self.places)))
 
     def allocation(self, index: int) -> Allocation:
-        """Return the allocation that one of the range's tasks would have if it had been scheduled individually."""
+        """Return the allocation that a task of this task range would have if it had been scheduled individually."""
         id_ = AllocationId(self.id.job, index, FIRST_ATTEMPT)
         return Allocation(id_, self.home, self.owner, self.spec, timeline=self.timeline)
 
@@ -92,7 +92,9 @@ class RangeProgress(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 def can_use_ranges(spec: JobSpec) -> bool:
-    """Return whether a job's tasks may start before the home and the node's monitors are aware of them.
+    """Return whether a job's tasks may be sent to nodes in batches (task ranges) rather than one by one.
+
+    A task in a range starts before the home node and the node's monitors have a record of it.
 
     Such tasks must tolerate running twice, must need no per-task resource assignment or monitoring, and must be unable
     to use more memory than their slots have.

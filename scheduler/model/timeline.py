@@ -61,7 +61,7 @@ class Timeline(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The node number in the timeline's job IDs. 0 means the home's current number."""
 
     def covers(self, job_id: int) -> bool:
-        """Return whether this timeline could have issued the job ID."""
+        """Return whether a job ID lies in this timeline's span of IDs and has its node number."""
         sequence, number = split_job_id(job_id)
         return self.number in (0, number) and self.first <= sequence and (not self.last or sequence <= self.last)
 
@@ -71,14 +71,20 @@ Timelines = Annotated[tuple[Timeline, ...], msgspec.Meta(max_length=TIMELINES_MA
 
 
 def timeline_of(timelines: Sequence[Timeline], job_id: int) -> str | None:
-    """Return the ID of the timeline that issued a job ID, None if none did, or "" if `timelines` is empty."""
+    """Return the ID of the timeline (span of job IDs) that contains a job ID.
+
+    Return None if no timeline contains it, and "" if `timelines` is empty.
+    """
     if not timelines:
         return ""
     return next((each.id for each in timelines if each.covers(job_id)), None)
 
 
 def is_responsible_for(timelines: Sequence[Timeline], timeline: str, job_id: int) -> bool:
-    """Return whether a home with `timelines` issued the job ID in `timeline`. An empty `timeline` means unknown."""
+    """Return whether a job belongs to the ledger of a home that publishes `timelines`, its spans of job IDs.
+
+    `timeline` is the ID of the timeline that was stored with the job, or "" if that is unknown.
+    """
     issuing = timeline_of(timelines, job_id)
     return issuing is not None and (not issuing or not timeline or issuing == timeline)
 
@@ -99,7 +105,10 @@ class HomeIndex:
         self._boot_epochs: dict[str, int] = {}
 
     def set(self, name: str, number: int, timelines: Sequence[Timeline], boot_epoch: int = 0) -> None:
-        """Add or update a home. A home without timelines runs the first release and started at sequence number 1."""
+        """Record which spans of job IDs (timelines) a home is responsible for, replacing its earlier entry.
+
+        A home without timelines runs the first release and started at sequence number 1.
+        """
         self.remove(name)
         by_number: dict[int, tuple[Timeline, ...]] = {}
         for each in timelines or (Timeline(""),):

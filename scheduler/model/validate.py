@@ -124,7 +124,10 @@ def _check_reuse(spec: JobSpec) -> None:
 
 
 def _check_parts(spec: JobSpec) -> None:
-    """Validate the parts that differ from their defaults. Most parts of most jobs are at their defaults."""
+    """Validate the option groups of a spec, such as limits and networking, that differ from their defaults.
+
+    Skipping the others saves time, because most jobs leave most groups at their defaults.
+    """
     plain = _PLAIN
     if spec.limits != plain.limits:
         limits.check(spec.limits)

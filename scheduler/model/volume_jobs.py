@@ -22,13 +22,13 @@ def volume_pin(node: str, volumes: Iterable[str]) -> Constraint:
 
 
 def pinned_volumes(constraint: Constraint) -> list[str]:
-    """Return the volumes that a pin names. The list is empty for any other constraint."""
+    """Return the volume names in a constraint that `volume_pin` created, or an empty list for any other constraint."""
     values = constraint.values[1:] if (constraint.label, constraint.operator) == ("node", Operator.IN) else ()
     return [each.removeprefix(_VOLUME) for each in values if each.startswith(_VOLUME)]
 
 
 def without_volume_names(constraint: Constraint) -> Constraint:
-    """Return a constraint in the form in which a user would write it."""
+    """Return a constraint without the volume names that `volume_pin` adds, as a user would write it."""
     return replace(constraint, values=constraint.values[:1]) if pinned_volumes(constraint) else constraint
 
 

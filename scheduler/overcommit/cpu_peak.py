@@ -139,7 +139,7 @@ class PeakEstimator:
         self.busiest = max(profile.hours) * profile.worst
 
     def daily_profile(self) -> DailyProfile:
-        """Return the daily profile, with which other nodes can initialize their estimators."""
+        """Return this node's CPU usage pattern by hour of the day, from which other nodes can start their estimates."""
         busy = tuple(self._busy(hour) / self.usual_busy for hour in range(HOURS))
         return DailyProfile(self.share, busy, self.variance, self._tail_ratio())
 
@@ -215,12 +215,15 @@ class PeakEstimator:
         self.levels.learn([(each.task, each.relatives, each.used) for each, _ in requesting], anchored_busy)
 
     def _mean_busy(self) -> float:
-        """Return the mean busy factor of the observed hours. It approaches 1 as the levels converge."""
+        """Return the mean of the hourly busy factors, which are the ratios of actual to typical CPU usage.
+
+        The mean covers the observed hours. It approaches 1 as the estimates of typical usage converge.
+        """
         seen = [(each.busy, min(each.steps, STEPS_PER_HOUR)) for each in self.hours]
         return sum(busy * steps for busy, steps in seen) / sum(steps for _, steps in seen) or 1.0
 
     def _busy(self, hour: int) -> float:
-        """Return the smoothed busy factor around `hour`.
+        """Return the ratio of actual to typical CPU usage at an hour of the day, smoothed over the nearby hours.
 
         An unobserved hour is assumed to be busier than any observed one.
         """

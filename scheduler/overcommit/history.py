@@ -153,9 +153,9 @@ def _high(high: GroupPeak) -> tuple[float, int]:
 
 
 def encode_digest(node: NodeOvercommit) -> bytes | None:
-    """Return the digest for other nodes, or None if no task has used CPU here yet.
+    """Encode a summary of this node's usage model for other nodes, or return None if no task has used CPU here yet.
 
-    It includes as many groups of relatives as fit, the most recent first.
+    The summary includes as many groups of similar tasks as fit, the most recent first.
     """
     day, levels, memory = node.cpu.daily_profile(), node.cpu.levels.relatives, node.memory.relatives
     hours = tuple(round(busy * 1000) for busy in day.hours)
@@ -181,7 +181,7 @@ def encode_digest(node: NodeOvercommit) -> bytes | None:
 
 
 def decode_digest(value: bytes) -> Digest:
-    """Decode another node's digest. Raises BadMessage if it is malformed."""
+    """Decode the summary of another node's usage model. Raises BadMessage if it is malformed."""
     if len(value) > DIGEST_BYTES_MAX:
         raise BadMessage(f"The usage digest is {len(value)} bytes, which exceeds the limit of {DIGEST_BYTES_MAX}.")
     try:
@@ -200,7 +200,7 @@ class PeerProfiles:
         self._profiles: deque[DailyProfile] = deque(maxlen=PROFILES_MAX)
 
     def merge(self, node: NodeOvercommit, digest: Digest) -> None:
-        """Merge another node's digest into the local model `node`."""
+        """Merge the summary of another node's usage model into the local model `node`."""
         node.cpu.levels.merge_peer_levels({each.name: each.cpu_milli / 1000 for each in digest.relatives})
         node.memory.merge_peer_peaks(
             {each.name: each.memory_mib * _MIB for each in digest.relatives if each.memory_mib}
@@ -216,7 +216,7 @@ class PeerProfiles:
         self.seed(node)
 
     def seed(self, node: NodeOvercommit) -> None:
-        """Initialize a model that has no observations yet with the mean profile of the other nodes."""
+        """Initialize a usage model that has no observations yet with the other nodes' mean daily CPU pattern."""
         if self._profiles and not node.cpu.steps:
             node.cpu.initialize_from(mean_profile(self._profiles))
 

@@ -77,7 +77,7 @@ class GroupPeak:
         self.peak, self.steps = peak, steps
 
     def add(self, peak: float, tasks: int) -> None:
-        """Record one step of `tasks` tasks, whose highest peak is `peak`."""
+        """Record one sampling interval for `tasks` tasks, whose highest memory peak was `peak`."""
         self.peak = max(self.peak * PEAK_DECAY, peak)
         self.steps = min(self.steps + tasks, 4 * KNOWN_STEPS)
 

@@ -113,7 +113,7 @@ class NodeOvercommit:
     # --- Tasks on this node
 
     def reserve(self, key: Hashable, claim: Claim) -> None:
-        """Add a task, or replace its claim."""
+        """Add a task to the predicted peak usage, replacing any earlier entry for `key`."""
         self.release(key)
         self._claims[key] = claim
         self._parts[key] = self._predict(key, claim)

@@ -28,7 +28,11 @@ T = TypeVar("T")
 
 
 def relatives_of(owner: str, spec: JobSpec) -> Relatives:
-    """Return the keys of a task's groups. They are hashes, because nodes exchange them and user names are private."""
+    """Return the keys of the groups of similar tasks from which a task's usage is predicted.
+
+    Tasks are similar if they have the same owner and name, or the same image. The keys are hashes, because nodes
+    exchange them and user names are private.
+    """
     application = dict(spec.env).get(APPLICATION_VARIABLE, "")
     program = application or spec.image.rpartition("/")[2].partition(":")[0] or "".join(spec.argv[:1])
     return hash_key(f"{owner}/{spec.name}"), hash_key(f"{application and 'site'}:{program}")
@@ -55,7 +59,7 @@ class Level:
         return self.used / self.busy if self.busy else 0.0
 
     def towards(self, prior: float) -> float:
-        """Return the level, smoothed towards `prior` as if that had been observed for `PRIOR_STEPS` steps."""
+        """Return the mean CPU usage, smoothed towards `prior` as if that had been observed for `PRIOR_STEPS` steps."""
         return (self.used + PRIOR_STEPS * prior) / (self.busy + PRIOR_STEPS)
 
 
@@ -69,7 +73,10 @@ class Levels:
         """The mean daily usage of groups of relatives, as reported by other nodes."""
 
     def level(self, task: Hashable, relatives: Relatives, used: float, busy: float = 1.0) -> float:
-        """Return a task's level. Without history or relatives, it is estimated as `used` divided by `busy`."""
+        """Estimate a task's typical CPU usage from its history and that of `relatives`, its groups of similar tasks.
+
+        Without any history, the estimate is `used` divided by `busy`, the node's ratio of actual to typical usage.
+        """
         usual = used / busy
         for name in reversed(relatives):
             if name in self.peer_levels:
@@ -81,7 +88,11 @@ class Levels:
         return usual if task_level is None else task_level.towards(usual)
 
     def learn(self, used: Iterable[tuple[Hashable, Relatives, float]], busy: float) -> None:
-        """Record each live task's usage in one step. Other tasks are dropped, but still count in their groups."""
+        """Record each live task's CPU usage in one sampling interval, for the task and its groups of similar tasks.
+
+        `busy` is the node's ratio of actual to typical usage. Tasks that are not in `used` are dropped, but still count
+        in their groups.
+        """
         live, sums = dict[Hashable, Level](), dict[int, list[float]]()
         for task, relatives, amount in used:
             live[task] = self.tasks.get(task) or Level()
@@ -95,7 +106,7 @@ class Levels:
             lru_put(self.relatives, name, group, RELATIVES_MAX)
 
     def merge_peer_levels(self, levels: Mapping[int, float]) -> None:
-        """Store the levels that another node reports for groups of relatives."""
+        """Store the typical CPU usage that another node reports for each group of similar tasks."""
         for name, level in levels.items():
             lru_put(self.peer_levels, name, level, PEER_RELATIVES_MAX)
 

@@ -28,19 +28,22 @@ _PLAIN = Placement()
 
 @lru_cache(maxsize=4096)
 def tag(selector: str) -> str:
-    """Return the six-character tag of a selector."""
+    """Hash a job selector, such as `name:web`, to the six-character tag that node reports use for affinity rules."""
     bits = int.from_bytes(blake2b(selector.encode(), digest_size=4).digest(), "big")
     return "".join(_LETTERS[bits >> shift & 31] for shift in range(0, 30, 5))
 
 
 def selectors_of(job: int, spec: JobSpec) -> tuple[str, ...]:
-    """Return the selectors that match a job. The ID selector is omitted if the job has no ID yet."""
+    """Return the strings by which affinity rules can select a job: `id:ID`, `name:NAME` and `label:LABEL`.
+
+    The ID is omitted if the job has none yet.
+    """
     selectors = (f"name:{spec.name}", *(f"label:{label}" for label in spec.placement.labels))
     return (f"id:{job}", *selectors) if job else selectors
 
 
 def tags(job: int, spec: JobSpec) -> tuple[str, ...]:
-    """Return the tags of a running job, which the rules of other jobs can refer to."""
+    """Return the hashes (tags) of a job's ID, name and labels, which other jobs' affinity rules can match."""
     return tuple(dict.fromkeys(map(tag, selectors_of(job, spec))))
 
 
@@ -75,7 +78,7 @@ def at_most_constraint(count: int, selector: str, *, counts_self: bool, soft: bo
 
 
 def counts_itself(rule: Constraint) -> bool:
-    """Return whether placing a task affects this rule for the job's next task."""
+    """Return whether an affinity rule also matches the job's own tasks, so that each placement affects the next."""
     return rule.operator is Operator.AT_MOST and len(rule.values) > 3
 
 
@@ -114,7 +117,10 @@ class RunningTags:
         return format_tags(self._named + self._plain)
 
     def for_report(self) -> str:
-        """Return the tags that fit into a report, preferring jobs with a `placement` and then the most recent jobs."""
+        """Return the affinity tags (hashed job IDs, names and labels) of the running tasks, as many as fit in a report.
+
+        Jobs with `placement` options are preferred, and then the most recent jobs.
+        """
         named = list(self._named)[-TAGS_MAX:]
         remaining = TAGS_MAX - len(named)
         plain = list(self._plain)[-remaining:] if remaining else []
@@ -126,7 +132,7 @@ def format_tags(counts: Mapping[str, int]) -> str:
 
 
 def merge_tags(reported: str, in_flight: Mapping[str, int]) -> str:
-    """Add the tags of placements in flight to the tags that a node reported."""
+    """Return a node's reported affinity tag counts, plus the tags of tasks that were placed there but not reported yet."""
     if not in_flight:
         return reported
     counts: Counter[str] = Counter()
@@ -138,7 +144,10 @@ def merge_tags(reported: str, in_flight: Mapping[str, int]) -> str:
 
 
 def is_satisfied(rule: Constraint, runs: str, more: int = 0) -> bool:
-    """Return whether a node with the tags `runs` satisfies a rule after `more` of the job's own tasks are added."""
+    """Return whether a node satisfies an affinity rule after `more` of the job's own tasks are added.
+
+    `runs` is the node's label that counts its running tasks by tag, a hash of a job's ID, name or label.
+    """
     count = tag_count(runs, rule.values[0])
     if rule.operator is Operator.NEAR:
         return count > 0
@@ -154,5 +163,8 @@ def tag_count(runs: str, wanted_tag: str) -> int:
 
 
 def tags_in_flight(job: int, spec: JobSpec) -> tuple[str, ...]:
-    """Return the tags to count while a placement is in flight. Only jobs with a `placement` have any."""
+    """Return the affinity tags to count for a task that was placed but is not in its node's report yet.
+
+    The result is empty for a job without `placement` options.
+    """
     return tags(job, spec) if spec.placement != _PLAIN else ()

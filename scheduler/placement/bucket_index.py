@@ -32,7 +32,7 @@ Scan = Callable[[Sequence[int], int, int], int]
 
 
 def bucket_of(amount: int) -> int:
-    """Return the bucket of a free amount. The mapping is monotonic."""
+    """Return the number of the index bucket for a free amount. A larger amount never gets a lower bucket."""
     if amount <= 0:
         return 0
     shift = amount.bit_length() - STEP_BITS - 1
@@ -49,7 +49,11 @@ BUCKET_MINIMUMS = tuple(bucket_min(bucket) for bucket in range(BUCKETS))
 
 
 def rank_of(level: int, ring: int, slot: int, seed: int) -> int:
-    """Return an entry's rank for a seed, ordered by level, ring distance and slot. The smallest rank is best."""
+    """Return a node's sort key as one integer, where the smallest is best.
+
+    Nodes are ordered by `level` (quantized score), then by the distance from `seed` to their position `ring` on the
+    tie-breaking ring, then by `slot` (the node's number in the index).
+    """
     return (level << LEVEL_SHIFT) | (((ring - seed) & RING_MASK) << SLOT_BITS) | slot
 
 
@@ -69,7 +73,11 @@ class BucketIndex:
         self.entries: dict[int, tuple[int, int]] = {}
 
     def put(self, slot: int, amount: int, level: int, ring: int) -> None:
-        """Insert or move a slot."""
+        """Insert or update the node with the number `slot`.
+
+        `amount` is its free amount of the indexed resource, `level` is its quantized score, and `ring` is its position
+        for breaking ties.
+        """
         bucket, entry = bucket_of(amount), (level << LEVEL_SHIFT) | (ring << SLOT_BITS) | slot
         old = self.entries.get(slot)
         if old is not None:
@@ -92,10 +100,11 @@ class BucketIndex:
             self._filled &= ~(1 << bucket)
 
     def first(self, amount: int, rest: int, bonus: int, seed: int, scan: Scan) -> int:
-        """Return the best slot that fits, or -1 if none does.
+        """Return the slot number of the best node that fits a request, or -1 if none does.
 
-        `rest` is the fixed-point level of the request's other dimensions. `bonus` is the maximum by which any level was
-        lowered.
+        `amount` is the request in the indexed resource, and `rest` is the fixed-point score of its other resources.
+        `bonus` is the most by which a node's score was lowered for having the image. `seed` breaks ties, and `scan`
+        finds the nodes that fit.
         """
         best = NO_RANK
         lowest = bucket_of(amount)
@@ -116,7 +125,10 @@ class BucketIndex:
         return best & SLOT_MASK if best != NO_RANK else -1
 
     def best_per_bucket(self, amount: int, rest: int, bonus: int, seed: int, scan: Scan, count: int) -> list[int]:
-        """Return the best fitting slot from each of the first `count` buckets that have one."""
+        """Return the slot number of the best fitting node in each of the first `count` buckets that have one.
+
+        The other parameters are those of `first`.
+        """
         slots: list[int] = []
         for bucket, floor in self._candidate_buckets(amount, rest, bonus):
             best = _best_in_bucket(bucket, floor, seed, scan, NO_RANK)
@@ -127,8 +139,9 @@ class BucketIndex:
         return slots
 
     def _candidate_buckets(self, amount: int, rest: int, bonus: int) -> Iterator[tuple[Sequence[int], int]]:
-        """Yield the buckets that may be large enough, smallest first, each with a lower bound on the rank of a fitting
-        entry.
+        """Yield the buckets whose nodes may have `amount` free, smallest first.
+
+        Each bucket comes with a lower bound on the sort key of a node that fits.
         """
         lowest = bucket_of(amount)
         filled, floors = self._filled >> lowest, self._floors
@@ -141,15 +154,16 @@ class BucketIndex:
 
 
 def _best_in_bucket(entries: Sequence[int], floor: int, seed: int, scan: Scan, below: int) -> int:
-    """Return the best rank among a bucket's fitting entries whose level is at most that of `below`, or NO_RANK."""
+    """Return the sort key of the best fitting node in a bucket, or NO_RANK if there is none.
+
+    The search starts at the key `floor`, and ignores nodes that score worse than the key `below`.
+    """
     index = scan(entries, bisect_left(entries, floor), below | LOW_MASK)
     return _break_tie(entries, index, seed, scan) if index >= 0 else NO_RANK
 
 
 def _break_tie(entries: Sequence[int], index: int, seed: int, scan: Scan) -> int:
-    """Return the best rank among the fitting entries on the same level as the first fitting entry, which is at
-    `index`.
-    """
+    """Return the sort key of the node that `seed` selects among the fitting nodes that tie with `entries[index]`."""
     first = entries[index]
     level = first >> LEVEL_SHIFT
     if index + 1 < len(entries) and entries[index + 1] >> LEVEL_SHIFT == level:

@@ -81,11 +81,11 @@ class ClusterView:
         return report.boot_epoch if report is not None else 0
 
     def timelines(self, name: str) -> tuple[Timeline, ...]:
-        """Return the timelines that a home is responsible for, or () if it has announced none."""
+        """Return the timelines (spans of job IDs) that a home is responsible for, or () if it has announced none."""
         return self._nodes.get(name, UNKNOWN).timelines
 
     def set_timelines(self, name: str, timelines: tuple[Timeline, ...], boot_epoch: int = 0) -> bool:
-        """Set a home's timelines, and return whether they changed."""
+        """Record the timelines (spans of job IDs) that a home announced, and return whether they changed."""
         node = self._nodes.setdefault(name, Node(name))
         changed, node.timelines = node.timelines != timelines, timelines
         self._homes.set(name, node.number, timelines, boot_epoch)
@@ -100,7 +100,7 @@ class ClusterView:
 
     @property
     def alive_count(self) -> int:
-        """The number of nodes that are alive and callable, including this one."""
+        """The number of live nodes that can be contacted, including this one."""
         return len(self._alive)
 
     def set_membership(self, name: str, membership: Membership, number: int = 0) -> None:
@@ -135,7 +135,7 @@ class ClusterView:
         self.leader = self._alive[0][1] if self._alive else self.me
 
     def forget(self, name: str) -> None:
-        """Drop a node if it is not alive and has no claims."""
+        """Remove a node from the view, unless it is alive or placements in flight still claim its capacity."""
         node = self._nodes.get(name)
         if node is not None and not node.alive and node.claimed == Resources():
             del self._nodes[name]
@@ -355,5 +355,5 @@ def _is_feasible_on(node: Node, request: Resources, constraints: tuple[Constrain
 
 
 def claim_key(epoch: int, directive_id: int, node: str) -> tuple[str, int, int, str]:
-    """Return the key of a directive's claim on a node."""
+    """Return the key under which the cluster view counts a placement directive's resources as taken on a node."""
     return ("go", epoch, directive_id, node)

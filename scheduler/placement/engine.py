@@ -214,7 +214,10 @@ class PlacementEngine:
     def _fill(
         self, slots: Iterator[int], query: Query, count: int, per_node: int, avoid: Container[str]
     ) -> dict[str, int]:
-        """Place many identical tasks under best fit, by filling each node in turn."""
+        """Place `count` identical tasks by filling each candidate node in `slots` in turn, as best fit would.
+
+        Return the number of tasks for each node.
+        """
         request, placements = query[0], {}
         for slot in slots:
             node = self._nodes[slot]
@@ -235,7 +238,7 @@ class PlacementEngine:
         return mix_bits(seed) if self._drawn else 0
 
     def _restore_slot(self, slot: int) -> str:
-        """Undo the tentative use of a slot's capacity, and return the node's name."""
+        """Undo the tentative use of capacity on the node with the number `slot`, and return the node's name."""
         node = self._nodes[slot]
         assert node is not None, "the index returned a removed node"
         if self._free[slot] is not node.free:
@@ -281,7 +284,7 @@ class PlacementEngine:
     # --- Indexes
 
     def _index_for(self, key: Key) -> _CandidateIndex:
-        """Return the up-to-date index for a kind of query."""
+        """Return the up-to-date index of candidate nodes for the queries with this key, creating it if necessary."""
         if self._scaled != self._scale.version:
             self._candidates.clear()
             self._scaled = self._scale.version
@@ -308,7 +311,10 @@ class PlacementEngine:
         return candidates
 
     def _new_index(self, main: str) -> BucketIndex | GridIndex:
-        """Create an index. It is a grid if the policy orders by level and there are few levels."""
+        """Create an empty node index over the resource `main`.
+
+        Best fit with few distinct scores uses the faster GridIndex.
+        """
         if self._policy.worst_fit:
             return BucketIndex(None)
         growth = self._scale.growth(main)
@@ -324,7 +330,7 @@ class PlacementEngine:
         self._put(candidates, index.entries.keys() & changes)
 
     def _update_membership(self, candidates: _CandidateIndex, slot: int) -> bool:
-        """Return whether a changed node belongs in an index. If it does not, remove it."""
+        """Return whether the changed node `slot` still belongs in an index of candidates. If not, remove it."""
         node = self._nodes[slot]
         if node is None or self._sizes[slot] is None or not self._belongs(candidates, slot, node):
             candidates.index.drop(slot)
@@ -354,7 +360,7 @@ class PlacementEngine:
         return known[1] and all(node.largest.get(name) > 0 for name in candidates.extras)
 
     def _level(self, free: Resources, largest: Resources) -> int:
-        """Return a node's level in the policy's order, before the image bonus."""
+        """Return a node's quantized score under the placement policy, before the image bonus. Lower is better."""
         if not self._policy.worst_fit:
             return self._scale.level(free) >> FRACTION_BITS
         shares = [free.get(dimension) * self._steps // maximum for dimension, maximum in largest.items() if maximum > 0]
@@ -366,7 +372,10 @@ class PlacementEngine:
     # --- Searching
 
     def _scan(self, request: Resources, avoid: Container[str], full: set[int]) -> Scan:
-        """Return a function that scans index entries for the first slot on which a request fits."""
+        """Return a function that finds the first node in a list of index entries on which a request fits.
+
+        The function skips the node names in `avoid` and the slot numbers in `full`.
+        """
         cpu, memory, cpus, memories = request.cpu_milli, request.memory_bytes, self._cpu, self._memory
         if request.extra or avoid is not NO_NODES or min(cpu, memory) <= 0:
             nodes, free = self._nodes, self._free
@@ -404,8 +413,9 @@ class PlacementEngine:
     def _iter_fitting(
         self, candidates: _CandidateIndex, request: Resources, seed: int, scan: Scan, avoid: Container[str]
     ) -> Iterator[int] | None:
-        """Return an iterator over all fitting slots, best first, or None if the index only supports repeated
-        searches.
+        """Iterate over the slot numbers of all nodes that fit a request, best first.
+
+        Return None if the index supports only one search at a time.
         """
         if not isinstance(candidates.index, GridIndex):
             return None
@@ -414,15 +424,17 @@ class PlacementEngine:
         return candidates.index.all(main, rest, bonus, self._seed(seed), scan, need, avoid is NO_NODES)
 
     def _amounts(self, candidates: _CandidateIndex, request: Resources) -> tuple[int, int, Need | None]:
-        """Return the requested amount of the indexed resource, the level of the rest, and (CPU, memory) for a plain
-        request.
+        """Convert a request into the three arguments of an index search.
+
+        They are the amount of the indexed resource, the fixed-point score of the other resources, and the pair (CPU,
+        memory). The pair is None unless the request consists of only those two.
         """
         main = request.get(candidates.main) if candidates.extras else request.cpu_milli
         rest = self._scale.level(request) - main * self._scale.growth(candidates.main)
         return main, rest, (request.cpu_milli, request.memory_bytes) if _is_plain(request) else None
 
     def _find(self, candidates: _CandidateIndex, request: Resources, seed: int, scan: Scan) -> int:
-        """Return the best slot, or -1 if none fits."""
+        """Return the slot number of the best node on which a request fits, or -1 if there is none."""
         main, rest, need = self._amounts(candidates, request)
         bonus = self._bonus_max if candidates.images else 0
         index = candidates.index

@@ -82,7 +82,11 @@ class GridIndex:
         """The bonus of each slot, in levels. Either all slots have an entry or none does."""
 
     def put(self, slots: Iterable[int], amounts: BySlot, totals: BySlot, rings: BySlot) -> None:
-        """Insert or move slots, given their amounts, fixed-point levels and ring positions."""
+        """Insert or update the nodes with the numbers `slots`.
+
+        The other arguments are indexed by slot. They give each node's free amount of the indexed resource, its
+        fixed-point score, and its ring position for breaking ties.
+        """
         entries, levels, growth, bonus, lowered = self.entries, self._levels, self._growth, self._bonus, self.lowered
         self._recent += slots
         if len(self._recent) > RECENT_MAX:
@@ -122,10 +126,10 @@ class GridIndex:
             self._filled ^= 1 << level
 
     def first_plain(self, cpu: int, memory: int, rest: int, bonus: int, seed: int) -> int:
-        """Return the fitting slot with the lowest level that is nearest to the seed on the ring, or -1 if none fits.
+        """Return the slot number of the best node for a request of only CPU and memory, or -1 if none fits.
 
-        `rest` is the fixed-point level of the requested memory. `bonus` is the maximum by which levels are lowered in
-        this index.
+        The lowest level (quantized score) wins, and `seed` breaks ties. `rest` is the fixed-point score of the
+        requested memory. `bonus` is the most by which a node's level was lowered for having the image.
         """
         cpus, memories, levels, origin = self._cpus, self._memories, self._levels, seed << SLOT_BITS
         amount_level, lowered = cpu * self._growth, self._bonus - bonus
@@ -174,7 +178,10 @@ class GridIndex:
         return best
 
     def _best_of_recent(self, seen: int, known: int, origin: int, need: Need) -> int:
-        """Return the best fitting slot below the level `known` among the slots updated since `seen`, or -1."""
+        """Return the slot number of the best fitting node among those updated since an earlier search, or -1.
+
+        `seen` is the update count at that search. Only nodes whose level (quantized score) is below `known` qualify.
+        """
         cpus, memories, (cpu, memory) = self._cpus, self._memories, need
         best = known << POSITION_BITS
         recent = self._recent[seen - self._recent_offset :]
@@ -184,9 +191,10 @@ class GridIndex:
         return best & SLOT_MASK if best < known << POSITION_BITS else -1
 
     def _best_in_crowded_span(self, entries: list[int], at: int, until: int, origin: int, need: Need) -> int:
-        """Return the nearest fitting slot in a crowded span, or -1.
+        """Return the slot number of the fitting node in `entries[at:until]` that wins the tie-break, or -1.
 
-        In each row, the first fitting slot is the nearest.
+        The winner is nearest to `origin` on the ring. Each row (nodes with about the same free amount) is searched only
+        up to its first fitting node, which is faster than a linear scan if there are many nodes.
         """
         nearest = NO_RANK
         for begin, middle, end in self._rows(entries, at, until, origin, need):
@@ -196,9 +204,10 @@ class GridIndex:
         return nearest & SLOT_MASK if nearest != NO_RANK else -1
 
     def _first_fitting(self, entries: list[int], parts: tuple[range, range], need: Need) -> int:
-        """Return the first fitting entry of a row.
+        """Return the first entry at the positions `parts` whose node has the CPU and memory in `need`, or -1.
 
-        If there is none, cache the missing amounts for the row and return -1.
+        The entries form one row of the grid. If all of them lack the same resource, that is cached so that later
+        searches can skip the row.
         """
         cpus, memories, (cpu, memory) = self._cpus, self._memories, need
         some_cpu = some_memory = False
@@ -223,16 +232,16 @@ class GridIndex:
         return -1
 
     def _update_missing(self, row: int, slot: int) -> None:
-        """Update a row's cache of missing amounts after a slot joined the row or changed its amounts."""
+        """Update the cache of CPU and memory amounts that no node in a grid row has, after the node `slot` changed."""
         missing = self._missing.get(row)
         if missing is not None:
             self._missing[row] = max(missing[0], self._cpus[slot] + 1), max(missing[1], self._memories[slot] + 1)
 
     def first(self, amount: int, rest: int, bonus: int, seed: int, scan: Scan, need: Need | None) -> int:
-        """Like `first_plain`, but for any request.
+        """Return the slot number of the best node for any request, or -1 if none fits.
 
-        `amount` is the request in the indexed resource, `rest` is the fixed-point level of its other dimensions, and
-        `scan` tests the slots.
+        `amount` is the request in the indexed resource, `rest` is the fixed-point score of its other resources, and
+        `scan` finds the nodes that fit. See `first_plain` for `bonus` and `seed`.
         """
         origin = seed << SLOT_BITS
         for entries, at, until in self._candidate_spans(amount, rest, bonus):
@@ -246,7 +255,7 @@ class GridIndex:
     def all(
         self, amount: int, rest: int, bonus: int, seed: int, scan: Scan, need: Need | None, every: bool
     ) -> Iterator[int]:
-        """Yield all eligible slots in the order in which repeated calls of `first` would find them.
+        """Yield the slot numbers of all nodes that fit a request, best first. See `first` for the parameters.
 
         The index must not change during the iteration. `every` is true if every slot with enough CPU and memory is
         eligible.
@@ -270,7 +279,10 @@ class GridIndex:
                 yield distance & SLOT_MASK
 
     def _candidate_spans(self, amount: int, rest: int, bonus: int) -> Iterator[tuple[list[int], int, int]]:
-        """Yield the levels that may contain a fitting slot, lowest first, each with the bounds of its span."""
+        """Yield (entries, start, end) for each level (quantized score) that may have a fitting node, best level first.
+
+        Only the nodes in `entries[start:end]` can fit the request.
+        """
         amount_level, lowered = amount * self._growth, self._bonus - bonus
         level = (amount_level + rest >> FRACTION_BITS) + lowered
         filled = self._filled >> level << level
@@ -286,7 +298,10 @@ class GridIndex:
     def _rows(
         self, entries: list[int], at: int, until: int, origin: int, need: Need | None
     ) -> Iterator[tuple[int, int, int]]:
-        """Yield (start, seed position, end) for each row of a span that may contain a fitting slot."""
+        """Split `entries[at:until]` into rows of nodes with about the same free amount, skipping rows that cannot fit.
+
+        Yield (start, middle, end) for each row, where `middle` is the position of `origin` on the tie-breaking ring.
+        """
         while at < until:
             row, begin = entries[at] >> POSITION_BITS, at
             at = bisect_left(entries, (row + 1) << POSITION_BITS, at, until)
@@ -296,7 +311,7 @@ class GridIndex:
 
 
 def _ring_distances(entries: list[int], row: tuple[int, int, int], origin: int, scan: Scan) -> Iterator[int]:
-    """Yield the ring distance from the seed to each eligible slot of a row, going around the ring once."""
+    """Yield the tie-break distance from `origin` to each fitting node in a row of the grid, nearest first."""
     begin, middle, end = row
     for first, until in ((middle, end), (begin, middle)):
         at = scan(entries, first, entries[until - 1]) if first < until else -1
@@ -306,9 +321,9 @@ def _ring_distances(entries: list[int], row: tuple[int, int, int], origin: int, 
 
 
 def _span(level: int, amount_level: int, rest: int, lowered: int) -> tuple[int, int]:
-    """Return the start and end keys of the span of a level in which slots may fit.
+    """Return the start and end keys of the entries that may fit a request, among the nodes with the score `level`.
 
-    `amount_level` and `rest` are fixed-point.
+    `amount_level` and `rest` are the request's fixed-point scores in the indexed resource and in the others.
     """
     limit = (level + 1 - lowered << FRACTION_BITS) - rest
     return (level << ROW_BITS | amount_level >> FRACTION_BITS) << POSITION_BITS, (

@@ -56,7 +56,10 @@ class Residue:
             self._decay()
 
     def residue_of(self, cpu: int, memory: int) -> float:
-        """Return the residue of a free amount, from 0 (fully usable) to 2 (a whole largest node that is unusable)."""
+        """Return how much of a free amount the common request sizes cannot fill.
+
+        The result is the sum of the unusable CPU and memory, each as a fraction of the largest node, so it is 0 to 2.
+        """
         whole = cpu / self._cpu + memory / self._memory
         if not self._table:
             return whole
@@ -64,9 +67,9 @@ class Residue:
         return max(0.0, whole - row[min(memory // self._memory_unit, CELLS)])
 
     def growth(self, request: Size, free: Size) -> float:
-        """Return how much the residue grows if a request is placed into `free`.
+        """Return how much a node's unusable free capacity (residue) grows if `request` is placed into `free`.
 
-        The result is 0 until the table is built.
+        The result is 0 until enough requests have been seen to build the table.
         """
         if not self._table:
             return 0.0
@@ -93,9 +96,9 @@ class Residue:
         self._table = table
 
     def _common(self) -> Iterable[Kind]:
-        """Yield the request sizes with the highest demand, as (CPU cells, memory cells, filled share).
+        """Yield the request sizes with the highest total demand, as (CPU, memory, size).
 
-        Cells are rounded.
+        CPU and memory are rounded to table cells. The size is the sum of their fractions of the largest node.
         """
         demand = (
             (count * (size[0] / self._cpu + size[1] / self._memory), size) for size, count in self._counts.items()

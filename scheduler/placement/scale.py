@@ -48,8 +48,9 @@ class Scale:
         self.extra = growth
 
     def level(self, amount: Resources) -> int:
-        """Return an amount's level: its mean share in steps, as a non-negative fixed-point number with
-        `FRACTION_BITS`.
+        """Return the best-fit score of an amount, which is its mean fraction of the largest node over all resources.
+
+        The score is counted in quantization steps, as a non-negative fixed-point number with `FRACTION_BITS`.
         """
         cpu, memory = amount.cpu_milli, amount.memory_bytes
         total = (cpu * self.cpu if cpu > 0 else 0) + (memory * self.memory if memory > 0 else 0)
@@ -59,13 +60,13 @@ class Scale:
         return total
 
     def growth(self, dimension: str) -> int:
-        """Return the increase of the level per unit of a dimension."""
+        """Return how much the fixed-point score from `level` grows per unit of a resource."""
         if dimension == "cpu":
             return self.cpu
         return self.memory if dimension == "memory" else self.extra.get(dimension, 0)
 
     def shares(self, amount: Resources) -> tuple[float, ...]:
-        """Return an amount as shares of the largest node: CPU, memory, and then the extra resources by name."""
+        """Return an amount as fractions of the largest node: CPU, memory, and then the extra resources by name."""
         whole, extra = self.whole, dict(amount.extra)
         return (
             amount.cpu_milli / whole.get("cpu", 1),

@@ -79,7 +79,7 @@ class BackfillReservation:
         self._window: tuple[float, list[str]] | None = None
 
     def update(self, node: str, time_s: float) -> None:
-        """Set the time from which a node can run its share. Infinity removes the node."""
+        """Record when a node is expected to have capacity for its part of the job. Infinity removes the node."""
         old = self._times.get(node, inf)
         if old == time_s:
             return
@@ -94,18 +94,19 @@ class BackfillReservation:
 
     @property
     def ready(self) -> bool:
-        """Whether enough nodes can run their shares now."""
+        """Whether enough nodes have capacity to start the job now."""
         return self.due_s == -inf
 
     @property
     def due_s(self) -> float:
-        """The time at which enough nodes can run their shares, or infinity if that is not expected."""
+        """The time at which enough nodes are expected to have capacity for the job, or infinity if never."""
         return self._slots[self.needed - 1][0] if len(self._slots) >= self.needed else inf
 
     def shadow_window(self) -> tuple[float, list[str]]:
-        """Return the shadow time and the nodes to hold, which are the ones that become free last before that time.
+        """Return the job's expected start time (the shadow time) and the nodes on which to hold capacity for it.
 
-        Releases within `SIMULTANEOUS_S` count as one, and the shadow time is the last of them.
+        These are the nodes that become free last before that time. Releases within `SIMULTANEOUS_S` count as one, and
+        the shadow time is the last of them.
         """
         if self._window is None:
             self._window = self._find_window()
@@ -147,7 +148,7 @@ class BackfillPlan:
         self._changed.clear()
 
     def started(self, job: int) -> None:
-        """Drop a job's reservation, because a placement directive was issued for the job."""
+        """Drop a job's backfill reservation, because the job has been placed."""
         self.reservations = [each for each in self.reservations if each.queued.job != job]
         for name in [name for name, held in self.holds.items() if any(each.job == job for each in held)]:
             self.holds[name] = [each for each in self.holds[name] if each.job != job]
@@ -155,7 +156,7 @@ class BackfillPlan:
     # --- The cluster view
 
     def refresh(self, changed: Iterable[str]) -> list[Node]:
-        """Update the plan for the nodes that changed, and return those that have free capacity."""
+        """Update the backfill plan for the nodes named in `changed`, and return those that have free capacity."""
         available = []
         for name in changed:
             node = self._view.get(name)
@@ -202,7 +203,7 @@ class BackfillPlan:
         return Resources(max((0, *map(_free_cpu, nodes))), max((0, *map(_free_memory, nodes))))
 
     def is_feasible(self, eq_class: EquivalenceClass) -> bool:
-        """Return whether the cluster could run a job of this class if it were empty."""
+        """Return whether the cluster, if it were empty, could run a job with the request and constraints in `eq_class`."""
         if not eq_class.nodes:
             return self._view.is_feasible(eq_class.amount, eq_class.constraints)
         self._invalidate_caches()
@@ -276,9 +277,9 @@ class BackfillPlan:
         return reservation
 
     def _update_node_time(self, reservation: BackfillReservation, name: str, node: Node | None) -> None:
-        """Compute the time from which a node can run a reservation's share.
+        """Update the time at which a node is expected to have capacity for a reserved job.
 
-        `node` is None if the node is not eligible.
+        `node` is None if the node is not eligible for the job.
         """
         if node is None:
             reservation.update(name, inf)
@@ -287,7 +288,10 @@ class BackfillPlan:
         reservation.update(name, self._releases.earliest_free_s(node, amount if held is None else amount + held))
 
     def _holds_relaxed(self, before: dict[str, list[NodeReservation]]) -> bool:
-        """Return whether a hold on a node with free capacity was removed, or its shadow time became later."""
+        """Return whether backfill has more scope than under the capacity holds `before`.
+
+        That is the case if a node with free capacity lost a hold, or the held job is now expected to start later.
+        """
         for name, old in before.items():
             if name in self.free_nodes and old != (new := self.holds.get(name, [])):
                 times = {each.job: each.shadow_s for each in new}
@@ -298,7 +302,7 @@ class BackfillPlan:
     # --- Placement
 
     def place(self, queued: QueuedJob, count: int, now: float) -> dict[str, int]:
-        """Choose nodes for up to `count` tasks, or for one gang, without violating better-ranked holds.
+        """Choose nodes for up to `count` tasks, or one gang, without delaying better-ranked jobs that hold capacity.
 
         Return the number of tasks for each node.
         """
@@ -315,7 +319,10 @@ class BackfillPlan:
         return dict.fromkeys(self.considered[: eq_class.nodes], 1)
 
     def _candidates(self, queued: QueuedJob, end_s: float) -> list[tuple[tuple[bool, int, int], Node, Resources]]:
-        """Return (sort key, node, usable capacity) for every node that can run a share. The smallest key is best."""
+        """Return (sort key, node, usable capacity) for each node that can run its part of a job from now until `end_s`.
+
+        The smallest key is best.
+        """
         amount, constraints = queued.eq_class.amount, queued.eq_class.constraints
         cpu_milli, memory_bytes = amount.cpu_milli, amount.memory_bytes
         candidates = []
@@ -367,7 +374,7 @@ def _depends_on_tasks(constraints: tuple[Constraint, ...]) -> bool:
 
 
 def _free_beside_holds(queued: QueuedJob, held: list[NodeReservation], free: Resources, end_s: float) -> Resources:
-    """Return a node's free capacity minus the better-ranked holds that the job would run into."""
+    """Return a node's free capacity minus the amounts held for better-ranked jobs that start before `end_s`."""
     for each in held:
         if end_s > each.shadow_s and each.rank < queued.rank and each.job != queued.job:
             free = free - each.amount

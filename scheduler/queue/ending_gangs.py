@@ -46,7 +46,10 @@ class EndingGangs:
             del self._gangs[ended.job]
 
     def should_wait(self, now: float) -> bool:
-        """Return whether to delay the pass for a gang. A gang that did not finish in time is never waited for again."""
+        """Return whether to delay the scheduling pass until the remaining members of a finishing gang have exited.
+
+        A gang that did not finish in time is never waited for again.
+        """
         if self._gangs and now >= self.until_s:
             self._expire(now)
         return bool(self._gangs)

@@ -55,10 +55,7 @@ class FairShare:
         self._shift = 0.0
 
     def on_settings(self) -> None:
-        """Handle changed settings.
-
-        New shares can make some ranks stale, and new rank weights make all of them stale.
-        """
+        """Mark the waiting jobs that must be re-ranked after the fair-share settings or the rank weights changed."""
         self._shares.clear()
         if self._ranking != self._settings.ranking:
             self._ranking = self._settings.ranking
@@ -67,7 +64,7 @@ class FairShare:
         self._find_stale()
 
     def on_usage_charges(self, home: str, charges: tuple[Charge, ...]) -> None:
-        """Replace all charges of a home."""
+        """Replace all fair-share usage that a home has reported. `charges` lists (account, user, core seconds)."""
         old, new = self._homes.get(home, {}), dict[Owner, int]()
         for account, user, charge_s in charges:
             new[account, user] = new.get((account, user), 0) + round(charge_s * UNITS_PER_CORE_S)
@@ -79,7 +76,7 @@ class FairShare:
         self._find_stale()
 
     def on_changed_charges(self, home: str, charges: Iterable[Charge]) -> None:
-        """Replace a home's charges for the given owners only."""
+        """Update a home's fair-share usage for only the owners in `charges`, a list of (account, user, core seconds)."""
         known = self._homes.setdefault(home, {})
         for account, user, charge_s in charges:
             charge, owner = round(charge_s * UNITS_PER_CORE_S), (account, user)
@@ -88,7 +85,7 @@ class FairShare:
         self._find_stale()
 
     def _charge(self, owner: Owner, delta: int, homes: int) -> None:
-        """Add `delta` to an owner's charge, and `homes` to the number of homes that report it."""
+        """Add `delta` to the fair-share usage of an (account, user), and `homes` to the number of homes that report it."""
         account, user = owner
         users = self._users.setdefault(account, {})
         users[user] = users.get(user, 0) + delta
@@ -103,7 +100,7 @@ class FairShare:
                     del self._users[account], self._accounts[account]
 
     def _find_stale(self) -> None:
-        """Mark the jobs of the owners whose relative factor has changed as stale."""
+        """Mark waiting jobs for re-ranking if their owner's fair-share factor has changed by more than a threshold."""
         self._factor_cache.clear()
         largest = max(self._waiting, key=lambda owner: len(self._waiting[owner]), default=None)
         if largest is not None and len(self._waiting[largest]) >= ANCHOR_JOBS_MIN:
@@ -122,7 +119,7 @@ class FairShare:
         return bool(self._stale)
 
     def enter(self, account: str, user: str, job: int) -> None:
-        """Register a waiting job that was ranked with its owner's current factor."""
+        """Register a waiting job, so that it is re-ranked when its owner's fair-share factor changes."""
         owner = account, user
         self._waiting.setdefault(owner, {})[job] = None
         if owner not in self._ranked:
@@ -138,7 +135,7 @@ class FairShare:
             self._ranked.pop(owner, None)
 
     def next_stale(self) -> list[int]:
-        """Remove and return the next batch of jobs with a stale rank."""
+        """Remove and return the next batch of jobs that must be re-ranked because their fair share changed."""
         jobs = list(islice(self._stale, RERANK_BATCH_SIZE)) if self._stale else []
         for job in jobs:
             del self._stale[job]
@@ -156,7 +153,10 @@ class FairShare:
         return known
 
     def relative_factor(self, account: str, user: str) -> float:
-        """Return the factor that ranks use, which is shifted by the same amount for all owners."""
+        """Return a user's fair-share factor minus an offset that is the same for all users.
+
+        The offset keeps the ranks of the owner with the most waiting jobs unchanged, so that fewer jobs are re-ranked.
+        """
         return self.factor(account, user) - self._shift
 
     def _factor(self, account: str, user: str) -> float:

@@ -61,7 +61,7 @@ class HoldSender(Component):
         self._timers.cancel(("hold_renewal", None))
 
     def started(self, job: int, node: str) -> None:
-        """Forget a hold after a directive placed the job on that node. The node drops the hold itself."""
+        """Stop renewing a job's capacity hold on the node where it was just placed. The node drops the hold itself."""
         if self._sent.pop((node, job), None) is not None:
             self._messages.pop((node, job), None)
             self._unacknowledged.acknowledge(node, job)
@@ -69,9 +69,10 @@ class HoldSender(Component):
     def update(
         self, fx: Effects, holds: dict[str, list[NodeReservation]], home_of: Callable[[int], tuple[str, int]]
     ) -> None:
-        """Send the holds that are new, changed, later or removed.
+        """Send nodes the capacity holds that were added, changed, postponed or removed.
 
-        An earlier shadow time can wait for the next renewal.
+        A hold reserves capacity for a waiting job. If the job is only expected to start earlier, the change waits for
+        the next renewal.
         """
         planned = _by_node_and_job(holds)
         for node, job in [key for key in self._sent if key not in planned]:
@@ -87,7 +88,7 @@ class HoldSender(Component):
             self._timers.set_if_unset(("hold_renewal", None), fx.now + self._config.hold_ttl_s / RENEWALS)
 
     def renew(self, fx: Effects, holds: dict[str, list[NodeReservation]]) -> None:
-        """Resend all holds as they are currently planned."""
+        """Resend the capacity holds for waiting jobs to their nodes, so that the holds do not expire."""
         current = _by_node_and_job(holds)
         for (node, job), sent in self._sent.items():
             reservation = current.get((node, job), sent.reservation)
@@ -97,7 +98,7 @@ class HoldSender(Component):
             self._timers.set(("hold_renewal", None), fx.now + self._config.hold_ttl_s / RENEWALS)
 
     def on_hold_ack(self, node: str, ack: HoldAck) -> None:
-        """Stop retransmitting a hold if the node acknowledged the latest message for that job."""
+        """Stop retransmitting a job's capacity hold if the node acknowledged the latest message for that job."""
         message = self._messages.get((node, ack.job))
         if message is not None and ack.epoch == self.epoch and ack.sequence == message.sequence:
             self._unacknowledged.acknowledge(node, ack.job)

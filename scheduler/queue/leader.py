@@ -148,19 +148,22 @@ class QueueLeader(Component):
         self.waitlist.forget_clocks(home)
 
     def on_epoch(self, fx: Effects, epoch: int) -> None:
-        """Record an epoch from another node. A leader that sees a higher epoch starts a new one above it."""
+        """Record the leadership epoch that another node reports.
+
+        If this node is the queue leader and its own epoch is lower, it starts a new epoch above the reported one.
+        """
         self.epoch_seen = max(self.epoch_seen, epoch)
         if self.leading and self.epoch_seen > self.epoch:
             self._begin_epoch(fx)
 
     def on_election_timer(self, fx: Effects) -> None:
-        """Become the leader after having had the lowest number for long enough."""
+        """Become the queue leader if this node still has the lowest node number after the election delay."""
         if self._view.leader == self._me and not self.leading:
             self.leading = True
             self._begin_epoch(fx)
 
     def on_sync_timeout(self, fx: Effects) -> None:
-        """Stop waiting for the homes that have not completed their sync."""
+        """Let a new queue leader schedule without the homes that have not sent their waiting jobs in time."""
         self._unsynced.clear()
         self._changed = True
 
@@ -269,16 +272,16 @@ class QueueLeader(Component):
             self._changed = True
 
     def on_directive_processed(self, node: str, response: DirectiveProcessed) -> None:
-        """Release a directive's claim for the tasks that a node has processed.
+        """Stop counting placed tasks as in flight, because the node has admitted or refused them.
 
-        The node's preceding report covers them.
+        The node's preceding report includes their resources.
         """
         if self.leading and response.epoch == self.epoch:
             self.directives.on_processed(response.directive_id, node, response.count)
             self._changed = True
 
     def on_gang_member_ended(self, fx: Effects, ended: GangMemberEnded) -> None:
-        """Track a finishing gang. Its freed capacity is incomplete until all members have exited."""
+        """Record that a gang member has exited. A scheduling pass that waits for the gang runs once all have exited."""
         if not self.leading or not self.waitlist.queue:
             return
         self._ending_gangs.member_ended(fx.now, ended)
@@ -287,7 +290,7 @@ class QueueLeader(Component):
             self.on_pass_timer(fx)
 
     def on_directive_timeout(self, fx: Effects, number: int) -> None:
-        """Expire a directive that had no effect, and offer its tasks and capacity again."""
+        """Expire a placement directive that had no effect, so that its tasks and capacity can be scheduled again."""
         directive = self.directives.expire(number)
         if directive is None:
             return
@@ -300,7 +303,7 @@ class QueueLeader(Component):
         self._holds.on_hold_ack(node, ack)
 
     def on_hold_renewal_timer(self, fx: Effects) -> None:
-        """Renew the holds before they expire."""
+        """Resend the capacity holds for waiting jobs to their nodes before the holds expire."""
         if self.leading:
             self._holds.renew(fx, self._plan.holds)
 
@@ -368,7 +371,7 @@ class QueueLeader(Component):
         fx.send(home, SyncRequest(max(epochs)))
 
     def on_pass_timer(self, fx: Effects) -> None:
-        """Resume a pass that hit its work limit, or that was delayed for a finishing gang."""
+        """Resume a scheduling pass that hit its work limit, or that was delayed for a finishing gang."""
         self._changed = True
         self._pass_scheduled = False
 

@@ -49,7 +49,10 @@ class PlacementDirectives(Component):
     def issue(
         self, fx: Effects, job: int, units: int, request: Resources, placements: Mapping[str, int], estimate_s: float
     ) -> int:
-        """Create a directive, claim its capacity and return its number."""
+        """Record a directive to place a job's tasks, count their resources as taken, and return the directive's number.
+
+        `placements` maps each node to its number of tasks. `units` is the total number of tasks, or 1 for a gang.
+        """
         number = next(self.numbers)
         directive = self._directives[number] = Directive(job, units, request, dict(placements), fx.now + estimate_s)
         for node, tasks in directive.placements.items():
@@ -58,7 +61,7 @@ class PlacementDirectives(Component):
         return number
 
     def on_processed(self, number: int, node: str, tasks: int) -> None:
-        """Reduce a directive's claim by the tasks that a node has processed, which its report now covers."""
+        """Stop counting `tasks` tasks of a placement directive as in flight, because the node's report now covers them."""
         directive = self._directives.get(number)
         if directive is None or node not in directive.placements:
             return
@@ -70,7 +73,10 @@ class PlacementDirectives(Component):
             self._view.release(self._key(number, node))
 
     def declined(self, number: int, units: int) -> None:
-        """Release the claim for the units that a home declined. For a gang, this releases the whole directive."""
+        """Release the capacity for `units` tasks of a placement directive that the job's home declined.
+
+        A gang counts as one unit, so declining it releases the whole directive.
+        """
         directive = self._directives.get(number)
         if directive is None:
             return
@@ -79,7 +85,7 @@ class PlacementDirectives(Component):
             self.on_processed(number, node, directive.placements[node] if directive.units <= 0 else units)
 
     def expire(self, number: int) -> Directive | None:
-        """Drop a directive that timed out, and release its claims."""
+        """Remove and return a placement directive that timed out, or None. Its capacity is released."""
         directive = self._drop(number)
         if directive is not None:
             self._messages.acknowledge(directive.home, number)
@@ -94,13 +100,13 @@ class PlacementDirectives(Component):
     # --- Sending
 
     def send(self, number: int, home: str, message: PlaceTasks | PlaceGang) -> None:
-        """Send a directive at the end of the event, after the holds that it depends on."""
+        """Send a placement directive to a job's home at the end of the event, after any pending capacity holds."""
         directive = self._directives[number]
         directive.home, directive.message = home, message
         self._messages.send(home, number)
 
     def acknowledge(self, home: str, number: int) -> None:
-        """Stop retransmitting a directive, because the home received it or the job is no longer waiting."""
+        """Stop retransmitting a placement directive, because the home received it or the job is no longer waiting."""
         self._messages.acknowledge(home, number)
 
     def on_home_unreachable(self, home: str) -> None:

@@ -91,7 +91,10 @@ class PreemptionPlanner(Component):
         return True
 
     def on_placed(self, job: int, node: str) -> None:
-        """Finish the preemption on a node after a directive placed the job there."""
+        """Remove a node from a job's preemption after the job was placed there.
+
+        The preemption can continue on other nodes.
+        """
         preemption = self._preemptions.get(job)
         if preemption is not None and node in preemption.nodes:
             self._drop_node(preemption, node)
@@ -111,7 +114,7 @@ class PreemptionPlanner(Component):
         self._timers.cancel(("preemption_retry", None))
 
     def on_preempt_response(self, fx: Effects, node: str, response: PreemptResponse) -> None:
-        """Extend the deadline if the node is freeing enough capacity. Otherwise give up on the node."""
+        """Extend a preemption's deadline if the node is freeing enough capacity, or else remove the node from it."""
         preemption = self._preemptions.get(response.job)
         if preemption is None or node not in preemption.nodes or response.directive_id != preemption.number:
             return
@@ -147,9 +150,9 @@ class PreemptionPlanner(Component):
             self.forget(preemption.queued.job)
 
     def _choose(self, queued: QueuedJob, tier: int, count: int, now: float) -> dict[str, bool]:
-        """Choose the nodes with the lowest preemption cost, one per share. Return {} if there are too few.
+        """Choose the nodes with the lowest preemption cost for up to `count` tasks, one on each, or for a whole gang.
 
-        The result maps each node to whether tasks must be preempted on it.
+        The result maps each node to whether tasks must be preempted on it. It is empty if there are too few nodes.
         """
         candidates: list[tuple[tuple[int, int, int], str]] = []
         for node in self._view.nodes():
@@ -178,7 +181,7 @@ class PreemptionPlanner(Component):
         return None
 
     def _tiers(self, node: Node) -> Iterable[PreemptibleCapacity]:
-        """Return the capacity that a node could free for each tier, ignoring claims."""
+        """Return the capacity that a node could free for each preemption tier, ignoring placements in flight."""
         return node.report.tiers if node.report is not None else ()
 
     def _send_pending(self, fx: Effects, node: str, jobs: list[int]) -> None:

@@ -116,7 +116,10 @@ class PriorityQueue:
         return self._ages[0][0] if self._ages else None
 
     def add(self, job: int, rank: Rank, eq_class: EquivalenceClass) -> None:
-        """Add or move a job, and activate its class."""
+        """Add a job to the queue or change its rank.
+
+        `eq_class` groups the jobs with an identical request. The next scheduling pass tries that class.
+        """
         entry = self._entries.get(job)
         if entry is not None:
             if entry[0] == rank and entry[1].eq_class == eq_class:
@@ -167,7 +170,10 @@ class PriorityQueue:
     # --- Active classes
 
     def activate_fitting(self, free: Iterable[Resources]) -> None:
-        """Activate the classes that fit into any of these amounts, each of which is the free capacity of one node."""
+        """Mark the classes of identical jobs that fit on some node, so that the next scheduling pass tries them.
+
+        Each amount in `free` is the free capacity of one node.
+        """
         for largest in _pareto_front(free):
             memory_bytes = largest.memory_bytes
             for group in self._sizes.irange_key(max_key=(largest.cpu_milli, self._serial)):
@@ -181,14 +187,14 @@ class PriorityQueue:
         return self._active_count > 0
 
     def begin_pass(self, budget: int) -> None:
-        """Start a pass that may examine up to `budget` classes."""
+        """Start a scheduling pass that may examine up to `budget` classes of identical jobs."""
         self._budget = budget
 
     def next_active(self, largest: Resources) -> int | None:
-        """Return the best-ranked job of an active class, and deactivate that class.
+        """Return the best-ranked job that is worth trying, and deactivate its class of identical jobs.
 
-        Classes that are larger than `largest` are deactivated and skipped. Return None if no class is active or the
-        pass has used up its budget.
+        A class is active if it has gained a job or may fit since its last try. Classes that request more than `largest`
+        are deactivated and skipped. Return None if no class is active or the pass has used up its budget.
         """
         cpu_milli, memory_bytes = largest.cpu_milli, largest.memory_bytes
         while self._heap and self._budget > 0:
@@ -204,7 +210,7 @@ class PriorityQueue:
         return None
 
     def activate(self, eq_class: EquivalenceClass) -> None:
-        """Activate a class again, because its next job may fit too."""
+        """Make the scheduling pass try a class of identical jobs again, because its next job may fit too."""
         group = self._groups.get(eq_class)
         if group is not None:
             self._activate(group)

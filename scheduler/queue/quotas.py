@@ -31,7 +31,7 @@ class QuotaTracker:
         self.version = 0
 
     def clear(self) -> None:
-        """Discard all usage when an epoch starts or ends. The homes report it again."""
+        """Discard all quota usage when this node becomes the queue leader or steps down. The homes report it again."""
         self._usage.clear()
         self._unconfirmed.clear()
         self._in_flight_by_job.clear()
@@ -48,13 +48,11 @@ class QuotaTracker:
                 self.version += 1
 
     def on_up(self, home: str) -> None:
-        """Mark the usage of a returning home as unconfirmed, because the home may have forgotten its earlier
-        reports.
-        """
+        """Mark a returning home's quota usage as unconfirmed, because it may have forgotten its earlier reports."""
         self._unconfirmed[home] = {name for name, homes in self._usage.items() if home in homes}
 
     def on_sync_done(self, home: str) -> None:
-        """Release the usage that a home did not confirm during its sync."""
+        """Release the quota usage that a returning home did not report again when it resent its state."""
         for name in self._unconfirmed.pop(home, ()):
             if self._usage[name].pop(home, None) is not None:
                 self.version += 1
@@ -69,8 +67,9 @@ class QuotaTracker:
             self.version += 1
 
     def set_in_flight(self, job: int, draws: Draws, units: int) -> None:
-        """Set the number of a job's units (tasks or whole gangs) that have a directive but are not in its home's usage
-        yet.
+        """Count the quota usage of a job's tasks that were placed but that its home has not reported yet.
+
+        `units` is the number of tasks or whole gangs, and `draws` lists the (quota, amount) pairs that each one uses.
         """
         former = self._in_flight_by_job.pop(job, ((), 0))
         if former[1] > units:
@@ -83,7 +82,7 @@ class QuotaTracker:
             self._in_flight_by_job[job] = (draws, units)
 
     def units_left(self, draws: Draws) -> int:
-        """Return how many more units may start."""
+        """Return how many more tasks or gangs the quotas allow, if each uses the (quota, amount) pairs in `draws`."""
         return min([self._units_left(name, amount) for name, amount in draws]) if draws else UNBOUNDED
 
     def exhausted_quota(self, draws: Draws) -> str:

@@ -59,11 +59,11 @@ class SchedulingPass(Component):
 
     @property
     def is_idle(self) -> bool:
-        """Whether a pass would have nothing to do."""
+        """Whether a scheduling pass would have nothing to do."""
         return self._idle and self._waitlist.is_idle and len(self._view.changed) < CHANGED_NODES_MAX
 
     def run(self, fx: Effects) -> bool:
-        """Run a pass, and return whether another pass is needed immediately."""
+        """Run a scheduling pass over the queue, and return whether another pass is needed immediately."""
         if self.is_idle:
             return False
         fx.count(Count.SCHEDULING_PASS)
@@ -113,14 +113,14 @@ class SchedulingPass(Component):
         return bool(self._waitlist.queue)
 
     def _choose_for_head(self, fx: Effects, queued: QueuedJob, count: int) -> dict[str, int]:
-        """Choose nodes for the head of the queue, to which no hold applies."""
+        """Choose nodes for up to `count` tasks of the first job in the queue, which may use reserved capacity."""
         eq_class = queued.eq_class
         if eq_class.nodes:
             return self._plan.place(queued, 1, fx.now)
         return self._view.place(eq_class.amount, eq_class.constraints, count, queued.job, queued.images)
 
     def _mark_over_quota(self, fx: Effects, entry: WaitlistEntry) -> bool:
-        """Set a job aside and notify its home if one of its quotas is exhausted. Return whether one is."""
+        """If one of a job's quotas is exhausted, take the job out of the queue, notify its home and return True."""
         over_quota = self._waitlist.mark_over_quota(entry)
         if over_quota:
             self._send_status(fx, entry)
@@ -150,7 +150,7 @@ class SchedulingPass(Component):
     # --- Backfill
 
     def _backfill(self, fx: Effects) -> bool:
-        """Try the active job classes, best rank first. Return whether any remain for the next pass."""
+        """Start lower-ranked jobs that fit without delaying reserved ones. Return whether any remain for the next pass."""
         queue = self._waitlist.queue
         if not self._plan.free_nodes or not queue.has_active:
             return False
@@ -176,7 +176,7 @@ class SchedulingPass(Component):
     # --- Directives
 
     def _issue(self, fx: Effects, entry: WaitlistEntry, placements: dict[str, int]) -> int:
-        """Issue directives for these placements. Return the number of tasks placed, where a gang counts as 1."""
+        """Send the job's home directives for these placements. Return the number of tasks, where a gang counts as 1."""
         if not placements:
             return 0
         reason = self._reason(entry, placements)
@@ -221,7 +221,10 @@ class SchedulingPass(Component):
         self._directives.send(number, entry.home, message)
 
     def _record_directive(self, entry: WaitlistEntry, number: int, units: int, nodes: tuple[str, ...]) -> None:
-        """Record a directive, and end the job's holds and preemptions on its nodes."""
+        """Record that a placement directive covers `units` of a job's tasks.
+
+        The job's capacity holds and preemptions on `nodes` end.
+        """
         entry.directives[number] = units
         for node in nodes:
             self._holds.started(entry.queued.job, node)

@@ -36,7 +36,7 @@ class WaitlistEntry:
 
     @property
     def remaining(self) -> int:
-        """The number of tasks that are neither placed nor covered by a directive in flight. A gang counts as 1."""
+        """The number of the job's waiting tasks for which no placement has been issued yet. A gang counts as 1."""
         return self.pending.wanted - sum(self.directives.values())
 
 
@@ -59,12 +59,12 @@ class Waitlist(Component):
 
     @property
     def waiting(self) -> int:
-        """The number of waiting jobs, excluding those that are set aside and block no other job."""
+        """The number of waiting jobs, excluding those that exceed a quota or the cluster's capacity."""
         return len(self.entries) - len(self._unschedulable) - len(self._over_quota)
 
     @property
     def is_idle(self) -> bool:
-        """Whether the queue is empty and nothing has changed that could bring back a job that was set aside."""
+        """Whether the queue is empty, and the cluster's capacity and quotas are unchanged since they last blocked jobs."""
         return (
             not self.queue
             and self._capacity_version == self._view.capacity_version
@@ -76,7 +76,7 @@ class Waitlist(Component):
         return self._over_quota.get(job_id, "")
 
     def in_order(self) -> Iterator[tuple[int, WaitlistEntry]]:
-        """Yield the waiting jobs in rank order, followed by those that are not in the queue."""
+        """Yield the queued jobs in rank order, followed by those that are over quota, unschedulable or already placed."""
         yield from ((job_id, self.entries[job_id]) for job_id in self.queue.jobs())
         if len(self.queue) < len(self.entries):
             yield from (pair for pair in self.entries.items() if pair[0] not in self.queue)
@@ -97,9 +97,10 @@ class Waitlist(Component):
     # --- Reports from homes
 
     def enter(self, now: float, home: str, pending: PendingJob, epoch: int) -> list[int]:
-        """Add or update a job from its home's report.
+        """Add or update a waiting job from its home's report.
 
-        Return the directives of this epoch that the report acknowledges.
+        Return the numbers of the placement directives that the report acknowledges, if it refers to the leader's
+        current `epoch`.
         """
         entry = self.entries.get(pending.job)
         # The first report of a home fixes its clock offset, so that its jobs keep their relative order.
@@ -170,7 +171,7 @@ class Waitlist(Component):
         return moved
 
     def update_queue(self, job_id: int, entry: WaitlistEntry) -> None:
-        """Keep a job in the queue while it has tasks without a directive, unless it is unschedulable or over quota."""
+        """Keep a job in the queue while it has unplaced tasks, unless it is unschedulable or over quota."""
         self.quotas.set_in_flight(job_id, entry.pending.draws, sum(entry.directives.values()))
         if entry.remaining <= 0:
             self.queue.remove(job_id)
@@ -179,7 +180,7 @@ class Waitlist(Component):
             self.queue.add(job_id, entry.queued.rank, entry.queued.eq_class)
 
     def mark_over_quota(self, entry: WaitlistEntry) -> bool:
-        """Set a job aside if one of its quotas is exhausted, and return whether one is."""
+        """If one of a job's quotas is exhausted, take the job out of the queue until it fits, and return True."""
         job_id = entry.queued.job
         if not entry.pending.draws or self.quotas.units_left(entry.pending.draws) > 0:
             return False
@@ -192,7 +193,7 @@ class Waitlist(Component):
         self.queue.remove(job_id)
 
     def retry_unschedulable(self) -> None:
-        """Requeue the jobs that were set aside, if the cluster's capacity or the quotas now allow them."""
+        """Requeue the unschedulable and over-quota jobs if the cluster's capacity or the quotas now allow them."""
         self._retry_unschedulable()
         self._retry_over_quota()
 

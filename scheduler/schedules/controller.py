@@ -138,15 +138,13 @@ class ScheduleController(Component):
             fx.send(controller, VoteResponse(key, request.unix_s, granted, self._active_runs(key)))
 
     def on_older_ledger(self, fx: Effects) -> None:
-        """Refuse further votes on times that have passed, because a restored ledger may lack this node's latest
-        votes.
-        """
+        """Refuse to vote on scheduled runs whose time has passed, because a restored ledger may lack the latest votes."""
         now = Vote(ceil(self._wall.unix_s(fx.now)))
         for key in tuple(self._votes):
             self._vote(fx, key, now)
 
     def on_voted(self, node: str, vote: VoteResponse) -> None:
-        """Record another node's vote."""
+        """Record whether another node voted to let this node start a schedule's due run."""
         ballot = self._ballots.get(vote.schedule)
         if ballot is not None and ballot.unix_s == vote.unix_s:
             ballot.votes[node] = vote.granted
@@ -231,7 +229,10 @@ class ScheduleController(Component):
         return tuple(dict.fromkeys((*self._runs.get(key, ()), *orphans)))[:BATCH_MAX]
 
     def _vote(self, fx: Effects, key: str, vote: Vote) -> bool:
-        """Persist a vote and return True, unless this node has voted for another controller or on a later time."""
+        """Store this node's vote on which controller may start a scheduled run, and return True.
+
+        Return False if this node has already voted for another controller or on a later run.
+        """
         old = self._votes.get(key)
         if old is not None and old.unix_s > self._wall.unix_s(fx.now) + CLOCK_ERROR_S:
             old = None
@@ -322,7 +323,7 @@ class ScheduleController(Component):
         return len({node.name for node in self._view.nodes()} - self.definitions.legacy_nodes(now))
 
     def _record_outcome(self, fx: Effects, schedule: Schedule, run: Run) -> None:
-        """Record the final outcome of a scheduled time."""
+        """Add a started or skipped run to a schedule's history, and emit events for skipped and missed runs."""
         first = ScheduleTimes(schedule.every, schedule.timezone, schedule.born).next(schedule.done)
         if first < run.unix_s:
             self.emit_event(fx, schedule, NoticeKind.SCHEDULE_MISSED, f"missed its runs since {format_time(first)}")

@@ -311,9 +311,10 @@ class ServiceController(Component):
     def _mark_unusable_nodes(
         self, fx: Effects, service: Service, instances: list[RolloutInstance], *, in_place: bool
     ) -> list[RolloutInstance]:
-        """Mark the old instances whose nodes cannot run the desired version, so that stopping them would not help.
+        """Return the instances, with `frees_capacity` false for old ones whose node cannot run the desired version.
 
-        Examples are cordoned and reserved nodes. In an in-place update, the new instance may start on any node.
+        Such a node may be cordoned or reserved, so stopping the old instance would not let a new one start. An
+        `in_place` update marks no instance if any node can run the desired version.
         """
         spec = service.spec_of(service.version)
         if spec is None or all(each.version == service.version for each in instances):

@@ -170,7 +170,10 @@ class Definitions(Component, Generic[V]):
         return member is not None and VERSION in member.labels
 
     def legacy_nodes(self, now: float) -> set[str]:
-        """Return the nodes on a release without this kind of definition: alive for a while, but without a digest."""
+        """Return the nodes whose release does not support this kind of definition.
+
+        These nodes have been alive for a while without gossiping a hash of their definitions.
+        """
         silent = (
             node for node, since_s in self._no_digest_since_s.items() if now > since_s + self._config.lost_grace_s
         )
@@ -241,7 +244,10 @@ class Definitions(Component, Generic[V]):
         self._merge(fx, [message.entry])
 
     def on_gossip(self, fx: Effects, node: str, digest: bytes) -> bool:
-        """Handle another node's digest, and return whether it is the first from that node."""
+        """Start synchronizing definitions with a node if its gossiped hash differs from the local one.
+
+        Return whether this is the first hash from that node.
+        """
         first = node not in self._digests
         self._digests[node] = digest
         self._no_digest_since_s.pop(node, None)

@@ -134,7 +134,10 @@ class ServiceRequests(Component):
         return view
 
     def on_pin_address(self, fx: Effects, event: PinServiceAddress) -> None:
-        """Store a service's choice of address, so that it outlasts the older service that caused the collision."""
+        """Store which alternative address a service uses after an address collision.
+
+        The service then retains that address when the older service that caused the collision is removed.
+        """
         service = self._definitions.get(event.key)
         if service is not None and service.keeper == self._me and event.step > service.address_step:
             self._definitions.write(fx, event.key, replace(service, address_step=event.step), status_only=True)

@@ -33,11 +33,14 @@ class SiteClaims:
         self._yielded: dict[str, str] = {}
 
     def start(self, key: str) -> None:
-        """Start claiming a site. Queries from other nodes now compete with this claim."""
+        """Record that this node is trying to become a site's controller. `on_query` then resolves competing attempts."""
         self._yielded[key] = ""
 
     def on_query(self, key: str, by: str) -> SiteClaim:
-        """Respond to node `by`, which is about to take a site that this node does not control."""
+        """Respond to node `by`, which wants to become the controller of a site that this node does not control.
+
+        Return WANTED if this node is trying too and wins by rendezvous hashing, or else FREE.
+        """
         if key not in self._yielded:
             return SiteClaim.FREE
         if controller_of(key, (self._me, by)) == self._me:

@@ -250,7 +250,7 @@ class SiteController(Component):
     def on_drop(self, fx: Effects, key: str, *, moved: bool = False) -> None:
         """Remove a site and stop its container. May raise UnknownSite.
 
-        If `moved` is true, a site that has been woken since its handover stays.
+        `moved` means that the site was handed to another controller. It is then removed only if it is still asleep.
         """
         state = self._sites.require(key)
         if moved and state.phase is not SitePhase.ASLEEP:
@@ -266,7 +266,10 @@ class SiteController(Component):
         state.notify_changed(fx, everywhere=True)
 
     def on_peer_sites(self, fx: Effects, event: RemoteSitesReported) -> Sequence[ControlledSite]:
-        """Compare sites with another controller. Return the duplicates, and drop those that the other node wins."""
+        """Resolve the sites that both this node and another node control, by dropping the local copies that lose.
+
+        Return the local summaries of all such sites.
+        """
         duplicates = [other for other in event.sites if other.key in self._sites]
         local_sites = [_summarize(self._sites[other.key]) for other in duplicates]
         for local, other in zip(local_sites, duplicates, strict=True):
@@ -425,7 +428,10 @@ class SiteController(Component):
             self.on_retire_timer(fx, key_and_job)
 
     def on_members(self, fx: Effects) -> None:
-        """Schedule the handover of sleeping sites, a few at a time, because their controller may have changed."""
+        """Schedule a check of each sleeping site, because a membership change may give it another controller.
+
+        The checks are staggered, so that only a few sites are handed over at a time.
+        """
         for number, (key, state) in enumerate(self._sites.items()):
             if state.phase is SitePhase.ASLEEP:
                 self._timers.set_if_unset(("site", key), fx.now + SETTLE_S + number / 100)
@@ -433,9 +439,9 @@ class SiteController(Component):
     # --- Steps
 
     def _on_successor_changed(self, fx: Effects, state: SiteState, job: Job | None) -> None:
-        """Handle a change in the successor's job.
+        """Handle a change in the job of a site's replacement container, by probing it or rejecting it if it has failed.
 
-        A failed successor is retried when the eviction request is repeated.
+        A failed replacement is retried when the eviction request is repeated.
         """
         if job is None or job.finished or job.task(0).tries >= START_FAILURES_MAX:
             self._replacement.reject_successor(

@@ -25,7 +25,7 @@ It takes effect when the controller first receives it. Repeating it does not cha
 
 
 def with_declared_hosts(site: Site, claim: float) -> Site:
-    """Return the site with `claim` on all of its hostnames.
+    """Return the site with the ownership priority `claim` on all of its hostnames. The lowest claim to a name wins.
 
     `claim` is `REVERSE_PROXY` for a reverse proxy, the current time for a user, or the negated time for an operator.
     """
@@ -33,7 +33,10 @@ def with_declared_hosts(site: Site, claim: float) -> Site:
 
 
 def with_claims(desired: Site, existing: Site | None, unix_s: float) -> Site:
-    """Return `desired` with all hostnames that the site has been requested under, each with its effective claim."""
+    """Return `desired` merged with the hostnames of the `existing` site, and with the claim for each name updated.
+
+    A claim is a number that decides whose sites serve a contested hostname. The lowest claim wins.
+    """
     site = desired.with_known_hosts(existing) if existing is not None else desired
     before, declared = (
         _claims_by_host(existing.hosts, existing.since) if existing is not None else {},

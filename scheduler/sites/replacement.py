@@ -82,7 +82,7 @@ class SiteReplacement(Component):
             self._timers.cancel(key)
 
     def reconcile(self, fx: Effects, state: SiteState) -> None:
-        """Start a successor if one is needed and the right one is not starting yet. Cancel a successor that fails."""
+        """Start a replacement container for a site if it needs one, and cancel a failed or outdated replacement."""
         step = self._next_step(state)
         if step.abort_reason:
             self.reject_successor(fx, state, step.abort_reason)
@@ -119,10 +119,7 @@ class SiteReplacement(Component):
         state.next_version = state.desired_version
 
     def reject_successor(self, fx: Effects, state: SiteState, reason: str) -> None:
-        """Cancel a successor that does not become healthy.
-
-        If it has a new definition, the site retains the current one.
-        """
+        """Cancel a replacement container that did not become healthy. The site retains its running definition."""
         if state.next_version != state.running_version:
             state.rejected_version, state.reason = (
                 state.next_version,
@@ -132,7 +129,7 @@ class SiteReplacement(Component):
         self.cancel_successor(fx, state)
 
     def take_over(self, fx: Effects, state: SiteState, id_: AllocationId) -> None:
-        """Make a successor that has become ready the site's container."""
+        """Switch a site to its replacement container, which has become ready, and drain the old container."""
         old, state.job, state.attempt, state.next_job = state.job, state.next_job, id_.attempt, 0
         state.unfreezable = state.moving = False
         state.running_version, state.replaced_s, state.reason = state.next_version, fx.now, ""
@@ -156,9 +153,9 @@ class SiteReplacement(Component):
         return False
 
     def promote(self, state: SiteState) -> bool:
-        """Make the successor the site's container before it is ready, because the old one is gone.
+        """Switch a site to its replacement container before that is ready, because the old container is gone.
 
-        Return whether there is one.
+        Return whether there is a replacement.
         """
         state.job, state.attempt, state.ignored_failures, state.next_job = state.next_job, 0, 0, 0
         state.running_version, state.moving = state.next_version, False
@@ -178,7 +175,7 @@ class SiteReplacement(Component):
         self._jobs.cancel_unfinished(fx, job)
 
     def stop_all(self, fx: Effects, state: SiteState) -> None:
-        """Stop the successor and all replaced containers of a site."""
+        """Stop a site's starting replacement container and the old containers that are still draining."""
         self.cancel_successor(fx, state)
         for job in state.retired:
             self.retire(fx, state, job)

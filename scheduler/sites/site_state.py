@@ -83,7 +83,7 @@ class SiteState:
     cron_job: int = 0
 
     def notify_changed(self, fx: Effects, *, everywhere: bool = False) -> None:
-        """Wake the callers that are waiting for the site, and notify the gateways."""
+        """Increment a site's revision, wake the callers that are waiting for it, and notify the gateways."""
         self.revision += 1
         fx.act(SiteChanged(self.site.key, everywhere))
 

@@ -161,7 +161,7 @@ class SiteSteps(Component):
         state.notify_changed(fx)
 
     def arm(self, state: SiteState) -> None:
-        """Set the timer for the step that follows if the site stays idle."""
+        """Set the timers for a site's next automatic step: freezing or stopping when idle, a retry, or a replacement."""
         self._replacement.arm(state)
         key = ("site", state.site.key)
         site = state.site
@@ -184,7 +184,7 @@ class SiteSteps(Component):
         return job.task(0).node if job is not None else ""
 
     def initial_revision(self, fx: Effects) -> int:
-        """Return an initial revision that is higher than any from this node's earlier runs."""
+        """Return a site's first revision number, which is higher than any from before this agent restarted."""
         return int(self._wall.unix_s(fx.now) * 1000)
 
     def write_later(self, fx: Effects, state: SiteState) -> None:
