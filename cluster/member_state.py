@@ -152,7 +152,7 @@ class MemberStateMachine:
             self._mark_departed(entry, Status.LEFT, "removed", self._core.identity.name, "")
 
     def confirm_down(self, entry: MemberEntry) -> None:
-        """Clear the suspicion of a member that is down, because its host still responds."""
+        """Stop suspecting that a member's host has failed. The host refused a probe, so only its agent is down."""
         self._clear_suspicion(entry)
 
     # -- Suspicion

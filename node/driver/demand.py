@@ -27,7 +27,10 @@ class DemandSampler:
         self._sampled_s = trio.current_time()
 
     def sample(self) -> tuple[TaskUse, ...] | None:
-        """Return the demand of the containers that ran throughout the last interval, or None if no sample is due."""
+        """Return each container's CPU use, CPU wait and memory since the last sample, or None if no sample is due.
+
+        Containers that started or exited in between are omitted.
+        """
         elapsed_s = trio.current_time() - self._sampled_s
         if elapsed_s < self._interval_s:
             return None

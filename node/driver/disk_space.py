@@ -41,7 +41,7 @@ class DiskSpace:
         """The fault found by the last check, as a phrase to follow the node's name, or ""."""
 
     def check(self) -> bool:
-        """Return whether the disk can take new work now. A change is logged."""
+        """Return whether the disk has enough space and is healthy enough for new work. A change is logged."""
         fault, detail = self._probe()
         if bool(fault) != bool(self.fault):
             if fault:

@@ -169,7 +169,7 @@ class SchedulerDriver:
         self.enqueue(self._handle(event))
 
     async def _wait_durable(self, pending: _PendingOutcome) -> NodeError | None:
-        """Wait for an outcome. Return None once it is durable, or the error that is blocking the ledger."""
+        """Wait for a scheduler outcome to be committed. Return None then, or the error that is blocking the ledger."""
         assert pending.done is not None
         while not pending.done.is_set():
             with trio.move_on_after(WRITE_ERROR_POLL_S):
@@ -179,9 +179,9 @@ class SchedulerDriver:
         return None
 
     def _withdraw(self, submission: _PendingOutcome, error: NodeError) -> None:
-        """Withdraw the jobs that a submission created.
+        """Withdraw the jobs of a submission that cannot be written to the ledger, and fail it with `error`.
 
-        A repeated submission with the same key created none, but is rejected too so that it does not get their IDs.
+        A repeated submission with the same key fails too, so that it does not return the IDs of withdrawn jobs.
         """
         created = frozenset(
             int(each.key)

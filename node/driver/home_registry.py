@@ -70,7 +70,7 @@ class HomeRegistry:
         self._note(RegisteredHome(name, number, timeline, int(unix_s)))
 
     def _note(self, home: RegisteredHome) -> None:
-        """Add or refresh an entry. If the registry is full, the least recently seen entry is evicted."""
+        """Add or refresh a home node's entry. If the registry is full, the least recently seen entry is evicted."""
         key = (home.name, home.number, home.timeline)
         old = self._homes.get(key)
         if old is None:
@@ -82,11 +82,14 @@ class HomeRegistry:
             self.complete = False
 
     def numbers(self, me: str) -> list[int]:
-        """Return the numbers that other nodes have or had, the least recently seen first."""
+        """Return the node numbers that nodes other than `me` have or had, the least recently seen first."""
         return [each.number for each in sorted(self._homes.values(), key=lambda each: each.unix_s) if each.name != me]
 
     def holder(self, number: int, except_timeline: str = "-") -> str:
-        """Return the home node that issued job IDs under `number` in a timeline other than `except_timeline`, or ""."""
+        """Return a home node that has issued job IDs with the node number `number`, or "".
+
+        The timeline (span of job IDs) with the ID `except_timeline` is ignored.
+        """
         names = (
             each.name for each in self._homes.values() if each.number == number and each.timeline != except_timeline
         )

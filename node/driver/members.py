@@ -85,7 +85,7 @@ class Members:
     def current_name(self, name: str) -> str:
         """Return the current name of a node that may have been renamed.
 
-        Its timelines identify it, as they stay with its data.
+        The node is recognized by its timelines (spans of job IDs), which stay with its data directory.
         """
         timelines_by_node = {
             self._me: self._timelines,
@@ -100,7 +100,7 @@ class Members:
 
     @property
     def number(self) -> int:
-        """This node's number, or 0 until it is settled."""
+        """This node's number in job IDs, or 0 until it has claimed one."""
         return self._number or 0
 
     async def learn_homes(self, boot_epoch: int, timeout_s: float) -> bool:
@@ -162,7 +162,7 @@ class Members:
                 await self._discovered.wait()
 
     def _settle_s(self, probe_interval_s: float) -> float:
-        """Return how long a claim must stand for every concurrent claim to arrive here.
+        """Return how long to wait after claiming a node number, so that every competing claim arrives here.
 
         That is twice the time that a rumour needs to reach all nodes, which is about one probe interval per doubling of
         the cluster.

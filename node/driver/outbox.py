@@ -119,7 +119,7 @@ class Outbox:
                 await trio.lowlevel.checkpoint()
 
     def _start_sending(self, to: str, queue: _Queue) -> None:
-        """Start sending a queue unless a response will carry its messages. An empty queue is deleted."""
+        """Start sending a node's queued messages, unless a pending response will carry them. Delete an empty queue."""
         if queue.draining or queue.responding:
             return
         if queue.messages:

@@ -74,7 +74,10 @@ class Trend:
         return {name: list(steps) for name, steps in self._steps.items()}
 
     def add(self, unix_s: float, load: LoadSample) -> None:
-        """Add a sample. Later steps are discarded, because they mean that the clock was set back."""
+        """Add a load sample to each time series.
+
+        Samples with a later time are discarded, because they mean that the clock was set back.
+        """
         for name, span in SPANS.items():
             steps, now = self._steps[name], TrendStep(int(unix_s // span.step_s))
             while steps and (last := _decode(steps[-1])).number >= now.number:
@@ -83,7 +86,10 @@ class Trend:
             steps.append(_encode(TrendStep(now.number, now.samples + 1, now.sum + load)))
 
     def steps(self, span: str, unix_s: float) -> list[TrendStep]:
-        """Return the steps of a span that ends at `unix_s`. Steps without samples are omitted."""
+        """Return the load history for the period named `span` that ends at `unix_s`, as one entry per time step.
+
+        Steps without samples are omitted.
+        """
         step_s, count = SPANS[span]
         first = int(unix_s // step_s) - count + 1
         return [step for step in map(_decode, self._steps[span]) if step.number >= first]

@@ -378,20 +378,14 @@ class Executor(Component):
             self._timers.set(("allocation_status", home), fx.now)
 
     def on_stop_orphans(self, fx: Effects, event: StopOrphans) -> int:
-        """Stop a job's orphaned tasks now, without waiting for the grace period, and return their number.
-
-        A task is orphaned if its home node no longer has the ledger that issued the job.
-        """
+        """Stop a job's tasks that their home node has no record of, skipping the grace period. Return their number."""
         ids = self.orphans.running(event.job)
         for id_ in ids:
             self.on_orphan_timer(fx, id_)
         return len(ids)
 
     def on_orphan_timer(self, fx: Effects, id_: AllocationId) -> None:
-        """Stop an orphan whose grace period has expired. When the timer fires again, remove the orphan.
-
-        An orphan is an allocation whose home node no longer has the ledger that issued the job.
-        """
+        """Stop a task that its home node has had no record of for the grace period. The next timer removes it."""
         local = self._allocations.get(id_)
         if local is not None and local.result is None:
             self._stop(fx, local, f"{local.allocation.home} {ORPHANED_REASON}")
@@ -422,7 +416,7 @@ class Executor(Component):
             self._timers.cancel(("allocation_status", name))
 
     def on_new_epoch(self, fx: Effects, leader: str, epoch: int) -> None:
-        """Send the current report to a new queue leader, and let earlier capacity holds expire unless it renews them."""
+        """Report to a new queue leader, and let earlier capacity holds expire unless it renews them."""
         self.reporter.push()
         self.holds.on_new_epoch(fx.now, epoch, SETTLE_S)
 
@@ -535,10 +529,7 @@ class Executor(Component):
             fx.act(StartContainer(local.allocation))
 
     def _adopt(self, fx: Effects, allocation: Allocation) -> None:
-        """Start tracking a long-running task of a task range as a regular allocation.
-
-        The allocation takes over the capacity that the range has released for it.
-        """
+        """Track a long-running task of a task range as a regular allocation, using capacity that the range released."""
         if allocation.id not in self._allocations:
             self.admission.raise_fence(allocation.id)
             self._admit(fx, LocalAllocation(allocation))

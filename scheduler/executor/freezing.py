@@ -126,7 +126,7 @@ class PreemptionFreezer(NodePart):
         return [task for task in owed if task.cpu_milli]
 
     def tiers(self) -> set[int]:
-        """Return the preemption tiers of the frozen tasks that have regained some CPU, which a higher tier could take."""
+        """Return the preemption tiers of frozen tasks that have regained some CPU, which a higher tier could take."""
         return {self._tier(task) for id_, task in self._frozen.items() if self._has_cpu(id_, task)}
 
     def grace_s(self, local: LocalAllocation) -> float:

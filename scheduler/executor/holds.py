@@ -50,11 +50,11 @@ class NodeHolds:
         )
 
     def next_expiry_s(self, now: float) -> float:
-        """Return when the next capacity hold expires unless the queue leader renews it, or infinity if there is none."""
+        """Return when the next capacity hold expires unless the queue leader renews it, or infinity if none does."""
         return min((entry.until_s for entry in self._holds.values() if entry.until_s > now), default=inf)
 
     def on_hold_capacity(self, now: float, hold: HoldCapacity) -> None:
-        """Reserve or release capacity for a waiting job, as the queue leader requests. Outdated requests are ignored."""
+        """Reserve or release capacity for a waiting job as the queue leader requests, unless that is outdated."""
         self._expire(now)
         existing = self._holds.get(hold.job) or self._tombstones.get(hold.job)
         if existing is not None:
@@ -71,7 +71,7 @@ class NodeHolds:
         (self._holds if entry.hold.amount != NOTHING else self._tombstones)[entry.hold.job] = entry
 
     def on_new_epoch(self, now: float, epoch: int, within_s: float) -> None:
-        """Make the capacity holds of earlier queue leaders expire after `within_s`, unless the new leader renews them."""
+        """Make earlier queue leaders' capacity holds expire after `within_s`, unless the new leader renews them."""
         for entry in (*self._holds.values(), *self._tombstones.values()):
             if entry.hold.epoch < epoch:
                 entry.until_s = min(entry.until_s, now + within_s)

@@ -135,7 +135,7 @@ class MemoryGuard(NodePart):
     # --- Events
 
     def on_restored(self, local: LocalAllocation) -> None:
-        """Mark a burstable task's memory cap as unknown after a restart, because the previous agent may have set one."""
+        """Mark a burstable task's memory cap as unknown after a restart, because the old agent may have set one."""
         if _is_burstable(local.allocation.spec):
             self._caps[local.allocation.id] = UNKNOWN, False
 

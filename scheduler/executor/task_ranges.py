@@ -120,7 +120,7 @@ class NodeRanges(NodePart):
             self._forget(fx, ack.id)
 
     def on_progress(self, fx: Effects, event: RangeProgressed) -> None:
-        """Forward the outcomes of a task range's tasks to the home node, and release the capacity of its unused slots."""
+        """Forward a task range's outcomes to the home node, and release the capacity of its unused slots."""
         progress = event.progress
         local_range = self._ranges.setdefault(progress.id, _LocalRange(event.home))
         local_range.cause = progress.cause

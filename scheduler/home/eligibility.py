@@ -84,7 +84,7 @@ class Eligibility(Component):
                 to_visit += (each.job for each in other.spec.queueing.after)
 
     def replace_spec(self, fx: Effects, job: Job, spec: JobSpec) -> Job:
-        """Replace and store a job's spec, and re-evaluate whether it may start. Changed dependencies are tracked again."""
+        """Replace and store a job's spec, track its new dependencies, and re-evaluate whether it may start."""
         former, queueing = job.spec.queueing, spec.queueing
         dependencies_changed = (former.after, former.singleton) != (queueing.after, queueing.singleton)
         if dependencies_changed:

@@ -255,7 +255,7 @@ class Job:
 
     @property
     def slots(self) -> int:
-        """The number of tasks that may be running now: the live tasks plus the parallel slots of the job's task ranges."""
+        """The number of tasks that may be running now: the live tasks plus the parallel slots of its task ranges."""
         return len(self.live) + sum(each.slots for each in self.ranges.values()) if self.ranges else len(self.live)
 
     @property
@@ -331,7 +331,7 @@ class Job:
 
     @property
     def never_released(self) -> Ranges:
-        """The positions of the tasks that still wait for their counterparts in the `aftercorr` dependency to succeed."""
+        """The positions of the tasks that still wait for their `aftercorr` counterparts to succeed."""
         return self._untried.locked
 
     def next_index(self) -> int:
@@ -346,7 +346,7 @@ class Job:
         return self._untried.take_many(count)
 
     def return_unstarted(self, indices: Iterable[int]) -> None:
-        """Make tasks available for placement again, because the node that had them in a task range never started them."""
+        """Make tasks available for placement again, because their node never started them in its task range."""
         self._untried.add(subtract_ranges(self._positions_of(indices), self.record.cancelled_tasks), self.record.holds)
 
     def uncancel(self, index: int) -> None:

@@ -34,7 +34,7 @@ class UntriedTasks:
         return first
 
     def take_many(self, count: int) -> Ranges:
-        """Remove and return the positions of the first `count` tasks that are ready. At least that many must be ready."""
+        """Remove and return the positions of the first `count` ready tasks. At least that many must be ready."""
         taken = []
         self.open_count -= count
         while count:

@@ -136,7 +136,7 @@ class UsageCounters:
         return charges
 
     def send_charges(self, fx: Effects, leader: str, half_life_s: float, charged: Callable[[str, str], str]) -> None:
-        """Send the queue leader the fair-share usage of the `BATCH_MAX` (account, user) pairs that have used the most."""
+        """Send the queue leader the fair-share usage of the `BATCH_MAX` (account, user) pairs that used the most."""
         charges = sorted(self.charges_s(fx.now, half_life_s, charged).items(), key=lambda each: -each[1])[:BATCH_MAX]
         if charges:
             fx.send(leader, UsageCharges(tuple((*key, charge_s) for key, charge_s in charges)))

@@ -115,7 +115,7 @@ def load_of(report: Report, since: int) -> Load:
 
 
 def with_load(report: Report | None, load: Load) -> Report | None:
-    """Return a node's report with a load update applied, or None if the update is stale or belongs to another report."""
+    """Return a node's report with a load update applied, or None if the update is stale or for another report."""
     if report is None or report.boot_epoch != load.boot_epoch or not load.since <= report.sequence < load.sequence:
         return None
     changed = {name: getattr(load, name) for name in LOAD_FIELDS}

@@ -132,7 +132,7 @@ def format_tags(counts: Mapping[str, int]) -> str:
 
 
 def merge_tags(reported: str, in_flight: Mapping[str, int]) -> str:
-    """Return a node's reported affinity tag counts, plus the tags of tasks that were placed there but not reported yet."""
+    """Return a node's reported affinity tag counts, plus the tags of tasks placed there but not reported yet."""
     if not in_flight:
         return reported
     counts: Counter[str] = Counter()

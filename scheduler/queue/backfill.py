@@ -203,7 +203,7 @@ class BackfillPlan:
         return Resources(max((0, *map(_free_cpu, nodes))), max((0, *map(_free_memory, nodes))))
 
     def is_feasible(self, eq_class: EquivalenceClass) -> bool:
-        """Return whether the cluster, if it were empty, could run a job with the request and constraints in `eq_class`."""
+        """Return whether an empty cluster could run a job with the request and constraints in `eq_class`."""
         if not eq_class.nodes:
             return self._view.is_feasible(eq_class.amount, eq_class.constraints)
         self._invalidate_caches()

@@ -76,7 +76,7 @@ class FairShare:
         self._find_stale()
 
     def on_changed_charges(self, home: str, charges: Iterable[Charge]) -> None:
-        """Update a home's fair-share usage for only the owners in `charges`, a list of (account, user, core seconds)."""
+        """Update a home's fair-share usage for only the owners in `charges`: (account, user, core seconds)."""
         known = self._homes.setdefault(home, {})
         for account, user, charge_s in charges:
             charge, owner = round(charge_s * UNITS_PER_CORE_S), (account, user)
@@ -85,7 +85,7 @@ class FairShare:
         self._find_stale()
 
     def _charge(self, owner: Owner, delta: int, homes: int) -> None:
-        """Add `delta` to the fair-share usage of an (account, user), and `homes` to the number of homes that report it."""
+        """Add `delta` to an owner's fair-share usage, and `homes` to the number of homes that report it."""
         account, user = owner
         users = self._users.setdefault(account, {})
         users[user] = users.get(user, 0) + delta

@@ -61,7 +61,7 @@ class PlacementDirectives(Component):
         return number
 
     def on_processed(self, number: int, node: str, tasks: int) -> None:
-        """Stop counting `tasks` tasks of a placement directive as in flight, because the node's report now covers them."""
+        """Stop counting `tasks` tasks of a placement directive as in flight, because the node's report has them."""
         directive = self._directives.get(number)
         if directive is None or node not in directive.placements:
             return

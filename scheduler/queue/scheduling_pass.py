@@ -150,7 +150,7 @@ class SchedulingPass(Component):
     # --- Backfill
 
     def _backfill(self, fx: Effects) -> bool:
-        """Start lower-ranked jobs that fit without delaying reserved ones. Return whether any remain for the next pass."""
+        """Start lower-ranked jobs that do not delay reserved ones. Return whether any remain for the next pass."""
         queue = self._waitlist.queue
         if not self._plan.free_nodes or not queue.has_active:
             return False

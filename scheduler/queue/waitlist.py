@@ -64,7 +64,7 @@ class Waitlist(Component):
 
     @property
     def is_idle(self) -> bool:
-        """Whether the queue is empty, and the cluster's capacity and quotas are unchanged since they last blocked jobs."""
+        """Whether the queue is empty, and capacity and quotas are unchanged since blocked jobs were last checked."""
         return (
             not self.queue
             and self._capacity_version == self._view.capacity_version
@@ -76,7 +76,7 @@ class Waitlist(Component):
         return self._over_quota.get(job_id, "")
 
     def in_order(self) -> Iterator[tuple[int, WaitlistEntry]]:
-        """Yield the queued jobs in rank order, followed by those that are over quota, unschedulable or already placed."""
+        """Yield the queued jobs in rank order, then those that are over quota, unschedulable or already placed."""
         yield from ((job_id, self.entries[job_id]) for job_id in self.queue.jobs())
         if len(self.queue) < len(self.entries):
             yield from (pair for pair in self.entries.items() if pair[0] not in self.queue)

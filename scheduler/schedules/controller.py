@@ -138,7 +138,7 @@ class ScheduleController(Component):
             fx.send(controller, VoteResponse(key, request.unix_s, granted, self._active_runs(key)))
 
     def on_older_ledger(self, fx: Effects) -> None:
-        """Refuse to vote on scheduled runs whose time has passed, because a restored ledger may lack the latest votes."""
+        """Refuse to vote on scheduled runs whose time has passed, because a restored ledger may lack recent votes."""
         now = Vote(ceil(self._wall.unix_s(fx.now)))
         for key in tuple(self._votes):
             self._vote(fx, key, now)

@@ -53,7 +53,7 @@ class InstanceTable(Component):
         self._timers.set(("instances_settled", None), now + SETTLE_MIN_S)
 
     def on_settled_timer(self, now: float, peers: list[str]) -> None:
-        """Mark the instance table as complete if all peers have announced their instances or the timeout has expired."""
+        """Mark the instance table as complete once all peers have announced their instances, or after a timeout."""
         missing = set(peers) - self._synced_nodes
         if missing and now < self.started_s + SETTLE_MAX_S:
             self._timers.set(("instances_settled", None), now + 0.5)

@@ -33,7 +33,7 @@ class SiteClaims:
         self._yielded: dict[str, str] = {}
 
     def start(self, key: str) -> None:
-        """Record that this node is trying to become a site's controller. `on_query` then resolves competing attempts."""
+        """Record that this node is trying to become a site's controller. `on_query` resolves competing attempts."""
         self._yielded[key] = ""
 
     def on_query(self, key: str, by: str) -> SiteClaim:

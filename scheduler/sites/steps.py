@@ -161,7 +161,7 @@ class SiteSteps(Component):
         state.notify_changed(fx)
 
     def arm(self, state: SiteState) -> None:
-        """Set the timers for a site's next automatic step: freezing or stopping when idle, a retry, or a replacement."""
+        """Set the timers for a site's next automatic step: an idle freeze or stop, a retry, or a replacement."""
         self._replacement.arm(state)
         key = ("site", state.site.key)
         site = state.site

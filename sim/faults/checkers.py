@@ -289,7 +289,10 @@ class Checkers:
                 self._check_ended_ack(node, item, disk)
 
     def _was_bound(self, item: BindRange) -> bool:
-        """Return whether the range was recorded earlier. Its row may have been deleted in the same commit."""
+        """Return whether the ledger recorded a task range before it was sent.
+
+        The range's row may have been deleted in the same commit.
+        """
         return (
             self._has_short_history() or (item.id.job, item.request.spec.indices()[item.positions[0][0]]) in self._bound
         )
@@ -342,8 +345,9 @@ class Checkers:
         return _job.decode(row) if row is not None else None
 
     def ledger_replaced(self, host: Host) -> list[int]:
-        """Reset the expectations to match a host's replaced ledger, and return the acknowledged jobs that it still
-        contains.
+        """Update the checker after a host's ledger was lost or rolled back.
+
+        Return the acknowledged jobs that the new ledger still contains.
         """
         homed_here = {job for job, home in self._homes.items() if home == host.name}
         surviving = {job for job in homed_here if str(job) in host.disk[JOBS]}
@@ -487,7 +491,7 @@ class Checkers:
         self._results[id_] = result
 
     def removing(self, node: str, id_: AllocationId, result: Result | None) -> None:
-        """Check a container whose remains are about to be removed."""
+        """Check that a container which is about to be removed has exited, and that its result is durable."""
         if result is None:
             self.report_violation("containers outlive agents", f"{node} removes {id_}, which is still running")
         raw = self._world.hosts[node].disk[ALLOCATIONS].get(str(id_))

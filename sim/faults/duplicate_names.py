@@ -88,7 +88,7 @@ class _IsolatedWorld:
         return lambda *_, **__: None
 
     def committing(self, name: str, change: Change, disk: Disk) -> None:
-        """Check only the IDs of the jobs that the host writes."""
+        """Pass the isolated host's job writes to the checker, and ignore its other ledger changes."""
         if isinstance(change, Put) and change.table == JOBS:
             self._world.checks.on_isolated_job_write(name, change, disk)
 

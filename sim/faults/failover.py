@@ -28,7 +28,7 @@ class Failovers:
         """Hosts that are isolated from etcd and from all other nodes. Their containers keep running."""
 
     def move(self, host: Host, lasts_s: float) -> None:
-        """Move a home's records to its own disk for `lasts_s` seconds."""
+        """Simulate moving a home's ledger from etcd to its own disk, and back after `lasts_s` seconds."""
         if host.agent is not None:
             self.in_etcd.discard(host.name)
             self._world.kernel.after(lasts_s, self._move_back, host.name)
@@ -50,7 +50,10 @@ class Failovers:
             self._replace(host)
 
     def isolate(self, host: Host, lasts_s: float) -> None:
-        """Isolate a host temporarily."""
+        """Crash a host's agent, take the host offline, and start its failover.
+
+        The host fails back after the lease time plus `lasts_s`.
+        """
         if host.agent is not None and host.name in self.in_etcd and host.name not in self.isolated:
             host.crash()
             self._world.set_host(host.name, up=False)

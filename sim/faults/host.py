@@ -164,7 +164,7 @@ class Host:
             self.world.kernel.after(MEASURED_EVERY_S, self._measure_periodically, generation)
 
     def timelines(self) -> tuple[Timeline, ...]:
-        """Return the timelines that this home announces in its gossiped status."""
+        """Return the timelines (spans of job IDs) that this home gossips, or () if its agent is not running."""
         return self.agent.timelines if self.agent is not None else ()
 
     # --- Agent lifecycle
@@ -483,7 +483,7 @@ class Host:
         return run_s, Result(exit_code=code, ended_unix_s=self.unix() + run_s)
 
     def adopt_range_task(self, allocation: Allocation, left_s: float, outcome: Result) -> None:
-        """Turn a long-running task of a range into a regular container."""
+        """Turn a long-running task of a task range into a regular container that exits after `left_s`."""
         self.world.note(self.name, f"container {allocation.id} leaves its range")
         container = Container(allocation, self.world.kernel.now, True, self.unix(), untracked=True, outcome=outcome)
         self.containers[allocation.id] = container

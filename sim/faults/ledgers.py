@@ -76,7 +76,7 @@ class HostLedger:
         self._copied = False
 
     def next_timeline(self) -> BeginTimeline | None:
-        """Return the event that begins a timeline at this start, or None if the current timeline continues."""
+        """Return the event that starts a new span of job IDs (a timeline) as the agent starts, or None."""
         host = self._host
         meta = host.disk[META]
         empty = not self._number
@@ -102,13 +102,13 @@ class HostLedger:
         return None if TIMELINES in meta else BeginTimeline(name)
 
     def committing(self, change: Change) -> None:
-        """Update the sequence number that is stored beside the ledger when a job row is written."""
+        """Track the highest job sequence number that was written, as a real agent does in a separate file."""
         if isinstance(change, Put) and change.table == JOBS:
             sequence, number = split_job_id(int(change.key))
             self._newest = max(self._newest, sequence if number == self._number else 0)
 
     def lose(self) -> None:
-        """Erase the ledger and the files beside it."""
+        """Erase the simulated ledger and the state that an agent stores in files next to it."""
         self._newest = self._number = 0
         self._replace_rows({table: {} for table in self._host.disk})
 
@@ -124,9 +124,10 @@ class HostLedger:
         return self._newest, {table: dict(rows) for table, rows in self._host.disk.items()}
 
     def restore(self, backup: LedgerCopy, *, whole: bool) -> None:
-        """Replace the ledger with an older backup. With `whole`, also restore the files beside it.
+        """Replace the ledger with an older backup. The agent must be stopped.
 
-        The agent must be stopped.
+        With `whole`, the entire data directory is restored, including the highest job sequence number, which is stored
+        outside the ledger.
         """
         newest, rows = backup
         if whole:

@@ -231,7 +231,10 @@ def draw_plan(
 
 
 def _with_ranges(rng: random.Random, plan: Plan) -> Plan:
-    """Convert some jobs to arrays of short tasks that are submitted just before a fault, and add worker failures."""
+    """Make a plan exercise task ranges, by converting some jobs to arrays of short tasks.
+
+    The arrays are submitted just before a fault, and each gets a worker failure.
+    """
     requests, faults = list(plan.requests), list(plan.faults)
     specs = ((at, each.spec) for at, each in enumerate(requests) if each.spec is not None)
     batch = [(at, spec) for at, spec in specs if spec.gang is None and spec.kind is JobKind.BATCH]
@@ -426,7 +429,7 @@ def _client_requests(
 def _in_tiers(
     rng: random.Random, features: FaultKinds, requests: tuple[ClientRequest, ...]
 ) -> tuple[ClientRequest, ...]:
-    """Move some jobs into partitions of higher tiers."""
+    """Move some jobs into partitions with higher preemption tiers, if the plan enables preemption."""
     if not features.preemption:
         return requests
     moved = []
@@ -442,7 +445,7 @@ def _in_tiers(
 def _with_volume(
     rng: random.Random, features: FaultKinds, requests: tuple[ClientRequest, ...]
 ) -> tuple[ClientRequest, ...]:
-    """Make some jobs use the volume."""
+    """Make some jobs mount a personal volume, if the plan enables volumes."""
     if not features.volumes:
         return requests
     return tuple(

@@ -71,7 +71,7 @@ class _Search:
         return _steps(plan) + len(plan.nodes) + len(plan.slow) + len(plan.features.names()) + spans
 
     def round(self) -> None:
-        """Try every kind of simplification once."""
+        """Try every way of simplifying the failing plan once."""
         self._remove_chunks(lambda plan: plan.faults, lambda plan, remaining: replace(plan, faults=tuple(remaining)))
         self._remove_chunks(lambda plan: range(len(plan.requests)), _keep_requests)
         for candidates in (_fewer_features, _smaller_arrays, _fewer_nodes):

@@ -81,9 +81,9 @@ class Workers:
             self._close_slot(range_)
 
     def recover(self) -> list[RangeProgressed]:
-        """Recover the ranges after an agent restart.
+        """Recover the task ranges after an agent restart, and return the full progress of each.
 
-        No further tasks start, and running tasks become regular containers. Return the full progress of each range.
+        No further tasks start, and running tasks become regular containers.
         """
         for id_, range_ in self.ranges.items():
             self.shorten(id_, 0)

@@ -187,7 +187,7 @@ def site_report(
     name: str, source: BatchTrace, changes: Sequence[Scenario], schedules: Sequence[Schedule],
     columns: Mapping[str, Groups], notes: Sequence[str],
 ) -> str:  # fmt: skip
-    """Return an HTML report with the questions and answers, the wait times, and details of the unchanged site."""
+    """Return an HTML report that compares each scenario with the baseline cluster, including wait times."""
     waits = [waits_table(columns, columns[BASELINE])]
     return batch_report(
         schedules, name or source.workload.name, notes, waits, source.begin_unix_s, answers_of(changes, columns)

@@ -360,7 +360,10 @@ class UserVolumes:
                 await aligned_sleep(MEASURE_S)
 
     async def _reconcile(self, existing: set[str]) -> None:
-        """Compare the registry with the `existing` directories. This also marks volumes of earlier releases."""
+        """Report this node's registered volumes whose directories are not in `existing`.
+
+        Mark the volumes that exist as created, which also covers volumes from earlier releases.
+        """
         here = [each for each in self.registry.entries() if each.node == self._peers.name]
         for entry in {*self._missing, *(each for each in here if each.key not in existing)}:
             self._report_if_missing(entry)
