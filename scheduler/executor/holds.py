@@ -62,8 +62,8 @@ class NodeHolds:
                 return
             if 0 < hold.attempt <= existing.started_attempt:
                 return
-        on_started = existing.started_attempt if existing is not None else 0
-        self._store(_Hold(hold, now + hold.shadow_in_s, now + self._config.hold_ttl_s, on_started))
+        started_attempt = existing.started_attempt if existing is not None else 0
+        self._store(_Hold(hold, now + hold.shadow_in_s, now + self._config.hold_ttl_s, started_attempt))
 
     def _store(self, entry: _Hold) -> None:
         self._holds.pop(entry.hold.job, None)

@@ -43,12 +43,12 @@ class LeaderUpdates(Component):
         """Queue this node's latest resource report for the queue leader."""
         self._send(None)
 
-    def acknowledge_placement(self, fx: Effects, epoch: int, go: int, count: int) -> None:
+    def acknowledge_placement(self, fx: Effects, epoch: int, directive_id: int, count: int) -> None:
         """Notify the queue leader that this node has admitted or refused `count` tasks of a placement directive.
 
-        `epoch` and `go` identify the directive. The latest resource report includes the admitted tasks.
+        `epoch` and `directive_id` identify the directive. The latest resource report includes the admitted tasks.
         """
-        answered = DirectiveProcessed(epoch, go, count)
+        answered = DirectiveProcessed(epoch, directive_id, count)
         if self._view.leader == self._me:
             fx.send(self._me, answered)
         else:

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from node.base.host.cgroups import PAYLOAD
 from node.containers.runtime import launcher
 from node.containers.runtime.errors import SpecError
-from node.containers.runtime.lxc import apparmor, files, limits, network, security, systemd
+from node.containers.runtime.lxc import apparmor, limits, network, rootfs_config, security, systemd
 from node.containers.runtime.lxc.exec_failure import FIRST_SYSCTL
 from node.containers.runtime.lxc.paths import CONTAINER_GROUP, HostFacts, Line, LxcPaths
 from node.containers.runtime.lxc.warm_containers import PREFIX
@@ -32,7 +32,7 @@ def text(spec: ContainerSpec, paths: LxcPaths, host: HostFacts) -> str:
     lines = [
         *_identity(spec, host),
         *systemd.lines(spec, paths, host),
-        *files.lines(spec, paths),
+        *rootfs_config.lines(spec, paths),
         *network.lines(spec.network, paths.cgroup, paths.network_up, paths.network_of, host=spec.host_network),
         *_sysctls(spec),
         *_cgroups(paths),

@@ -14,7 +14,7 @@ import msgspec
 from node.containers.images.stack import merged_directories, real_path
 from node.containers.runtime import launcher
 from node.containers.runtime.errors import StartError
-from node.containers.runtime.lxc import files, systemd
+from node.containers.runtime.lxc import rootfs_config, systemd
 from node.containers.runtime.spec import ContainerSpec
 
 SHM_BYTES = 64 << 20
@@ -29,7 +29,7 @@ class MountPlan(msgspec.Struct, frozen=True):
     points: tuple[str, ...]
     """Paths that must exist before anything is mounted."""
     staged: tuple[str, ...]
-    """The resolved targets of `files.staged_targets`."""
+    """The resolved targets of `rootfs_config.staged_targets`."""
     in_memory: tuple[tuple[str, int], ...]
     """The targets and sizes of the empty tmpfs mounts."""
     over_image: tuple[tuple[str, int], ...]
@@ -65,7 +65,7 @@ def plan(spec: ContainerSpec) -> MountPlan:
             raise StartError(spec.name, f"the image has a symlink loop at {path}")
         return f"/{resolved}"
 
-    staged = tuple(map(resolve, files.staged_targets(spec)))
+    staged = tuple(map(resolve, rootfs_config.staged_targets(spec)))
     memory = {
         resolve(target): size for target, size in systemd.in_memory(spec).items() if resolve(target) not in staged
     }
