@@ -105,18 +105,14 @@ class KeyRing:
         if raw_id == self.primary:
             raise InvalidKey(f"Cannot remove key {key_id}: it is the primary key. Switch to another key first.")
         del self._keys[raw_id]
-        self._ciphers = OrderedDict(
-            (name, make_cipher) for name, make_cipher in self._ciphers.items() if name[0] != raw_id
-        )
+        self._ciphers = OrderedDict((name, cipher) for name, cipher in self._ciphers.items() if name[0] != raw_id)
 
     def replace(self, cluster_key: bytes, *others: bytes) -> None:
         """Replace all keys, making the first one primary. If this raises InvalidKey, nothing has changed."""
         fresh = KeyRing(cluster_key, *others, label=self.label)
         same = {key_id for key_id, key in fresh._keys.items() if self._keys.get(key_id) == key}
         self._keys, self.primary = fresh._keys, fresh.primary
-        self._ciphers = OrderedDict(
-            (name, make_cipher) for name, make_cipher in self._ciphers.items() if name[0] in same
-        )
+        self._ciphers = OrderedDict((name, cipher) for name, cipher in self._ciphers.items() if name[0] in same)
 
     @property
     def keys(self) -> tuple[bytes, ...]:
@@ -142,12 +138,12 @@ class KeyRing:
             raise BadPacket("key", key_id.hex())
         return AESGCM(derive_key(cluster_key, f"{purpose}\0{self.label}\0{session.hex()}"))
 
-    def cache_cipher(self, key_id: bytes, session: bytes, purpose: str, make_cipher: AESGCM) -> None:
+    def cache_cipher(self, key_id: bytes, session: bytes, purpose: str, cipher: AESGCM) -> None:
         """Cache a sender's cipher.
 
         Call this only after authentication, so that forged sessions cannot evict real ones.
         """
-        self._ciphers[key_id, session, purpose] = make_cipher
+        self._ciphers[key_id, session, purpose] = cipher
         if len(self._ciphers) > SESSIONS_MAX:
             self._ciphers.popitem(last=False)
 

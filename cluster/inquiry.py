@@ -37,7 +37,7 @@ class Inquiry:
         frame = self._decrypt(request, reply)
         if not isinstance(frame, wire.Records):
             raise BadPacket("malformed", "unexpected type of reply to an inquiry")
-        return next((read_record for read_record in frame.records if read_record.alive.name == name), None)
+        return next((record for record in frame.records if record.alive.name == name), None)
 
     def confirms_identity(self, request: bytes, reply: bytes) -> bool:
         """Return whether the reply comes from the requested node. Raises BadPacket if it is invalid."""

@@ -169,7 +169,7 @@ def _free_ports(host: str, count: int) -> list[int]:
 
 def _log_failure(home: str, error: BaseException) -> None:
     if isinstance(error, LedgerLocked | LedgerElsewhere):
-        log.info("not taking over for the home node", home=home, why=str(error))
+        log.info("skipping the failover of a home node", home=home, why=str(error))
     elif isinstance(error, NodeError | OSError):
         log.warning("cannot take over for the home node", home=home, why=str(error))
     else:

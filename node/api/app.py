@@ -67,7 +67,7 @@ class RpcEndpoint(EncryptedEndpoint):
 
     async def _handle(self, request: Request) -> Response:
         if FORWARDED in request.scope:
-            raise NotFound("Internal calls cannot be forwarded.")
+            raise NotFound("Calls between nodes cannot be forwarded to another node.")
         stall_timeout_s = self._services.bounds.stall_timeout_s
         answer = await execute_call(
             self._services, request.headers, lambda bytes_max: read_body(request, bytes_max, stall_timeout_s)

@@ -112,7 +112,7 @@ class SchedulerDriver:
         try:
             outcome = self._handle(event)
         except SchedulerError as error:
-            log.warning("rejected an event", event=type(event).__name__, why=str(error))
+            log.warning("the scheduler rejected an event", event=type(event).__name__, why=str(error))
         else:
             if outcome.changes or outcome.actions or outcome.notices:
                 self.enqueue(outcome)

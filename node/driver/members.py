@@ -247,7 +247,7 @@ class Members:
                 name, number, announcement.api_address, announcement.timelines, announcement.boot_epoch
             )
         except (msgspec.MsgspecError, Busy) as error:
-            log.warning("cannot apply a member's announcement", name=name, why=str(error))
+            log.warning("cannot apply the identity that another node gossiped", name=name, why=str(error))
             return
         self._announcements[name] = announcement
         if announcement.settled:

@@ -122,7 +122,7 @@ class LedgerWitness:
                         "Restart the agent to use its current contents."
                     ) from None
             except OSError as error:
-                log.warning("cannot update the ledger's witness file", why=str(error))
+                log.warning("cannot update the witness file, which detects a copied or restored ledger", why=str(error))
 
     def close(self) -> None:
         """Stop updating the witness file."""

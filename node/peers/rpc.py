@@ -255,7 +255,7 @@ class Peers:
         except (CallerError, Busy, PeerRefused, PeerUnreachable) as error:
             return _Response(str(error), b"")
         except msgspec.DecodeError as error:
-            log.warning("cannot decode a call", method=call.method, sender=sender, why=str(error))
+            log.warning("cannot decode a call from another node", method=call.method, sender=sender, why=str(error))
             return _Response(f"cannot decode {call.method}, possibly because of a version mismatch: {error}", b"")
         except Exception:  # A bug in one method must not crash the agent.
             log.exception("RPC method failed", method=call.method, sender=sender)

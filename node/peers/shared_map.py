@@ -150,7 +150,7 @@ class MapExchange(Generic[E]):
             response = await self._peers.call(node, self._method, encode(entries), SYNC_TIMEOUT_S)
             await self.apply(self._map.decode(response))
         except (PeerError, Busy, ValueError) as error:  # retried when the node next comes up
-            log.info("cannot synchronize a shared map with a node", what=self._method, node=node, why=str(error))
+            log.info("cannot synchronize replicated data with a node", data=self._method, node=node, why=str(error))
             return False
         return True
 
@@ -165,6 +165,6 @@ class MapExchange(Generic[E]):
         try:
             await self._map.persist()
         except OSError as error:
-            log.error("cannot write a shared map", what=self._method, why=str(error))
+            log.error("cannot write replicated data to disk", data=self._method, why=str(error))
         for entry in newer:
             await self._on_merged(former.get(self._map.key(entry)), entry)

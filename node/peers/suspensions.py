@@ -76,7 +76,9 @@ class Suspensions:
         try:
             await self._map.put(Suspension(user, suspended, by, time.time()))
         except OSError as error:
-            raise DiskFull(f"cannot store the change on this node ({error.strerror}); try another node") from None
+            raise DiskFull(
+                f"Cannot store the suspension change on this node ({error.strerror}). Try another node."
+            ) from None
         finally:
             self._refresh()
         confirmed = await call_all(self._alive(), self.sync)

@@ -55,7 +55,7 @@ Reservation={reserved}
 OverSubscribe={oversubscribe} Contiguous={contiguous} Licenses={licenses} Network={network}
 Command={command}
 WorkDir={workdir}
-Comment={said}
+Comment={comment}
 StdErr={stderr}
 StdIn={stdin}
 StdOut={stdout}
@@ -160,7 +160,7 @@ def job_entry(line: JobRow, *, details: bool = False) -> Entry:
             allocated=allocated(line) if line.start_unix_s else NONE,
             memory=memory(line.memory_bytes),
             reserved=spec.get("reservation") or None,
-            said=spec.get("comment") or None,
+            comment=spec.get("comment") or None,
             gres=extra or None,
             **(node_details if details and line.nodes else dict.fromkeys(node_details)),
         ),

@@ -144,6 +144,6 @@ def with_late_result(record: TaskRecord, attempt: int, node: str, result: Result
 def _node_after(record: TaskRecord, step: Transition, phase: Phase, node: str) -> str:
     if step is Transition.REQUEST:
         if not node:
-            raise IllegalTransition("An attempt must be requested from a node.")
+            raise IllegalTransition("Cannot start an attempt without the name of a node.")
         return node
     return "" if phase is Phase.WAITING else record.node

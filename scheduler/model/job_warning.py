@@ -25,7 +25,7 @@ class WarningCode(enum.StrEnum):
     """The nodes that could run the job are reserved for other users."""
     OPERATORS_ONLY = "operators-only"
     """The job requested precedence that only operators can grant, and was accepted without it."""
-    NOBODY_TOLD = "nobody-told"
+    NOTIFICATION_UNAVAILABLE = "nobody-told"
     """The job's notifications cannot be sent."""
     IMAGE_IGNORED = "image-ignored"
     """The job specifies an image, but may run on a node that does not use containers."""

@@ -300,7 +300,7 @@ NETWORKING = (
 )  # fmt: skip
 
 FILES = (
-    Option("volume", "files.volumes", many("NAME[/FOLDER]:TARGET[:ro]", "volume"),
+    Option("volume", "files.volumes", many("NAME[/DIR]:TARGET[:ro]", "volume"),
            "Mount a volume at TARGET. Examples: data:/var/lib/data, homes/shimoo/home:/home/shimoo, tools:/opt:ro.",
            "If no operator has defined the name, it refers to a personal volume, which is created on first use (see "
            "[Volumes](../guides/volumes.md)). A job can mount up to 16 volumes.", common=True),

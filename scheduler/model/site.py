@@ -51,7 +51,7 @@ class SiteStep(enum.StrEnum):
     STOP = "stop"
     ENDED = "ended"
     BREAK = "break"
-    MEND = "mend"
+    RECOVER = "mend"
 
 
 _P, _S = SitePhase, SiteStep
@@ -74,7 +74,7 @@ TRANSITIONS: MappingProxyType[tuple[SitePhase, SiteStep], SitePhase] = MappingPr
         (_P.THAWING, _S.THAWED): _P.AWAKE,
         (_P.THAWING, _S.LOSE): _P.STARTING,
         (_P.THAWING, _S.STOP): _P.LEAVING,
-        (_P.BROKEN, _S.MEND): _P.ASLEEP,
+        (_P.BROKEN, _S.RECOVER): _P.ASLEEP,
         **{(phase, _S.ENDED): _P.ASLEEP for phase in _P if phase not in (_P.ASLEEP, _P.BROKEN)},
     }
 )

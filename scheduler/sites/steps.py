@@ -65,7 +65,7 @@ class SiteSteps(Component):
             False,
         )
         if state.phase is SitePhase.BROKEN:
-            self.step(fx, state, SiteStep.MEND)
+            self.step(fx, state, SiteStep.RECOVER)
         self.step(fx, state, SiteStep.START)
 
     def can_wake(self, fx: Effects, state: SiteState, site: Site) -> bool:

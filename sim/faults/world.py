@@ -196,7 +196,8 @@ class World:
         self.kernel.run_until(end_s, until=lambda: self.kernel.events_run >= stop)
         if self.kernel.now < end_s:
             raise RuntimeError(
-                f"Event storm: {EVENTS_MAX} events ran, and the simulation only reached {self.kernel.now:.3f} s."
+                f"The simulation does not advance: after {EVENTS_MAX} events, it has only reached "
+                f"{self.kernel.now:.3f} s."
             )
 
     def _run_recovery(self) -> None:

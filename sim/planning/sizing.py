@@ -56,15 +56,15 @@ class Sizing(NamedTuple):
 
 def size(
     judge: Judge, types: Sequence[NodeType], targets: Sequence[Target], confidence: float, start: int,
-    tell: Callable[[Trial], object] = lambda trial: None,
+    on_trial: Callable[[Trial], object] = lambda trial: None,
 ) -> Sizing:  # fmt: skip
     """Find the fewest or cheapest nodes that meet the targets, starting the search at `start` nodes.
 
-    `tell` is called with each completed trial. Raises BadValue if no size meets the targets.
+    `on_trial` is called with each completed trial. Raises BadValue if no size meets the targets.
     """
     if not 0 < confidence <= 1:
         raise BadValue("confidence", confidence, "The value must be greater than 0 and at most 1.")
-    search = _Search(judge, types, targets, confidence, tell)
+    search = _Search(judge, types, targets, confidence, on_trial)
     singles = [search.find_smallest(type_index, start) for type_index in range(len(types))]
     sufficient = [fleet for fleet in singles if fleet is not None]
     if not sufficient:

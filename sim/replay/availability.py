@@ -112,7 +112,7 @@ class Releases:
             total += part
             if total >= amount:
                 return time_s, total
-        raise AssertionError("a block's cached sum does not match its amounts")
+        raise AssertionError("the cached total of a block of capacity releases does not match its entries")
 
     def items(self) -> Iterator[tuple[float, int]]:
         """Yield (time, amount) pairs in chronological order."""

@@ -185,7 +185,7 @@ def read_mapping(path: str | Path) -> Mapping:
     for name, units in UNITS.items():
         column: TraceColumn | None = getattr(mapping, name)
         if column is not None and (column.unit or next(iter(units))) not in units:
-            raise BadTrace(str(path), f"{name}: unit {column.unit!r} is not valid; use one of {', '.join(units)}")
+            raise BadTrace(str(path), f"{name}: unit {column.unit!r} is not valid. Use one of {', '.join(units)}")
         if column is not None and units is MEMORIES and column.unit == PERCENT and column.scale == 1:
             raise BadTrace(str(path), f"{name}: the unit percent requires scale, the number of GiB that equals 100%")
         if column is not None and column.form and units is not TIMES:

@@ -102,7 +102,7 @@ def test_suspension_stops_a_user_s_workloads_and_survives_a_restart(lab: Command
         for node in ("n1", "n2", "n3"):
             lab.ok("lab", action, node)
     eventually("all nodes are there", lambda: all(node["state"] == "alive" for node in lab.ok("nodes", "--json").json))
-    assert "user ana is suspended" in ana("jobs").err
+    assert "User ana is suspended" in ana("jobs").err
     assert schedule(lab, "nightly")["paused"]
     lab.ok("user", "resume", "ana")
     eventually("the service runs again", running)

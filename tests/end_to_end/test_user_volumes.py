@@ -60,7 +60,7 @@ def test_volume_is_shared_by_name_only_among_its_owners_jobs(lab: CommandLine) -
     assert run_with_volume(ana, "data", "cat /data/x; hostname").startswith("ana\n")
     assert run_with_volume(bo, "data", "ls /data") == ""
     assert (list(volumes(ana)), list(volumes(bo))) == (["data"], ["data"])
-    assert "only operators may act on behalf of ana" in bo("volume", "rm", "data", "--owner", "ana").err
+    assert "Only operators can act on behalf of ana" in bo("volume", "rm", "data", "--owner", "ana").err
     assert bo.ok("volume", "ls", "--owner", "ana", "--json").json == []
     bo.ok("volume", "rm", "data")
     assert (list(volumes(ana)), list(volumes(bo))) == (["data"], [])

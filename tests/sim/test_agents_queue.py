@@ -278,6 +278,7 @@ def test_trace_is_replayed_on_cluster_nodes_with_settings(tmp_path: Path) -> Non
         ("{}", "must contain a JSON list"),
         ("[{", "must contain a JSON list"),
         ('[{"kind": "partitions", "name": "a"}]', "entry 1: kind: 'partitions' is not valid. Use one of partition,"),
+        ('[{"kind": "user"}]', "entry 1: The user setting has no name"),
         ('[{"kind": "user", "name": "ana", "tasks": 1}]', "user/ana: tasks: "),
     ],
 )

@@ -105,7 +105,7 @@ class Notifier:
         if not spec.notify.mail or Path(program := self._settings.sendmail or mail.SENDMAIL).exists():
             return ""
         text = f"no email will be sent: {program} does not exist on this node (notify.sendmail)"
-        return JobWarning(text, WarningCode.NOBODY_TOLD)
+        return JobWarning(text, WarningCode.NOTIFICATION_UNAVAILABLE)
 
     def check(self, spec: JobSpec, of_host: bool) -> None:
         """Raise InvalidValue if this node may not notify one of the job's recipients.

@@ -77,5 +77,5 @@ async def recover(context: RequestContext) -> ClusterDocument:
 
 def _protection(context: RequestContext) -> HighAvailability:
     if context.services.protection is None:
-        raise NotFound("This agent is only a failover for another node. Send the request to a different node.")
+        raise NotFound("This agent only manages the jobs of a failed node. Send the request to a different node.")
     return context.services.protection

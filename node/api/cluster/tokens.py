@@ -47,7 +47,7 @@ async def revoke(context: RequestContext) -> RevokedTokenDocument:
     token = next((each for each in tokens if each.id == id_), None)
     if token is None and not context.principal.admin:
         if context.missing:
-            raise PeerUnreachable(min(context.missing), f"it may be the only node that has seen token {id_}")
+            raise PeerUnreachable(min(context.missing), f"that node may have the only record of token {id_}")
         raise NotFound(f"You have not used a token with ID {id_}. Ask an administrator to revoke it.")
     token = token or _unused_token(id_)
     unresponsive = await _register(context).revoke(id_, token.expires_unix_s)
@@ -80,5 +80,5 @@ async def _list_cluster_tokens(context: RequestContext) -> list[TokenDocument]:
 
 def _register(context: RequestContext) -> TokenRegistry:
     if context.services.tokens is None:
-        raise NotFound("this node has no cluster key (cluster.key_file), so it takes no tokens")
+        raise NotFound("This node has no cluster key (cluster.key_file), so it does not use tokens.")
     return context.services.tokens

@@ -88,7 +88,7 @@ class Authenticator:
         """Raise UserSuspended for a suspended user. Administrators are exempt, so that nobody can lock them out."""
         if self._suspensions is not None and not principal.admin and self._suspensions.get(principal.name):
             raise UserSuspended(
-                f"user {principal.name} is suspended; ask an operator to run `fofoca user resume {principal.name}`"
+                f"User {principal.name} is suspended. Ask an operator to run `fofoca user resume {principal.name}`."
             )
 
     @contextmanager

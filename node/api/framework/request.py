@@ -116,7 +116,7 @@ class RequestContext:
         if owner != self.principal.name:
             check_user_name(owner)
             if not self.principal.operator:
-                raise NotPermitted(f"only operators may act on behalf of {owner}; omit the owner to act as yourself")
+                raise NotPermitted(f"Only operators can act on behalf of {owner}. Omit the owner to act as yourself.")
         return owner
 
     def is_given(self, name: str) -> bool:
@@ -126,7 +126,7 @@ class RequestContext:
     def refuse(self, *names: str, because: str) -> None:
         """Raise InvalidValue if the request has one of these query parameters, which could have no effect."""
         for name in filter(self.is_given, names):
-            raise InvalidValue(name, self.request.query_params[name], f"omit it, because {because}")
+            raise InvalidValue(name, self.request.query_params[name], f"Omit this parameter, because {because}.")
 
     def declares(self, name: str) -> bool:
         return any(each.name == name for each in self.parameters)

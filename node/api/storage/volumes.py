@@ -74,7 +74,7 @@ async def remove(context: RequestContext) -> VolumeDocument:
     async def delete() -> VolumeDocument:
         document = _document(context, known)
         if lost and volumes.has_directory(owner, name):
-            raise Conflict(f"volume {name} is not lost: {node} is running and has it; to delete it, omit --lost")
+            raise Conflict(f"Volume {name} is not lost: node {node} is running and has it. To delete it, omit --lost.")
         if document.used_by and not document.missing:
             raise Conflict(
                 f"Cannot delete volume {name}: it is in use by {abbreviate_list(document.used_by, 5)}. "

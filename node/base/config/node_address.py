@@ -34,5 +34,7 @@ def with_node_address(config: AgentConfig) -> AgentConfig:
             break
     if not address:
         reason = f"gossip.host is {config.gossip.host} and {failure}"
-        raise InvalidConfig("node.address", "", f"set it to the address at which other nodes reach this one: {reason}")
+        raise InvalidConfig(
+            "node.address", "", f"Set the address at which other nodes reach this node, because {reason}."
+        )
     return replace(config, node=replace(config.node, address=address))

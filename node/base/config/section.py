@@ -87,7 +87,7 @@ class Section:
         Raises InvalidConfig for unknown keys, wrong types and values out of range.
         """
         if not isinstance(table, dict):
-            raise InvalidConfig(cls.section, table, f"It must be a table, written as [{cls.section}].")
+            raise InvalidConfig(cls.section, table, f"The section must be a TOML table, written as [{cls.section}].")
         kinds = {field.name: kind for field, kind in fields_of(cls)}
         values = {}
         for key, value in table.items():

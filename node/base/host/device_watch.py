@@ -29,10 +29,10 @@ class DeviceWatch:
     `extra` and `find` are passed to `read_instances`.
     """
 
-    def __init__(self, extra: Mapping[str, str], *, find: bool, folders: Sequence[Path] = SPEC_DIRECTORIES) -> None:
+    def __init__(self, extra: Mapping[str, str], *, find: bool, directories: Sequence[Path] = SPEC_DIRECTORIES) -> None:
         self._extra = extra
         self._find = find
-        self._folders = folders
+        self._directories = directories
         self._versions: dict[Path, tuple[int, ...]] = {}
         self.instances: Instances = {}
         self.instances = self._read_if_changed()
@@ -54,12 +54,12 @@ class DeviceWatch:
                 log.warning("cannot update this node's devices", why=str(error))
 
     def _read_if_changed(self) -> Instances:
-        versions = {path: _version(path) for path in (*spec_files(self._folders), *DEVICE_DIRECTORIES)}
+        versions = {path: _version(path) for path in (*spec_files(self._directories), *DEVICE_DIRECTORIES)}
         mounted = {file.path for each in self.instances.values() for one in each for file in one.edits.files}
         if versions == self._versions and all(map(os.path.exists, mounted)):
             return self.instances
         self._versions = versions
-        return read_instances(self._extra, read_kinds(self._folders), find=self._find)
+        return read_instances(self._extra, read_kinds(self._directories), find=self._find)
 
 
 def _version(path: Path) -> tuple[int, ...]:

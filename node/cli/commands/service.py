@@ -191,11 +191,17 @@ def _load_file(context: click.Context, _: click.Parameter, paths: tuple[str, ...
     "--copy-folders",
     is_flag=True,
     expose_value=False,
-    help="Copy folders of this machine that a Compose file names into volumes. Writable folders are copied once, and "
-    "read-only folders on every deploy.",
+    help="Copy the local directories that a Compose file mounts into volumes. Writable ones are copied once, and "
+    "read-only ones on every deploy.",
 )
 @click.option("--folder", "folders", multiple=True, hidden=True, help="VOLUME=DIRECTORY to copy for a Compose file.")
-@click.option("--read-only-folder", "read_only_folders", multiple=True, hidden=True, help="Like --folder, every time.")
+@click.option(
+    "--read-only-folder",
+    "read_only_folders",
+    multiple=True,
+    hidden=True,
+    help="Like --folder, but copied on every deploy.",
+)
 @click.option("--named-volume", "named_volumes", multiple=True, hidden=True, help="KEY=NAME[:external], from Compose.")
 @click.option("--anew", is_flag=True, help="Do not inherit any settings from the previous version.")
 @click.option("--plan", is_flag=True, help="Show what would happen to each instance, without changing anything.")

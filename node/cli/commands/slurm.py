@@ -21,23 +21,23 @@ def slurm() -> None:
 
 
 @slurm.command()
-@click.argument("folder", metavar="DIR", type=click.Path(file_okay=False, path_type=Path))
-def install(folder: Path) -> None:
+@click.argument("directory", metavar="DIR", type=click.Path(file_okay=False, path_type=Path))
+def install(directory: Path) -> None:
     """Install Slurm-compatible commands in DIR.
 
     The commands are links to one small program. Add DIR to your PATH. Existing commands that Fofoca did not install are
     reported and left unchanged.
     """
     try:
-        folder.mkdir(parents=True, exist_ok=True)
-        public_programs.write(folder, folder.resolve() / MODULES, {PROGRAM: public_programs.SLURM})
-        foreign = [name for name in SLURM_COMMANDS if not _link(folder / name)]
+        directory.mkdir(parents=True, exist_ok=True)
+        public_programs.write(directory, directory.resolve() / MODULES, {PROGRAM: public_programs.SLURM})
+        foreign = [name for name in SLURM_COMMANDS if not _link(directory / name)]
     except OSError as error:
-        raise CommandError(f"{error.filename or folder}: {error.strerror}") from None
-    print(f"Installed in {folder}: {', '.join(name for name in SLURM_COMMANDS if name not in foreign)}")
+        raise CommandError(f"{error.filename or directory}: {error.strerror}") from None
+    print(f"Installed in {directory}: {', '.join(name for name in SLURM_COMMANDS if name not in foreign)}")
     if foreign:
         raise CommandError(
-            f"Cannot install {', '.join(foreign)} in {folder}: other files with these names exist. "
+            f"Cannot install {', '.join(foreign)} in {directory}: other files with these names exist. "
             "Remove them first, or use another directory."
         )
 

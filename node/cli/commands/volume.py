@@ -159,7 +159,7 @@ def _is_empty(job: int) -> bool:
 
 
 def copy_into_volume(name: str, source: Path, image: str, node: str, *, is_new: bool) -> None:
-    """Copy a local file, or the contents of a local folder, into a volume on `node`. An empty `node` allows any."""
+    """Copy a local file, or the contents of a local directory, into a volume on `node`. An empty `node` allows any."""
     _locate(name)
     print(f"fofoca: Copying {source} into the volume {name}.", file=sys.stderr)
     agents = connect.agents()

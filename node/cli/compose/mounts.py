@@ -152,11 +152,15 @@ def _copy(mount: Mount, file: ComposeFile) -> tuple[str, str]:
     if local_path.is_file():
         service, writer = writers[0] if mount.read_only else (file.service, mount)
         return "folder", _private_volume_name(service, writer.target)
-    name = _folder_name(writers[0][1] if mount.read_only else mount)
+    name = _volume_name_for_directory(writers[0][1] if mount.read_only else mount)
     others = [each.source for _, each in mounts if each.kind == "volume" and each.source == name]
     for _, each in writable:
         path = _local_path(each, file)
-        others += [each.source] if _folder_name(each) == name and path != local_path and not path.is_file() else []
+        others += (
+            [each.source]
+            if _volume_name_for_directory(each) == name and path != local_path and not path.is_file()
+            else []
+        )
     if others:
         raise ComposeFieldError(f"{mount.source} and {others[0]} would share the volume {name}. Rename one of them.")
     return "folder", name
@@ -166,7 +170,7 @@ def _local_path(mount: Mount, file: ComposeFile) -> Path:
     return Path(os.path.abspath(file.directory / os.path.expanduser(mount.source)))
 
 
-def _folder_name(mount: Mount) -> str:
+def _volume_name_for_directory(mount: Mount) -> str:
     return _volume_name(mount.source) or "folder"
 
 

@@ -264,7 +264,8 @@ def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
             ". To run a job on a schedule, use `fofoca submit --every`." if ".schedule" in str(service) else ""
         )
         print(
-            f"fofoca: {path}: left out of {name}: {', '.join(dict.fromkeys(file.ignored))}{schedule_hint}",
+            f"fofoca: {path}: Ignoring these settings of service {name}: "
+            f"{', '.join(dict.fromkeys(file.ignored))}{schedule_hint}",
             file=sys.stderr,
         )
     for warning in file.warnings:

@@ -127,12 +127,12 @@ def _volume(text: str) -> dict[str, Any]:
     if not name:
         raise CommandError(
             f"volume: {text!r} is not valid. Specify a volume by its name, not by a host path: "
-            "NAME[/FOLDER]:TARGET[:ro]. Operators define host volumes in files.volumes."
+            "NAME[/DIR]:TARGET[:ro]. Operators define host volumes in files.volumes."
         )
     if len(words) == 3 and not subdirectory:
         subdirectory = words[1]
     elif len(words) != 2:
-        raise CommandError(f"volume: {text!r} is not valid. Use NAME[/FOLDER]:TARGET[:ro] or NAME:FOLDER:TARGET[:ro].")
+        raise CommandError(f"volume: {text!r} is not valid. Use NAME[/DIR]:TARGET[:ro] or NAME:DIR:TARGET[:ro].")
     fields = {"name": name, "target": words[-1], "folder": subdirectory, "read_only": read_only}
     return {key: value for key, value in fields.items() if value not in ("", False)}
 

@@ -58,15 +58,15 @@ def to_settings(entries: object, path: str) -> Settings:
     if not isinstance(entries, list):
         raise CommandError(f"{path}: {EXPECTED}")
     read: list[tuple[str, AnySetting]] = []
-    for entry in entries:
+    for number, entry in enumerate(entries, 1):
         fields: dict[str, Any] = dict(entry) if isinstance(entry, dict) else {}
         kind, name = str(fields.pop("kind", "")), str(fields.pop("name", ""))
         if kind == quotas.KIND:  # Jobs in traces have no volumes.
             continue
-        if kind not in KINDS or not name:
-            raise CommandError(
-                f"{path}: entry {len(read) + 1}: kind: {kind!r} is not valid. Use one of {', '.join(KINDS)}."
-            )
+        if kind not in KINDS:
+            raise CommandError(f"{path}: entry {number}: kind: {kind!r} is not valid. Use one of {', '.join(KINDS)}.")
+        if not name:
+            raise CommandError(f"{path}: entry {number}: The {kind} setting has no name. Add a `name` field.")
         try:
             value = setting(kind, fields)
             assert not isinstance(value, quotas.VolumeQuota)

@@ -74,11 +74,11 @@ SHARED_OPTIONS = ("seed", "failures")
 @click.option("--overcommit", metavar="RATIO,...|auto",
     help="With --arrivals trace: overcommit ratios to compare, such as 1.5 or CPU:MEMORY. "
          "`auto` compares the learned ratio with other rules.")  # fmt: skip
-@click.option("--usage", metavar="FILE.csv|FOLDER|trace|mean=0.4,swing=0.5",
+@click.option("--usage", metavar="FILE.csv|DIR|trace|mean=0.4,swing=0.5",
     help="With --arrivals trace: actual usage of tasks, from a file of series, a directory of PlanetLab or Bitbrains "
          "recordings, the trace's own columns, or a model.  [default: the full request]")  # fmt: skip
 @click.option("--days", type=click.IntRange(1, 366), default=10, show_default=True,
-    help="With --usage FOLDER and no --pods: number of days to keep the nodes full of recorded machines.")  # fmt: skip
+    help="With --usage DIR and no --pods: number of days to keep the nodes full of recorded machines.")  # fmt: skip
 @click.option("--failures", metavar="FILE.csv|every=30d,repair=2h",
     help="With TRACE or --arrivals trace: node failures, from a file or a rate. "
          "Without --cluster, each processor of TRACE is a node named n1, n2, ...")  # fmt: skip

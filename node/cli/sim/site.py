@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     help="Several weeks of `sacct` output, to replay with and without changes.")  # fmt: skip
 @click.option("--assoc", metavar="FILE",
     help="Output of `sacctmgr --parsable2 show associations`, for accounts, shares and limits.")  # fmt: skip
-@click.option("-o", "--output", metavar="FOLDER", default=".", show_default=True,
+@click.option("-o", "--output", metavar="DIR", default=".", show_default=True,
               help="Directory for cluster.toml and settings.json, which `fofoca sim run` and `fofoca settings load` "
                    "can "
                    "read.")  # fmt: skip

@@ -90,7 +90,7 @@ class Freezer:
             if reason:
                 log.warning("cannot freeze a container for preemption", container=name, job=action.job, why=reason)
             else:
-                log.info("frozen for preemption", container=name, job=action.job)
+                log.info("container frozen for preemption", container=name, job=action.job)
                 self._on_frozen(name, True)
         self._post(ContainerFrozen(action.id, reason))
 
@@ -119,5 +119,5 @@ class Freezer:
                     await trio.sleep(THAW_RETRY_S)
             self._preempted.pop(id, None)
             self._on_frozen(name, False)
-        log.info("resumed after preemption", container=name)
+        log.info("container resumed after preemption", container=name)
         self._post(ContainerThawed(id))

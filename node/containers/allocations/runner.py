@@ -203,7 +203,7 @@ class AllocationRunner:
         try:
             await self._send_lease(live)
         except (UnknownContainerError, OSError) as error:
-            log.warning("cannot renew a lease", allocation=str(live.allocation.id), why=str(error))
+            log.warning("cannot renew a container's lease", allocation=str(live.allocation.id), why=str(error))
 
     async def _send_lease(self, live: _LiveContainer) -> None:
         """Send the lease to the supervisor. If this process was paused meanwhile, send the remaining time again.
@@ -262,7 +262,7 @@ class AllocationRunner:
         await self._services.limiter.ended(str(id))
         await self._services.devices.release(str(id))
         if ended.error:
-            log.warning("cannot run an allocation", allocation=str(id), why=ended.error)
+            log.warning("cannot run a task's container", allocation=str(id), why=ended.error)
         self._post(ContainerEnded(id, ended))
 
     def _last_lines(self, name: str) -> str:

@@ -261,7 +261,9 @@ class ContainerNetwork:
         try:
             self._rule_loader.run(text)
         except NetworkError as error:
-            log.warning("cannot remove a container's rules, reloading all rules", container=name, why=str(error))
+            log.warning(
+                "cannot remove a container's firewall rules, reloading all rules", container=name, why=str(error)
+            )
             self._try_reload_rules()
 
     def attachments(self) -> Mapping[str, Attachment]:
@@ -418,7 +420,7 @@ class ContainerNetwork:
         try:
             self.load_rules()
         except NetworkError as error:  # the container is gone anyway, and the next start retries
-            log.error("cannot remove stale rules", why=str(error))
+            log.error("cannot remove stale firewall rules", why=str(error))
 
     def load_rules(self) -> None:
         """Reload all rules atomically. Raises NetworkError on failure."""
@@ -467,7 +469,9 @@ class ContainerNetwork:
             self._rule_loader.run(rules.add_attachment(self._context.table, attachment))
         except NetworkError as error:
             log.warning(
-                "cannot add a container's rules, reloading all rules", container=attachment.name, why=str(error)
+                "cannot add a container's firewall rules, reloading all rules",
+                container=attachment.name,
+                why=str(error),
             )
             self.load_rules()
         else:

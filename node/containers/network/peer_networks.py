@@ -289,7 +289,7 @@ class PeerNetworks:
         self.routes = len(possible)
         unrouted = frozenset(usable(wanted).keys() - possible.keys())
         if unrouted - self._unrouted_pools:
-            log.warning("not routing to other nodes' pools that overlap this host's networks", pools=unrouted)
+            log.warning("not routing to other nodes' address pools that overlap this host's networks", pools=unrouted)
         self._unrouted_pools = unrouted
 
     async def _query_all(self) -> bool:
@@ -363,7 +363,7 @@ class PeerNetworks:
                 self._pending_rules -= part
                 await trio.lowlevel.checkpoint()
         except NetworkError as error:
-            log.error("cannot admit other nodes' containers to the firewall", why=str(error))
+            log.error("cannot add firewall rules for other nodes' containers", why=str(error))
 
     def _recompute_admitted(self, node: _PeerNode) -> None:
         previous, node.is_dirty = node.admitted, False

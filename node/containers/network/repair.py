@@ -57,7 +57,7 @@ def check(network: ContainerNetwork, since_s: float) -> None:
     if missing := "its firewall rules" if 0 in _tables(network) else _missing(network):
         raise NetworkMissing(f"This host's network is missing {missing}. The agent is restoring it.")
     if network.last_missing_s >= since_s:
-        raise NetworkMissing("This host's network was rebuilt in the meantime.")
+        raise NetworkMissing("This host's container network was rebuilt while the container was starting.")
 
 
 def _tables(network: ContainerNetwork) -> tuple[int, int]:

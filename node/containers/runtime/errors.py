@@ -4,6 +4,41 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+FEATURE_DESCRIPTIONS = {
+    "rootfs": "images",
+    "user_base": "user ID mapping",
+    "user": "running as another user",
+    "groups": "supplementary groups",
+    "hostname": "setting the host name",
+    "memory": "memory limits",
+    "cpu": "CPU limits",
+    "pids": "process limits",
+    "tmpfs": "tmpfs mounts",
+    "network": "container networks",
+    "volumes": "volumes",
+    "scratch": "scratch space",
+    "secrets": "secrets and config files",
+    "read_only_root": "a read-only root file system",
+    "root_bytes": "limiting the size of the root file system",
+    "shm": "setting the shared memory size",
+    "capabilities": "changing capabilities",
+    "seccomp": "seccomp profiles",
+    "masked_paths": "masking paths",
+    "selinux": "SELinux contexts",
+    "limits": "cgroup limits",
+    "devices": "devices",
+    "rlimits": "rlimits",
+    "freeze": "freezing tasks",
+    "enter": "running commands or copying files in a running task",
+    "session": "standard input or a terminal",
+    "host_folders": "access to the host's directories or network",
+    "script": "batch scripts",
+    "reuse": "container reuse",
+    "sysctls": "sysctls",
+    "systemd": "running systemd",
+}
+"""How error messages describe each runtime feature to a user."""
+
 
 class ContainerError(Exception):
     """The base class of the runtimes' errors."""
@@ -17,7 +52,8 @@ class UnsupportedError(ContainerError):
     """A spec requires features that this runtime does not have. Nothing was changed."""
 
     def __init__(self, runtime: str, features: Sequence[str]) -> None:
-        super().__init__(f"the {runtime} runtime does not support: {', '.join(features)}")
+        described = ", ".join(FEATURE_DESCRIPTIONS[feature] for feature in features)
+        super().__init__(f"this node's {runtime} runtime does not support {described}")
         self.runtime = runtime
         self.features = tuple(features)
 
@@ -62,7 +98,7 @@ class SignalError(_ContainerOperationError):
 class EnterError(_ContainerOperationError):
     """A command cannot be run inside a container, usually because the container is not running."""
 
-    text = "Cannot enter container {}: {}."
+    text = "Cannot run a command in container {}: {}."
 
 
 class UnavailableError(ContainerError):

@@ -79,7 +79,7 @@ static void die(int code, const char *what) {
 }
 
 static void become(uid_t uid, gid_t gid, const gid_t *groups, int count) {
-    if (!switch_user(uid, gid, groups, count)) die(NOT_EXECUTED, "can't become the job's user");
+    if (!switch_user(uid, gid, groups, count)) die(NOT_EXECUTED, "cannot switch to the job's user");
 }
 
 /* ---- inside the container: switch user, open files, execute ---- */
@@ -116,7 +116,7 @@ static int open_output(const char *path) {
     for (int turns = DIRECTORY_WAIT_S * 20; fd < 0 && errno == ENOENT && turns; turns--)
         usleep(50000), fd = open(path, flags, 0666); /* some tools create the directory only after submission */
     int own = errno == ENOENT && !strncmp(path, "/tmp/", 5);
-    if (fd < 0) print_error("can't write the output file %s: %s%s", path, strerror(errno), own ? " (/tmp is the job's own)" : ""), _exit(1);
+    if (fd < 0) print_error("cannot write the output file %s: %s%s", path, strerror(errno), own ? " (the job has a private /tmp)" : ""), _exit(1);
     fcntl(fd, F_SETFL, O_APPEND);
     return fd;
 }
@@ -131,7 +131,7 @@ static void open_files(void) {
     }
     if (!*self.input) return;
     int input = open(self.input, O_RDONLY | O_NOCTTY);
-    if (input < 0) print_error("can't read the input file %s: %s", self.input, strerror(errno)), _exit(1);
+    if (input < 0) print_error("cannot read the input file %s: %s", self.input, strerror(errno)), _exit(1);
     if (input != 0) dup2(input, 0), close(input);
 }
 
@@ -152,7 +152,7 @@ static int run(const char *file, char **command) {
     umask(self.umask);
     if (!command) reset_task_state(file), open_files();
     if (chdir(self.directory) < 0) {
-        print_error("can't change to %s: %s; going to /tmp instead", self.directory, strerror(errno));
+        print_error("cannot change to %s: %s; going to /tmp instead", self.directory, strerror(errno));
         if (chdir("/tmp") < 0) die(NOT_EXECUTED, "/tmp");
     }
     if (!command) command = self.command;
@@ -170,7 +170,7 @@ static int run_as(char **arguments) {
     uid_t uid = strtoul(arguments[0], NULL, 10), gid = strtoul(arguments[1], NULL, 10);
     if (isatty(1) && fchown(1, uid, -1) < 0) { /* the command can still write, but cannot reopen /dev/stdout */ }
     if (uid) become(uid, gid, groups, count);
-    else if (setgroups(count, groups) < 0 || setgid(gid) < 0) die(NOT_EXECUTED, "can't join the job's groups");
+    else if (setgroups(count, groups) < 0 || setgid(gid) < 0) die(NOT_EXECUTED, "cannot join the job's groups");
     execvp(arguments[3], arguments + 3);
     return 255;                                    /* the exit code that LXC's init uses for a failed exec */
 }

@@ -302,7 +302,7 @@ static void start(struct task *task, int local) {
     if (input < 0 && pipe2(pipes[0], O_CLOEXEC) < 0) fail("cannot create a pipe");
     for (int each = 1; self.label && each < 3; each++) if (pipe2(pipes[each], O_CLOEXEC) < 0) fail("cannot create a pipe");
     task->input = pipes[0][1], task->fds[0] = pipes[1][0], task->fds[1] = pipes[2][0];
-    if ((task->pid = fork()) < 0) fail("can't start a task");
+    if ((task->pid = fork()) < 0) fail("cannot start a task");
     if (task->pid) {
         for (int each = 0; each < 3; each++) if (pipes[each][each ? 1 : 0] >= 0) close(pipes[each][each ? 1 : 0]);
         return;
@@ -314,7 +314,7 @@ static void start(struct task *task, int local) {
     set_number("SLURM_PROCID", task->rank), set_number("SLURM_LOCALID", local), set_number("SLURM_TASK_PID", getpid());
     dup2(input < 0 ? pipes[0][0] : input, 0);
     dup2(self.label ? pipes[1][1] : task->to[0], 1), dup2(self.label ? pipes[2][1] : task->to[1], 2);
-    if (self.directory && chdir(self.directory) < 0) print_message("error: can't change to %s: %s; going to /tmp instead", self.directory, strerror(errno));
+    if (self.directory && chdir(self.directory) < 0) print_message("error: cannot change to %s: %s; going to /tmp instead", self.directory, strerror(errno));
     _exit(exec_command());
 }
 

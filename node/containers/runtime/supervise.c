@@ -506,7 +506,7 @@ static int finish(void) {
     int exit_code = WIFEXITED(self.status) ? WEXITSTATUS(self.status) : 128 + WTERMSIG(self.status);
     if (self.phase == KILLING && config.lxc && (exit_code == 1 || self.only_init_left || WIFSIGNALED(self.status)))
         exit_code = 128 + (self.only_init_left ? config.stop_signal : SIGKILL);  /* lxc-execute exits with 1, or dies of SIGPIPE */
-    if (!self.error[0] && !self.started_unix_ms) fail("%s before its command ran", config.lxc ? "lxc-execute ended" : "ended");
+    if (!self.error[0] && !self.started_unix_ms) fail("%s before its command ran", config.lxc ? "lxc-execute exited" : "exited");
     if (!self.error[0] && config.lxc && WIFSIGNALED(self.status) && self.phase != KILLING && !(config.guest && was_container_killed())) {
         if (config.guest) fail("the warm container exited while the task was running");
         else fail("lxc-execute was killed by signal %d, and the container with it", WTERMSIG(self.status));

@@ -3,7 +3,7 @@
 static int make_group(const char *parent, const char *name, char *path) {
     snprintf(path, 2 * TEXT_MAX, "%s%s%s", parent, *name ? "/" : "", name);
     if (mkdir(path, 0755) == 0 || errno == EEXIST) return 1;
-    fail("cannot make the control group %s: %s", path, strerror(errno));
+    fail("cannot create cgroup %s: %s", path, strerror(errno));
     return 0;
 }
 
@@ -13,7 +13,7 @@ static void set_limit(char *file) {
     int length = value ? strlen(value + 1) : 0;
     if (!value || !name) return;
     *value++ = 0;
-    if (!write_text("", file, value)) fail("%s=%s refused: %s", name + 1, value, strerror(errno));
+    if (!write_text("", file, value)) fail("cannot set %s to %s: %s", name + 1, value, strerror(errno));
     else if (read_text("", file, found, sizeof found) < length || strncmp(found, value, length) || !strchr("\n", found[length]))
         fail("%s is %s after writing %s", name + 1, found, value);
 }

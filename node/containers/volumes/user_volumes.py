@@ -245,7 +245,9 @@ class UserVolumes:
                 await self._registry_exchange.apply(decode(response))
                 break
             except PeerError as error:
-                log.info("assigning a volume without its arbiter node", keeper=arbiter, why=str(error))
+                log.info(
+                    "the node that coordinates a new volume's placement is unreachable", node=arbiter, why=str(error)
+                )
         return self.registry.node_of(owner, name) or node
 
     # --- Synchronization between nodes

@@ -126,4 +126,4 @@ async def open_busy_endpoint(endpoint: BusyEndpoint, hosts: Iterable[str], port:
     except OSError as error:
         if error.errno not in (errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.EACCES):
             raise
-        log.error("cannot listen for busy reports from containers", port=port, why=error.strerror)
+        log.error("cannot listen for requests from containers to keep their sites awake", port=port, why=error.strerror)

@@ -115,7 +115,7 @@ class Forwarding:
             if exchange.tunnel:
                 await self._tunnel(backend)
             return exchange.client_reusable
-        raise AssertionError("the last attempt neither succeeded nor failed")
+        raise AssertionError("the retry loop for a proxied request ended without a result")
 
     def _exchange(self, backend: GatewayStream, view: SiteView, cold_ms: float | None) -> HttpExchange:
         forward_request, config = self._forward_request, self._state.config

@@ -149,15 +149,15 @@ def _line(buffer: bytearray, length_max: int) -> bytes | None:
     end = buffer.find(b"\n", 0, length_max + 2)
     if end < 0:
         if len(buffer) > length_max + 1:
-            raise malformed(f"a line between chunks exceeds {length_max} bytes")
+            raise malformed(f"a chunk header or trailer line exceeds {length_max} bytes")
         # Reject a bare CR now. It does not end the line, so the reader would wait forever.
         if b"\r" in buffer[:-1]:
-            raise malformed("a line between chunks contains a bare CR")
+            raise malformed("a chunk header or trailer line contains a bare CR")
         return None
     line = bytes(buffer[: end + 1])
     del buffer[: end + 1]
     if not line.endswith(b"\r\n"):
-        raise malformed("a line between chunks does not end in CR LF")
+        raise malformed("a chunk header or trailer line does not end in CR LF")
     return line[:-2]
 
 

@@ -166,9 +166,9 @@ def _target_and_host(method: str, target: str, fields: Fields, *, needs_host: bo
             raise malformed("the request target and the Host header name different hosts")
         target = absolute[2] if absolute[2].startswith("/") else "/" + absolute[2]
     elif not target.startswith("/") and not (target == "*" and method == "OPTIONS"):
-        raise malformed("the target is neither a path nor a URL (CONNECT is not supported)")
+        raise malformed("the request target is neither a path nor a URL (CONNECT is not supported)")
     if "#" in target:
-        raise malformed("the target has a fragment")
+        raise malformed("the request target has a fragment")
     return target, hosts[0] if hosts else ""
 
 

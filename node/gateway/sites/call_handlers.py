@@ -257,7 +257,7 @@ class SiteCallHandlers:
                     await self._peers.call(node, calls.COMPARE, batch, CALL_TIMEOUT_S)
                 )
             except NodeError as error:
-                log.warning("cannot compare sites with a node", node=node, why=str(error))
+                log.warning("cannot check another node for duplicate sites", node=node, why=str(error))
                 return
             if duplicates:
                 log.info(

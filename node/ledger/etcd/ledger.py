@@ -232,7 +232,7 @@ class EtcdLedger:
                 changes = unpack(pieces)
             except msgspec.DecodeError as error:
                 raise LedgerCorrupt(f"Cannot decode a staged batch of the ledger in etcd: {error}") from None
-            log.info("completing a batch that a previous agent left unfinished", changes=len(changes))
+            log.info("completing a ledger commit that a previous agent left unfinished", changes=len(changes))
             await self._apply(plan_transactions(changes, self._split_rows))
         await self._transact([_PENDING], 0)
 

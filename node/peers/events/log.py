@@ -216,7 +216,7 @@ class EventLog:
             rows = self._database.execute(text, [query.after, until, *values, query.limit]).fetchall()
         except sqlite3.Error as error:
             log.warning("cannot read events", why=str(error))
-            raise EventsUnreadable(f"cannot read its events: {error}") from None
+            raise EventsUnreadable(f"cannot read the node's event log: {error}") from None
         events = [Event(position, unix_s, _decode(notice)) for position, unix_s, notice in rows]
         return events[::-1] if query.newest else events
 

@@ -177,7 +177,7 @@ class StepClaim:
                     break
             threading.Thread(target=lambda: list(output), daemon=True).start()
         if not line.endswith(b"\n"):
-            raise NodeError("Cannot register a step in this job. Check that the job is still running.")
+            raise NodeError("Cannot register a job step in this job. Check that the job is still running.")
         self.step, self.gpu_mask, *self.nodes = map(int, line.split())
 
     def release(self, code: int) -> None:

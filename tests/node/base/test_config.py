@@ -78,7 +78,7 @@ def test_human_readable_quantities_are_parsed(tmp_path):
             {"resources": {"extra": {"gpu": "two"}}},
             "resources.extra.gpu: 'two' is not valid. Use counts written as strings",
         ),
-        ({"api": 3}, "api: 3 is not valid. It must be a table, written as [api]"),
+        ({"api": 3}, "api: 3 is not valid. The section must be a TOML table, written as [api]"),
         ({"api": {"port": "x"}}, "api.port: 'x' is not valid. The value must be an integer from 1 to 65,535"),
         ({"api": {"port": True}}, "api.port: True is not valid. The value must be an integer from 1 to 65,535"),
         ({"api": {"port": 1.5}}, "api.port: 1.5 is not valid. The value must be an integer from 1 to 65,535"),

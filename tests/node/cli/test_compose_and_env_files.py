@@ -447,7 +447,10 @@ def test_extends_merges_like_compose(fofoca: Callable[..., Any], agent: Any, tmp
     agent.prepare("PUT", "/v1/services/a", service(name="a"))
     result = fofoca("service", "deploy", "a", "-f", str(tmp_path / "compose.yaml"))
     assert "on a schedule" not in result.err
-    assert (result.code, "left out of a: the domain part of hostname, dns" in result.err) == (0, True), result.err
+    assert (result.code, "Ignoring these settings of service a: the domain part of hostname, dns" in result.err) == (
+        0,
+        True,
+    ), result.err
     body = agent.requests[0][2]
     assert (body["image"], body["arguments"], body["env"]) == ("busybox", ["run"], {"X": "mine", "Y": "2"})
     assert body["security"] == {"user": "1"}
@@ -463,4 +466,7 @@ def test_schedule_labels_get_hint_to_submit_every(fofoca: Callable[..., Any], ag
     )
     agent.prepare("PUT", "/v1/services/a", service(name="a"))
     result = fofoca("service", "deploy", "a", "-f", str(tmp_path / "compose.yaml"))
-    assert "left out of a: labels. To run a job on a schedule, use `fofoca submit --every`" in result.err
+    assert (
+        "Ignoring these settings of service a: labels. To run a job on a schedule, use `fofoca submit --every`"
+        in result.err
+    )

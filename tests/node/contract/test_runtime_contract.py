@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import psutil
 import pytest
@@ -25,6 +25,7 @@ from node.base.host.mounts.volumes import VolumeRoot
 from node.containers.network.bridges import ensure_bridge, remove_interface
 from node.containers.network.interface import NetworkSpec
 from node.containers.runtime.errors import (
+    FEATURE_DESCRIPTIONS,
     ContainerError,
     SpecError,
     StartError,
@@ -622,7 +623,7 @@ async def test_unsupported_features_are_refused_by_name(backend: Backend) -> Non
     with pytest.raises(UnsupportedError) as caught:
         await runtime.prepare(spec)
     assert caught.value.features == missing
-    assert all(feature in str(caught.value) for feature in missing)
+    assert all(FEATURE_DESCRIPTIONS[feature] in str(caught.value) for feature in missing)
     assert await runtime.recover() == []
 
 
@@ -754,7 +755,7 @@ async def test_additional_limits_are_applied_or_refused_by_name(
     if feature in runtime.features:
         assert (await run(runtime, spec)).exit_code == 0
         return
-    with pytest.raises(UnsupportedError, match=feature):
+    with pytest.raises(UnsupportedError, match=FEATURE_DESCRIPTIONS[feature]):
         await runtime.prepare(spec)
 
 
@@ -769,7 +770,7 @@ async def test_freeze_and_thaw_are_idempotent_and_survive_agent_restart(backend:
     runtime = backend.open()
     await start_container(runtime, backend.spec("1.1.1", backend.sleeps(30)))
     if "freeze" not in runtime.features:
-        with pytest.raises(UnsupportedError, match="freeze"):
+        with pytest.raises(UnsupportedError, match="does not support freezing"):
             await runtime.freeze("1.1.1")
         assert not runtime.is_frozen("1.1.1")
         return
@@ -809,7 +810,7 @@ async def test_exec_has_own_exit_code_and_output(backend: Backend) -> None:
     runtime = backend.open()
     await start_container(runtime, backend.spec("1.1.1", backend.sleeps(30)))
     if "enter" not in runtime.features:
-        with pytest.raises(UnsupportedError, match="enter"):
+        with pytest.raises(UnsupportedError, match="does not support running commands"):
             runtime.attach_command("1.1.1")
         return
     entrance = runtime.attach_command("1.1.1")
@@ -894,3 +895,7 @@ async def inside(runtime: Runtime, name: str, line: str) -> str:
     command = [*runtime.attach_command(name).command, "/bin/sh", "-c", line]
     done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
     return (done.stdout + done.stderr).decode().strip()
+
+
+def test_every_runtime_feature_has_a_description_for_error_messages() -> None:
+    assert FEATURE_DESCRIPTIONS.keys() == set(get_args(Feature))

@@ -197,11 +197,11 @@ def device_file(path: str, target: str = "", access: str = "rw") -> Device | Non
     try:
         status = os.stat(path)
     except OSError as error:
-        log.warning("ignoring a device file", path=path, why=error.strerror)
+        log.warning("ignoring a device that a CDI file lists", path=path, why=error.strerror)
         return None
     letter = "b" if stat.S_ISBLK(status.st_mode) else "c" if stat.S_ISCHR(status.st_mode) else ""
     if not letter:
-        log.warning("ignoring a device file", path=path, why="not a device")
+        log.warning("ignoring a device that a CDI file lists", path=path, why="not a device")
         return None
     ordered = "".join(each for each in "rwm" if each in access)
     rule = f"{letter} {os.major(status.st_rdev)}:{os.minor(status.st_rdev)} {ordered}"

@@ -35,7 +35,7 @@ SHARED_HOMES = f"{HOMES}:shared"
 No volume can have this name.
 """
 EXPECTED = (
-    "Use PATH[:OPTION,...] with an absolute path. The options are rw, create, by-owner, owner-at=PART, "
+    "Use PATH[:OPTION,...] with an absolute path. The options are rw, create, by-owner, owner-at=N, "
     "owners=NAME+NAME and ids=FIRST[-LAST]."
 )
 
@@ -124,7 +124,12 @@ def _read_root(name: str, text: str) -> VolumeRoot:
         raise InvalidConfig(field, text, EXPECTED)
     owner_at = options.get("owner-at", "0")
     if not owner_at.isdecimal() or int(owner_at) > PARTS_MAX or (int(owner_at) and "by-owner" in options):
-        raise InvalidConfig(field, text, f"Use either by-owner or owner-at=PART, where PART is from 1 to {PARTS_MAX}.")
+        raise InvalidConfig(
+            field,
+            text,
+            "Use either by-owner or owner-at=N. "
+            f"N is the position, from 1 to {PARTS_MAX}, of the path component that must equal the user's name.",
+        )
     first_id, last_id = _read_ids(field, options.get("ids", f"0-{IDS_MAX - 1}"))
     owners = frozenset(_owners(options)) if "owners" in options else None
     allowed = ("rw" in options, "create" in options, "by-owner" in options)

@@ -131,5 +131,7 @@ class RangeJournal:
                 directory.write_updated_spec(spec)
         except OSError as error:
             log.warning(
-                "cannot write a task's spec, so it cannot be entered or updated", allocation=spec.name, why=str(error)
+                "cannot write a task's spec, so exec and update will not work for it",
+                allocation=spec.name,
+                why=str(error),
             )

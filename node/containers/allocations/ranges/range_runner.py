@@ -146,7 +146,9 @@ class RangeRunner:
         try:
             self._workers.directory(str(id_)).discard()
         except OSError as error:
-            log.warning("cannot remove a range's directory until the agent restarts", range=str(id_), why=str(error))
+            log.warning(
+                "cannot remove a task range's directory until the agent restarts", range=str(id_), why=str(error)
+            )
 
     # --- Running one range
 
@@ -161,10 +163,12 @@ class RangeRunner:
                 await self._run_workers(run, common)
         except* EXPECTED_ERRORS as errors:
             run.cause = str(errors.exceptions[0])
-            log.warning("returning a range to the scheduler", range=str(run.journal.work.id), why=run.cause)
+            log.warning(
+                "cannot run a task range; returning its unstarted tasks", range=str(run.journal.work.id), why=run.cause
+            )
         except* Exception:
             run.cause = "internal error in the node's agent (see its log)"
-            log.exception("a range failed with an internal error", range=str(run.journal.work.id))
+            log.exception("a task range failed with an internal error", range=str(run.journal.work.id))
         finally:
             run.journal.directory.close()
         for worker in run.active:

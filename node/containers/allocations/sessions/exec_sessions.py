@@ -121,7 +121,7 @@ class ExecSessions:
             del self._sessions[token]
             raise
         action = f"{request.copy} {request.path}" if request.copy else " ".join(request.argv)[:200]
-        log.info("session opened", user=user, container=container, what=action, tty=request.tty)
+        log.info("exec session opened", user=user, container=container, what=action, tty=request.tty)
         return token
 
     def _check_limits(self, user: str) -> None:
@@ -163,7 +163,7 @@ class ExecSessions:
         self._sessions.pop(token, None)
         with suppress(NotFound):
             await self._holders.request(token, END)
-        log.info("session closed", user=session.user, container=session.container)
+        log.info("exec session closed", user=session.user, container=session.container)
 
     async def _request(
         self, user: str, token: str, kind: bytes, first: int, second: int, wait_s: float = 0.0, data: bytes = b""

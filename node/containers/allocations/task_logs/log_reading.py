@@ -146,7 +146,7 @@ class LogReader:
         except UnknownContainerError:
             log.debug("output was read before the container was set up", container=str(id))
         except OSError as error:
-            log.warning("cannot make a command wait for its reader", container=str(id), why=str(error))
+            log.warning("cannot pause a task's output for a slow log reader", container=str(id), why=str(error))
         return reader
 
     def _log_directory(self, id: AllocationId) -> Path:

@@ -263,10 +263,10 @@ class ContainerFilesystems:
 
     def _base_paths(self, spec: ContainerSpec, lowers: tuple[Path, ...], joins: bool) -> LxcPaths:
         shared = self._shared
-        masked_files, masked_folders = self._masked.files_and_directories(spec.privileges.masked_paths)
+        masked_files, masked_directories = self._masked.files_and_directories(spec.privileges.masked_paths)
         return LxcPaths(
             masked_files=masked_files,
-            masked_folders=masked_folders,
+            masked_directories=masked_directories,
             lowers=lowers,
             delta=self._delta(spec),
             overlay_options=self._root_options if spec.user_base else "",

@@ -53,7 +53,7 @@ class LxcPaths:
     program: Path | None = None
     """The program that gives the command supplementary groups, if it has any."""
     masked_files: tuple[str, ...] = ()
-    masked_folders: tuple[str, ...] = ()
+    masked_directories: tuple[str, ...] = ()
     """The directories in /proc and /sys to mask. All must exist, or LXC prints errors in the job's output."""
     network_of: int | None = None
     """A process whose network and user namespaces the container shares."""

@@ -23,7 +23,7 @@ def lines(spec: ContainerSpec, paths: LxcPaths, host: HostFacts) -> Iterator[Lin
         yield "lxc.selinux.context", spec.privileges.selinux_context
     for path in paths.masked_files:
         yield "lxc.mount.entry", f"/dev/null {path[1:]} none bind,optional 0 0"
-    for path in paths.masked_folders:
+    for path in paths.masked_directories:
         yield "lxc.mount.entry", f"tmpfs {path[1:]} tmpfs ro,nosuid,nodev,noexec,size=4k,mode=555,optional 0 0"
     for file in host.lxcfs:
         yield "lxc.mount.entry", f"{file} {_below_proc_or_sys(file)} none bind,optional 0 0"

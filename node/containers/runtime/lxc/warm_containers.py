@@ -232,7 +232,7 @@ class WarmContainers:
                 if runner_pid is not None:
                     return runner_pid
                 await trio.sleep(POLL_INTERVAL_S)
-        raise StartError(name, "its command runner did not start")
+        raise StartError(name, "the process that runs tasks in this reusable container did not start")
 
     def record_run(self, name: str, ran_s: float, next_poll_s: float = 0.0) -> None:
         """Record that a task finished after `ran_s` seconds. A worker's next report is due in `next_poll_s` seconds.

@@ -204,7 +204,7 @@ async def test_cdi_files_added_or_changed_after_startup_are_loaded(
     described: Path, autojump_clock: object, nursery: trio.Nursery
 ) -> None:
     late = described.with_name("late")
-    watch = DeviceWatch({}, find=True, folders=[late])
+    watch = DeviceWatch({}, find=True, directories=[late])
     assert watch.instances == {}
     send, changes = trio.open_memory_channel[Instances](0)
     nursery.start_soon(watch.run, send.send)
