@@ -144,9 +144,10 @@ class Queries:
         return {each: services.serving(each) for each in services.table.services()} if services.table.settled else None
 
     def service_address_steps(self) -> dict[str, int]:
-        """Map each service's key to its `address_step`, which selects another address after a collision.
+        """Map each service's key to its `address_step`, which selects another IP address after a collision.
 
-        The oldest service comes first, on every node.
+        The keys are ordered from the oldest service to the newest, so that all nodes resolve collisions in the same
+        way.
         """
         services = sorted(self.parts.services.definitions.all(), key=lambda each: (each.born, each.key))
         return {each.key: each.address_step for each in services}
@@ -268,7 +269,10 @@ class Queries:
         ]
 
     def held_jobs(self, homes: Collection[str], job_filter: JobFilter) -> list[JobSummary]:
-        """Return partial summaries of the jobs of `homes` that have tasks on this node."""
+        """Return summaries of the jobs that have tasks on this node and whose home node is in `homes`.
+
+        The summaries are partial, because they cover only the local tasks.
+        """
         held = self.parts.executor.allocations().values()
         return list(held_jobs(held, self.parts.node, homes, job_filter))
 

@@ -112,10 +112,7 @@ def next_step(goal: RolloutGoal, instances: Sequence[RolloutInstance]) -> Rollou
 
 
 def are_on_distinct_nodes(instances: Sequence[RolloutInstance]) -> bool:
-    """Return whether every instance runs on a different node.
-
-    If several instances already share a node's directory, more instances may share it too.
-    """
+    """Return whether no two instances are on the same node, ignoring those that are unplaced or stopping."""
     nodes = [each.node for each in instances if each.node and not each.leaving]
     return len(set(nodes)) == len(nodes)
 

@@ -71,9 +71,9 @@ class VersionedMap(Generic[E]):
         return len(self._entries) >= self._entries_max
 
     def version_for(self, name: str, unix_s: float) -> int:
-        """Return the version for a new change to `name`.
+        """Return the version number for a new change to `name`, which is higher than that of its current entry.
 
-        If the map is full, a new name gets a version above that of the oldest tombstone, which it replaces.
+        If the map is full, a new name also gets a higher version than the oldest tombstone, so that it can evict it.
         """
         old, oldest = self._entries.get(name), self._oldest_tombstone() if self.full else None
         return max(next_version(old, unix_s), oldest.version + 1 if old is None and oldest is not None else 0)

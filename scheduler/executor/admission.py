@@ -55,9 +55,9 @@ class Admission(NodePart):
         return self.refusal_for(fx, home, request)
 
     def raise_fence(self, id_: AllocationId) -> None:
-        """Prevent this attempt and all older attempts of its task from starting here.
+        """Prevent this attempt and all older attempts of its task from starting on this node in the future.
 
-        The oldest entries are dropped once the fence has more than `FENCE_ENTRIES_MAX`.
+        Only the `FENCE_ENTRIES_MAX` most recently barred tasks are remembered.
         """
         key = (id_.job, id_.index)
         self._fence[key] = max(id_.attempt, self._fence.get(key, 0))

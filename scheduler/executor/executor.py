@@ -274,9 +274,9 @@ class Executor(Component):
             self._stop(fx, local, local.unhealthy)
 
     def on_condition(self, fx: Effects, event: ContainerCondition) -> None:
-        """Forward a container's condition to its home node.
+        """Record a container's status (setup activity, health and freezing), and forward it to the job's home node.
 
-        An unhealthy task is stopped if its specification requires that. The home node decides what happens next.
+        An unhealthy task is stopped if its specification requires that. The home node decides whether it restarts.
         """
         local = self._allocations.get(event.id)
         if local is None or local.result is not None:
@@ -529,7 +529,7 @@ class Executor(Component):
             fx.act(StartContainer(local.allocation))
 
     def _adopt(self, fx: Effects, allocation: Allocation) -> None:
-        """Track a long-running task of a task range as a regular allocation, using capacity that the range released."""
+        """Give a long-running task from a batch (task range) its own allocation, using capacity the batch freed."""
         if allocation.id not in self._allocations:
             self.admission.raise_fence(allocation.id)
             self._admit(fx, LocalAllocation(allocation))
@@ -562,7 +562,7 @@ class Executor(Component):
         self.reporter.push()
 
     def _acknowledge_placement(self, fx: Effects, request: Admit) -> None:
-        """Notify the queue leader that its placement was processed, along with a report that shows the outcome."""
+        """If the queue leader placed these tasks, notify it that they were admitted or refused, and send a report."""
         if request.epoch:
             self.reporter.push()
             self.reporter.leader_updates.acknowledge_placement(

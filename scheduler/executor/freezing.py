@@ -126,7 +126,10 @@ class PreemptionFreezer(NodePart):
         return [task for task in owed if task.cpu_milli]
 
     def tiers(self) -> set[int]:
-        """Return the preemption tiers of frozen tasks that have regained some CPU, which a higher tier could take."""
+        """Return the preemption tiers of the frozen tasks that have CPU reserved again while they wait to thaw.
+
+        A job of a higher tier could take that CPU.
+        """
         return {self._tier(task) for id_, task in self._frozen.items() if self._has_cpu(id_, task)}
 
     def grace_s(self, local: LocalAllocation) -> float:
@@ -139,7 +142,10 @@ class PreemptionFreezer(NodePart):
         return 0.0 if lent else local.allocation.spec.stop_grace_s
 
     def condition(self, local: LocalAllocation) -> Condition:
-        """Return a task's condition, including the job that it is frozen for and its freeze totals."""
+        """Return the status to report for a task, with its freezes by preemption filled in.
+
+        These are the job for which it is currently frozen, if any, and the count and duration of its earlier freezes.
+        """
         condition = (
             replace(local.condition, freeze_totals=local.freeze_totals)
             if local.freeze_totals is not None

@@ -54,7 +54,10 @@ class NodeHolds:
         return min((entry.until_s for entry in self._holds.values() if entry.until_s > now), default=inf)
 
     def on_hold_capacity(self, now: float, hold: HoldCapacity) -> None:
-        """Reserve or release capacity for a waiting job as the queue leader requests, unless that is outdated."""
+        """Reserve or release capacity for a waiting job as the queue leader requests.
+
+        The message is ignored if a newer one has arrived, or if the attempt that it refers to has already started here.
+        """
         self._expire(now)
         existing = self._holds.get(hold.job) or self._tombstones.get(hold.job)
         if existing is not None:

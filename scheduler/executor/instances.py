@@ -55,7 +55,10 @@ class InstanceAnnouncer(Component):
             self.on_changed(local)
 
     def on_changed(self, local: LocalAllocation) -> None:
-        """Note that an allocation was admitted, started, changed health, began to stop or finished."""
+        """Mark a service's local instances to be announced to other nodes again, because one allocation has changed.
+
+        Call this when an allocation is admitted, starts, changes health, begins to stop or finishes.
+        """
         allocation = local.allocation
         if allocation.spec.service is None:
             return
@@ -134,7 +137,7 @@ def _key(allocation: Allocation) -> str:
 
 
 def _is_state_known(local: LocalAllocation) -> bool:
-    """Return whether the health of a container that was found running is known."""
+    """Return whether a container is running, and either has a health check result or has no health check."""
     has_verdict = local.condition.health in (HealthState.HEALTHY, HealthState.UNHEALTHY)
     return local.running and (has_verdict or not is_checked(local.allocation.spec, local.condition))
 

@@ -87,10 +87,10 @@ class UsageLearning(Component):
             restore_history(self.overcommit, value)
 
     def on_measured(self, fx: Effects, event: ResourcesMeasured) -> bool | None:
-        """Record a sample. The first sample of a new step completes the previous step.
+        """Record a measurement of the tasks' usage. The overcommit model is updated once per sampling interval.
 
-        Return whether the tasks' CPU demand within their requests exceeded the capacity, or None if tasks were not
-        sampled.
+        Return whether the tasks' CPU demand, capped at their requests, exceeded the node's capacity. Return None if the
+        measurement includes no task usage.
         """
         self.overcommit.swap_bytes = event.swap_bytes
         if event.tasks is None:

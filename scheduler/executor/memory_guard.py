@@ -101,10 +101,11 @@ class MemoryGuard(NodePart):
         )
 
     def guarded(self) -> list[AllocationId]:
-        """Return the tasks whose memory must be monitored.
+        """Return the tasks whose memory use must be monitored.
 
-        These are the burstable tasks, or all tasks if memory is overcommitted. Sleeping sites cannot grow and are
-        excluded. If that leaves no task, the longest-sleeping site is returned, if any.
+        These are the tasks that may exceed their request, or all tasks if memory is overcommitted. Frozen site
+        containers cannot grow and are excluded. If that leaves no task, the site that has been frozen longest is
+        returned, if any.
         """
         overcommitted = self._is_overcommitted
         guarded = [
@@ -154,7 +155,10 @@ class MemoryGuard(NodePart):
             self._cap(fx, id_, max(spec.request.memory_bytes, self._sizes.get(id_, 0)), share)
 
     def on_updated(self, fx: Effects, local: LocalAllocation) -> None:
-        """Reset a task's cap after an attempt to change its limits, which leaves the current cap unknown."""
+        """Set a task's temporary memory cap again after an update of its limits, which may have overwritten the cap.
+
+        The cap is removed if the task can no longer use more memory than it requested.
+        """
         id_ = local.allocation.id
         cap_bytes, _ = self._caps.pop(id_, (0, False))
         self._sites.discard(id_)
@@ -222,7 +226,10 @@ class MemoryGuard(NodePart):
         return {id_: distributable * weights[consumer] // total_weight for id_, consumer in consumers.items()}
 
     def _cap(self, fx: Effects, id_: AllocationId, base_bytes: int, share_bytes: int) -> None:
-        """Cap a task's memory, or remove the cap if it would exceed the task's limit. Small changes are skipped."""
+        """Cap a task's memory at `base_bytes + share_bytes`, or remove the cap if that reaches the task's own limit.
+
+        Small changes of the cap are skipped.
+        """
         size_bytes = base_bytes + share_bytes
         if size_bytes >= _limit_bytes(self._allocations[id_].allocation.spec):
             size_bytes = 0

@@ -137,7 +137,7 @@ class NodePreemption(NodePart):
             self._cancel_request(fx, home, id_)
 
     def on_home_unreachable(self, fx: Effects, home: str) -> None:
-        """Cancel the requests to an unreachable home node, which cannot approve them."""
+        """Cancel the requests to preempt tasks of an unreachable home node, because it cannot approve them."""
         for id_ in self._requested_from(home):
             self._cancel_request(fx, home, id_)
 
@@ -149,7 +149,10 @@ class NodePreemption(NodePart):
         self._requests.on_timeout(fx, home)
 
     def flush(self, fx: Effects) -> None:
-        """Send pending requests at the end of an event, and update the reported preemptible capacity if it changed."""
+        """Send pending preemption requests to home nodes, and update the preemptible capacity in this node's report.
+
+        Call this at the end of an event.
+        """
         self._requests.flush(fx)
         version = self._reporter.version, self._job_policy.settings.digest
         if version == self._scanned_version:
@@ -237,8 +240,9 @@ class NodePreemption(NodePart):
         return self._capacity.free_without(gone, frozen)
 
     def _tiers(self, now: float) -> tuple[PreemptibleCapacity, ...]:
-        """Return, for each tier, the capacity that is free if all tasks up to it are preempted and stopping tasks
-        exit.
+        """Return, for each preemption tier, the capacity that would be free if all tasks up to it were preempted.
+
+        Tasks that are already stopping count as having exited.
         """
         ready = [each for each in self._preemptible(now) if each.from_s <= now]
         tiers = []

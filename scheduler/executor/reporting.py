@@ -176,7 +176,10 @@ class NodeReporter(Component):
         self.push()
 
     def measure(self, now: float, measured: ResourcesMeasured) -> None:
-        """Apply a new measurement. Raises InvalidSpec if the report would become too large to gossip."""
+        """Store a new measurement of this node's resources and labels, and mark the node's report for rebuilding.
+
+        Raises InvalidSpec if the labels are too large to gossip.
+        """
         old, self.measured = self.measured, measured
         had_fault = self._report is not None and bool(self._report.trouble)
         if self.clock_check.measure(now, measured.unix_s):
@@ -217,7 +220,10 @@ class NodeReporter(Component):
         self._push_due = True
 
     def send_to(self, fx: Effects, to: str) -> None:
-        """Send the latest report to a node, at most once per event. Local roles read it from the shared view."""
+        """Send this node's latest resource report to the node `to`, unless it was already sent there in this event.
+
+        Nothing is sent to the local node, which reads the report from the shared cluster view.
+        """
         if self.measured is None:
             return
         self._hooks.before_sending(fx)
@@ -273,9 +279,9 @@ def _without_zeros(amount: Resources) -> Resources:
 
 
 def _after_cpu_owed(releases: list[Release], owed: list[CpuOwed]) -> list[Release]:
-    """Return the expected capacity releases, minus the CPU that frozen tasks need in order to thaw.
+    """Adjust the forecast of when capacity becomes free (`releases`) for the CPU that frozen tasks need to resume.
 
-    Frozen tasks get their `owed` CPU first, and release their full request when they finish.
+    Freed CPU goes to the frozen tasks in `owed` first. Each of them then frees its full request when it finishes.
     """
     remaining, numbers = [], itertools.count()
     upcoming = [(at_s, next(numbers), amount) for at_s, amount in releases]

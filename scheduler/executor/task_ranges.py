@@ -97,9 +97,10 @@ class NodeRanges(NodePart):
             )
 
     def on_check(self, fx: Effects, home: str, check: CheckRange) -> None:
-        """Limit a task range to the number of tasks that its home node requests, and respond with its status.
+        """Respond to a home node's request for the status of a batch of tasks (task range).
 
-        An unknown range is recorded as closed, so that it never starts.
+        The batch is first shortened to `check.keep` tasks. An unknown batch is recorded as closed, so that it never
+        starts if it arrives later.
         """
         local_range = self._ranges.get(check.id)
         if local_range is not None and local_range.home == home:

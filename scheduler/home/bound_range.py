@@ -60,9 +60,10 @@ class RangeSizer:
         self.known = True
 
     def learn(self, bound: BoundRange) -> None:
-        """Size the job's next task ranges to twice the tasks per slot that the finished range `bound` started.
+        """Adjust the size of the job's next batches of tasks (task ranges) after the batch `bound` has finished.
 
-        A range that is too long costs little, because the node returns the unstarted tasks.
+        The size per parallel slot grows to twice the number of tasks per slot that `bound` started. A batch that is too
+        long costs little, because the node returns the unstarted tasks.
         """
         twice = 2 * bound.started // max(1, bound.initial_slots)
         self.per_slot = max(twice, self.per_slot if bound.started >= bound.keep else PER_SLOT_MIN)

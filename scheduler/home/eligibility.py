@@ -120,7 +120,10 @@ class Eligibility(Component):
             self.job_watches.unwatch(each.job, job.record.owner, job.id)
 
     def review(self, fx: Effects, job: Job) -> Job:
-        """Recompute a job's pending reasons."""
+        """Recompute the reasons that prevent a job from starting, such as holds and dependencies, and return the job.
+
+        A timer is set if a reason depends on the time.
+        """
         self._recheck_times.clear()
         job.pending_reasons = () if job.finished else tuple(self._pending_reasons(fx, job))
         if self._recheck_times:
@@ -255,9 +258,10 @@ class Eligibility(Component):
         return state
 
     def _mark_satisfied(self, fx: Effects, job: Job, position: int, **fields: object) -> None:
-        """Record a dependency as permanently satisfied.
+        """Store that the dependency at `position` in the job's list is permanently satisfied.
 
-        Stop watching the other job unless another dependency needs it.
+        `fields` are further changes to the job's record. The other job is no longer watched unless another dependency
+        needs it.
         """
         self._update_record(fx, job, met=(*job.record.met, position), **fields)
         after = job.spec.queueing.after

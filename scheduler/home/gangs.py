@@ -97,7 +97,10 @@ class Gangs(HomeComponent):
     # --- Responses from nodes
 
     def reserved(self, fx: Effects, job: Job, id_: AllocationId, node: str) -> None:
-        """Handle a node's reservation for a member. Start the gang once all members are reserved."""
+        """Record that a node has reserved capacity for one task of a gang.
+
+        The gang starts once capacity is reserved for all of its tasks.
+        """
         state = self._placements.get(job.id)
         if state is None or state.starting:
             # A late response to the reservation request must not acknowledge the start request.
@@ -108,7 +111,10 @@ class Gangs(HomeComponent):
             self._start(fx, job, state)
 
     def admitted(self, job: Job, index: int) -> None:
-        """Handle the admission of a member. The placement is complete once all members are admitted."""
+        """Record that a node has accepted the request to start one task of a gang.
+
+        The gang's placement is complete once all of its tasks are accepted.
+        """
         state = self._placements.get(job.id)
         if state is not None and state.starting:
             state.missing.pop(index, None)
@@ -117,7 +123,10 @@ class Gangs(HomeComponent):
                 self._timeouts.pop(job.id, None)
 
     def refused(self, fx: Effects, job: Job, indices: Sequence[int], reason: str) -> None:
-        """Handle a node's refusal of some members, by substituting another node or aborting the placement."""
+        """Handle a node's refusal of some tasks of a gang, by substituting another node or aborting the placement.
+
+        If the gang is already starting, the refusal is handled as the loss of a task.
+        """
         state = self._placements.get(job.id)
         gang = _gang(job)
         if state is None or state.starting:
@@ -159,7 +168,7 @@ class Gangs(HomeComponent):
             self._attempts.send_admit_request(fx, AllocationId(job.id, index, record.attempt), record.node, options)
 
     def on_gang_timeout(self, fx: Effects, job_id: int) -> None:
-        """Abort a placement whose nodes have not all agreed shortly before the reservations expire."""
+        """Return a gang to the queue because some of its nodes have not reserved capacity in time."""
         state, job = self._placements.get(job_id), self._jobs.get(job_id)
         if state is not None and job is not None and not state.starting:
             self._timeouts[job.id] = min(self._timeouts.get(job.id, 0) + 1, GANG_RESERVE_FACTOR_MAX)
@@ -174,7 +183,12 @@ class Gangs(HomeComponent):
     # --- Exits
 
     def ended(self, fx: Effects, job: Job, index: int, result: Result, may_retry: bool) -> None:
-        """Handle the exit or setup failure of a member's latest attempt."""
+        """Handle the exit or setup failure of one task of a gang.
+
+        A setup failure requeues the whole gang if `may_retry` is true and no task has finished. Any other failure
+        cancels the remaining tasks. If the task ran the gang's batch script and succeeded, the remaining tasks are
+        released.
+        """
         if result.success:
             self._task_actions.advance(fx, job, index, Transition.SUCCEED, result=result)
             if job.spec.has_leader:
@@ -189,7 +203,11 @@ class Gangs(HomeComponent):
     def lost(
         self, fx: Effects, job: Job, index: int, reason: str, may_retry: bool, result: Result | None = None
     ) -> None:
-        """Handle a member that was lost or evicted. The gang can be requeued only if no member has finished."""
+        """Handle the loss or eviction of one task of a gang.
+
+        The whole gang is requeued if `may_retry` is true and no task has finished. Otherwise the task is marked as lost
+        and the others are cancelled.
+        """
         if index not in job.live:
             return  # Already stopped when another member on its node was lost.
         if may_retry and not job.has_finished_task:

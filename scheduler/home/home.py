@@ -191,15 +191,15 @@ class Home(Component):
                 self._on_reviewed(fx, self.eligibility.review(fx, job))
 
     def _may_run(self, job_id: int, now: float) -> bool:
-        """Return whether a job from a lost ledger may still have running tasks.
+        """Return whether a job whose record was lost with an earlier ledger may still have running tasks.
 
-        Nodes stop them after a grace period.
+        Nodes stop such tasks after `orphan_grace_s`.
         """
         lost_s = self.job_ids.lost_s(job_id, self._job_policy.wall.unix_s(now))
         return lost_s is not None and lost_s < self._config.orphan_grace_s
 
     def _assume_admitted(self, fx: Effects, job: Job) -> None:
-        """Mark requested attempts as admitted.
+        """Mark a job's attempts that await a node's response as admitted, because the ledger may be out of date.
 
         They may have run since the ledger was written, and must not start twice.
         """
@@ -210,9 +210,10 @@ class Home(Component):
                 put_task(fx, job.id, index, record)
 
     def _repair_gang(self, fx: Effects, job: Job) -> None:
-        """Repair a gang that lost some of its rows.
+        """Restore a gang to a consistent state after the ledger lost the records of some of its tasks.
 
-        It is requeued as a whole, or cancelled if a member has finished.
+        The gang is cancelled if one of its tasks has finished. Otherwise it is handled as if a running task had been
+        lost.
         """
         reason = "part of the job's record was lost from the ledger"
         if job.waiting and job.has_finished_task:
@@ -443,7 +444,10 @@ class Home(Component):
         return f"{status}; its tasks {consequence}{f' in {max(0.0, due_s - now):.0f} s' if now < inf else ''}"
 
     def on_lease_expired(self, fx: Effects, id_: AllocationId) -> None:
-        """Resume the handling of a lost attempt after its last possible lease has expired."""
+        """Retry a task from a failed node, or mark it as lost, now that its lease has expired.
+
+        The expiry guarantees that the old attempt is no longer running.
+        """
         job = self._jobs.get(id_.job)
         if job is not None and id_.index in job.live and job.tasks[id_.index].attempt == id_.attempt:
             self._restarts.attempt_lost(fx, job, id_.index, job.tasks[id_.index].reason)

@@ -194,7 +194,10 @@ class Intake(Component):
         return job.id
 
     def _with_ids(self, fx: Effects, array: ArrayRange, unix_s: float) -> ArrayRange:
-        """Reserve job IDs for the elements of the array that was just accepted."""
+        """Try to reserve a job ID for each element of a new array.
+
+        Return the array with `elements_have_ids` set to whether that succeeded.
+        """
         has_ids = self._job_ids.reserve_element_ids(len(array) - 1, unix_s)
         if has_ids:
             self._job_ids.save_sequence(fx)

@@ -32,8 +32,9 @@ _decoder = msgspec.json.Decoder(Timelines)
 
 
 def last_sequence(rows: Rows, number: int = 0) -> int:
-    """Return the highest sequence number that a ledger records for a node number. 0 selects the home's latest
-    number.
+    """Return the highest sequence number among the job IDs that a ledger has issued under the node number `number`.
+
+    A job ID consists of a sequence number and a node number. If `number` is 0, the ledger's latest node number is used.
     """
     timelines, newest = stored_timelines(rows), last_number(rows)
     number = number or newest
@@ -78,10 +79,11 @@ class JobIds:
         return make_job_id(self._sequence, self._number)
 
     def reserve_element_ids(self, count: int, unix_s: float) -> bool:
-        """Reserve the next `count` IDs for the elements of an array. Return False if that is not safe.
+        """Reserve the next `count` job IDs for the elements of an array. Return False if that is not safe.
 
-        A later timeline must never issue these IDs again, so they must not exceed the time-based sequence number. That
-        can happen for about a minute after the home lost its ledger, or if the clock is not set.
+        After a loss of the ledger, IDs restart from a value that is derived from the clock. IDs above the current such
+        value could be issued twice, so they are not reserved. This can happen for about a minute after such a loss, or
+        if the clock is not set.
         """
         if self._sequence + count > sequence_at(unix_s, self._number):
             return False
@@ -89,9 +91,9 @@ class JobIds:
         return True
 
     def save_sequence(self, fx: Effects) -> None:
-        """Store the current sequence number.
+        """Write the counter from which job IDs are allocated to the ledger.
 
-        This is needed when the job rows no longer imply it: after a job is dropped or element IDs are reserved.
+        This is needed when the stored jobs no longer imply it, after a job is deleted or IDs are reserved for an array.
         """
         put_meta_number(fx, "sequence", self._sequence)
 

@@ -209,7 +209,7 @@ class Job:
             self.first_start_unix_s = min(self.first_start_unix_s or unix_s, unix_s)
 
     def set_condition(self, index: int, condition: Condition) -> bool:
-        """Record the condition of a live task, and return whether it changed."""
+        """Record a live task's status (setup activity, health and freezing), and return whether it changed."""
         changed = self.conditions.get(index, NO_CONDITION) != condition
         if condition == NO_CONDITION:
             self.conditions.pop(index, None)
@@ -230,7 +230,10 @@ class Job:
 
     @property
     def quotes_failures(self) -> bool:
-        """Whether the next failed task's last output lines may be stored in its record."""
+        """Whether the last output lines of the next task that fails may be stored in its record.
+
+        A large array stores them only for its first failures, up to `QUOTED_TASKS_MAX`.
+        """
         return self._failures <= QUOTED_TASKS_MAX or len(self.indices) <= QUOTED_TASKS_MAX
 
     # --- Waiting tasks
@@ -255,7 +258,10 @@ class Job:
 
     @property
     def slots(self) -> int:
-        """The number of tasks that may be running now: the live tasks plus the parallel slots of its task ranges."""
+        """The number of this job's tasks that may be running now.
+
+        It counts the individually placed tasks, plus the tasks that each batch on a node (task range) runs at once.
+        """
         return len(self.live) + sum(each.slots for each in self.ranges.values()) if self.ranges else len(self.live)
 
     @property
@@ -317,11 +323,17 @@ class Job:
         return chosen
 
     def is_among(self, index: int, chosen: Ranges) -> bool:
-        """Return whether a task's position is in `chosen`. An empty `chosen` matches all tasks."""
+        """Return whether the task `index` is selected by `chosen`. An empty `chosen` selects all tasks.
+
+        `chosen` contains zero-based positions in the job's list of task indices.
+        """
         return not chosen or ranges_contain(chosen, self.indices.index(index))
 
     def live_among(self, chosen: Ranges) -> list[int]:
-        """Return the live tasks at the `chosen` positions, or all live tasks if `chosen` is empty."""
+        """Return the indices of the placed, unfinished tasks at the array positions `chosen`.
+
+        An empty `chosen` selects all tasks.
+        """
         return [index for index in self.live if self.is_among(index, chosen)]
 
     def release_tasks(self, indices: Ranges) -> None:
@@ -346,13 +358,16 @@ class Job:
         return self._untried.take_many(count)
 
     def return_unstarted(self, indices: Iterable[int]) -> None:
-        """Make tasks available for placement again, because their node never started them in its task range."""
+        """Make tasks available for placement again, because the node that received them in a batch never started them.
+
+        Tasks that were cancelled in the meantime stay cancelled.
+        """
         self._untried.add(subtract_ranges(self._positions_of(indices), self.record.cancelled_tasks), self.record.holds)
 
     def uncancel(self, index: int) -> None:
-        """Undo the cancellation of an unattempted task, because it had already started in a task range.
+        """Remove a task from the job's `cancelled_tasks`, the set of tasks that were cancelled before they started.
 
-        The caller gives the task its own record.
+        Use this when a node reports that it had already started the task. The caller must create the task's record.
         """
         cancelled = subtract_ranges(self.record.cancelled_tasks, self._positions_of((index,)))
         self.record = msgspec.structs.replace(self.record, cancelled_tasks=cancelled)
@@ -382,7 +397,10 @@ class Job:
             self.retry_now(index)
 
     def clear_waiting(self, chosen: Ranges = ()) -> list[int]:
-        """Remove and return the tasks at the `chosen` positions that are waiting for a retry."""
+        """Cancel the pending retries of the tasks at the array positions `chosen`, and return those tasks' indices.
+
+        An empty `chosen` selects all tasks.
+        """
         waiting = [*self._retries, *self._held_retries, *self._delayed]
         cleared = [index for index in waiting if self.is_among(index, chosen)]
         removed = set(cleared)
@@ -392,7 +410,7 @@ class Job:
         return cleared
 
     def resume(self) -> None:
-        """Rebuild the waiting tasks from the records after a restart."""
+        """Rebuild the in-memory lists of tasks that wait for a first attempt or a retry, after an agent restart."""
         tried = ((position, position) for position in map(self.indices.index, self.tasks))
         self._untried.remove(union_ranges(tried, self.record.cancelled_tasks, self._bound))
         self._cancelled_untried = size(self.record.cancelled_tasks)

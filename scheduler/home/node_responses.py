@@ -74,7 +74,10 @@ class NodeResponses(HomeComponent):
                 self._gangs.reserved(fx, job, id_, node)
 
     def on_refused(self, fx: Effects, node: str, response: Refused) -> None:
-        """Return refused attempts to the leader's queue."""
+        """Handle a node's refusal to run attempts. Their tasks return to the queue after a backoff.
+
+        A gang tries a substitute node first. A task that may already have run is handled by the job's `on_lost` policy.
+        """
         job = self._jobs.get(response.job)
         amounts = f": requested {response.need}, free {response.free}" if response.need or response.free else ""
         reason = f"{node} refused: {response.cause}{amounts}"
@@ -122,7 +125,7 @@ class NodeResponses(HomeComponent):
             self._handovers.task_changed(job, id_.index)
 
     def on_condition_changed(self, fx: Effects, node: str, id_: AllocationId, condition: Condition) -> None:
-        """Record a task's condition and publish the change."""
+        """Record a task's new status (setup activity, health and freezing), and publish events for the change."""
         job = self._jobs.get(id_.job)
         if job is None or not job.is_current(id_, node):
             return

@@ -133,7 +133,10 @@ class QueueClient(Component):
         return count
 
     def directive_done(self, job: Job) -> None:
-        """Send a job's new waiting count to the queue leader, which acknowledges the latest placement directive."""
+        """Acknowledge the queue leader's latest placement directive for a job.
+
+        The acknowledgement is a report of how many of the job's tasks still wait.
+        """
         self._send(job)
 
     def on_pending_job_status(self, fx: Effects, leader: str, status: PendingJobStatus) -> None:

@@ -79,9 +79,10 @@ class JobRetention(Component):
             del self._ended[owner], self._tasks_of[owner]
 
     def _largest_owner(self, owner: str) -> str:
-        """Return the owner who should lose a job: the one with the most tasks or jobs, whichever limit is exceeded.
+        """Return the user whose finished job should be deleted, because too many finished jobs or tasks are stored.
 
-        `owner` is checked first, which usually avoids comparing all owners.
+        If the task limit is exceeded, this is the user with the most tasks. Otherwise it is `owner` if that user has
+        more jobs than the average, or else the user with the most jobs.
         """
         if self._tasks > ENDED_TASKS_MAX:
             return max(self._ended, key=lambda each: self._tasks_of[each])

@@ -169,7 +169,11 @@ class TaskActions(Component):
             fx.job_changed(job.id)
 
     def stop_outdated(self, fx: Effects, node: str, id_: AllocationId) -> None:
-        """Stop an attempt that is no longer current, unless it belongs to another ledger or is being handed over."""
+        """Send a node a request to stop an attempt that is no longer its task's current attempt.
+
+        Nothing is sent if this ledger did not issue the job ID, or if the attempt may run until its replacement is
+        ready.
+        """
         if self._job_ids.has_issued(id_.job) and not self._may_keep_running(node, id_):
             fx.send(node, Stop(id_, "the attempt is outdated"))
 

@@ -183,9 +183,9 @@ class HomeRanges(HomeComponent):
         self._settle(fx, job, bound)
 
     def on_allocation_reported(self, fx: Effects, node: str, id_: AllocationId) -> None:
-        """Handle a node's report about an allocation.
+        """Create the task's own record if a node reports on a task that it received in a batch (task range).
 
-        The report can arrive before the message that announces a long-running task of a range.
+        This is needed because such a report can arrive before the message that announces that the task has started.
         """
         job = self._jobs.get(id_.job)
         if job is None or id_.attempt != FIRST_ATTEMPT:
@@ -207,9 +207,9 @@ class HomeRanges(HomeComponent):
             self._write(fx, bound)
 
     def _retry_unknown(self, fx: Effects, job: Job, bound: BoundRange, indices: Iterable[int], reason: str) -> None:
-        """Retry the tasks of a task range that may have run on its node.
+        """Retry those tasks of the batch `bound` for which it is unknown whether the node ran them.
 
-        This uses up their first attempt number, but does not count toward `attempts_max`.
+        The retry gets attempt number 2, but the possible first attempt does not count toward `attempts_max`.
         """
         for index in sorted(bound.left.intersection(indices)):
             if not job.is_cancelled(index):
@@ -223,10 +223,10 @@ class HomeRanges(HomeComponent):
         self._settle(fx, job, bound)
 
     def _settle(self, fx: Effects, job: Job, bound: BoundRange) -> None:
-        """Mark the job as changed, and drop the task range `bound` if the node has reported all of its tasks.
+        """Mark the job as changed, and drop the batch of tasks `bound` if its node has accounted for every task in it.
 
-        Dropping a range adjusts the size of later ranges. If the job has no more tasks to place, some are taken back
-        from its slowest range.
+        The size of the job's next batches is then adjusted. If the job has no more tasks to place, unstarted tasks are
+        taken back from its slowest batch so that idle nodes can run them.
         """
         self._task_actions.mark_changed(fx, job)
         if bound.left:

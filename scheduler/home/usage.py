@@ -103,7 +103,7 @@ class UsageCounters:
         self._count(fx, job, _attempt_usage(job.spec, run_s, result))
 
     def ended_late(self, fx: Effects, job: Job, result: Result) -> None:
-        """Add the CPU time from the late result of an attempt that was already counted."""
+        """Add an attempt's CPU time to the usage totals, if its result arrived after the attempt was counted."""
         self._count(fx, job, UsageTotals(cpu_ms=result.cpu_ns // 1_000_000))
 
     def drop(self, fx: Effects, job_id: int) -> None:

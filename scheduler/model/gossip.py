@@ -76,7 +76,10 @@ _EVENTS_BY_STATE: dict[str, type[MemberDown | MemberFailed | MemberLeft | Member
 
 
 def to_member_event(name: str, state: str, up_event: MemberUp | None) -> Event | None:
-    """Return the event for a member's new gossip state. `up_event` is returned if the member is alive."""
+    """Return the scheduler event for the node `name` entering the gossip membership state `state`.
+
+    For a live node, this is the caller's `up_event`.
+    """
     return _EVENTS_BY_STATE[state](name) if state in _EVENTS_BY_STATE else up_event
 
 

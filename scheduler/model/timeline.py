@@ -149,16 +149,19 @@ def unix_s_of(sequence: int, number: int) -> float:
 
 
 def sequence_at(unix_s: float, number: int) -> int:
-    """Return the sequence number that corresponds to a Unix time. No timeline that starts later has a lower one."""
+    """Convert a Unix time to the sequence part of a job ID, for the home node with the node number `number`.
+
+    A home that loses its ledger later resumes issuing IDs at or above this value.
+    """
     return int((unix_s - ZERO_UNIX_S) * _rate_for(number).per_s)
 
 
 def first_sequence(unix_s: float, number: int, last: int = 0, jitter: float = 0.0) -> int:
-    """Return the first sequence number of a new timeline, other than a home's first.
+    """Return the sequence number at which a home node resumes issuing job IDs when its ledger may have lost some.
 
-    `last` is the highest sequence number that the ledger records for this node number. If the clock gives a lower
-    number, the clock is or was wrong, and IDs above `last` may have been issued. The timeline then starts above `last`,
-    at an offset that `jitter` (0 to 1) selects.
+    The number is derived from the time `unix_s`. `last` is the highest sequence number that the ledger records for the
+    node number `number`. If the derived number is not above `last`, the clock is or was wrong. The result is then above
+    `last` by an offset that `jitter` (0 to 1) selects.
 
     Raises ClockUnset if the clock is wrong by years.
     """

@@ -129,7 +129,7 @@ class PeakEstimator:
 
     @property
     def days_known(self) -> float:
-        """The number of days of observations, including the credit for a profile from other nodes."""
+        """The number of days of CPU usage that the model has observed, plus a credit for data from other nodes."""
         return self.steps / STEPS_PER_DAY + self.borrowed_days
 
     def initialize_from(self, profile: DailyProfile) -> None:
@@ -146,10 +146,10 @@ class PeakEstimator:
     def learn(
         self, step_number: int, samples: Sequence[Sample], available: float, overload_fraction: float | None = None
     ) -> None:
-        """Update the model with the samples of one step.
+        """Update the CPU usage model with each task's usage in one sampling interval (five minutes by default).
 
-        `step_number` is counted from a midnight. `overload_fraction` is the fraction of the step in which demand
-        exceeded capacity, if the caller measured it more precisely.
+        `step_number` counts the intervals since a midnight. `available` is the capacity in cores. `overload_fraction`
+        is the fraction of the interval in which demand exceeded capacity, if the caller measured it.
         """
         total, requested = sum(each.used for each in samples), sum(each.request for each in samples)
         if not self.share and requested:
@@ -235,10 +235,9 @@ class PeakEstimator:
         return max(each.busy for each in self.hours) * unseen
 
     def _tail_ratio(self) -> float:
-        """Return the ratio of actual to predicted demand that is exceeded only with the accepted risk.
+        """Return the ratio of actual to predicted CPU demand that is exceeded with a probability of only `risk`.
 
-        The ratio is extrapolated from the mean and spread of the worst observed steps, whether they came from noise or
-        bursts.
+        The ratio is extrapolated from the mean and standard deviation of the worst observed sampling intervals.
         """
         if not self.peaks:
             return 1.0

@@ -96,9 +96,10 @@ class MemoryEstimator:
         self.margin = 1.0
 
     def learn(self, used: Iterable[tuple[Hashable, Relatives, float, float]], *, overloaded: bool) -> None:
-        """Update the model with each live task's peak and request in one step.
+        """Update the memory usage model with one sampling interval.
 
-        `overloaded` means that the total usage exceeded the node's memory.
+        `used` lists (task, groups of similar tasks, peak bytes, requested bytes) for each live task. `overloaded` means
+        that the total usage exceeded the node's memory, which widens the safety margin.
         """
         self.margin = min(MARGIN_MAX, self.margin + MARGIN_STEP) if overloaded else 1 + (self.margin - 1) * MARGIN_DECAY
         live, peaks = dict[Hashable, Growth](), dict[int, list[float]]()

@@ -107,7 +107,7 @@ class NodeOvercommit:
 
     @property
     def is_learning(self) -> bool:
-        """Whether the CPU or memory ratio is learned."""
+        """Whether the CPU or memory overcommit ratio is learned from observed usage rather than configured."""
         return self.policy.cpu_permille is None or self.policy.memory_permille is None
 
     # --- Tasks on this node
@@ -135,7 +135,11 @@ class NodeOvercommit:
     def learn(
         self, step_number: int, uses: Mapping[Any, Use], allocatable: Resources, overload_fraction: float | None = None
     ) -> None:
-        """Update the models with the tasks' usage in one step. See `PeakEstimator.learn`."""
+        """Update the CPU and memory usage models with each task's usage in one sampling interval.
+
+        The predicted peak usage is then recomputed. See `PeakEstimator.learn` for `step_number` and
+        `overload_fraction`.
+        """
         seen = [(key, claim, uses[key]) for key, claim in self._claims.items() if key in uses]
         samples = [
             Sample(key, claim.relatives, requested_cores, min(requested_cores, use.cores))

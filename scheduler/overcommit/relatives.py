@@ -55,11 +55,14 @@ class Level:
 
     @property
     def mean(self) -> float:
-        """The mean daily usage, or 0 without observations."""
+        """The mean observed CPU usage in cores, corrected for how busy the node was. It is 0 without observations."""
         return self.used / self.busy if self.busy else 0.0
 
     def towards(self, prior: float) -> float:
-        """Return the mean CPU usage, smoothed towards `prior` as if that had been observed for `PRIOR_STEPS` steps."""
+        """Return the mean observed CPU usage, blended with the initial estimate `prior`.
+
+        `prior` has the weight of `PRIOR_STEPS` sampling intervals, so it matters less as observations accumulate.
+        """
         return (self.used + PRIOR_STEPS * prior) / (self.busy + PRIOR_STEPS)
 
 

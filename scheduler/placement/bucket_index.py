@@ -163,7 +163,10 @@ def _best_in_bucket(entries: Sequence[int], floor: int, seed: int, scan: Scan, b
 
 
 def _break_tie(entries: Sequence[int], index: int, seed: int, scan: Scan) -> int:
-    """Return the sort key of the node that `seed` selects among the fitting nodes that tie with `entries[index]`."""
+    """Choose among the fitting nodes with the same score as `entries[index]`, and return the winner's sort key.
+
+    The winner is the first node at or after `seed` on a hash ring.
+    """
     first = entries[index]
     level = first >> LEVEL_SHIFT
     if index + 1 < len(entries) and entries[index + 1] >> LEVEL_SHIFT == level:

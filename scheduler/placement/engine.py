@@ -284,7 +284,10 @@ class PlacementEngine:
     # --- Indexes
 
     def _index_for(self, key: Key) -> _CandidateIndex:
-        """Return the up-to-date index of candidate nodes for the queries with this key, creating it if necessary."""
+        """Return the search index of the nodes that are eligible for one kind of request, which `key` identifies.
+
+        The index is created if necessary, and updated with the node changes since its last use.
+        """
         if self._scaled != self._scale.version:
             self._candidates.clear()
             self._scaled = self._scale.version
@@ -311,9 +314,9 @@ class PlacementEngine:
         return candidates
 
     def _new_index(self, main: str) -> BucketIndex | GridIndex:
-        """Create an empty node index over the resource `main`.
+        """Create an empty search index of nodes by their free amount of the resource `main`.
 
-        Best fit with few distinct scores uses the faster GridIndex.
+        Best fit with few distinct scores uses the faster GridIndex. All other cases use a BucketIndex.
         """
         if self._policy.worst_fit:
             return BucketIndex(None)
@@ -424,10 +427,10 @@ class PlacementEngine:
         return candidates.index.all(main, rest, bonus, self._seed(seed), scan, need, avoid is NO_NODES)
 
     def _amounts(self, candidates: _CandidateIndex, request: Resources) -> tuple[int, int, Need | None]:
-        """Convert a request into the three arguments of an index search.
+        """Return the (amount, rest, need) arguments with which to search a node index for `request`.
 
-        They are the amount of the indexed resource, the fixed-point score of the other resources, and the pair (CPU,
-        memory). The pair is None unless the request consists of only those two.
+        `amount` is the request in the resource by which the index is sorted. `rest` is the fixed-point best-fit score
+        of the other resources. `need` is (CPU, memory), or None if the request includes other resources.
         """
         main = request.get(candidates.main) if candidates.extras else request.cpu_milli
         rest = self._scale.level(request) - main * self._scale.growth(candidates.main)

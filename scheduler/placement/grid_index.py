@@ -191,10 +191,10 @@ class GridIndex:
         return best & SLOT_MASK if best < known << POSITION_BITS else -1
 
     def _best_in_crowded_span(self, entries: list[int], at: int, until: int, origin: int, need: Need) -> int:
-        """Return the slot number of the fitting node in `entries[at:until]` that wins the tie-break, or -1.
+        """Return the slot number of the node in `entries[at:until]` that fits `need` and wins the tie-break, or -1.
 
-        The winner is nearest to `origin` on the ring. Each row (nodes with about the same free amount) is searched only
-        up to its first fitting node, which is faster than a linear scan if there are many nodes.
+        Each node has a position on a hash ring, and the first one at or after `origin` wins. Each row (nodes with about
+        the same free amount) is searched only up to its first fitting node, which is faster than a linear scan.
         """
         nearest = NO_RANK
         for begin, middle, end in self._rows(entries, at, until, origin, need):
@@ -232,7 +232,10 @@ class GridIndex:
         return -1
 
     def _update_missing(self, row: int, slot: int) -> None:
-        """Update the cache of CPU and memory amounts that no node in a grid row has, after the node `slot` changed."""
+        """Correct the cache that lets searches skip a row of the index, after the node `slot` in that row has changed.
+
+        The cache stores an amount of CPU and an amount of memory that no node in the row has free.
+        """
         missing = self._missing.get(row)
         if missing is not None:
             self._missing[row] = max(missing[0], self._cpus[slot] + 1), max(missing[1], self._memories[slot] + 1)
@@ -311,7 +314,10 @@ class GridIndex:
 
 
 def _ring_distances(entries: list[int], row: tuple[int, int, int], origin: int, scan: Scan) -> Iterator[int]:
-    """Yield the tie-break distance from `origin` to each fitting node in a row of the grid, nearest first."""
+    """Yield the distance from `origin` to each fitting node of a row on the tie-breaking hash ring, nearest first.
+
+    `row` gives three positions in `entries`: the row's start, the position of `origin`, and the row's end.
+    """
     begin, middle, end = row
     for first, until in ((middle, end), (begin, middle)):
         at = scan(entries, first, entries[until - 1]) if first < until else -1
@@ -321,9 +327,10 @@ def _ring_distances(entries: list[int], row: tuple[int, int, int], origin: int, 
 
 
 def _span(level: int, amount_level: int, rest: int, lowered: int) -> tuple[int, int]:
-    """Return the start and end keys of the entries that may fit a request, among the nodes with the score `level`.
+    """Return the lower and upper sort keys between which the nodes with the best-fit score `level` may fit a request.
 
-    `amount_level` and `rest` are the request's fixed-point scores in the indexed resource and in the others.
+    `amount_level` and `rest` are the request's fixed-point scores in the indexed resource and in the other resources.
+    `lowered` is the least by which a node's stored score exceeds the score of its free capacity.
     """
     limit = (level + 1 - lowered << FRACTION_BITS) - rest
     return (level << ROW_BITS | amount_level >> FRACTION_BITS) << POSITION_BITS, (

@@ -37,7 +37,10 @@ class Residue:
         self.resize(cpu, memory)
 
     def resize(self, cpu: int, memory: int) -> None:
-        """Change the size of the largest node. The learned request counts are retained."""
+        """Set the CPU and memory of the cluster's largest node, and rebuild the table of unusable free capacity.
+
+        The recorded counts of request sizes are retained.
+        """
         self._cpu, self._memory = max(cpu, 1), max(memory, 1)
         self._cpu_unit, self._memory_unit = -(-self._cpu // CELLS), -(-self._memory // CELLS)
         self._table: list[list[float]] = []
@@ -96,9 +99,10 @@ class Residue:
         self._table = table
 
     def _common(self) -> Iterable[Kind]:
-        """Yield the request sizes with the highest total demand, as (CPU, memory, size).
+        """Yield the requests that account for the most demand (count times size), as (CPU, memory, size).
 
-        CPU and memory are rounded to table cells. The size is the sum of their fractions of the largest node.
+        CPU and memory are given in units of 1/`CELLS` of the largest node. The size is the sum of their fractions of
+        that node.
         """
         demand = (
             (count * (size[0] / self._cpu + size[1] / self._memory), size) for size, count in self._counts.items()

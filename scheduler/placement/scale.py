@@ -21,7 +21,10 @@ class Scale:
         self.extra: dict[str, int] = {}
 
     def replace_size(self, old: Resources | None, new: Resources | None) -> None:
-        """Replace a node of size `old` with one of size `new`. None stands for no node."""
+        """Update the largest node size in each resource after a node joined, left or changed its capacity.
+
+        `old` is None for a node that joined, and `new` is None for a node that left.
+        """
         if old != new:
             for amounts, sign in ((old, -1), (new, 1)):
                 for dimension, amount in amounts.items() if amounts is not None else ():
@@ -48,9 +51,11 @@ class Scale:
         self.extra = growth
 
     def level(self, amount: Resources) -> int:
-        """Return the best-fit score of an amount, which is its mean fraction of the largest node over all resources.
+        """Return the best-fit score of `amount`, which measures its size relative to the cluster's largest node.
 
-        The score is counted in quantization steps, as a non-negative fixed-point number with `FRACTION_BITS`.
+        Each resource is divided by its largest node capacity, rounded up to a power of two. The mean of these fractions
+        is multiplied by the constructor's `steps`, the number of distinct scores. The result is a fixed-point integer
+        with `FRACTION_BITS` fractional bits.
         """
         cpu, memory = amount.cpu_milli, amount.memory_bytes
         total = (cpu * self.cpu if cpu > 0 else 0) + (memory * self.memory if memory > 0 else 0)
@@ -60,7 +65,7 @@ class Scale:
         return total
 
     def growth(self, dimension: str) -> int:
-        """Return how much the fixed-point score from `level` grows per unit of a resource."""
+        """Return how much one unit of a resource adds to the best-fit score that `level` computes."""
         if dimension == "cpu":
             return self.cpu
         return self.memory if dimension == "memory" else self.extra.get(dimension, 0)

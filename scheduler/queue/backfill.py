@@ -105,8 +105,9 @@ class BackfillReservation:
     def shadow_window(self) -> tuple[float, list[str]]:
         """Return the job's expected start time (the shadow time) and the nodes on which to hold capacity for it.
 
-        These are the nodes that become free last before that time. Releases within `SIMULTANEOUS_S` count as one, and
-        the shadow time is the last of them.
+        The nodes are those that become free last before that time, so that nodes that are free earlier can run other
+        jobs. Nodes that become free within `SIMULTANEOUS_S` of each other count as simultaneous, at the latest of their
+        times.
         """
         if self._window is None:
             self._window = self._find_window()
@@ -262,8 +263,10 @@ class BackfillPlan:
     def _plan_reservation(
         self, queued: QueuedJob, taken: dict[str, Resources], reservation: BackfillReservation | None
     ) -> BackfillReservation:
-        """Return a job's reservation given the capacity that is already `taken`, reusing its previous reservation if
-        possible.
+        """Compute when each eligible node will have capacity for a waiting job, and return this backfill reservation.
+
+        `taken` is the capacity on each node that is held for better-ranked jobs. The job's previous `reservation` is
+        updated in place if its request has not changed.
         """
         eligible = self._eligible_nodes(queued.eq_class.constraints)
         names: Iterable[str] = self._changed
@@ -288,9 +291,10 @@ class BackfillPlan:
         reservation.update(name, self._releases.earliest_free_s(node, amount if held is None else amount + held))
 
     def _holds_relaxed(self, before: dict[str, list[NodeReservation]]) -> bool:
-        """Return whether backfill has more scope than under the capacity holds `before`.
+        """Return whether the capacity held for waiting jobs leaves more room for backfill than the holds `before` did.
 
-        That is the case if a node with free capacity lost a hold, or the held job is now expected to start later.
+        That is the case if a node with free capacity lost a hold, or the job that it is held for is now expected to
+        start later.
         """
         for name, old in before.items():
             if name in self.free_nodes and old != (new := self.holds.get(name, [])):

@@ -168,7 +168,10 @@ class QueueLeader(Component):
         self._changed = True
 
     def _begin_epoch(self, fx: Effects) -> None:
-        """Start an epoch above any seen, with an empty queue, and request the waiting jobs of all homes."""
+        """Start a new term (epoch) as queue leader, with a higher number than any seen so far.
+
+        The queue is cleared, and all live home nodes are requested to send their waiting jobs.
+        """
         self._clear()
         self.epoch = (self.epoch_seen // EPOCH_RADIX + 1) * EPOCH_RADIX + self._epoch_suffix
         self.epoch_seen = self.directives.epoch = self._holds.epoch = self.epoch
@@ -332,9 +335,9 @@ class QueueLeader(Component):
                 self._timers.set(RERANK, fx.now + RERANK_PAUSE_S)
 
     def _run_or_wait(self, fx: Effects) -> None:
-        """Run a pass if anything has changed.
+        """Run a scheduling pass if the queue or the cluster has changed.
 
-        While a gang is finishing, delay the pass until all its capacity is reported.
+        While a gang is finishing, the pass is delayed until all of its nodes have reported the freed capacity.
         """
         changed = self._seen_version != self._view.version
         if changed and self.waitlist.queue and self._ending_gangs.should_wait(fx.now):
@@ -386,10 +389,10 @@ class QueueLeader(Component):
             self._send_waiting(fx)
 
     def _publish(self, fx: Effects) -> None:
-        """Publish the leader's status.
+        """Gossip the leader's epoch and queue length, once all home nodes have sent their waiting jobs.
 
-        A change between an empty and a non-empty queue is published immediately, because it closes or opens the fast
-        path. Other changes of the length are rate limited. Nothing is published until the homes have synced.
+        A change between an empty and a non-empty queue is published immediately, because homes may place tasks
+        themselves only while the queue is empty. Other changes of the length are rate limited.
         """
         if self._unsynced:
             return
@@ -399,8 +402,9 @@ class QueueLeader(Component):
             self._timers.set_if_unset(("publish", None), fx.now + self._config.leader_publish_s)
 
     def _has_urgent_update(self) -> bool:
-        """Return whether the epoch has changed, or the queue has become empty or non-empty, since the last
-        publication.
+        """Return whether the leader's status must be gossiped immediately.
+
+        That is the case if a new leadership epoch has begun, or if the queue has become empty or non-empty.
         """
         old = self._published
         return old is None or old[0] != self.epoch or bool(old[1]) != bool(self.waitlist.waiting)
@@ -411,9 +415,9 @@ class QueueLeader(Component):
         fx.act(Publish("leader", encode_gossip(LeaderStatus(self.epoch, self.waitlist.waiting)), load))
 
     def _send_positions(self, fx: Effects) -> None:
-        """Send the changed positions of the first jobs, and those of the other jobs in rotation.
+        """Send home nodes the queue positions of their jobs, where these have changed.
 
-        This bounds the message rate.
+        To bound the message rate, each call covers the first `POSITIONS_SENT_MAX` jobs and one batch of the others.
         """
         for position, job_id in enumerate(self.waitlist.queue.first(POSITIONS_SENT_MAX)):
             entry = self.waitlist.entries[job_id]

@@ -129,7 +129,10 @@ class PreemptionPlanner(Component):
             self._drop_node(preemption, node)
 
     def flush(self, fx: Effects) -> None:
-        """Send the pending requests. Call this at the end of an event, after the holds were sent."""
+        """Send the pending preemption requests to nodes.
+
+        Call this at the end of an event, after sending capacity holds.
+        """
         self._requests.flush(fx)
 
     # --- Helpers

@@ -191,10 +191,11 @@ class PriorityQueue:
         self._budget = budget
 
     def next_active(self, largest: Resources) -> int | None:
-        """Return the best-ranked job that is worth trying, and deactivate its class of identical jobs.
+        """Return the ID of the next job that the scheduling pass should try, or None if no job or no budget remains.
 
-        A class is active if it has gained a job or may fit since its last try. Classes that request more than `largest`
-        are deactivated and skipped. Return None if no class is active or the pass has used up its budget.
+        Jobs with identical requests form a class, and only the best-ranked job of an active class is returned. A class
+        becomes active when it gains a job or may fit, and this call deactivates it. Classes that request more CPU or
+        memory than `largest` are deactivated and skipped.
         """
         cpu_milli, memory_bytes = largest.cpu_milli, largest.memory_bytes
         while self._heap and self._budget > 0:

@@ -48,7 +48,10 @@ class QuotaTracker:
                 self.version += 1
 
     def on_up(self, home: str) -> None:
-        """Mark a returning home's quota usage as unconfirmed, because it may have forgotten its earlier reports."""
+        """Mark the quota usage of a home node that is reachable again as unconfirmed.
+
+        The usage is released in `on_sync_done` unless the home has reported it again by then.
+        """
         self._unconfirmed[home] = {name for name, homes in self._usage.items() if home in homes}
 
     def on_sync_done(self, home: str) -> None:

@@ -98,7 +98,7 @@ class ScheduleController(Component):
         self._timers.handle(schedule=self.on_timer, schedule_failover=self.definitions.take_over)
 
     def restore(self, fx: Effects, rows: Rows, jobs: Iterable[Job]) -> None:
-        """Restore the votes, runs and schedules from the ledger."""
+        """Load the schedules, their unfinished runs among `jobs`, and this node's stored approvals (votes) of runs."""
         self._settled_s = fx.now + STARTUP_DELAY_S
         for key, row in rows.get(META, {}).items():
             if key.startswith(VOTE):
@@ -110,17 +110,23 @@ class ScheduleController(Component):
     # --- Events
 
     def on_job(self, job_id: int) -> None:
-        """Handle a change in a job whose home is this node."""
+        """Track a changed local job if it is a run of a schedule. If it has finished, mark the schedule for a check."""
         job = self._jobs.get(job_id)
         if job is not None and (key := self._track_run(job)) and job.finished:
             self._dirty[key] = None
 
     def on_timer(self, fx: Effects, key: str) -> None:
-        """Reconcile a schedule because a run is due or votes are missing."""
+        """Mark a schedule to be checked for a due run at the end of this event.
+
+        The timer fires when a run is due, or while this node still needs the approval of other nodes to start one.
+        """
         self._dirty[key] = None
 
     def on_suspensions(self, fx: Effects, users: frozenset[str]) -> None:
-        """Review the schedules of users who were suspended or resumed. As after a pause, missed runs are dropped."""
+        """Mark the schedules of suspended or resumed users for a check.
+
+        Runs that were due during a suspension are skipped.
+        """
         for schedule in self.definitions.all():
             if schedule.owner in users:
                 self._dirty[schedule.key] = None
@@ -129,8 +135,10 @@ class ScheduleController(Component):
                     self.definitions.write(fx, schedule.key, replace(schedule, done=done), status_only=True)
 
     def on_vote_request(self, fx: Effects, controller: str, request: VoteRequest) -> None:
-        """Respond to a vote request, unless the schedule is unknown here or the time is too far ahead of the local
-        clock.
+        """Approve or refuse the request of the node `controller` to start a schedule's due run.
+
+        The response also lists the schedule's unfinished runs. No response is sent if the schedule is unknown here, or
+        if the run's time is too far ahead of the local clock.
         """
         key = request.schedule
         if key in self._votes and request.unix_s < self._wall.unix_s(fx.now) + LATE_S:
@@ -138,7 +146,11 @@ class ScheduleController(Component):
             fx.send(controller, VoteResponse(key, request.unix_s, granted, self._active_runs(key)))
 
     def on_older_ledger(self, fx: Effects) -> None:
-        """Refuse to vote on scheduled runs whose time has passed, because a restored ledger may lack recent votes."""
+        """Refuse from now on to approve the start of any run that was scheduled for a past time.
+
+        The ledger was restored from an older copy, so this node may have approved such a run before and lost the
+        record.
+        """
         now = Vote(ceil(self._wall.unix_s(fx.now)))
         for key in tuple(self._votes):
             self._vote(fx, key, now)
@@ -178,9 +190,11 @@ class ScheduleController(Component):
         return self.start(fx, schedule, unix_s, manual=self._manual_runs[schedule.key])
 
     def start(self, fx: Effects, schedule: Schedule, unix_s: int, running: Iterable[int] = (), manual: int = 0) -> Run:
-        """Start a run, or return a `Run` with the reason why it was skipped.
+        """Submit the job for one run of a schedule. Return a `Run` with the job ID or the reason for skipping it.
 
-        Owners can start a run at any time. A scheduled run must win a vote first.
+        `running` lists the jobs of unfinished earlier runs, to which the schedule's overlap policy applies. For a
+        scheduled run, the caller must first obtain the approval of a majority of the nodes. A manual run needs no
+        approval, and `manual` numbers those that start in the same second.
         """
         spec, running = schedule.spec, list(running)
         if running and schedule.overlap is not Overlap.REPLACE:
@@ -275,7 +289,10 @@ class ScheduleController(Component):
         return replace(run, state=job.state.value) if job is not None and job.finished else run
 
     def _check_due(self, fx: Effects, schedule: Schedule, unix_s: float) -> None:
-        """Start the vote for a run that is due, or set the timer for the next one."""
+        """Request the other nodes' approval to start a schedule's due run, or set a timer if no run is due.
+
+        A run that is too late is recorded as skipped if the schedule does not catch up on missed runs.
+        """
         key, times = schedule.key, ScheduleTimes(schedule.every, schedule.timezone, schedule.born)
         # Ignore a `done` time that a badly wrong clock recorded.
         scheduled_time = times.last(unix_s, schedule.done if schedule.done < unix_s + CLOCK_ERROR_S else 0)
@@ -292,7 +309,11 @@ class ScheduleController(Component):
             self._collect_votes(fx, schedule, scheduled_time)
 
     def _collect_votes(self, fx: Effects, schedule: Schedule, scheduled_time: int) -> None:
-        """Collect votes for a scheduled time, and start the run once a majority has granted them."""
+        """Request each node's approval (vote) to start a due run, and start the run once a majority has approved.
+
+        This prevents two nodes from starting the same run. The run is recorded as skipped if this node or too many
+        others refuse, because it may already have started elsewhere.
+        """
         key, me = schedule.key, self._me
         ballot = self._ballots.get(key)
         if ballot is None or ballot.unix_s != scheduled_time:
@@ -319,7 +340,10 @@ class ScheduleController(Component):
             self._timers.set(("schedule", key), ballot.next_request_s)
 
     def _voters(self, now: float) -> int:
-        """Return the number of voting nodes. Unreachable nodes count, and nodes on earlier releases do not."""
+        """Return the number of nodes of which a majority must approve the start of a scheduled run.
+
+        Unreachable nodes count. Nodes whose release does not support schedules do not.
+        """
         return len({node.name for node in self._view.nodes()} - self.definitions.legacy_nodes(now))
 
     def _record_outcome(self, fx: Effects, schedule: Schedule, run: Run) -> None:

@@ -148,7 +148,7 @@ class ServiceController(Component):
         self._executor.instances.on_forgotten(node)
 
     def on_suspensions(self, fx: Effects, users: frozenset[str]) -> None:
-        """Review the services of users who were suspended or resumed."""
+        """Mark the services of suspended or resumed users for reconciliation, and reset their rollout progress."""
         for service in self.definitions.all():
             if service.owner in users:
                 self._dirty[service.key] = True
@@ -311,10 +311,10 @@ class ServiceController(Component):
     def _mark_unusable_nodes(
         self, fx: Effects, service: Service, instances: list[RolloutInstance], *, in_place: bool
     ) -> list[RolloutInstance]:
-        """Return the instances, with `frees_capacity` false for old ones whose node cannot run the desired version.
+        """Return the instances, marking each outdated one whose node cannot run the service's desired version.
 
-        Such a node may be cordoned or reserved, so stopping the old instance would not let a new one start. An
-        `in_place` update marks no instance if any node can run the desired version.
+        The mark is `frees_capacity=False`. Such a node may be cordoned or reserved, so stopping the old instance would
+        not let a new one start. With `in_place`, no instance is marked if any node can run the desired version.
         """
         spec = service.spec_of(service.version)
         if spec is None or all(each.version == service.version for each in instances):
@@ -332,7 +332,10 @@ class ServiceController(Component):
         ]
 
     def _nodes_may_return(self, now: float) -> bool:
-        """Return whether nodes from before this agent's start may still report their instances."""
+        """Return whether to keep waiting for nodes that have not been seen since this agent restarted.
+
+        Such nodes may still run service instances. The wait ends `lost_grace_s` after the restart.
+        """
         unheard = any(each.membership is Membership.UNHEARD for each in self._view.nodes())
         return unheard and now - self.table.started_s < self._config.lost_grace_s
 

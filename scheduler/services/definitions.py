@@ -100,9 +100,9 @@ def uses_newest_options(specs: Iterable[JobSpec]) -> bool:
 
 
 def _specs_of(value: object) -> list[JobSpec]:
-    """Return the specifications that a service may run.
+    """Return the job specifications of all stored versions of a service, or an empty list for any other value.
 
-    A schedule has none, because nodes with schedules support all options.
+    Schedules need no such list, because every release that supports schedules supports all job options.
     """
     return [each.spec for each in value.versions] if isinstance(value, Service) else []
 
@@ -133,7 +133,10 @@ class Definitions(Component, Generic[V]):
         return entry.value if entry is not None else None
 
     def is_removed(self, key: str, created: int) -> bool:
-        """Return whether the definition that was created at `created` is certain to have been removed."""
+        """Return whether the service or schedule `key` with the creation time `created` is known to have been removed.
+
+        That includes being replaced by a new one with the same key. The result is False if the key is unknown here.
+        """
         entry = self._map.entry(key)
         return entry is not None and (entry.value is None or entry.value.born != created)
 
@@ -165,7 +168,7 @@ class Definitions(Component, Generic[V]):
         return [node for node in self._digests if self._view.alive(node) and (not newest or self._is_newest(node))]
 
     def _is_newest(self, node: str) -> bool:
-        """Return whether a node is newer than the second release. Older nodes publish no version label."""
+        """Return whether a node publishes a version label, which the first two releases of Fofoca do not."""
         member = self._view.get(node)
         return member is not None and VERSION in member.labels
 
@@ -222,11 +225,11 @@ class Definitions(Component, Generic[V]):
         self._timers.set((self._kind.name, None), fx.now + self._config.settings_interval_s)
 
     def write(self, fx: Effects, key: str, value: V | None, ahead: int = 0, *, status_only: bool = False) -> None:
-        """Write a definition, or remove it if `value` is None, and send the change to all nodes.
+        """Store a service or schedule definition, or remove it if `value` is None, and send the change to all peers.
 
-        A node other than the controller passes `ahead`, the number of changes that the controller may make before it
-        receives this one. `status_only` marks a status update by the controller, which loses to concurrent changes from
-        other nodes. Raises Overloaded if there are too many definitions.
+        `ahead` is added to the version number, so that this write overrides concurrent status updates by the
+        definition's controller. `status_only` marks such a status update. It raises the version by only one, so it
+        loses to concurrent changes by users. Raises Overloaded if there are too many definitions.
         """
         old = self._map.entry(key)
         if value is not None and (old is None or old.value is None):
@@ -256,7 +259,10 @@ class Definitions(Component, Generic[V]):
         return first
 
     def on_versions(self, fx: Effects, node: str, message: ServiceVersions | ScheduleVersions) -> None:
-        """Send another node the entries that it lacks, and request those that this node lacks."""
+        """Compare another node's versions of the service or schedule definitions with the local ones.
+
+        Send the definitions that are newer here, and request those that are newer there.
+        """
         theirs = {key: (version, author) for key, version, author in message.known}
         unix_s = self._wall.unix_s(fx.now)
         for entry in self._map.entries():
@@ -267,10 +273,10 @@ class Definitions(Component, Generic[V]):
             self._send_versions(fx, node, reply=False)
 
     def on_up(self, node: str, boot_epoch: int) -> bool:
-        """Handle a node that is alive again, and return whether it has restarted.
+        """Record the boot epoch of a node that is alive again, and return whether it has restarted.
 
-        A restarted node may have been downgraded to a release that rejects these messages. It gets none until it
-        gossips a digest again.
+        A restarted node may have been downgraded to a release that rejects service or schedule definitions. It is sent
+        none until it gossips a hash of its definitions again.
         """
         restarted = self._boots.get(node, boot_epoch) != boot_epoch
         self._boots[node] = boot_epoch
@@ -279,7 +285,10 @@ class Definitions(Component, Generic[V]):
         return restarted
 
     def on_member(self, fx: Effects, node: str) -> None:
-        """Handle a membership change. The definitions that the node controls may need a failover."""
+        """Handle a change of a node's membership state.
+
+        If the node is unavailable, failover timers start for the services or schedules that it controls.
+        """
         self._no_digest_since_s.pop(node, None)
         if self._view.alive(node) and not self.is_supported_by(node):
             self._no_digest_since_s[node] = fx.now

@@ -145,12 +145,11 @@ class ServiceObserver(Component):
     def _remote_instances(
         self, announced: Iterable[tuple[str, Instance]], local: dict[int, Job], service: Service
     ) -> Iterator[tuple[str, Instance]]:
-        """Yield the instances that have no job on this node, except those that are leaving.
+        """Yield (node, instance) for each announced instance of a service that has no job record on this node.
 
-        They have another home node, or they are orphans because this node lost its ledger.
-
-        Old instances that cannot be stopped now are also omitted. They get no requests and are stopped when their node
-        returns.
+        Such an instance has another home node, or its record was lost with this node's ledger. Instances that are
+        stopping are omitted, as are outdated instances on unreachable nodes, which get no requests and are stopped when
+        the node returns.
         """
         seen = set(local)
         for node, each in announced:

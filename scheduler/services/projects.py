@@ -51,7 +51,11 @@ def truncate_with_hash(text: str, length_max: int) -> str:
 
 
 def name_to_deploy(get: ServiceLookup, name: str, spec: JobSpec) -> str:
-    """Return the name of the service that deploying `spec` as `name` refers to."""
+    """Return the name under which to deploy the service `name`.
+
+    If `spec` belongs to a project, this is the project-qualified name, unless the project's service already exists only
+    under the plain name.
+    """
     project = project_of(spec)
     if not project or get(qualified := qualified_name(project, name)) is not None:
         return qualified if project else name

@@ -178,7 +178,10 @@ class ServiceRequests(Component):
         return resolve_in_project(partial(self._get, owner), partial(self._definitions.all, owner), name, project)
 
     def name_to_deploy(self, owner: str, name: str, spec: JobSpec) -> str:
-        """Return the name of the user's service that deploying `spec` as `name` refers to."""
+        """Return the name under which to deploy the user's service `name`.
+
+        If `spec` belongs to a project, the name is usually qualified with that project.
+        """
         return name_to_deploy(partial(self._get, owner), name, spec)
 
     # --- Internals

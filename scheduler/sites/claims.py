@@ -39,7 +39,8 @@ class SiteClaims:
     def on_query(self, key: str, by: str) -> SiteClaim:
         """Respond to node `by`, which wants to become the controller of a site that this node does not control.
 
-        Return WANTED if this node is trying too and wins by rendezvous hashing, or else FREE.
+        Return WANTED if this node also wants the site and has precedence by rendezvous hashing. Otherwise return FREE,
+        which lets `by` proceed.
         """
         if key not in self._yielded:
             return SiteClaim.FREE
@@ -49,7 +50,10 @@ class SiteClaims:
         return SiteClaim.FREE
 
     def resolve(self, key: str, responses: Mapping[str, SiteClaim]) -> str:
-        """Return the node that controls or takes the site, given the responses of all reachable nodes."""
+        """Return the node that should control the site `key`, given the other nodes' responses to this node's claim.
+
+        A node that already controls the site wins. Otherwise rendezvous hashing selects one of the nodes that want it.
+        """
         controllers = [node for node, claim in responses.items() if claim is SiteClaim.KEPT]
         if controllers:
             return min(controllers)

@@ -146,8 +146,7 @@ class SiteController(Component):
         """Create or update a site, wake it if required, and return its status.
 
         Raises OperationNotAllowed if another user owns the site, Overloaded if a limit is reached, and InvalidSpec
-        if its job
-        is invalid.
+        if its job is invalid.
         """
         site, unix_s = event.site, self._wall.unix_s(fx.now)
         state = self._sites.get(site.key)
@@ -299,7 +298,11 @@ class SiteController(Component):
         self._steps.arm(state)
 
     def on_unready(self, fx: Effects, event: SiteUnready) -> None:
-        """Handle a readiness probe that timed out, or probe again a container that a gateway could not reach."""
+        """Handle a report that a site's container is not responding.
+
+        If a gateway could not reach the container, it is probed again. If a readiness probe timed out, the start of the
+        site or of its replacement container counts as failed.
+        """
         state = self._sites.get(event.key)
         if state is None:
             return
@@ -358,9 +361,10 @@ class SiteController(Component):
             self._on_container_restarting(fx, state, job)
 
     def on_evict(self, fx: Effects, job_id: int) -> bool:
-        """Handle the drain of a container's node.
+        """Move or stop a site's container because its node is being drained.
 
-        Return True if the controller stops the job itself, so the caller must not.
+        An awake site gets a replacement container, and a frozen one is stopped. Return True if this controller takes
+        care of stopping the job, or False if the caller must stop it.
         """
         state = self._sites.get(self._sites.by_job.get(job_id, ""))
         if state is None or job_id != state.job or state.phase is SitePhase.STARTING:
@@ -439,9 +443,10 @@ class SiteController(Component):
     # --- Steps
 
     def _on_successor_changed(self, fx: Effects, state: SiteState, job: Job | None) -> None:
-        """Handle a change in the job of a site's replacement container, by probing it or rejecting it if it has failed.
+        """Handle a change in the job of a site's replacement container.
 
-        A failed replacement is retried when the eviction request is repeated.
+        The replacement is cancelled if it has exited or failed repeatedly, and is otherwise probed for readiness. If it
+        was started for a drain, the node's next eviction request starts another.
         """
         if job is None or job.finished or job.task(0).tries >= START_FAILURES_MAX:
             self._replacement.reject_successor(
@@ -456,10 +461,11 @@ class SiteController(Component):
             self._steps.probe(fx, state, job.id)
 
     def _on_container_restarting(self, fx: Effects, state: SiteState, job: Job) -> None:
-        """Handle a container that exited and is being restarted by its home node.
+        """Update a site whose container has exited and is being restarted by its job's home node.
 
-        A frozen site needs no new container. A site that was waking gets a new job, because the current job would avoid
-        the node that evicted it even if that node has capacity.
+        An awake site returns to the starting phase, and repeated failures open its circuit breaker. The job of a frozen
+        or thawing site is stopped instead. A thawing site then gets a new job, because the current job would avoid the
+        node that evicted it even if that node has capacity.
         """
         if state.phase in (SitePhase.FROZEN, SitePhase.THAWING):
             wanted = state.phase is SitePhase.THAWING

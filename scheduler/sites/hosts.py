@@ -25,9 +25,10 @@ It takes effect when the controller first receives it. Repeating it does not cha
 
 
 def with_declared_hosts(site: Site, claim: float) -> Site:
-    """Return the site with the ownership priority `claim` on all of its hostnames. The lowest claim to a name wins.
+    """Return the site with the precedence value `claim` set for all of its hostnames.
 
-    `claim` is `REVERSE_PROXY` for a reverse proxy, the current time for a user, or the negated time for an operator.
+    If sites of several users have the same hostname, the lowest value wins. `claim` is `REVERSE_PROXY` for a reverse
+    proxy, the current time for a user, or the negated time for an operator.
     """
     return replace(site, since=(claim,) * len(site.hosts))
 

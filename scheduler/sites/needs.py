@@ -51,7 +51,11 @@ class LearnedSiteNeeds:
                 self._samples.popitem(last=False)
 
     def container_spec(self, site: Site, state: SiteState) -> JobSpec:
-        """Return the job specification for a site's container. `site` may have a different application than `state`."""
+        """Return the job specification for a site's container, with the request reduced to the expected usage.
+
+        The estimate is the site's last usage in `state` if its application is unchanged, or else the typical usage of
+        the application. The declared memory request becomes the default limit.
+        """
         spec, last_usage = site.container, state.needs if site.application == state.site.application else None
         declared = spec.request
         needs = (
