@@ -48,7 +48,11 @@ class NodeCapacity:
 
     @property
     def committed(self) -> Resources:
-        """The sum of all reservations. A single container is enough to exclude jobs that need the whole node."""
+        """The total capacity that is reserved on this node.
+
+        If any container is present, it includes the `WHOLE_NODE` resource, so that jobs that need the whole node do not
+        fit.
+        """
         return self._committed + WHOLE if self.containers and not self._exclusive else self._committed
 
     @property

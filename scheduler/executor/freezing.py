@@ -329,7 +329,8 @@ class PreemptionFreezer(NodePart):
 def _may_freeze(spec: JobSpec) -> bool:
     """Return whether a job's tasks may be frozen.
 
-    A time limit would keep counting, and the other members of a gang would occupy their CPUs while they wait.
+    Only batch jobs that request CPU qualify, and not those with a time limit, a gang or a whole node. A time limit
+    would keep counting, and the other tasks of a gang would occupy their CPUs while they wait.
     """
     standalone = spec.gang is None and not spec.request.get(WHOLE_NODE)
     return standalone and spec.kind is JobKind.BATCH and spec.time_limit_s is None and spec.request.cpu_milli > 0

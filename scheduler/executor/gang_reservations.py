@@ -30,7 +30,10 @@ class GangReservations(NodePart):
         self._timers.handle(gang_reservation=self.on_expired)
 
     def reserve(self, fx: Effects, home: str, id_: AllocationId, claim: Claim, end_s: float, reserve_s: float) -> None:
-        """Create or extend a reservation. The caller must first release that of any older attempt."""
+        """Reserve capacity for one task of a gang for `reserve_s` seconds, or extend its reservation.
+
+        `end_s` is the task's expected end time. The caller must first release the reservation of any older attempt.
+        """
         key = (id_.job, id_.index)
         if key not in self._reservations:
             self._reservations[key] = _Reservation(home, id_)

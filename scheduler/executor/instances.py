@@ -73,7 +73,10 @@ class InstanceAnnouncer(Component):
         self._dirty[key] = None
 
     def linger_s(self, local: LocalAllocation) -> float:
-        """Return how long to delay stopping an instance, because it may be serving a request."""
+        """Return the seconds by which to delay stopping a container, so that it can finish its current requests.
+
+        The delay is 0 unless the container is a ready, healthy instance of a service.
+        """
         serves = local.allocation.spec.service is not None and _state(local) is InstanceState.READY
         return SITE_LINGER_S if serves and not local.unhealthy else 0.0
 

@@ -34,9 +34,10 @@ class LeaseHolder(Component):
             table.pop(id_, None)
 
     def on_lease_grant(self, fx: Effects, home: str, lease: LeaseGrant) -> None:
-        """Apply a lease grant, which counts from the time of the request.
+        """Start containers, or extend how long they may run, under a lease that their home node has granted.
 
-        A grant that was requested before this boot is ignored, because its clock reading is no longer valid.
+        The lease counts from the time of the request. A grant that was requested before this boot is ignored, because
+        its clock reading is no longer valid.
         """
         if lease.boot_epoch != self._boot_epoch:
             return

@@ -136,7 +136,10 @@ class MemoryGuard(NodePart):
     # --- Events
 
     def on_restored(self, local: LocalAllocation) -> None:
-        """Mark a burstable task's memory cap as unknown after a restart, because the old agent may have set one."""
+        """Mark a task's temporary memory cap as unknown after an agent restart, because the old agent may have set one.
+
+        This applies only to tasks that may use more memory than they requested.
+        """
         if _is_burstable(local.allocation.spec):
             self._caps[local.allocation.id] = UNKNOWN, False
 
@@ -210,10 +213,10 @@ class MemoryGuard(NodePart):
         return max(0, self._capacity.allocatable.memory_bytes - self._capacity.committed.memory_bytes)
 
     def _shares(self, burstable: Mapping[AllocationId, int]) -> dict[AllocationId, int]:
-        """Return how many bytes each task may grow until the next measurement, leaving one share unassigned.
+        """Divide the free memory among tasks, and return how many bytes each may grow until the next measurement.
 
-        The shares are equal, except that tasks that have just grown get more. A single growing task gets about half of
-        the total.
+        `burstable` maps each task to its current use in bytes. The shares are equal, except that tasks that have just
+        grown get more. One share is left unassigned as a reserve, and all shares are 0 while memory is low.
         """
         consumers: dict[AllocationId, Hashable] = {id_: SITES if id_ in self._sites else id_ for id_ in burstable}
         grown: Counter[Hashable] = Counter()

@@ -118,7 +118,10 @@ class Attempts(Component):
         return fx.now + self.response_timeout_s
 
     def overdue_requests(self, fx: Effects, node: str) -> list[AllocationId]:
-        """Return the attempts whose admission request has been without a response since the previous call or longer."""
+        """Return the attempts whose admission request the node has not responded to since before the previous call.
+
+        The timer for the next call is set if any request to the node is still outstanding.
+        """
         requested = [id_ for id_ in self.on_node(node) if self._phase(id_) is Phase.REQUESTED]
         before = self._overdue.pop(node, frozenset())
         if not requested:
@@ -131,11 +134,11 @@ class Attempts(Component):
         return sorted(owed & before)
 
     def owes_response(self, node: str, never_responded: bool) -> bool:
-        """Return whether a node should have responded, so that its silence counts as a timeout.
+        """Return whether a node's failure to respond to an admission request counts as a timeout.
 
-        This is true for a live node. It is false for an unreachable host, which gets a grace period instead. If only
-        the agent is down, it is true only with `never_responded`, because admitted attempts keep running but an
-        unanswered request would wait forever.
+        It does for a live node. It does not for an unreachable host, which gets a grace period instead. If only the
+        agent is down, it does only if `never_responded` is true, meaning that the attempt is known not to have been
+        admitted. Admitted attempts keep running without the agent.
         """
         return self._view.alive(node) or (never_responded and self._view.membership(node) is Membership.DOWN)
 

@@ -107,7 +107,11 @@ def explain(
     settings: ClusterSettings | None = None,
     reserved: ReservedNodeMap = NO_RESERVED_NODES,
 ) -> Explanation:
-    """Explain one of this home's jobs. `reserved` lists the nodes that are reserved for other users."""
+    """Explain why one of this home's jobs is waiting, or where its tasks were placed.
+
+    `position` is the job's position in the queue, and `waiting` is the queue's length. `reserved` lists the nodes that
+    are reserved for other users.
+    """
     view = diagnoses.view
     unfit = describe_unfit(job, now) if job.waiting else []
     internal = () if job.pending_reasons or unfit else self_imposed_reasons(job)
@@ -332,7 +336,7 @@ def _position(position: int, waiting: int, leader: str) -> list[str]:
 
 
 def describe_condition(condition: Condition) -> str:
-    """Describe a task's condition for users. The result is usually empty."""
+    """Describe a task's current freeze by preemption, its setup activity or its earlier freezes, or return ""."""
     if condition.frozen_for is not None:
         since = format_time(condition.frozen_for.since_unix_s)
         cause = f"for job {condition.frozen_for.job} by preemption"

@@ -165,10 +165,10 @@ class Home(Component):
             self._task_actions.start_grace_if_unreachable(fx, record.node)
 
     def on_begin_timeline(self, fx: Effects, event: BeginTimeline) -> None:
-        """Start a new span of job IDs (a timeline), so that IDs which the ledger may have lost are never reused.
+        """Issue job IDs from a new span (a timeline), so that IDs which the ledger may have lost are not reused.
 
-        Unless this is the home's first timeline, the ledger may also lack attempts. Gangs are then repaired, and jobs
-        that must not run twice are prevented from starting again too early.
+        Unless this is the home's first timeline, the ledger may also lack records of attempts. Incomplete gangs are
+        then requeued or cancelled, and jobs that must not run twice are prevented from starting again too early.
         """
         self.job_ids.begin_timeline(fx, event)
         if event.first == 1:

@@ -211,6 +211,6 @@ class Intake(Component):
 
 
 def _large_script_size(spec: JobSpec) -> int:
-    """Return the length of a job's script if it is large, or else 0."""
+    """Return the length of a job's script if it exceeds `SENT_BYTES_MAX`, or else 0."""
     size = len(spec.script.text) if spec.script is not None else 0
     return size if size > SENT_BYTES_MAX else 0

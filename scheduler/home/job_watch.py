@@ -63,7 +63,10 @@ class JobWatches(Component):
         return (job_id, owner) in self._progress and (job_id, owner) not in self._open
 
     def watch(self, fx: Effects, job_id: int, dependent: int, *, task_by_task: bool) -> None:
-        """Start watching `job_id` on behalf of the local job `dependent`."""
+        """Start tracking the status of the job `job_id`, because the local job `dependent` depends on it.
+
+        `task_by_task` also requests which of its tasks have succeeded, which an `aftercorr` dependency needs.
+        """
         key = job_id, self._jobs[dependent].record.owner
         self._dependents.setdefault(key, {})[dependent] = task_by_task
         self._open[key] = NOTHING_YET
@@ -117,7 +120,7 @@ class JobWatches(Component):
             self._timers.set(("job_watches", None), fx.now + self._config.follow_interval_s)
 
     def waiting_for(self, number: int) -> list[int]:
-        """Return the local jobs that are waiting for the status of jobs with this node number."""
+        """Return the local jobs that still await the status of a job whose home has the node number `number`."""
         watched = [key for key in self._open if home_number(key[0]) == number]
         return list({dependent: None for key in watched for dependent in self._dependents[key]})
 
@@ -191,7 +194,10 @@ class JobWatches(Component):
         task_by_task: bool,
         past: int = NOTHING_YET,
     ) -> None:
-        """Send one page of a job's status. The watcher requests the next page by passing its last index as `past`."""
+        """Send a job's status to the node `home`, which has jobs that depend on it.
+
+        With `task_by_task`, the status includes one page of the succeeded tasks with indices above `past`.
+        """
         job, progress = resolved[0], _progress(*resolved, fx.now)
         ago_s = -1.0 if progress.begun_s is None else max(0.0, fx.now - progress.begun_s)
         ranges: Ranges = succeeded_ranges(job, past) if task_by_task else ()

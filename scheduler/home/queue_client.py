@@ -160,7 +160,10 @@ class QueueClient(Component):
         fx.send(leader, SyncDone(epoch))
 
     def on_leader_status(self, leader: str, status: LeaderStatus) -> None:
-        """Handle the leader's gossiped status. This also triggers the resync if the leader's `SyncRequest` was lost."""
+        """Record the queue leader's gossiped epoch and queue length.
+
+        If the epoch is new, all waiting jobs are reported again, in case the leader's request for them was lost.
+        """
         if status.epoch < self._epoch:
             return
         self._epoch, self.waiting = status.epoch, status.waiting

@@ -49,9 +49,9 @@ class Requeues(HomeComponent):
             self.requeue(fx, job, index, "requeued by its owner", again=True)
 
     def requeue(self, fx: Effects, job: Job, index: int, reason: str, *, again: bool) -> None:
-        """Stop a live attempt so that the task is rescheduled.
+        """Stop a task's live attempt so that the task is rescheduled.
 
-        Unless `again` is true, the job's `on_lost` policy applies.
+        If `again` is true, the task is always retried. Otherwise the job's `on_lost` policy decides.
         """
         record = job.tasks[index]
         if not record.leaving:
@@ -115,10 +115,7 @@ class Requeues(HomeComponent):
 
     @staticmethod
     def _is_partial_gang(job: Job, members: list[int]) -> bool:
-        """Return whether the job is a gang that is not fully running.
-
-        Such a gang cannot restart, or is about to anyway.
-        """
+        """Return whether the job is a gang in which some task has finished or is not running yet."""
         running = all(phase_of(job.tasks[index]) is Phase.RUNNING for index in members)
         return job.spec.gang is not None and (job.has_finished_task or not running)
 

@@ -137,9 +137,10 @@ class RestartPolicy(HomeComponent):
         self.attempt_lost(fx, job, index, reason, result)
 
     def node_reserved(self, fx: Effects, job: Job, node: str, reason: str) -> None:
-        """Avoid a node that refused a task because of a reservation that this home did not account for.
+        """Temporarily exclude a node for a job, because the node refused a task on account of a node reservation.
 
-        Nodes of earlier releases refuse services, and jobs without a time limit, as soon as a reservation is created.
+        This home may have considered the node usable. Nodes of earlier releases refuse services, and jobs without a
+        time limit, as soon as a reservation is created.
         """
         self._unfit_nodes.exclude(fx, job, node, reason)
 

@@ -119,7 +119,10 @@ class Singletons(Component):
         return self._jobs[response.job]
 
     def on_up(self, home: str) -> None:
-        """Discard the responses of a home that has returned, because it may have started jobs in the meantime."""
+        """Discard a home node's responses about which singleton jobs it has, now that it is reachable again.
+
+        It may have started jobs with the same names in the meantime.
+        """
         for responses in self._responses.values():
             responses.pop(home, None)
 

@@ -64,7 +64,10 @@ class UntriedTasks:
         self._split_by_holds(union_ranges(self._open, self.held), holds)
 
     def remove(self, positions: Ranges) -> None:
-        """Remove tasks that were cancelled or have already been attempted."""
+        """Stop tracking the tasks at these array positions as awaiting a first attempt.
+
+        Call this for tasks that were cancelled or have already been attempted.
+        """
         self.locked, self.held = subtract_ranges(self.locked, positions), subtract_ranges(self.held, positions)
         self._set_open(subtract_ranges(tuple(self._open), positions))
 

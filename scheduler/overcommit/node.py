@@ -179,7 +179,7 @@ class NodeOvercommit:
         )
 
     def permille(self, allocatable: Resources, committed: Resources) -> tuple[int, int]:
-        """Return the permitted CPU and memory in thousandths of the allocatable capacity, for reports."""
+        """Return the CPU and memory overcommit ratios in thousandths, as configured or learned. 1000 means none."""
         policy, permitted = self.policy, self.permitted(allocatable, committed)
         cpu, memory = policy.cpu_permille, policy.memory_permille
         if cpu is None:

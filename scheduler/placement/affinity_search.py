@@ -66,7 +66,11 @@ def place_with_affinity(
     seed: int,
     images: tuple[bytes, ...],
 ) -> dict[str, int]:
-    """Choose nodes for up to `count` identical tasks, like `PlacementEngine.place`, but with all kinds of rules."""
+    """Choose nodes for up to `count` identical tasks, and return the number of tasks for each node.
+
+    Unlike `PlacementEngine.place`, this supports affinity rules and soft constraints. Soft constraints are dropped one
+    at a time, from the last, while tasks remain unplaced.
+    """
     static = static_constraints(constraints)
     rules = tuple(each for each in constraints if each.operator.depends_on_tasks and not each.soft)
     preferences = [_as_mandatory(each) for each in constraints if each.soft]
@@ -92,7 +96,11 @@ def _place_with_rules(
     images: tuple[bytes, ...],
     avoid: Container[str],
 ) -> dict[str, int]:
-    """Place tasks under a fixed set of rules. If the tasks count against a rule, each round adds one task per node."""
+    """Choose nodes for up to `count` identical tasks, and return the number of tasks for each node.
+
+    `constraints` is the pair (constraints on the node itself, further rules such as affinity). All are mandatory. If a
+    rule also matches the job's own tasks, they are placed in rounds of at most one task per node.
+    """
     static, rules = constraints
     if not any(counts_itself(each) for each in rules):
         return engine.place(request, static, count, seed, images, avoid=ExcludedNodes(nodes, request, rules, avoid))

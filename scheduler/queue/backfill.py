@@ -218,10 +218,10 @@ class BackfillPlan:
     # --- Reservations
 
     def reserve(self, now: float, jobs: list[QueuedJob]) -> bool:
-        """Plan reservations for these jobs, best rank first. Return whether that may allow other jobs to start.
+        """Plan when and where each of these waiting jobs will start, and which capacity to hold for it until then.
 
-        Existing reservations are updated incrementally, at a cost proportional to the changes in nodes and
-        better-ranked holds.
+        `jobs` is ordered by rank, best first. Return whether the new plan may allow other jobs to start. The previous
+        plan is updated incrementally.
         """
         before, old = self.holds, self.reservations
         keep = bool(old) and bool(jobs) and old[0].queued == jobs[0]

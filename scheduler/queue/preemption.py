@@ -91,9 +91,9 @@ class PreemptionPlanner(Component):
         return True
 
     def on_placed(self, job: int, node: str) -> None:
-        """Remove a node from a job's preemption after the job was placed there.
+        """Stop preempting tasks on `node` for a job, because the job has been placed there.
 
-        The preemption can continue on other nodes.
+        Preemption for the job can continue on other nodes.
         """
         preemption = self._preemptions.get(job)
         if preemption is not None and node in preemption.nodes:

@@ -221,9 +221,9 @@ class SchedulingPass(Component):
         self._directives.send(number, entry.home, message)
 
     def _record_directive(self, entry: WaitlistEntry, number: int, units: int, nodes: tuple[str, ...]) -> None:
-        """Record that a placement directive covers `units` of a job's tasks.
+        """Record that the placement directive `number` places `units` of a job's tasks, where a gang counts as 1.
 
-        The job's capacity holds and preemptions on `nodes` end.
+        Capacity is no longer held, and tasks are no longer preempted, for the job on `nodes`.
         """
         entry.directives[number] = units
         for node in nodes:

@@ -152,9 +152,10 @@ class Waitlist(Component):
         return rank(pending.priority, since_s, pending.job, factor, self._settings.ranking, pending.tier)
 
     def rerank_batch(self) -> bool:
-        """Re-rank one batch of jobs whose fair share changed. After the last batch, return whether any rank changed.
+        """Re-rank one batch of jobs whose fair share changed.
 
-        A pass between batches would see a different head of the queue each time, and hold capacity for it.
+        Return True if this was the last batch and any batch changed a rank, so that a scheduling pass is needed. A pass
+        between batches would see a different head of the queue each time, and hold capacity for it.
         """
         threshold_s = RERANK_THRESHOLD * self._settings.ranking.share_s
         for job_id in self.shares.next_stale():

@@ -10,7 +10,7 @@ LENGTH_MAX = 63
 
 
 def labels_of(aliases: Iterable[str]) -> list[str]:
-    """Pack the aliases into as few labels as possible."""
+    """Encode a service's DNS aliases as job labels, joining as many with "/" as fit in each label."""
     labels: list[str] = []
     for alias in aliases:
         if labels and len(f"{labels[-1]}/{alias}") <= LENGTH_MAX:

@@ -320,7 +320,10 @@ class Definitions(Component, Generic[V]):
             fx.act(Publish(self._kind.name, self._published))
 
     def _as_read_by(self, node: str, entry: Any, unix_s: float) -> Any:
-        """Return an entry in a form that `node` can decode."""
+        """Return the entry of a service or schedule definition in a form that `node` can decode.
+
+        If the definition uses options that the node's release lacks, the result is a removal marker (tombstone).
+        """
         if not uses_newest_options(_specs_of(entry.value)) or self._is_newest(node):
             return entry
         return replace(entry, version=entry.version - 1, value=None, forget_unix_s=unix_s + TOMBSTONE_TTL_S)

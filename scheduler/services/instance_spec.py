@@ -111,9 +111,10 @@ def _overlap(first: str, second: str) -> bool:
 
 
 def spread_over(spec: JobSpec, view: ClusterView, nodes: Iterable[str]) -> list[Constraint]:
-    """Return constraints that spread a new instance away from `nodes`, which run the other instances of its version.
+    """Return constraints that spread a service's instances evenly, first over racks and then over nodes.
 
-    Avoiding instances of every version is a separate preference, because no node may satisfy it while two versions run.
+    `nodes` run the other instances of the same version. The spec can name a label to use instead of the rack. The
+    constraints are only preferences, unless the spec requires the spread over that label.
     """
     occupied = [node for name in nodes if (node := view.get(name)) is not None]
     label = spec.placement.spread or spec.placement.prefer_spread or RACK

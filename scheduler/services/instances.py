@@ -110,10 +110,11 @@ class InstanceTable(Component):
         return instance.version != version and not self._view.alive(node)
 
     def serving(self, key: str, version: int) -> list[tuple[str, Instance]]:
-        """Return the instances that receive requests for a service whose desired version is `version`.
+        """Return the (node, instance) pairs that should receive requests for a service.
 
-        Ready instances are preferred if their agent is monitoring them or will return. An agent that left the cluster
-        may have taken its host along. Newly started instances are skipped while others can serve.
+        Only the best available group is returned. Ready, healthy instances that have warmed up come first, then other
+        ready ones, then those that are stopping. A ready instance is less preferred if its agent has left the cluster,
+        or if its agent is unreachable and it does not run the desired `version`.
         """
         instances = sorted(self.of_service(key), key=lambda each: each[1].id)
         ready = [(node, each) for node, each in instances if each.state is InstanceState.READY]

@@ -113,7 +113,11 @@ class JobPolicy:
             )
 
     def _account(self, owner: str, requested: str, *, allow_label: bool) -> str:
-        """Return the job's account. If the cluster has no accounts, a script's account is accepted as a plain label."""
+        """Return the account for a job, which is `requested` or else the owner's default account.
+
+        If the cluster has no accounts, `allow_label` accepts any name. Raises InvalidSpec if the owner may not use the
+        account.
+        """
         user = self.settings.get(User, owner)
         name = requested or (user.account if user is not None else "")
         accounts = dict(self.settings.of_kind(Account))

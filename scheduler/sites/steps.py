@@ -77,8 +77,9 @@ class SiteSteps(Component):
         return state.phase is SitePhase.ASLEEP or can_retry
 
     def resubmit(self, fx: Effects, state: SiteState, site: Site) -> None:
-        """Resubmit a site's job with a new definition if it is still pending, because the old one may never be
-        placed.
+        """Replace a site's job with one for the new definition `site`, if the job is still waiting to be placed.
+
+        The old definition may never fit on any node.
         """
         job = self._jobs.get(state.job)
         if job is None or not job.waiting or state.next_job:

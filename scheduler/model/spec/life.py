@@ -50,7 +50,7 @@ class Life(Part, frozen=True):
     """Whether the command executes systemd although it has a different name."""
 
     def should_restart(self, success: bool) -> bool:
-        """Return whether a service is restarted after its process exited with this result."""
+        """Return whether the restart policy restarts a service whose process exited, successfully or not."""
         return self.restart is Restart.ALWAYS or (self.restart is Restart.ON_FAILURE and not success)
 
     def restart_delay_s(self, tries: int, first_s: float, longest_s: float) -> float:
