@@ -141,6 +141,7 @@ class Assembly:
             peers,
             members.alive,
             events.local.emit,
+            has_disk=not self._failover_host,
         )
         return BaseParts(
             limit_policy=policy,
@@ -219,13 +220,15 @@ class Assembly:
 
     def _new_work_check(self, record: HomeRecord, reserve: SpaceReserve) -> NewWorkCheck:
         disk = DiskSpace(self._directory.root, self._config.resources.reserve_disk_bytes, reserve)
-        return NewWorkCheck(disk, self._failover_refusal if self._failover_host else record.write_error)
+        if self._failover_host:
+            fault = f"its host is unreachable, and {self._failover_host} has taken over its jobs"
+            return NewWorkCheck(disk, self._failover_refusal, fault)
+        return NewWorkCheck(disk, record.write_error)
 
     def _failover_refusal(self) -> NodeError:
         return Busy(
             f"Node {self._failover_host} has only taken over the existing jobs of {self._name} and accepts no new "
-            "work in "
-            "its name. Send the request to another node."
+            "work in its name. Send the request to another node."
         )
 
     # --- The scheduler and its driver

@@ -86,13 +86,19 @@ class DiskSpace:
 class NewWorkCheck:
     """Checks whether this node can take new work. Running tasks continue regardless."""
 
-    def __init__(self, disk: DiskSpace, ledger_error: Callable[[], NodeError | None]) -> None:
-        """Create the check. `ledger_error` returns the error that currently blocks ledger writes, or None."""
+    def __init__(self, disk: DiskSpace, ledger_error: Callable[[], NodeError | None], fault: str = "") -> None:
+        """Create the check. `ledger_error` returns the error that currently blocks ledger writes, or None.
+
+        If `fault` is given, `check` always returns it.
+        """
+        self._fault = fault
         self._disk = disk
         self._ledger_error = ledger_error
 
     def check(self) -> str:
         """Return the reason why the node cannot take new work, as a phrase to follow its name, or ""."""
+        if self._fault:
+            return self._fault
         if not self._disk.check():
             return self._disk.fault
         ledger_error = self._ledger_error()

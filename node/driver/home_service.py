@@ -191,7 +191,7 @@ class HomeService:
         node = self._volumes.registry.node_of(self.machine.job(job_id, count=0).owner, user_volumes[0])
         return (
             msgspec.structs.replace(
-                explanation, summary=f"{explanation.summary}; its volume {user_volumes[0]} is on {node}"
+                explanation, summary=f'{explanation.summary}; its volume "{user_volumes[0]}" is on {node}'
             )
             if node and f" on {node}" not in explanation.summary
             else explanation

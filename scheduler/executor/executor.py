@@ -73,6 +73,7 @@ from scheduler.model.resources import WHOLE_NODE
 from scheduler.model.spec.files import VOLUME_UNAVAILABLE
 from scheduler.model.task import Allocation, AllocationId, Result
 from scheduler.overcommit.node import NodeOvercommit, claim_of
+from scheduler.placement.requirements import FAILOVER_LABEL
 from scheduler.settings.shared import Component, Shared
 
 STOP_S = 1.0
@@ -185,7 +186,8 @@ class Executor(Component):
         if overloaded is not None and self._config.learn_cpu:
             self.cpu_guard.on_sample(fx, event.tasks or (), overloaded=overloaded)
         self._update_overcommit_halt()
-        if event.fault and (old is None or not old.fault):
+        is_failover = FAILOVER_LABEL in dict(event.labels)  # The node's failure is already an event.
+        if event.fault and (old is None or not old.fault) and not is_failover:
             fx.notify(Notice(NoticeKind.NODE_UNFIT, format_notice_text(event.fault), node=self._me))
         elif old is not None and old.fault and not event.fault:
             fx.notify(Notice(NoticeKind.NODE_FIT, "able to run tasks again", node=self._me))

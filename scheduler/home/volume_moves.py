@@ -9,6 +9,7 @@ from scheduler.home.jobs import Job
 from scheduler.model.events import VolumesMoved
 from scheduler.model.job import JobSpec, State
 from scheduler.model.volume_jobs import pinned_node
+from scheduler.placement.requirements import failover_host
 from scheduler.settings.shared import Component, Shared
 
 FOLLOW_AFTER_S = 5.0
@@ -24,28 +25,52 @@ class VolumeMoves(Component):
         super().__init__(shared)
         self._jobs = jobs
         self._replace_spec = replace_spec
+        self._released: set[int] = set()
+        """The jobs whose volume was deleted while they were not using it. They follow it even if they ran before."""
         self._timers.handle(volume_moves=self._on_timer)
 
     def on_moved(self, fx: Effects, event: VolumesMoved) -> None:
         known = self._job_policy.volumes
         if any(known.get(key) != node for key, node in event.nodes.items()):
+            self._release({key for key, node in event.nodes.items() if not node and known.get(key)})
             known.update(event.nodes)
             self._timers.set_if_unset(("volume_moves", None), fx.now + FOLLOW_AFTER_S)
 
+    def _release(self, deleted: set[str]) -> None:
+        for job in self._jobs.values() if deleted else ():
+            if job.finished or deleted.isdisjoint(_volume_keys(job)):
+                continue
+            is_running = any(task.state is State.RUNNING for task in job.unpacked.values())
+            if not (is_running and self._is_host_alive(pinned_node(job.spec))):
+                self._released.add(job.id)
+
     def _on_timer(self, fx: Effects) -> None:
+        without_volume = set()
         for job in self._jobs.values():
             if job.spec.files.volumes and not job.finished:
                 spec = self._job_policy.pin_to_volumes(job.record.owner, job.spec)
                 if self._should_follow(job, pinned_node(job.spec), pinned_node(spec)):
                     self._replace_spec(fx, job, spec)
+                if not pinned_node(spec):
+                    without_volume.add(job.id)
+        self._released &= without_volume
+
+    def _is_host_alive(self, name: str) -> bool:
+        """Return whether a node is alive on its own host. A failover agent does not have the node's volumes."""
+        node = self._view.get(name)
+        return self._view.alive(name) and not (node is not None and failover_host(node.report))
 
     def _should_follow(self, job: Job, old: str, new: str) -> bool:
         if old == new:
             return False
         if not new:  # The volume was deleted. A node that is alive can create it again.
-            keys = (f"{job.record.owner}/{name}" for name in job.spec.files.personal_volumes)
-            return not self._view.alive(old) and all(key in self._job_policy.volumes for key in keys)
-        return not old or not _has_run(job)  # A job must not continue on other data, as after a network partition.
+            return not self._is_host_alive(old) and all(key in self._job_policy.volumes for key in _volume_keys(job))
+        # A job must not continue on other data that nobody chose, as after a network partition.
+        return not old or job.id in self._released or not _has_run(job)
+
+
+def _volume_keys(job: Job) -> list[str]:
+    return [f"{job.record.owner}/{name}" for name in job.spec.files.personal_volumes]
 
 
 def _has_run(job: Job) -> bool:

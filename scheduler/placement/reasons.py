@@ -26,4 +26,4 @@ def backfilled_past(first: int, others: Sequence[str]) -> str:
 
 
 def _describe_runners_up(others: Sequence[str]) -> str:
-    return f"preferred over {' and '.join(others[:RUNNERS_UP])}" if others else "no other node had capacity"
+    return f"preferred over {' and '.join(others[:RUNNERS_UP])}" if others else "no other eligible node had capacity"

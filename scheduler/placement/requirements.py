@@ -211,7 +211,8 @@ def describe_missing(constraint: Constraint) -> str:
 
 def _describe_condition(constraint: Constraint) -> str:
     if volumes := pinned_volumes(constraint):
-        subject = f"volumes {', '.join(volumes)} are" if len(volumes) > 1 else f"volume {volumes[0]} is"
+        names = ", ".join(f'"{name}"' for name in volumes)
+        subject = f"volumes {names} are" if len(volumes) > 1 else f"volume {names} is"
         return f"the {subject} on {constraint.values[0]}"
     value = ",".join(constraint.values)
     return (

@@ -158,6 +158,8 @@ class ServiceRequests(Component):
         state = _state_of(service, instances)
         if is_controller and state is ServiceState.HEALTHY:
             activity = "" if service.replicas else "no instances to run"
+        elif is_controller and not service.replicas:
+            activity = "stopping all instances"
         if service.owner in self._job_policy.suspended:
             activity = OWNER_SUSPENDED
         return ServiceView(service, state, instances, leaving, activity, progress.revision)

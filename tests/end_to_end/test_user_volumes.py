@@ -104,7 +104,7 @@ def test_job_waits_for_node_that_has_its_volume(lab: CommandLine) -> None:
     there = ("lab", "exec", other, "--", "fofoca")
     job = int(lab.ok(*there, "submit", "--image", "busybox", "--volume", "far:/data", "--", "cat", "/data/x").out)
     explanation = lab.ok(*there, "explain", job).out
-    assert f"volume far is on {node}" in explanation
+    assert f'volume "far" is on {node}' in explanation
     lab.ok("lab", "start", node)
     eventually("it ran", lambda: lab.job(job)["state"] == "succeeded", 60)
     assert lab.ok("logs", job).out == "here\n"

@@ -227,7 +227,7 @@ def test_placement_by_leader_is_explained():
     placed = cluster.agent("n2").explain(waiting).placed[0]
     prefix = f"placed on {placed.node} by queue leader n1: the fullest node with enough capacity (best-fit), "
     assert placed.reason.removeprefix(prefix) in (
-        "no other node had capacity",
+        "no other eligible node had capacity",
         "preferred over n1",
         "preferred over n2",
     )
@@ -235,7 +235,7 @@ def test_placement_by_leader_is_explained():
     cluster.run(0.5)
     (backfilled,) = cluster.agent("n2").explain(short).placed
     assert (
-        f"by queue leader n1: backfilled past job {wide} without delaying it, no other node had capacity"
+        f"by queue leader n1: backfilled past job {wide} without delaying it, no other eligible node had capacity"
         in backfilled.reason
     )
     cluster.run(30)

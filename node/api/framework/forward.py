@@ -276,15 +276,17 @@ async def fan_out(
     return responses, sorted(set(nodes) - set(responses))
 
 
-async def collect_from_all(context: RequestContext, kind: type[Row], get: str | None = None) -> list[Row]:
+async def collect_from_all(
+    context: RequestContext, kind: type[Row], get: str | None = None, *, from_disk: bool = False
+) -> list[Row]:
     """Request a list from every other node and concatenate the results. Nodes that do not respond are added to
     `context.missing`.
 
-    A forwarded request is not fanned out again.
+    A forwarded request is not fanned out again. With `from_disk`, failover agents count as nodes that do not respond.
     """
     if context.forwarded:
         return []
-    others, unreachable = node_documents.other_nodes(context.services)
+    others, unreachable = (node_documents.other_hosts if from_disk else node_documents.other_nodes)(context.services)
     responses, missing = await fan_out(context, others, get=get)
     context.missing += [*missing, *unreachable]
     decode = msgspec.json.Decoder(list[kind]).decode  # type: ignore[valid-type]

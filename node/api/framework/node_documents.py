@@ -71,6 +71,27 @@ def other_nodes(services: Services) -> tuple[list[str], list[str]]:
     return reachable, [name for name in other_states if name not in reachable]
 
 
+def other_hosts(services: Services) -> tuple[list[str], list[str]]:
+    """Return the same as `other_nodes`, for requests about a node's disk. A failover agent counts as unreachable."""
+    reachable, unreachable = other_nodes(services)
+    failed = [name for name in reachable if is_taken_over(services, name)]
+    return [name for name in reachable if name not in failed], [*unreachable, *failed]
+
+
+def is_taken_over(services: Services, name: str) -> bool:
+    """Return whether a failover agent responds under a node's name. Such an agent has nothing from the node's disk."""
+    if name == services.node:
+        return services.stop_failover is not None
+    node = services.jobs.machine.node_status(name)
+    return node is not None and bool(failover_host(node.report))
+
+
+def host_state(services: Services, name: str) -> str:
+    """Return the state of a node's own host, or "" if the node is unknown."""
+    state = state_of(services, name)
+    return _failed_host_state(state) if is_taken_over(services, name) else state
+
+
 def state_of(services: Services, name: str) -> str:
     """Return the state of a node, or "" if the node is unknown."""
     node = services.jobs.machine.node_status(name)

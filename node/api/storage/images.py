@@ -51,7 +51,7 @@ async def _list_cluster_images(context: RequestContext) -> list[ImageDocument]:
     return (
         local_images
         if context.forwarded
-        else _merged([*local_images, *await collect_from_all(context, ImageDocument, get=PATH)])
+        else _merged([*local_images, *await collect_from_all(context, ImageDocument, get=PATH, from_disk=True)])
     )
 
 
@@ -139,7 +139,7 @@ async def prune(context: RequestContext) -> PruneDocument:
     copies = [_pruned(context, idle.digest, idle.size_bytes) for idle in await images.prune(unused_for_s, dry_run)]
     if context.forwarded:
         return PruneDocument(names=[], copies=copies)
-    others, unreachable = node_documents.other_nodes(context.services)
+    others, unreachable = node_documents.other_hosts(context.services)
     responses, missing = await fan_out(context, others, timeout_s=PRUNE_TIMEOUT_S)
     context.missing += [*missing, *unreachable]
     for response in responses.values():

@@ -6,11 +6,12 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from node.api.framework import node_documents
 from node.api.framework.forward import at_node, collect_from_all
 from node.api.framework.parameters import OF_USER, OWNER, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import MISSING, route
-from node.base.errors import Conflict, NotFound
+from node.base.errors import Conflict, NotFound, PeerUnreachable
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 
 if TYPE_CHECKING:
@@ -24,7 +25,8 @@ class VolumeDocument(msgspec.Struct, frozen=True, kw_only=True):
 
     `size_bytes` is null until the node has measured the volume, and while the node is unreachable. `used_by` lists the
     tasks that mount it. `was` is the former name of a volume that was renamed because that name was reassigned or
-    deleted. `missing` is true if the node is running but does not have the volume's directory.
+    deleted. `missing` is true if the node is running but does not have the volume's directory. `unreachable` is
+    true if the node's host did not report the volume.
     """
 
     name: str
@@ -34,6 +36,7 @@ class VolumeDocument(msgspec.Struct, frozen=True, kw_only=True):
     used_by: list[str] = []
     was: str = ""
     missing: bool = False
+    unreachable: bool = False
 
 
 @route("GET /v1/volumes", OWNER, headers=MISSING)
@@ -43,11 +46,12 @@ async def list_volumes(context: RequestContext) -> list[VolumeDocument]:
     if (owner := context.owner_filter()) is None:
         return []
     known = volumes.registry.of(owner)
-    local = {each.key: _document(context, each) for each in known if each.node == local_node}
+    local = {each.key: _document(context, each) for each in known if each.node == local_node and volumes.has_disk}
     if context.forwarded:
         return list(local.values())
-    reported = {f"{each.owner}/{each.name}": each for each in await collect_from_all(context, VolumeDocument, get=PATH)}
-    recorded = {each.key: _basic_document(each) for each in known}
+    collected = await collect_from_all(context, VolumeDocument, get=PATH, from_disk=True)
+    reported = {f"{each.owner}/{each.name}": each for each in collected}
+    recorded = {each.key: msgspec.structs.replace(_basic_document(each), unreachable=True) for each in known}
     return [(recorded | reported | local)[each.key] for each in known]
 
 
@@ -62,14 +66,19 @@ async def remove(context: RequestContext) -> VolumeDocument:
     owner, lost = context.owner_named(), context.flag("lost")
     known = volumes.registry.get(owner, name)
     if known is None:
-        raise NotFound(
-            f"User {owner} has no volume "
-            f"{name}.{did_you_mean(name, (each.name for each in volumes.registry.of(owner)))}"
-        )
+        suggestion = did_you_mean(name, (each.name for each in volumes.registry.of(owner)))
+        raise NotFound(f'User {owner} has no volume "{name}".{suggestion}')
     node = known.node
-    if lost and node != context.services.node and context.services.member_state(node) != "alive":
+    taken_over = node_documents.is_taken_over(context.services, node)
+    if lost and (taken_over or (node != context.services.node and context.services.member_state(node) != "alive")):
         await volumes.forget(owner, name)
         return _basic_document(known)
+    if taken_over:
+        raise PeerUnreachable(
+            node,
+            f'its host has failed. Delete the volume "{name}" when the host is back, or add --lost if the host is '
+            "permanently gone",
+        )
 
     async def delete() -> VolumeDocument:
         document = _document(context, known)

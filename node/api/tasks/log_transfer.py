@@ -14,6 +14,7 @@ import trio
 from node.api.framework.request import WAIT_S_MAX
 from node.api.framework.routes import call
 from node.api.framework.services import Services
+from node.base.errors import Conflict
 from node.containers.runtime.log_times import LINE_BYTES_MAX, add_timestamps
 from node.containers.runtime.protocol import STREAMS, Stream
 from scheduler.model.task import AllocationId
@@ -149,4 +150,6 @@ async def _stamped(
 @call(METHOD)
 async def send_piece(services: Services, payload: bytes) -> bytes:
     """Serve `log.read` for a container on this node."""
+    if services.stop_failover is not None:
+        raise Conflict(f"the output is on the host of {services.node}, which is unreachable")
     return encode(await read(services.logs, _decode_read(payload)))

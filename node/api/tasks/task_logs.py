@@ -238,7 +238,7 @@ class _TaskLog:
         try:
             piece = await self._fetch(attempt, request)
         except (PeerUnreachable, PeerRefused):  # refused: a different node now has that address
-            if not attempt.finished or node_documents.state_of(self._services, attempt.node) in RECOVERABLE_STATES:
+            if not attempt.finished or node_documents.host_state(self._services, attempt.node) in RECOVERABLE_STATES:
                 raise
             self._record_gap(
                 attempt.result, f"node {attempt.node}, which stores the output, is unreachable or has left the cluster"
@@ -263,7 +263,7 @@ class _TaskLog:
 
     def _with_current_node_name(self, attempt: _Attempt) -> _Attempt:
         """Return the attempt with its node's current name, because a renamed host still has the output."""
-        if node_documents.state_of(self._services, attempt.node) in RECOVERABLE_STATES:
+        if node_documents.host_state(self._services, attempt.node) in RECOVERABLE_STATES:
             return attempt
         return attempt._replace(node=self._services.renamed(attempt.node))
 
@@ -271,6 +271,8 @@ class _TaskLog:
         return msgspec.structs.replace(self._request.allocation, attempt=attempt.number)
 
     async def _fetch(self, attempt: _Attempt, request: ReadLog) -> LogPiece:
+        if node_documents.is_taken_over(self._services, attempt.node):
+            raise PeerUnreachable(attempt.node, "its host, which stores the output, has failed")
         timeout_s = FORWARD_TIMEOUT_S + request.wait_s
         response = await self._services.peers.call(attempt.node, METHOD, encode(request), timeout_s)
         try:

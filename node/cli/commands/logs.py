@@ -156,7 +156,12 @@ class ServiceTasks(Iterable[TimedStream]):
     def __iter__(self) -> Iterator[TimedStream]:
         service = self._fetch_status()
         jobs = {each["job"] for each in service["instances"]}
-        if self.options.since_unix_s is not None or not jobs:
+        waiting = [each for each in service["instances"] if each.get("node") == ""]
+        is_down = len(waiting) == len(service["instances"]) and not self.options.follow
+        if waiting and is_down:
+            reason = printable(waiting[0]["reason"]) or "its instances are waiting for a node"
+            print(f"fofoca: {self.name} is not running: {reason}", file=sys.stderr)
+        if self.options.since_unix_s is not None or not jobs or is_down:
             jobs |= set(self._past_job_ids(service["owner"]))
         yield from self._new_streams(jobs)
 
@@ -202,7 +207,7 @@ class SiteTasks(ServiceTasks):
     def _fetch_status(self) -> dict[str, Any]:
         site = self.options.agents.get(f"/v1/sites/{quote(self.name, safe=':')}").json()
         self._last_response_at = time.monotonic()
-        return {"owner": site["owner"], "instances": [site] if site["job"] else []}
+        return {"owner": site["owner"], "instances": [{"job": site["job"]}] if site["job"] else []}
 
     def _job_filter(self) -> dict[str, str]:
         return {"name": "-".join(("site", *self.name.split(":")[2:]))}

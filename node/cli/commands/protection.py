@@ -158,6 +158,7 @@ def _ha_summary(status: Any) -> list[str]:
     members = status["members"]
     member_names = ", ".join(member["node"] for member in members)
     unreachable = ", ".join(member["node"] for member in members if member["away"])
+    unhealthy = [member["node"] for member in members if not member["well"]]
     quorum = len(members) // 2 + 1
     if sum(member["well"] for member in members) < quorum:
         return [
@@ -178,8 +179,18 @@ def _ha_summary(status: Any) -> list[str]:
     if unreachable:
         lines[2] = (
             f"Job records are stored on {member_names}. Unreachable: {unreachable}. "
-            "A member that stays unreachable is replaced."
+            "A member that stays unreachable is replaced if the cluster has a spare host."
         )
+    elif unhealthy:
+        lines[2] += f" Unhealthy etcd member{'s' * (len(unhealthy) > 1)}: {', '.join(unhealthy)}."
+    if unreachable or unhealthy:
+        spare = len(members) - len(unhealthy) - quorum
+        lines[3] = (
+            f"If {spare + 1} more of these hosts fail{'s' * (not spare)}, no new tasks start. Repair the affected "
+            "hosts, or add a host with `fofoca cluster invite`."
+        )
+        if not spare:
+            lines[1] = "High availability is degraded. Jobs continue, but the job records have no spare replica."
     if status["unprotected"]:
         lines.append(
             f"Jobs submitted through {', '.join(status['unprotected'])} are not replicated and would be lost with "

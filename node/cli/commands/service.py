@@ -333,7 +333,9 @@ def _print_services(services: list[dict[str, Any]]) -> None:
         "READY": lambda each: f"{each['ready']}/{each['replicas']}",
         "IMAGE": "image",
         "PUBLISHED": lambda each: " ".join(each["publish"]),
-        "": lambda each: _describe_problem(agents, each) if len(services) <= EXPLAINED_MAX else "",
+        output.heading("NOTE", ""): lambda each: (
+            _describe_problem(agents, each) if len(services) <= EXPLAINED_MAX else ""
+        ),
     }
     output.table(**columns)(services)
 
@@ -541,6 +543,8 @@ def _state(status: dict[str, Any]) -> str:
 
 
 def _summary(status: dict[str, Any]) -> str:
+    if not status["replicas"] and status["state"] == "healthy":
+        return f"{status['name']}: version {status['version']}, stopped"
     activity = f": {status['doing']}" if status["doing"] else ""
     ready = f"{status['ready']} of {status['replicas']} instances ready"
     return f"{status['name']}: version {status['version']}, {_state(status)}, {ready}{activity}"

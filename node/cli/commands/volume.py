@@ -38,6 +38,8 @@ def volume() -> None:
 def _note(listed: dict[str, Any]) -> str:
     if listed.get("missing"):
         return f"missing on {listed['node']}; restore it, or run `fofoca volume rm --lost {listed['name']}`"
+    if listed.get("unreachable"):
+        return f"{listed['node']} is unreachable; the volume is available again when {listed['node']} returns"
     return f"set aside, formerly {listed['was']}" if listed.get("was") else ""
 
 

@@ -62,14 +62,16 @@ class UserVolumes:
     """Manages user volumes on one node.
 
     `directory` holds the volumes that are stored here. `bytes_max` is the quota from this node's configuration.
-    `notify` records events.
+    `notify` records events. `has_disk` is false on a failover agent, which has the name of a failed node but none of
+    its volumes.
     """
 
     def __init__(
         self, registry: VolumeRegistry, quotas: VolumeQuotas, directory: Path, bytes_max: int, peers: Peers,
-        alive: Callable[[], Iterable[str]], notify: Callable[[list[Notice]], object],
+        alive: Callable[[], Iterable[str]], notify: Callable[[list[Notice]], object], *, has_disk: bool = True,
     ) -> None:  # fmt: skip
         self.registry, self.quotas = registry, quotas
+        self.has_disk = has_disk
         self._machine: Scheduler | None = None
         self._notify = notify
         self._sleep_scope = trio.CancelScope()
@@ -143,6 +145,9 @@ class UserVolumes:
         missing, is on another node or cannot be created here.
         """
         me, names = self._peers.name, spec.files.personal_volumes
+        if names:
+            with _as_unavailable():
+                self._require_disk()
         if not all(self.registry.get(owner, name) and self.has_directory(owner, name) for name in names):
             with _as_unavailable():
                 await self._refresh_unless_missing(owner, names)
@@ -294,7 +299,12 @@ class UserVolumes:
 
     def is_missing(self, entry: UserVolume) -> bool:
         """Return whether a volume was created on this node and its directory is absent now."""
-        return entry.created and entry.node == self._peers.name and not self.has_directory(entry.owner, entry.name)
+        is_local = self.has_disk and entry.node == self._peers.name
+        return entry.created and is_local and not self.has_directory(entry.owner, entry.name)
+
+    def _require_disk(self) -> None:
+        if not self.has_disk:
+            raise Conflict(f"the host of {self._peers.name} is unreachable")
 
     def has_directory(self, owner: str, name: str) -> bool:
         """Return whether the volume's directory exists on this node."""
@@ -340,6 +350,7 @@ class UserVolumes:
 
     def _check_quota(self, owner: str) -> None:
         """Raise Conflict if a user, or all users together, have reached their quota on this node."""
+        self._require_disk()
         usage: Counter[str] = Counter()
         for key, size in self.sizes.items():
             usage[key.partition("/")[0]] += size

@@ -18,7 +18,7 @@ ABSENT_MAX = 10_000
 
 _ABSENCE_EVENTS = {
     Status.DOWN: (NoticeKind.NODE_DOWN, "agent is down but the host responds; its tasks continue"),
-    Status.FAILED: (NoticeKind.NODE_LOST, "lost: the node is unreachable"),
+    Status.FAILED: (NoticeKind.NODE_LOST, "failed: the node is unreachable"),
     Status.LEFT: (NoticeKind.NODE_LEFT, "agent stopped; its tasks continue"),
 }
 _REMOVED = (NoticeKind.NODE_LEFT, "removed from the cluster")
@@ -63,7 +63,7 @@ class MemberEvents:
             return
         member = self._unconfirmed.pop(change.name)
         if node := _failover_node(change.value):
-            self._emit_event(member, NoticeKind.NODE_LOST, f"still lost: {node} has taken over its jobs")
+            self._emit_event(member, NoticeKind.NODE_LOST, f"still failed: {node} has taken over its jobs")
         else:
             self._mark_back(member)
 

@@ -220,3 +220,13 @@ def test_task_that_never_ran_prints_reason(fofoca: Callable[..., Any], agent: An
     agent.prepare("GET", "/v1/jobs/1", {"tasks": [{"index": 0, "state": "failed", "reason": reason}]})
     agent.prepare("GET", "/v1/jobs/1/logs", piece(b"", 0, True))
     assert fofoca("logs", "1").err == f"fofoca: Task 0 has no output: {reason}\n"
+
+
+def test_service_that_is_down_reports_why_and_shows_past_instances(fofoca: Callable[..., Any], agent: Any) -> None:
+    waiting = {"job": 8, "node": "", "reason": "node n3 failed"}
+    agent.prepare("GET", "/v1/services/web", {**instances(), "instances": [waiting]})
+    agent.prepare("GET", "/v1/jobs", [{"id": 7}])
+    agent.prepare("GET", "/v1/jobs/7/logs", stamped("01.000Z a", ended=True))
+    agent.prepare("GET", "/v1/jobs/8/logs", stamped(ended=True))
+    result = fofoca("logs", "web", "--stdout")
+    assert (result.out, result.err) == ("[7] a\n", "fofoca: web is not running: node n3 failed\n")

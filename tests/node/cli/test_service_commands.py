@@ -180,3 +180,8 @@ def test_service_without_ready_instance_is_shown_as_down(fofoca: Callable[..., A
         assert fofoca("service", "ls").out.splitlines()[1].split()[3] == word
         assert fofoca("service", "show", "web").out.startswith(f"web: version 1, {word}, {ready} of 2")
         assert '"degraded"' in fofoca("service", "show", "web", "--json").out
+
+
+def test_service_that_is_scaled_to_zero_is_reported_as_stopped(fofoca: Callable[..., Any], agent: Any) -> None:
+    agent.prepare("POST", f"{PATH}/scale", service(2, replicas=0, ready=0, instances=[]))
+    assert fofoca("service", "scale", "web", "0").out == "web: version 2, stopped\n"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from scheduler.model.events import CancelJob, Drain, ResourcesMeasured, SetAccepting, VolumesMoved
@@ -17,6 +18,7 @@ from scheduler.model.volume_helper import (
     MEMORY_BYTES,
 )
 from scheduler.model.volume_jobs import pinned_node
+from scheduler.placement.requirements import FAILOVER_LABEL
 from sim.faults.plan import VOLUME
 from tests.scheduler.test_whole_cluster import SPEC, Cluster
 
@@ -56,7 +58,7 @@ def test_waiting_job_follows_its_volume_once_the_import_is_done() -> None:
     cluster.world.hosts["n2"].post(SetAccepting(False))
     cluster.run(5.0)
     waiting = cluster.submit("n1", JOB)
-    assert "2 nodes excluded: the volume data is on n2" in cluster.agent("n1").explain(waiting).summary
+    assert '2 nodes excluded: the volume "data" is on n2' in cluster.agent("n1").explain(waiting).summary
     cluster.move("")
     cluster.run(20.0)
     cluster.move("n3")
@@ -78,6 +80,34 @@ def test_job_is_released_from_a_failed_node_when_its_volume_is_deleted() -> None
     cluster.move("")
     cluster.world.volumes = {"user/data": "n1"}  # the node on which the task will create it
     assert cluster.states(job) == [State.RUNNING]
+
+
+@pytest.mark.parametrize(("deleted", "node"), [(True, "n3"), (False, "n2")])
+def test_retried_job_follows_a_restored_volume_but_not_a_duplicate(deleted: bool, node: str) -> None:
+    cluster = VolumeCluster()
+    job = cluster.submit("n1", JOB)
+    assert cluster.states(job) == [State.RUNNING]
+    cluster.world.hosts["n2"].lose_power()
+    cluster.run(90.0)
+    if deleted:
+        cluster.move("")
+    cluster.move("n3")
+    cluster.run(30.0)
+    assert pinned_node(cluster.agent("n1").spec(job)) == node
+    assert cluster.states(job) == [State.RUNNING if deleted else State.PENDING]
+
+
+def test_job_is_released_from_a_failover_agent_when_its_volume_is_deleted() -> None:
+    cluster = VolumeCluster()
+    for each in cluster.world.hosts.values():
+        each.post(SetAccepting(False))
+    host = cluster.world.hosts["n2"]
+    host.labels = (*host.labels, (FAILOVER_LABEL, "n1"))
+    host.post(ResourcesMeasured(host.capacity, host.capacity, Resources(), host.labels))
+    cluster.run(12.0)
+    job = cluster.submit("n1", JOB)
+    cluster.move("")
+    assert (cluster.states(job), pinned_node(cluster.agent("n1").spec(job))) == ([State.PENDING], "")
 
 
 def test_drained_node_admits_only_a_few_small_volume_transfer_jobs() -> None:

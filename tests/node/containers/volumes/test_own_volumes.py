@@ -45,7 +45,7 @@ def using(*names: str) -> JobSpec:
 class Host:
     """The volume manager of one node, with an empty data directory."""
 
-    def __init__(self, wire: Wire, name: str, root: Path) -> None:
+    def __init__(self, wire: Wire, name: str, root: Path, *, has_disk: bool = True) -> None:
         root.mkdir(exist_ok=True)
         self.directory = root / "volumes"
         self.directory.mkdir()
@@ -53,7 +53,7 @@ class Host:
         self.book = VolumeRegistry(root / "book")
         self.volumes = UserVolumes(
             self.book, VolumeQuotas(root / "rooms"), self.directory, 1 << 30, wire.join(name),
-            lambda: [each for each in wire.nodes if each != name], self.events.extend,
+            lambda: [each for each in wire.nodes if each != name], self.events.extend, has_disk=has_disk,
         )  # fmt: skip
 
     async def start_task(self, name: str) -> None:
@@ -180,3 +180,13 @@ async def test_forecast_reports_a_missing_volume_and_an_exceeded_quota(tmp_path:
         await home.request(SetSetting("licence/sol", Licence(count=1), 0.0))
         forecast = await home.forecast("ana", replace(SPEC, queueing=Queueing(licences={"sol": 2})))
         assert (forecast.places, forecast.start_in_s, forecast.never) == ({}, None, True)
+
+
+async def test_failover_agent_neither_reports_nor_replaces_the_volumes_of_its_node(tmp_path: Path) -> None:
+    host, entry = Host(Wire(), "n1", tmp_path, has_disk=False), UserVolume("ana", "rows", "n1", 1, created=True)
+    await host.volumes.change(entry)
+    assert await host.volumes.describe_missing("ana", using("rows")) == ""
+    for name in ("rows", "new"):
+        with pytest.raises(VolumeUnavailable, match="the host of n1 is unreachable"):
+            await host.start_task(name)
+    assert (host.events, host.book.of("ana")) == ([], [entry])
