@@ -40,6 +40,8 @@ class Forecast(msgspec.Struct, frozen=True):
     """The explanation that the job would get if it were submitted."""
     never: bool = False
     """Whether the job alone exceeds a quota, so that waiting would not help."""
+    partition: str = ""
+    """The partition that the job would join, or "" if none applies."""
 
 
 def start_in_s(

@@ -312,6 +312,7 @@ class Queries:
                 reserved=self.parts.job_policy.reserved_nodes(spec, now),
             ),
             never,
+            spec.queueing.partition,
         )
 
     def feasible_nodes(self, owner: str, spec: JobSpec, now: float) -> list[str]:

@@ -30,7 +30,8 @@ class JobId(click.ParamType[int]):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         text = str(value)
         if not (text.isascii() and text.isdigit() and 0 < int(text[:20]) <= JOB_ID_MAX):
-            raise click.UsageError(f"{text!r} is not a valid job ID. Use a whole number such as 12001.", ctx)
+            hint = " This command cannot select tasks." if re.match(r"[0-9]+[._][0-9\[]", text) else ""
+            raise click.UsageError(f"{text!r} is not a valid job ID. Use a whole number such as 12001.{hint}", ctx)
         return int(text)
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:

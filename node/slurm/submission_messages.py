@@ -15,6 +15,7 @@ from node.base.errors import ApiProblem, InvalidValue, NodeError
 from node.base.notation.host_lists import compress_hosts
 from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.sizes import NUMBERS
+from node.slurm.syntax import format_time
 
 BATCH_FAILED = "Batch job submission failed"
 """The prefix that `sbatch` prints before Slurm's message. `srun` and `salloc` use other prefixes."""
@@ -33,6 +34,16 @@ MESSAGES_BY_FIELD = {
     "array": "Invalid job array specification",
 }
 """Slurm's message for each field that the API can reject."""
+_OPTIONS_BY_FIELD = {
+    "queueing.partition": "--partition",
+    "queueing.account": "--account",
+    "queueing.reservation": "--reservation",
+    "queueing.licences": "--licenses",
+    "queueing.after.job": "--dependency",
+    "constraints": "--constraint",
+    "time_limit_s": "--time",
+    "array": "--array",
+}
 _MESSAGES_BY_TYPE = {
     "urn:fofoca:problem:busy": "Job violates accounting/QOS policy (job submit limit, user's size and/or time limits)",
     WOULD_WAIT: IMPOSSIBLE,
@@ -63,7 +74,32 @@ def rejection_for(problem: ApiProblem, failed: str = BATCH_FAILED) -> Submission
     sentence = MESSAGES_BY_FIELD.get(str(problem.document.get("field"))) or _MESSAGES_BY_TYPE.get(problem.type)
     if sentence is None:
         return SubmissionRejected(f"{failed}: {problem}")
-    return SubmissionRejected(f"{problem}\n{failed}: {sentence}")
+    return SubmissionRejected(f"{_with_option_name(problem)}\n{failed}: {sentence}")
+
+
+def _with_option_name(problem: ApiProblem) -> str:
+    """Return the problem's message with Slurm's option in place of the API field."""
+    text, field, value = str(problem), str(problem.document.get("field")), problem.document.get("value")
+    if field not in _OPTIONS_BY_FIELD or not text.startswith(f"{field}: "):
+        return text
+    if field == "time_limit_s" and isinstance(value, int | float) and value > 0:
+        text = text.replace(str(value), format_time(value), 1)
+    return _OPTIONS_BY_FIELD[field] + text.removeprefix(field)
+
+
+def lasting_cause(body: Mapping[str, Any], nodes: Iterable[Mapping[str, Any]], forecast: Mapping[str, Any]) -> str:
+    """Return why no node could ever run a job, without temporary shortages. Return "" if the forecast has no cause."""
+    names = {node["name"] for node in nodes}
+    for each in body.get("constraints", ()):
+        operator, _, listed = each.removesuffix(")").partition(" (")
+        if operator == "node in" and (unknown := set(listed.split(", ")) - names):
+            return f"--nodelist: there is no node {compress_hosts(sorted(unknown))}"
+        if operator == "node not in" and names <= set(listed.split(", ")):
+            return "--exclude excludes all nodes"
+    if not forecast.get("unschedulable"):  # released nodes omit this field
+        return ""
+    exclusions = [each["text"] for each in forecast["reasons"] if each["kind"] == "constraint"]
+    return "; ".join([forecast["unschedulable"], *exclusions])
 
 
 def unschedulable_message(
@@ -118,9 +154,9 @@ def expected_start(body: Mapping[str, Any], forecast: Mapping[str, Any]) -> str:
     Raises SubmissionRejected if it never would.
     """
     if not forecast.get("places") and forecast.get("start_in_s") is None:
-        raise SubmissionRejected(f"allocation failure: {forecast['summary']}")
+        raise SubmissionRejected(f"allocation failure: {forecast.get('unschedulable') or forecast['summary']}")
     start_time = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(time.time() + (forecast.get("start_in_s") or 0)))
-    partition = (body.get("queueing") or {}).get("partition") or DEFAULT_PARTITION
+    partition = forecast.get("partition") or (body.get("queueing") or {}).get("partition") or DEFAULT_PARTITION
     cpus = -(-body.get("cpu_milli", 1000) // 1000) * (body.get("gang") or {}).get("nodes", 1)
     where = compress_hosts(forecast.get("places") or ()) or "(none)"
     return f"Job 0 to start at {start_time} using {cpus} processors on nodes {where} in partition {partition} "

@@ -194,9 +194,10 @@ class Eligibility(Component):
         if held == RESTORED:
             text = f"{MAY_RUN_ELSEWHERE} (run `fofoca release {job.id}` once that host is off)"
             yield PendingReason("hold", text)
+        elif held == OPERATOR:
+            yield PendingReason("hold", f"held by an operator (only an operator can run `fofoca release {job.id}`)")
         elif held:
-            holder = "an operator" if held == OPERATOR else "its owner"
-            yield PendingReason("hold", f"held by {holder} (run `fofoca release {job.id}` to release it)")
+            yield PendingReason("hold", f"held by its owner (run `fofoca release {job.id}` to release it)")
         if job.record.owner in self._job_policy.suspended:
             yield PendingReason("hold", OWNER_SUSPENDED)
         if queueing.begin_unix_s > self._clock.unix_s(fx.now):

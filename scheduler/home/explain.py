@@ -34,7 +34,7 @@ from scheduler.placement.diagnosis import (
     ReservedNodeMap,
 )
 from scheduler.placement.requirements import describe_missing, requirements
-from scheduler.settings.quotas import describe_exceeded_quotas
+from scheduler.settings.quotas import describe_exceeded_quotas, describe_limit
 from scheduler.settings.store import ClusterSettings
 
 TASKS_SHOWN = 100
@@ -88,6 +88,8 @@ class Explanation(msgspec.Struct, frozen=True):
     schedule: str = ""
     unschedulable: str = ""
     """The main reason why the job could not start even if the available nodes were idle, or "" if it could."""
+    quota_reason: str = ""
+    """The reason why `quota` blocks the job. Nodes of earlier releases omit it."""
 
 
 DescribeUnavailable = Callable[[Job, str, float], str]
@@ -119,13 +121,13 @@ def explain(
     unfinished = list(islice(job.live, TASKS_SHOWN))
     placed = tuple(_placed(job, index) for index in unfinished)
     pending = job.waiting
+    quota_reasons = _quota_reasons(job, settings) if pending else []
     if pending:
         causes = [each.text for each in job.pending_reasons or internal]
         if not causes:
             # The leader sets aside jobs that fit on no node, so an earlier queue position is no longer valid.
             queue_text = _position(position if diagnosis.able else -1, waiting, view.leader)
-            exceeded = describe_exceeded_quotas(settings, job.record.owner, job.spec) if settings is not None else ()
-            causes = _home_fault(view) or [*exceeded, *unfit, *describe_causes(job, diagnosis), *queue_text]
+            causes = _home_fault(view) or [*quota_reasons, *unfit, *describe_causes(job, diagnosis), *queue_text]
         summary = f"{pending} task{'s' * (pending != 1)} waiting: {'; '.join(causes)}"
     else:
         summary = _describe_placement(job, view, lambda node: describe_unavailable(job, node, now))
@@ -152,7 +154,19 @@ def explain(
         unfit=tuple(unfit),
         last_failure=last_failure(job),
         unschedulable=_describe_unschedulable(job, diagnosis) if pending and not unfit else "",
+        quota_reason=quota_reasons[0] if quota_reasons else "",
     )
+
+
+def _quota_reasons(job: Job, settings: ClusterSettings | None) -> list[str]:
+    """Describe the quotas that the job alone exceeds, or else the quota that other jobs have exhausted."""
+    quota = job.queue_status.quota
+    if settings is not None and (exceeded := list(describe_exceeded_quotas(settings, job.record.owner, job.spec))):
+        return exceeded
+    if not quota:
+        return []
+    limit = describe_limit(settings, quota) if settings is not None else ""
+    return [describe_quota(quota) + (f" (limit: {limit})" if limit else "")]
 
 
 def last_failure(job: Job) -> Failure | None:
@@ -282,10 +296,12 @@ def _describe_frozen(job: Job) -> str:
 
 
 def _describe_first_failure(job: Job) -> str:
-    """Describe the first task that failed or was lost."""
+    """Describe the first task that failed or was lost, and the number of such tasks if there are several."""
     bad = ((index, record) for index, record in job.unpacked.items() if record.state in (State.FAILED, State.LOST))
     index, record = next(bad, (0, None))
-    return f"; task {index} on {record.node}: {record.reason}" if record is not None else ""
+    others = sum(1 for _ in bad)
+    total = f"{others + 1} tasks failed, including " if others else ""
+    return f"; {total}task {index} on {record.node}: {record.reason}" if record is not None else ""
 
 
 def describe_causes(job: Job, diagnosis: Diagnosis) -> list[str]:
@@ -297,8 +313,6 @@ def describe_causes(job: Job, diagnosis: Diagnosis) -> list[str]:
         needed, able = f"the job needs {_format_node_count(job.spec.gang.nodes)} at once", diagnosis.able
         now = f"but only {diagnosis.fitting} can fit its tasks now"
         causes.append(f"{needed}, {f'but only {able} could run its tasks' if able < job.spec.gang.nodes else now}")
-    if job.queue_status.quota:
-        causes.append(describe_quota(job.queue_status.quota))
     if job.queue_status.preempting_nodes:
         causes.append(describe_preemption(job.queue_status.preempting_nodes))
     if internal := self_imposed_reasons(job):
@@ -332,7 +346,7 @@ def _format_node_count(count: int) -> str:
 def _position(position: int, waiting: int, leader: str) -> list[str]:
     if position >= 0:
         return [f"position {position + 1} of {max(waiting, position + 1)} in the queue of leader {leader}"]
-    return [f"queue leader {leader}"]
+    return [f"the queue leader is {leader}"]
 
 
 def describe_condition(condition: Condition) -> str:

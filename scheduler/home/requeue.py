@@ -42,7 +42,10 @@ class Requeues(HomeComponent):
         indices = job.live_among(job.select_positions(event.tasks))
         if not indices:
             state = "finished" if job.finished else "no running tasks" + " among those selected" * bool(event.tasks)
-            raise OperationNotAllowed(f"Cannot requeue job {job.id}: it has {state}.")
+            hint = " To run it again, submit a new job." if job.finished else ""
+            if job.finished and job.spec.array is not None:
+                hint = " To run tasks again, submit a new job with their indexes in --array."
+            raise OperationNotAllowed(f"Cannot requeue job {job.id}: it has {state}.{hint}")
         notify_job(fx, job, NoticeKind.JOB_REQUEUED, "requeued", by=event.by, tasks=event.tasks)
         self._handovers.finish_all(job)
         for index in indices:

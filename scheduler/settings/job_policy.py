@@ -253,7 +253,7 @@ class JobPolicy:
         """
         reserved: dict[str, str] = {}
         for name, value in sorted(self._reserved(spec, now), key=lambda each: each[1].start_unix_s):
-            text = f"as {describe_window(name, value)}"
+            text = f"in reservation {describe_window(name, value)}"
             if (left_s := value.start_unix_s - self.wall.unix_s(now)) > 0:
                 text += f"; {self._describe_overlap(spec, left_s)}"
             reserved |= {node: text for node in value.nodes if node not in reserved}

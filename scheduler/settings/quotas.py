@@ -79,7 +79,23 @@ def describe_exceeded_quotas(settings: ClusterSettings, owner: str, spec: JobSpe
         limit, licence = quota_limit(settings, name) or Resources(), name.startswith("licence/")
         for dimension, need in amount.items():
             maximum = limit.get(dimension)
-            if need > maximum and (maximum or licence):
-                unit = "" if dimension in ("cpu", TASKS) else f" of {dimension}"
-                requested, allowed = format_amount(dimension, need), format_amount(dimension, maximum)
-                yield f"the job requests {requested}{unit}, but the limit of {name.replace('/', ' ')} is {allowed}"
+            if need > maximum and licence:
+                requested = f"{need} {name.partition('/')[2]} licence{'s' * (need != 1)}"
+                yield f"the job requests {requested}, but the cluster has {f'only {maximum}' if maximum else 'none'}"
+            elif need > maximum > 0:
+                requested, allowed = _format_quota_amount(dimension, need), format_amount(dimension, maximum)
+                yield f"the job requests {requested}, but the limit of {name.replace('/', ' ')} is {allowed}"
+
+
+def describe_limit(settings: ClusterSettings, name: str) -> str:
+    """Describe a quota's limit, such as "4 cores, 10 tasks". Return "" if the quota has no limit."""
+    limit = quota_limit(settings, name) or Resources()
+    if name.startswith("licence/"):
+        return str(limit.get(TASKS))
+    return ", ".join(_format_quota_amount(dimension, amount) for dimension, amount in limit.items() if amount)
+
+
+def _format_quota_amount(dimension: str, amount: int) -> str:
+    if dimension == TASKS:
+        return f"{amount} task{'s' * (amount != 1)}"
+    return format_amount(dimension, amount) + ("" if dimension == "cpu" else f" of {dimension}")

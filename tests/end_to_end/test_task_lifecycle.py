@@ -112,7 +112,7 @@ def test_task_result_is_shown_in_full(fofoca: CommandLine) -> None:
     assert last_failure.endswith("out of memory")
     assert "PEAK" in head.split()
     assert re.search(r" 1[56](\.\d+)?M ", line), line
-    assert runs.startswith(f"It runs sh -c '{bomb}' in busybox; ")
+    assert runs.startswith(f"Command: sh -c '{bomb}'. Image: busybox. ")
 
 
 BURST = 3 << 20

@@ -266,8 +266,8 @@ def test_trace_is_replayed_on_cluster_nodes_with_settings(tmp_path: Path) -> Non
     assert [each["policy"] for each in report["runs"]] == ["easy", "fofoca"]
     assert report["runs"][1]["processors"] == 64
     assert report["left_out"] == {
-        "rejected by the settings: the job requests 2, but the limit of user u3 is 1": 3,
-        "rejected by the settings: the job requests 4, but the limit of user u3 is 1": 2,
+        "rejected by the settings: the job requests 2 tasks, but the limit of user u3 is 1": 3,
+        "rejected by the settings: the job requests 4 tasks, but the limit of user u3 is 1": 2,
     }
     assert "the trace has no user names" in done.stderr
 

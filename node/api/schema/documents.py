@@ -369,7 +369,8 @@ class ForecastDocument(msgspec.Struct, frozen=True, kw_only=True):
 
     `places` is the number of tasks that would start now on each node. `start_in_s` is the estimated time until there is
     enough capacity, if known. `waiting` is the number of jobs ahead in the queue. `summary` and `reasons` explain the
-    prediction. `never` is true if the job alone exceeds a quota, so that waiting would not help.
+    prediction. `never` is true if the job alone exceeds a quota, so that waiting would not help. `partition` is
+    the partition that the job would join, or empty if none applies.
     """
 
     places: dict[str, int]
@@ -379,6 +380,7 @@ class ForecastDocument(msgspec.Struct, frozen=True, kw_only=True):
     reasons: list[dict[str, Any]]
     unschedulable: str = ""
     never: bool = False
+    partition: str = ""
 
 
 class JobStateDocument(msgspec.Struct, frozen=True):

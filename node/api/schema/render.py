@@ -187,6 +187,7 @@ def explained_tasks(document: ExplanationDocument, view: JobView) -> Explanation
     states = Counter(task.state.value for task in view.tasks)
     description = ", ".join(f"{count} {state}" for state, count in states.items())
     single_task = view.tasks[0] if len(view.tasks) == 1 else None
+    failure = document.last_failure
     return msgspec.structs.replace(
         document,
         state=single_task.state if single_task is not None else document.state,
@@ -196,6 +197,7 @@ def explained_tasks(document: ExplanationDocument, view: JobView) -> Explanation
         reasons=document.reasons if pending else [],
         pending_tasks=pending,
         unschedulable=document.unschedulable if pending else "",
+        last_failure=failure if failure and any(task.index == failure.task for task in view.tasks) else None,
         tasks=[
             {"index": task.index, "node": task.node, "state": task.state, "reason": task.reason or task.state.value}
             for task in view.tasks
@@ -213,7 +215,8 @@ def reasons(explained: Explanation) -> list[dict[str, object]]:
     if entries:
         return entries
     if explained.quota:
-        entries = [{"kind": "limit", "text": describe_quota(explained.quota), "limit": explained.quota}]
+        reason = explained.quota_reason or describe_quota(explained.quota)
+        entries = [{"kind": "limit", "text": reason, "limit": explained.quota}]
     entries += [
         {"kind": "short", "text": short.describe(explained.nodes), **msgspec.structs.asdict(short)}
         for short in explained.short

@@ -55,7 +55,10 @@ def _print(rows: list[dict[str, Any]], advised: list[dict[str, Any]]) -> None:
     else:
         young = sum(row["ask_cpu_milli"] is None for row in rows)
         reason = f": {young} of {len(rows)} jobs have run for less than an hour" if young else ""
-        print("No recommendations" + (reason if rows else ": no job has run for more than a few minutes"))
+        print(
+            "No recommendations"
+            + (reason if rows else ": no running job has been measured yet. For a finished job, run `fofoca job ID`.")
+        )
 
 
 def _is_significant(row: dict[str, Any]) -> bool:

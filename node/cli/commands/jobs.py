@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 import sys
 from contextlib import suppress
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
@@ -12,6 +13,7 @@ import click
 
 from node.agent.notify.advice import advice, summarize_usage
 from node.base.errors import ApiProblem
+from node.base.notation.task_ranges import format_ranges
 from node.base.plain_text import printable
 from node.cli import output
 from node.cli.arguments import JOB_TASKS, JobTasks
@@ -19,7 +21,8 @@ from node.cli.bulk import for_each
 from node.cli.explanation import cause_lines, conclusion_lines
 from node.cli.job_list import print_jobs
 from node.command_support import connect
-from node.command_support.task_pages import fetch_full_job
+from node.command_support.task_pages import fetch_full_job, tasks_from
+from scheduler.model.ranges import index_ranges, ranges_contain
 
 if TYPE_CHECKING:
     from node.base.client.api_client import Agents
@@ -27,6 +30,7 @@ if TYPE_CHECKING:
 NOT_FOUND = 404
 TASKS_SHOWN_MAX = 1000
 TASKS_EXPLAINED_MAX = 20
+FAILED_STATES = ("failed", "lost")
 AMOUNTS = (("cpu", "cpu_milli"), ("memory", "memory_bytes"))
 ESTIMATE_BASIS = (
     "based on the time limits of running tasks (tasks without a limit count as `scheduler.estimate_s`, one hour by "
@@ -39,7 +43,10 @@ ESTIMATE_BASIS = (
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
 def job(job: JobTasks, as_json: bool) -> None:
-    """Show a job, its last failure, and the node and result of each task."""
+    """Show a job, its last failure, and the node and result of each task.
+
+    Failed tasks are listed first. Their indexes are also printed in the form that `--array` accepts.
+    """
     agents = connect.agents()
     if as_json:
         output.print_json(fetch_full_job(agents, job.path))
@@ -48,19 +55,34 @@ def job(job: JobTasks, as_json: bool) -> None:
     state = output.coloured(response["state"])
     run = f", started by schedule {response['schedule']}" if response.get("schedule") else ""
     print(f"{response['id']} ({response['name']}) {state}, owner {response['owner']}, home {response['home']}{run}")
-    if response.get("last_failure"):
-        print(*failure_lines(response["last_failure"]), sep="\n  ")
-    tasks = response["tasks"][:TASKS_SHOWN_MAX]
-    output.print_table(*_task_table(tasks))
+    failure = response.get("last_failure")
+    if failure and (not job.tasks or ranges_contain(job.tasks, failure["task"])):
+        print(*failure_lines(failure), sep="\n  ")
     count = len(response["tasks"]) if job.tasks else sum(response["counts"].values())
+    failed = _failed_tasks(agents, job, response)
+    tasks = [*failed, *(task for task in response["tasks"] if task["state"] not in FAILED_STATES)][:TASKS_SHOWN_MAX]
+    output.print_table(*_task_table(tasks))
     if count > len(tasks):
         print(f"... and {count - len(tasks)} more (--json shows all)")
+    if failed and count > 1:
+        indexes = format_ranges(tuple(index_ranges(sorted(task["index"] for task in failed))))
+        print(f"Failed tasks: {indexes} ({len(failed)} of {count})")
     if response.get("asked"):
         print(_describe_request(response["asked"]))
         if response["state"] not in ("pending", "running") and (use := summarize_usage(tasks)):
             for line in advice(response["asked"], use):
-                print(f"It {line}")
+                print(f"The job {line}")
     output.print_warnings(response)
+
+
+def _failed_tasks(agents: Agents, job: JobTasks, response: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the failed and lost tasks. Further pages are fetched only until all of them are found."""
+    tasks, counts = response["tasks"], response["counts"]
+    if job.tasks:
+        return [task for task in tasks if task["state"] in FAILED_STATES]
+    later = tasks_from(len(tasks), lambda first: agents.get(job.path, first=first).json())
+    failed = (task for task in islice(chain(tasks, later), sum(counts.values())) if task["state"] in FAILED_STATES)
+    return list(islice(failed, sum(counts.get(state, 0) for state in FAILED_STATES)))
 
 
 def _describe_request(request: dict[str, Any]) -> str:
@@ -73,10 +95,10 @@ def _describe_request(request: dict[str, Any]) -> str:
     )
     runs = printable(shlex.join(request.get("command", ())) or default_command)
     image = request.get("image", "")
-    where = " on the host file system" if image == HOST_IMAGE else f" in {printable(image)}" if image else ""
+    where = " on the host file system" if image == HOST_IMAGE else f". Image: {printable(image)}" if image else ""
     amounts = [format_amount(name, request.get(field, 0)) for name, field in AMOUNTS]
     extra_resources = [f"{count} {name}" for name, count in request.get("extra", {}).items()]
-    return f"It runs {runs}{where}. Each task requests {', '.join([*amounts, *extra_resources])}"
+    return f"Command: {runs}{where}. Each task requests {', '.join([*amounts, *extra_resources])}"
 
 
 @click.command()

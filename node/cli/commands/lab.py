@@ -92,7 +92,7 @@ def up(
     with progress_line(SLOW_S) as progress:
         started_lab = control.up(LabPlan(nodes, runtime, shape, protected=protected), progress)
     count = "1 node is up" if nodes == 1 else f"{nodes} nodes are up"
-    print(f"{count}, {description(started_lab)}. Try: fofoca nodes")
+    print(f"{count}. {description(started_lab)} Try: fofoca nodes")
 
 
 @lab.command(short_help="Stop the lab and remove all its data.")
@@ -287,8 +287,9 @@ def demo(runtime: str) -> None:
 
 def description(running: Lab) -> str:
     """Describe the lab's isolation mode and task runtime."""
-    isolation = "each in its own namespaces" if running.isolated else "as plain processes on loopback"
-    return f"{isolation}, tasks run by {'LXC' if running.runtime == 'lxc' else running.runtime}"
+    isolation = "has its own namespaces" if running.isolated else "is a plain process on loopback"
+    tasks = "run in LXC containers" if running.runtime == "lxc" else f"use the {running.runtime} runtime"
+    return f"Each node {isolation}. Tasks {tasks}."
 
 
 def _status_of(running: Lab, node: LabNode) -> dict[str, str]:

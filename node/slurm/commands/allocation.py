@@ -21,13 +21,13 @@ from node.command_support.exec_session import ExecSession
 from node.command_support.umask import current_umask
 from node.command_support.waiting import is_retryable
 from node.slurm.commands.agent_client import with_retries
-from node.slurm.commands.submission import SendRequest, on_enough_nodes, submit, submit_line
+from node.slurm.commands.submission import SendRequest, dry_run, on_enough_nodes, submit, submit_line
 from node.slurm.host_files import expand_host_files
 from node.slurm.option_parser import OptionError, OptionTable, ParsedOptions, check_support
 from node.slurm.request import Submission, job_body
 from node.slurm.sbatch_options import from_environment
 from node.slurm.steps import PROGRAM, SlurmAllocation
-from node.slurm.submission_messages import SubmissionRejected, expected_start
+from node.slurm.submission_messages import SubmissionRejected
 
 HOLD = f"#!/bin/sh\nexec {PROGRAM} --hold\n"
 SLEEP_SCRIPT = "#!/bin/sh\nexec sleep infinity\n"
@@ -87,10 +87,7 @@ def print_expected_start(agents: Agents, nodes: AllocationRequest) -> int:
     send_request = make_requester(agents)
 
     def print_forecast(body: dict[str, Any]) -> int:
-        print(
-            f"{nodes.program}: {expected_start(body, send_request('POST', '/v1/jobs?test_only=1', body))}",
-            file=sys.stderr,
-        )
+        print(f"{nodes.program}: {dry_run(send_request, body)}", file=sys.stderr)
         return 0
 
     return nodes.submit_with(send_request, print_forecast)

@@ -13,14 +13,14 @@ from node.base.host.login_environment import login_environment
 from node.command_support.task_pages import with_all_tasks
 from node.command_support.umask import current_umask
 from node.slurm.commands.agent_client import AgentClient
-from node.slurm.commands.submission import on_enough_nodes, submit, submit_line
+from node.slurm.commands.submission import dry_run, on_enough_nodes, submit, submit_line
 from node.slurm.directives import SCRIPT_BYTES_MAX, check_script, script_components
 from node.slurm.host_files import expand_host_files
 from node.slurm.job_id_ports import port_warning
 from node.slurm.option_parser import HelpRequested, OptionError, ParsedOptions, check_support
 from node.slurm.request import Submission, job_body, submission_warnings
 from node.slurm.sbatch_options import SBATCH, from_environment
-from node.slurm.submission_messages import BATCH_FAILED, expected_start
+from node.slurm.submission_messages import BATCH_FAILED
 
 BAD_OPTION = 255
 
@@ -108,8 +108,7 @@ def _submission(text: str, words: Sequence[str], options: Mapping[str, str]) -> 
 def _submit(body: dict[str, Any], options: Mapping[str, str]) -> int:
     agent = AgentClient()
     if "test-only" in options:
-        forecast = agent.request("POST", "/v1/jobs?test_only=1", body)
-        print(f"sbatch: {expected_start(body, forecast)}", file=sys.stderr)
+        print(f"sbatch: {dry_run(agent.request, body)}", file=sys.stderr)
         return 0
     job = submit(agent.request, body, BATCH_FAILED)
     if "parsable" in options:

@@ -91,7 +91,11 @@ def _each_job(words: Sequence[str], action: str) -> int:
             else:
                 AgentClient().request("POST", f"/v1/jobs/{job}{tasks}/{action}")
         except ApiProblem as problem:
-            print(f"{INVALID_JOB if problem.status == 404 else problem} for job {word}", file=sys.stderr)
+            text = INVALID_JOB if problem.status == 404 else str(problem)
+            # Slurm's texts are fragments that take a suffix. The agent's messages are complete sentences.
+            print(
+                f"scontrol: error: {word}: {text}" if text.endswith(".") else f"{text} for job {word}", file=sys.stderr
+            )
             code = 1
     return code
 
@@ -186,6 +190,9 @@ def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
     except InvalidValue as error:
         detail, sentence = str(error), job_changes.invalid_value_message(error)
     else:
+        resized = listed[0]["state"] == "pending" and any(name.startswith(("Num", "MinMemory")) for name in fields)
+        if resized and (reason := agent.get(f"/v1/jobs/{listed[0]['id']}/explain").get("unschedulable")):
+            print(f"scontrol: warning: Job {job} cannot start: {reason}.", file=sys.stderr)
         return 0
     print(f"scontrol: error: {detail}\n{sentence} for job {job}", file=sys.stderr)
     return 1

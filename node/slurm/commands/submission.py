@@ -9,7 +9,17 @@ from typing import Any
 
 from node.base.errors import ApiProblem
 from node.slurm.sizes import describe_node_need, nodes_for
-from node.slurm.submission_messages import WOULD_WAIT, SubmissionRejected, rejection_for, unschedulable_message
+from node.slurm.submission_messages import (
+    NEVER_MET,
+    WOULD_WAIT,
+    SubmissionRejected,
+    expected_start,
+    lasting_cause,
+    rejection_for,
+    unschedulable_message,
+)
+
+TEST_ONLY = "/v1/jobs?test_only=1"
 
 SendRequest = Callable[[str, str, Any], Any]
 """Sends a request with a method, a path and a body. Returns the JSON response or raises ApiProblem."""
@@ -59,19 +69,31 @@ def submit(send_request: SendRequest, body: Mapping[str, Any], failed: str) -> i
                 if problem.type != WOULD_WAIT:
                     raise
                 warnings, codes = problem.document["warnings"], problem.document.get("warning_codes", ())
-                reason = unschedulable_message(warnings, send_request("GET", "/v1/nodes", None), failed, codes, body)
+                nodes = send_request("GET", "/v1/nodes", None)
+                reason = unschedulable_message(warnings, nodes, failed, codes, body)
             if not reason:
                 break
             if not can_retry:  # retry once: a node may have returned between the two requests
-                raise SubmissionRejected(reason)
+                detail, _, sentence = reason.rpartition("\n")
+                if not sentence.endswith(NEVER_MET):
+                    detail = lasting_cause(body, nodes, send_request("POST", TEST_ONLY, body)) or detail
+                raise SubmissionRejected(f"{detail}\n{sentence}")
         return _id_of(send_request("POST", "/v1/jobs", body))
     except ApiProblem as problem:
         raise rejection_for(problem, failed) from None
 
 
+def dry_run(send_request: SendRequest, body: Mapping[str, Any]) -> str:
+    """Return the `--test-only` message. Raises SubmissionRejected if the job is rejected or would never start."""
+    try:
+        return expected_start(body, send_request("POST", TEST_ONLY, body))
+    except ApiProblem as problem:
+        raise rejection_for(problem, "allocation failure") from None
+
+
 def _id_of(response: Mapping[str, Any]) -> int:
-    """Return the job's ID, and print warnings about ignored settings. `squeue` shows why a job is pending."""
+    """Return the job's ID, and print warnings about ignored settings and exceeded quotas."""
     for warning, code in zip(response.get("warnings", ()), response.get("warning_codes", ()), strict=False):
-        if code in ("nobody-told", "image-ignored"):
+        if code in ("nobody-told", "image-ignored", "beyond-limit"):
             print(f"{os.path.basename(sys.argv[0])}: {warning}", file=sys.stderr)
     return int(response["id"])

@@ -128,7 +128,20 @@ def test_job_is_shown_with_its_tasks(fofoca: Callable[..., Any], agent: Any) -> 
     lines = fofoca("job", "1001").out.splitlines()
     assert lines[0] == "1001 (x) failed, owner lab, home n1"
     assert lines[1].split() == ["TASK", "STATE", "NODE", "ATTEMPT", "EXIT", "ADDRESSES", "PORTS", "REASON"]
-    assert lines[3].split() == ["1", "failed", "n3", "1", "7"]
+    assert lines[2].split() == ["1", "failed", "n3", "1", "7"]
+    assert lines[4:] == ["Failed tasks: 1 (1 of 2)"]
+
+
+def test_selected_task_is_shown_without_failure_of_another_task(fofoca: Callable[..., Any], agent: Any) -> None:
+    last = {"task": 1, "attempt": 1, "node": "n3", "reason": "time limit", "unix_s": 0, "last_lines": ""}
+    for task in (OK, BAD):
+        agent.prepare("GET", f"/v1/jobs/1001.{task['index']}", job("failed", task) | {"last_failure": last})
+    assert "time limit" not in fofoca("job", "1001.0").out
+    assert "time limit" in fofoca("job", "1001.1").out
+
+
+def test_wait_explains_that_it_cannot_select_tasks(fofoca: Callable[..., Any]) -> None:
+    assert "This command cannot select tasks." in fofoca("wait", "1001.1").err
 
 
 def test_tasks_beyond_first_page_are_included(
@@ -147,7 +160,10 @@ def test_tasks_beyond_first_page_are_included(
     assert [task["index"] for task in json.loads(fofoca("job", "1001", "--json").out)["tasks"]] == [0, 1, 2, 3, 4]
     agent.prepare("GET", "/v1/jobs/1001", pages[0])
     assert fofoca("wait", "1001").err.strip().endswith("failed: task 4 on n1: exit code 7")
-    assert fofoca("job", "1001").out.endswith("... and 3 more (--json shows all)\n")
+    agent.prepare("GET", "/v1/jobs/1001", *pages)
+    lines = fofoca("job", "1001").out.splitlines()
+    assert [line.split()[0] for line in lines[3:6]] == ["4", "0", "1"]
+    assert lines[6:] == ["... and 2 more (--json shows all)", "Failed tasks: 4 (1 of 5)"]
 
 
 def test_jobs_names_missing_homes(fofoca: Callable[..., Any], agent: Any) -> None:
@@ -201,9 +217,9 @@ def test_explain_prints_each_reason_and_position_once(fofoca: Callable[..., Any]
     [
         ({"image": "host", "directory": "/home/ana", "file": "/home/ana/job.sh"},
          "the script /home/ana/job.sh on the host file system"),
-        ({"image": "busybox", "directory": "/home/ana"}, "the script in busybox"),
-        ({"image": "nginx"}, "the image's default command in nginx"),
-        ({"image": "busybox", "command": ["echo", "a b"]}, "echo 'a b' in busybox"),
+        ({"image": "busybox", "directory": "/home/ana"}, "the script. Image: busybox"),
+        ({"image": "nginx"}, "the image's default command. Image: nginx"),
+        ({"image": "busybox", "command": ["echo", "a b"]}, "echo 'a b'. Image: busybox"),
     ],
 )  # fmt: skip
 def test_job_shows_its_command_and_image(
@@ -211,7 +227,7 @@ def test_job_shows_its_command_and_image(
 ) -> None:
     amounts = {"cpu_milli": 1000, "memory_bytes": 64 << 20}
     agent.prepare("GET", "/v1/jobs/1001", job("running", OK) | {"asked": asked | amounts})
-    assert fofoca("job", "1001").out.splitlines()[-1] == f"It runs {said}. Each task requests 1 core, 64M"
+    assert fofoca("job", "1001").out.splitlines()[-1] == f"Command: {said}. Each task requests 1 core, 64M"
 
 
 def test_explain_and_job_start_with_last_failure(fofoca: Callable[..., Any], agent: Any) -> None:

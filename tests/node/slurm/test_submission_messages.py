@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from node.base.errors import ApiProblem
+from node.base.errors import ApiProblem, InvalidValue
 from node.slurm.commands import program
 from node.slurm.commands.agent_client import AgentClient
-from node.slurm.commands.submission import SendRequest, submit
+from node.slurm.commands.submission import SendRequest, dry_run, submit
 from node.slurm.submission_messages import (
     WOULD_WAIT,
     SubmissionRejected,
@@ -109,6 +109,8 @@ def test_too_few_nodes_error_is_phrased_in_requested_tasks(
     def refused(_: AgentClient, method: str, path: str, body: Any = None) -> Any:
         if method == "GET":
             return nodes
+        if path.endswith("test_only=1"):
+            return {}
         short = "it waits until the cluster changes: cpu is short on 2 of 2 nodes (asks 2 cores, at best 0 cores free)"
         raise ApiProblem(409, {"type": WOULD_WAIT, "warnings": [short], "warning_codes": ["no-such-node"]})
 
@@ -118,3 +120,40 @@ def test_too_few_nodes_error_is_phrased_in_requested_tasks(
         "sbatch: error: 40 tasks need 20 nodes of 2 cores, but the cluster has 2",
         "sbatch: error: Batch job submission failed: Requested node configuration is not available",
     ]
+
+
+@pytest.mark.parametrize(
+    ("field", "value", "start"),
+    [("queueing.licences", "matlab", "--licenses: 'matlab' is"), ("time_limit_s", 7200.0, "--time: 2:00:00 is")],
+)
+def test_rejection_names_slurms_option(field: str, value: object, start: str) -> None:
+    document = {"detail": str(InvalidValue(field, value, "Use another.")), "field": field, "value": value}
+    assert str(rejection_for(ApiProblem(400, document))).startswith(start)
+
+
+@pytest.mark.parametrize(
+    ("constraints", "cause"),
+    [
+        ([], "the job requests 8 cores, and the largest node has 2"),
+        (["node in (n1, n7)"], "--nodelist: there is no node n7"),
+        (["node not in (n1)"], "--exclude excludes all nodes"),
+    ],
+)
+def test_rejection_states_lasting_cause(constraints: list[str], cause: str) -> None:
+    def respond(method: str, path: str, _: object) -> Any:
+        if path.endswith("strict=1"):
+            raise ApiProblem(409, {"type": WOULD_WAIT, "warnings": [INSUFFICIENT_GPU]})
+        forecast = {"unschedulable": "the job requests 8 cores, and the largest node has 2", "reasons": []}
+        return [node()] if method == "GET" else forecast
+
+    with pytest.raises(SubmissionRejected, match=f"^{cause}\nfailed: "):
+        submit(respond, {"constraints": constraints}, "failed")
+
+
+def test_dry_run_names_default_partition() -> None:
+    assert dry_run(lambda *_: {"places": {"n1": 1}, "partition": "short"}, {}).endswith(" in partition short ")
+
+
+def test_exceeded_quota_is_printed_as_warning(capsys: pytest.CaptureFixture[str]) -> None:
+    assert submit(lambda *_: {"id": 1, "warnings": ["too many"], "warning_codes": ["beyond-limit"]}, {}, "failed") == 1
+    assert capsys.readouterr().err.endswith(": too many\n")

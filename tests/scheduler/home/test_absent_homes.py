@@ -4,6 +4,8 @@ dependency does not exist.
 
 from __future__ import annotations
 
+import msgspec
+
 from scheduler import Scheduler
 from scheduler.model.events import GossipReceived, MemberFailed, MemberForgotten, MemberUp, SetSetting
 from scheduler.model.gossip import encode_gossip
@@ -115,7 +117,7 @@ def test_request_above_limit_is_reported_at_submission_and_while_pending():
     home.handle(SetSetting("licence/matlab", Licence(count=2), 0.0))
     home.handle(SetSetting("user/user", User(cpu_milli_max=150), 0.0))
     greedy = {"request": SPEC.request, "queueing": Queueing(licences={"matlab": 3})}
-    explanation = "the job requests 3, but the limit of licence matlab is 2"
+    explanation = "the job requests 3 matlab licences, but the cluster has only 2"
     assert home.machine.warnings("user", replace_spec(**greedy), home.now) == [explanation]
     assert explanation in home.machine.explain(home.submit(**greedy)).summary
     wide = replace_spec(request=SPEC.request, gang=Gang(nodes=2))
@@ -130,3 +132,20 @@ def test_full_cluster_causes_no_warning():
         full = Report(name, int(name[1:]), 1, 10**9, CAPACITY, CAPACITY, committed=CAPACITY)
         home.handle(GossipReceived(name, "report", encode_gossip(full)))
     assert home.machine.warnings("user", replace_spec(request=SPEC.request), home.now) == []
+
+
+def test_quota_reason_states_limit_or_excessive_request():
+    home = Dispatcher()
+    home.handle(SetSetting("licence/matlab", Licence(count=2), 0.0))
+    home.handle(SetSetting("user/user", User(cpu_milli_max=1000), 0.0))
+    for count, quota, reason in (
+        (1, "user/user", "the quota of user user is exhausted (limit: 1 core)"),
+        (3, "licence/matlab", "the job requests 3 matlab licences, but the cluster has only 2"),
+    ):
+        job_id = home.submit(request=SPEC.request, queueing=Queueing(licences={"matlab": count}))
+        job = home.machine.parts.home.jobs[job_id]
+        job.queue_status = msgspec.structs.replace(job.queue_status, quota=quota)
+        explanation = home.machine.explain(job_id)
+        assert explanation.quota_reason == reason
+        assert reason in explanation.summary
+        assert ("exhausted" in explanation.summary) == (count == 1)

@@ -321,7 +321,7 @@ def test_job_without_time_limit_is_planned_by_estimate_and_may_overrun_it() -> N
     cluster.run(1)
     assert running(cluster, early, late) == 1
     reported = cluster.agent("n1").explain(late).summary
-    assert "1 node reserved: n1, as maint from " in reported
+    assert "1 node reserved: n1, in reservation maint from " in reported
     assert "without a time limit is assumed to run for " in reported
     assert "capacity is free on" not in reported
     cluster.run(50)
