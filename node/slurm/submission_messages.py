@@ -96,6 +96,10 @@ def lasting_cause(body: Mapping[str, Any], nodes: Iterable[Mapping[str, Any]], f
             return f"--nodelist: there is no node {compress_hosts(sorted(unknown))}"
         if operator == "node not in" and names <= set(listed.split(", ")):
             return "--exclude excludes all nodes"
+    return _unschedulable_cause(forecast)
+
+
+def _unschedulable_cause(forecast: Mapping[str, Any]) -> str:
     if not forecast.get("unschedulable"):  # released nodes omit this field
         return ""
     exclusions = [each["text"] for each in forecast["reasons"] if each["kind"] == "constraint"]
@@ -154,7 +158,7 @@ def expected_start(body: Mapping[str, Any], forecast: Mapping[str, Any]) -> str:
     Raises SubmissionRejected if it never would.
     """
     if not forecast.get("places") and forecast.get("start_in_s") is None:
-        raise SubmissionRejected(f"allocation failure: {forecast.get('unschedulable') or forecast['summary']}")
+        raise SubmissionRejected(f"allocation failure: {_unschedulable_cause(forecast) or forecast['summary']}")
     start_time = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(time.time() + (forecast.get("start_in_s") or 0)))
     partition = forecast.get("partition") or (body.get("queueing") or {}).get("partition") or DEFAULT_PARTITION
     cpus = -(-body.get("cpu_milli", 1000) // 1000) * (body.get("gang") or {}).get("nodes", 1)
