@@ -203,6 +203,7 @@ async def backup(context: RequestContext) -> Response:
     backups = services.backups()
     if backups is None:
         raise Conflict(
-            f"Cannot back up the ledger of {services.node}: it is stored in etcd. Use `etcdctl snapshot save FILE`."
+            f"Cannot back up the ledger of {services.node}: it is stored in etcd. Use `etcdctl snapshot save`, as "
+            "described in docs/operations/backup.md."
         )
     return StreamingResponse(await backups.make(), media_type="application/vnd.sqlite3")

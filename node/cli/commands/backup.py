@@ -35,8 +35,8 @@ SHOWN_TABLES = ("jobs", "tasks", "settings", "sites")
 def backup(path: Path, as_json: bool) -> None:
     """Write a snapshot of the agent's ledger to FILE. The agent keeps running.
 
-    The backup contains the cluster settings and the jobs submitted through this node. Only administrators can create
-    one, because it includes the command and environment of every job.
+    The backup contains the jobs submitted through this node, and the cluster settings except volume quotas.
+    Only administrators can create one, because it includes the command and environment of every job.
     """
     from node.ledger.replacement import read_backup
 
