@@ -33,3 +33,11 @@ class BadValue(SimulationError):
     def __init__(self, name: str, value: object, expected: str) -> None:
         super().__init__(f"{name}: {value} is not valid. {expected}")
         self.name = name
+
+
+class TargetsNotMet(BadValue):
+    """The targets of a sizing search are valid, but no size that was tried meets all of them."""
+
+    def __init__(self, message: str) -> None:
+        SimulationError.__init__(self, message)
+        self.name = "target"

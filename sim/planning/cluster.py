@@ -96,6 +96,10 @@ class Cluster(NamedTuple):
         return [spec for each in self.types for spec in each.specs()]
 
     @property
+    def node_count(self) -> int:
+        return sum(each.count for each in self.types)
+
+    @property
     def processors(self) -> int:
         """The total number of whole cores."""
         return sum(each.cpu_milli // 1000 * each.count for each in self.types)
@@ -213,7 +217,11 @@ def parse_node_type(text: str) -> NodeType:
         key, equals, value = pair.partition("=")
         if not equals:
             raise ValueError(f"{pair!r} is not valid. Use KEY=VALUE.")
+        if key not in NodeType.__struct_fields__:
+            raise ValueError(f"Unknown key {key!r}. Use cpu, memory, gpus, model or price.")
         fields[key] = value
+    if missing := [key for key in ("cpu", "memory") if key not in fields]:
+        raise ValueError(f"Specify {' and '.join(missing)}, as in {name}:cpu=16,memory=64G.")
     try:
         node = msgspec.convert(fields, NodeType, strict=False)
     except msgspec.ValidationError as error:

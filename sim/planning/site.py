@@ -143,7 +143,7 @@ def hosts_of(cluster: Cluster | None, source: BatchTrace) -> list[Host]:
             spec.name,
             spec.cpu_milli // 1000,
             tuple(sorted(kind.labels.items())),
-            spec.memory_mib if source.knows_memory else 0,
+            max(1, spec.memory_mib) if source.knows_memory else 0,  # 0 would mean unknown, and thus unlimited.
             spec.gpus,
         )
         for kind in cluster.types

@@ -5,6 +5,9 @@ its resamples (`resample.py`). Bisection assumes that more nodes are never worse
 guarantee this (Graham's anomalies, 1969). The search therefore stops at a sufficient size whose predecessor is
 insufficient, reports all trials, and also checks a few larger sizes.
 
+A target such as `utilisation>60%` becomes harder to meet as nodes are added. The bisection ignores such targets, and
+they are checked on its result.
+
 With several priced node types, the search looks for the cheapest mix. It finds the cheapest fleet of a single type,
 replaces parts of it with each other type, and adds as few nodes of that type as suffice. This heuristic finds
 combinations of two types, but the result is not guaranteed to be optimal.
@@ -13,9 +16,10 @@ combinations of two types, but the result is not guaranteed to be optimal.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from math import inf
 from typing import NamedTuple
 
-from sim.errors import BadValue
+from sim.errors import BadValue, TargetsNotMet
 from sim.planning.cluster import NodeType
 from sim.planning.targets import Target
 
@@ -66,14 +70,23 @@ def size(
         raise BadValue("confidence", confidence, "The value must be greater than 0 and at most 1.")
     search = _Search(judge, types, targets, confidence, on_trial)
     singles = [search.find_smallest(type_index, start) for type_index in range(len(types))]
-    sufficient = [fleet for fleet in singles if fleet is not None]
+    large_enough = [fleet for fleet in singles if fleet is not None]
+    needs = " and ".join(each.text for each in targets if not each.limits_size)
+    needs = f"runs the workload and meets {needs}" if needs else "runs the workload"
+    if not large_enough:
+        raise TargetsNotMet(f"No cluster of up to a million nodes {needs}. Relax the targets or use larger nodes.")
+    if len(types) > 1 and any(each.price for each in types):
+        large_enough += search.mixes(min(large_enough, key=search.cost))
+    sufficient = list(filter(search.meets_targets, large_enough)) or [
+        larger for fleet in large_enough for larger in _larger(fleet) if search.meets_targets(larger)
+    ]
     if not sufficient:
-        raise BadValue(
-            "target", ",".join(each.text for each in targets), "No cluster of up to a million nodes meets this target."
+        limits = " and ".join(each.text for each in targets if each.limits_size)
+        raise TargetsNotMet(
+            f"No size was found that meets all targets. The smallest cluster that {needs} is too large for {limits}. "
+            "Relax a target or use smaller nodes."
         )
     best = min(sufficient, key=search.cost)
-    if len(types) > 1 and any(each.price for each in types):
-        best = search.mix(best)
     missed = [search.trial(fleet) for fleet in _larger(best) if not search.meets_targets(fleet)]
     return Sizing(search.trial(best), search.price(best), search.trials, missed)
 
@@ -83,6 +96,10 @@ def _larger(best: Fleet) -> list[Fleet]:
     main = max(range(len(best)), key=best.__getitem__)
     counts = dict.fromkeys(best[main] + max(1, round(best[main] * share)) for share in LARGER)
     return [(*best[:main], count, *best[main + 1 :]) for count in counts]
+
+
+def _share_met(runs: Sequence[Figures], targets: Sequence[Target]) -> float:
+    return sum(all(target.met(figures) for target in targets) for figures in runs) / len(runs) if runs else 0.0
 
 
 class _Search:
@@ -96,6 +113,7 @@ class _Search:
         self._targets = targets
         self._confidence = confidence
         self._trials: dict[Fleet, Trial] = {}
+        self._large_enough: set[Fleet] = set()
 
     @property
     def trials(self) -> list[Trial]:
@@ -111,8 +129,9 @@ class _Search:
         known = self._trials.get(fleet)
         if known is None:
             runs = self._judge(fleet) if any(fleet) else None
-            met = [all(target.met(figures) for target in self._targets) for figures in runs or ()]
-            share = sum(met) / len(met) if met else 0.0
+            share = _share_met(runs or (), self._targets)
+            if _share_met(runs or (), [each for each in self._targets if not each.limits_size]) >= self._confidence:
+                self._large_enough.add(fleet)
             known = self._trials[fleet] = Trial(fleet, share, runs[0] if runs else {})
             self._on_trial(known)
         return known
@@ -120,34 +139,45 @@ class _Search:
     def meets_targets(self, fleet: Fleet) -> bool:
         return self.trial(fleet).share >= self._confidence
 
-    def find_smallest(self, type_index: int, start: int, base_fleet: Fleet | None = None) -> Fleet | None:
-        """Return `base_fleet` plus the fewest nodes of one type that meet the targets, or None if no count does."""
+    def is_large_enough(self, fleet: Fleet) -> bool:
+        """Return whether the fleet meets the targets that more nodes help to meet."""
+        return self.trial(fleet).counts in self._large_enough
+
+    def find_smallest(
+        self, type_index: int, start: int, base_fleet: Fleet | None = None, price_max: float = inf
+    ) -> Fleet | None:
+        """Return `base_fleet` plus the fewest nodes of one type that are large enough, or None if no count is.
+
+        The search also gives up once a fleet that is too small costs `price_max`.
+        """
         base = base_fleet or (0,) * len(self._types)
 
         def fleet(count: int) -> Fleet:
             return (*base[:type_index], count, *base[type_index + 1 :])
 
         low, high = -1, max(1, start)
-        while not self.meets_targets(fleet(high)):
+        while not self.is_large_enough(fleet(high)):
             low, high = high, high * 2
-            if high > NODES_MAX:
+            if high > NODES_MAX or self.price(fleet(low)) >= price_max:
                 return None
         floor = low
         while high - low > 1:
             middle = (low + high) // 2
             if floor < 0 and middle == 0 and not any(fleet(0)):
                 break
-            low, high = (low, middle) if self.meets_targets(fleet(middle)) else (middle, high)
+            low, high = (low, middle) if self.is_large_enough(fleet(middle)) else (middle, high)
         return fleet(high)
 
-    def mix(self, best: Fleet) -> Fleet:
-        """Replace parts of the best single-type fleet with each other type, and return the cheapest result."""
+    def mixes(self, best: Fleet) -> list[Fleet]:
+        """Replace parts of the best single-type fleet with each other type, and return the resulting fleets."""
+        found = []
         main = max(range(len(best)), key=best.__getitem__)
         for other in range(len(best)):
             for share in SHARES_TRIED if other != main else ():
                 partial_fleet = list((0,) * len(best))
                 partial_fleet[main] = round(max(best) * share)
-                mixed = self.find_smallest(other, 1, tuple(partial_fleet))
-                if mixed is not None and self.cost(mixed) < self.cost(best):
-                    best = mixed
-        return best
+                mixed = self.find_smallest(other, 1, tuple(partial_fleet), self.price(best))
+                if mixed is not None:
+                    found.append(mixed)
+                    best = min(best, mixed, key=self.cost)
+        return found

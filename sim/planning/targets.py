@@ -18,6 +18,8 @@ _OPERATORS: dict[str, Callable[[float, float], bool]] = {
     "<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge,
 }  # fmt: skip
 _UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0, "%": 0.01}
+_RISE_WITH_SIZE = ("processors", "jobs", "fairness", "nodes_used")
+"""The metrics that tend to rise as nodes are added. All others fall or stay constant."""
 EXPECTED = "Use a metric name, one of < <= > >=, and a number, such as p95_wait<10m or utilisation>60%."
 
 
@@ -26,6 +28,11 @@ class Target(NamedTuple):
     relation: str
     bound: float
     text: str
+
+    @property
+    def limits_size(self) -> bool:
+        """Whether adding nodes makes the target harder to meet, as with `utilisation>60%`."""
+        return self.relation.startswith("<" if self.figure in _RISE_WITH_SIZE else ">")
 
     def met(self, figures: Mapping[str, float]) -> bool:
         return _OPERATORS[self.relation](figures[self.figure], self.bound)

@@ -51,7 +51,8 @@ USAGE_REPORT_INTERVAL_S = 300.0
 """The interval between fair-share usage updates. A share that is computed over a week barely changes in this time."""
 HOME = "home"
 PLANNER = "planner"
-TOO_LARGE = "request exceeds the capacity of the nodes"
+EXCEEDS_CAPACITY = "request exceeds the capacity"
+TOO_LARGE = f"{EXCEEDS_CAPACITY} of the nodes"
 NO_JOBS: tuple[int, ...] = ()
 
 
@@ -201,7 +202,7 @@ class AgentsQueue:
     def _resolve(self, now_s: float, need: int, estimate_s: float, details: Details) -> _ResolvedJob | str:
         spec, owner, settings = self._shapes.job(need, estimate_s, details), details.user, self._policy.settings
         if spec is None:
-            return f"request exceeds the capacity of partition {details.partition}" if details.partition else TOO_LARGE
+            return f"{EXCEEDS_CAPACITY} of partition {details.partition}" if details.partition else TOO_LARGE
         try:
             spec = self._policy.apply(owner, spec, self._policy.wall.unix_s(now_s))
         except InvalidSpec as error:

@@ -1,6 +1,7 @@
 """Convert a batch job from a trace to a job spec: either one task, or a gang with an equal share on each node.
 
-A job uses the node count from the trace, or else the fewest nodes on which its shares fit. Memory is considered if the
+A job that ran on one node is never split, because it may be unable to use several nodes. Any other job uses the fewest
+nodes on which its shares fit, and at least the node count from the trace. Memory is considered if the
 nodes' memory is known, and GPUs if the nodes have any. Both `agents_queue.py` and `sim.agents` use this module, so they
 simulate the same jobs.
 """
@@ -83,7 +84,8 @@ class JobShapes:
     def _share(self, need: int, details: Details, capacities: Counter[Resources]) -> tuple[int, Resources]:
         """Return the job's node count and its resources per node. The count is 0 if too few nodes are large enough."""
         largest = max((capacity.cpu_milli for capacity in capacities), default=1) // 1000
-        for nodes in range(max(1, details.nodes, ceil(need / largest)), capacities.total() + 1):
+        nodes_max = 1 if details.nodes == 1 else capacities.total()
+        for nodes in range(max(1, details.nodes, ceil(need / largest)), nodes_max + 1):
             cores = ceil(need / nodes)
             memory_mib = max(1, ceil(details.memory_mib / nodes)) if self._has_memory_data else cores
             extra = ((GPU, ceil(details.gpus / nodes)),) if details.gpus else ()

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 Play = Callable[..., "Schedule"]
 EXPECTED = "The file must contain a JSON list, as printed by `fofoca settings show --json`."
+NO_MEMORY_DATA = "the trace has no memory data, so node memory is ignored"
 Settings = Sequence[tuple[str, "AnySetting"]]
 settings_option = click.option(
     "--settings", metavar="FILE.json", help="Partitions, accounts and limits for --policy fofoca. See `fofoca sim run`."
@@ -105,6 +106,9 @@ def make_queue_replay(
     rules = Rules(details_of(source), settings, begin_unix_s=source.begin_unix_s, outages=outages)
     # Failures need individual named nodes, so a pool is used only without them.
     pool = cluster is None and not outages
+    if cluster is None and outages:  # Each processor is a node here, so the trace's one-node jobs must be split.
+        details = rules.details
+        rules = rules._replace(details=lambda job: details(job)._replace(nodes=0))
     hosts = [Host("machine", source.processors)] if pool else hosts_of(cluster, source)
 
     def replay(policy: str, watch: Watch) -> Schedule:
@@ -116,8 +120,32 @@ def make_queue_replay(
 
 
 def record_rejected_jobs(queue: AgentsQueue, source: BatchTrace, findings: Findings) -> None:
+    from sim.replay.agents_queue import TOO_LARGE
+
     for reason, count in queue.refusals(source.workload).items():
-        findings.leave_out(f"rejected by the settings: {reason}", count)
+        findings.leave_out(reason if reason == TOO_LARGE else f"rejected by the settings: {reason}", count)
+
+
+def note_ignored_requests(source: BatchTrace, policies: Sequence[str], nodes_option: str, *, on_nodes: bool) -> None:
+    """Record which requests of the jobs have no effect, because they make a cluster appear larger than it is.
+
+    `nodes_option` is the command's option that describes nodes, and `on_nodes` is true if it was given.
+    """
+    from sim.replay.jobs import AGENTS
+
+    jobs = source.details.values()
+    recorded = {"memory": source.knows_memory, "GPUs": any(each.gpus for each in jobs)}
+    ignored = " and ".join(name for name, known in recorded.items() if known)
+    pooled = [policy for policy in policies if policy != AGENTS or not on_nodes]
+    if ignored and pooled:
+        source.bad.assume(
+            f"--policy {','.join(pooled)} counts only processors here and ignores the jobs' {ignored}, so the cluster "
+            f"may be too small; use --policy {AGENTS} with {nodes_option} to include all resources"
+        )
+    if on_nodes and not source.knows_memory:
+        source.bad.assume(NO_MEMORY_DATA)
+    if on_nodes and ignored and AGENTS in policies and not any(each.nodes for each in jobs):
+        source.bad.assume("the trace has no node counts, so a job that is too large for one node is split over several")
 
 
 def _refers_to_nodes(value: AnySetting) -> bool:
@@ -162,5 +190,5 @@ def applicable_settings(source: BatchTrace, settings: Settings, findings: Findin
     if settings and not source.details:
         findings.assume("the trace has no user names, so users are named u1, u2, ... by their numbers")
     if on_nodes and not source.knows_memory:
-        findings.assume("the trace has no memory data, so node memory is ignored")
+        findings.assume(NO_MEMORY_DATA)
     return settings

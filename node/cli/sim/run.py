@@ -307,6 +307,6 @@ def _print(
 def _cell(name: str, value: Any) -> str:
     if isinstance(value, bool):
         return "yes" if value else "no"
-    if isinstance(value, int):
-        return str(value)
+    if isinstance(value, int) or (name.endswith("_s") and float(value).is_integer()):
+        return str(int(value))
     return f"{value:.4f}"

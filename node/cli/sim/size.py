@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -12,6 +13,7 @@ from node.cli.progress import progress_line
 from node.cli.sim.agents_policy import (
     Settings,
     applicable_settings,
+    note_ignored_requests,
     read_settings,
     record_rejected_jobs,
     settings_option,
@@ -30,17 +32,22 @@ if TYPE_CHECKING:
 
 RESAMPLES_MAX = 1000
 AMPLE = 1000
+PROCESSOR = "processor"
 
 
 @click.command(short_help="Find the fewest nodes that meet a target.")
 @click.argument("trace", required=False, metavar="[TRACE]")
-@click.option("--target", "target_texts", multiple=True, required=True, metavar="FIGURE<VALUE",
+@click.option("--target", "target_texts", multiple=True, required=True, metavar="METRIC<VALUE",
               help="Target to meet, such as 'p95_wait<10m' or 'refused<0.1%'. Can be repeated.")  # fmt: skip
 @click.option("--node-type", "type_texts", multiple=True, metavar="NAME:KEY=VALUE,...",
               help="Available node type, such as big:cpu=64,memory=256G,price=3.2. Other keys are gpus and model. "
                    "Can be repeated.  [default: single-processor nodes]")  # fmt: skip
 @click.option(
-    "--policy", default=None, metavar="NAME", help="Scheduling policy. See `fofoca sim run`.  [default: easy, best-fit]"
+    "--policy",
+    default=None,
+    metavar="NAME",
+    help="Scheduling policy. See `fofoca sim run`. For TRACE, only the policy fofoca counts memory and GPUs.  "
+    "[default: easy for TRACE, best-fit for --pods]",
 )
 @settings_option
 @click.option("--pods", metavar="PODS.csv", help="Tasks with arrival and departure times, instead of a batch trace.")
@@ -75,6 +82,7 @@ def size(
     sizes tried so far (exit code 130).
     """
 
+    from sim.errors import TargetsNotMet
     from sim.planning.sizing import size as search
     from sim.planning.targets import parse_target
     from sim.planning.trials import BATCH_FIGURES, NODE_FIGURES
@@ -108,6 +116,9 @@ def size(
                 return judge(fleet)
 
             sizing = search(evaluate, types, targets, confidence, start, tried.append)
+    except TargetsNotMet as error:
+        _print_trials(tried, types, as_json, resamples)
+        raise CommandError(str(error)) from None
     except KeyboardInterrupt:
         _print_trials(tried, types, as_json, resamples)
         raise CommandError(
@@ -128,10 +139,21 @@ def _types(texts: Sequence[str], needed: bool) -> tuple[list[NodeType], Findings
             parsed.append(parse_node_type(text))
         except ValueError as error:
             raise CommandError(f"--node-type {text!r}: {error}") from None
+    # A type without a price would count as free and always win.
+    unpriced = [each.name for each, text in zip(parsed, texts, strict=True) if "price=" not in text]
+    if unpriced and any(each.price for each in parsed):
+        raise CommandError(
+            f"--node-type {unpriced[0]} has no price, so it cannot be compared with the other types. "
+            "Add price=NUMBER to every type."
+        )
+    if len({each.name for each in parsed}) < len(parsed):
+        raise CommandError("Two --node-type options have the same name. Give each type its own name.")
     findings = Findings("--node-type")
+    if any("count=" in text for text in texts):
+        findings.assume("count is ignored, because the search determines the number of nodes")
     warn_about_node_sizes(parsed, findings)
     print_findings(findings)
-    return parsed or [NodeType("processor", 1, "1M")], findings
+    return parsed or [NodeType(PROCESSOR, 1, "1M")], findings
 
 
 def _batch(
@@ -145,6 +167,7 @@ def _batch(
     from sim.errors import BadValue
     from sim.planning.cluster import Cluster
     from sim.planning.trials import BatchInputs
+    from sim.replay.agents_queue import EXCEEDS_CAPACITY
     from sim.replay.jobs import AGENTS, check_policy
 
     check_policy(policy)
@@ -156,22 +179,37 @@ def _batch(
     uses_agents_queue = policy == AGENTS
     if uses_agents_queue:
         settings = applicable_settings(source, without_nodes(settings, source.bad), source.bad, on_nodes=on_nodes)
+    note_ignored_requests(source, [policy], "--node-type", on_nodes=on_nodes)
     trials = BatchInputs(source, settings)
+    widest = max((each.nodes for each in source.details.values()), default=0)
+    ample = [max(AMPLE, widest, -(-trials.largest // each)) for each in cores]
 
     def machine(fleet: Sequence[int]) -> int | Cluster:
         cluster = Cluster(tuple(each.with_count(count) for each, count in zip(types, fleet, strict=True)))
         return cluster if uses_agents_queue and on_nodes else cluster.processors
 
+    @cache
+    def rejects_more(fleet: tuple[int, ...]) -> bool:
+        return trials.queue(0, machine(fleet)).refusals(source.workload).total() > refused.total()
+
     if uses_agents_queue:  # Count the jobs that are rejected at any cluster size.
-        ample = trials.queue(0, machine([max(AMPLE, -(-trials.largest // each)) for each in cores]))
-        record_rejected_jobs(ample, source, source.bad)
-        refused = ample.refusals(source.workload).total()
+        queue = trials.queue(0, machine(ample))
+        refused = queue.refusals(source.workload)
+        too_large = sum(count for reason, count in refused.items() if reason.startswith(EXCEEDS_CAPACITY))
+        if too_large and on_nodes:
+            raise CommandError(
+                f"{too_large} of {len(source.workload)} jobs need more cores, memory or GPUs per node than any "
+                "--node-type has. Add a larger node type, or remove these jobs from the trace."
+            )
+        record_rejected_jobs(queue, source, source.bad)
     print_findings(source.bad, rows="jobs")
 
     def judge(fleet: tuple[int, ...]) -> list[Mapping[str, float]] | None:
         if sum(count * each for count, each in zip(fleet, cores, strict=True)) < trials.largest:
             return None
-        if uses_agents_queue and trials.queue(0, machine(fleet)).refusals(source.workload).total() > refused:
+        # The cached first check rules out node types that are too small without building ever larger clusters.
+        unlimited = tuple(most if count else 0 for count, most in zip(fleet, ample, strict=True))
+        if uses_agents_queue and (rejects_more(unlimited) or rejects_more(fleet)):
             return None
         return _replay_inputs(inputs, lambda number: trials.run(number, machine(fleet), policy))
 
@@ -206,6 +244,8 @@ def _replay_inputs(inputs: Sequence[int], play: Callable[[int], Mapping[str, flo
 
 
 def _format_fleet(types: Sequence[NodeType], fleet: Sequence[int]) -> str:
+    if [each.name for each in types] == [PROCESSOR] and fleet[0] > 1:
+        return f"{fleet[0]} processors"
     return " + ".join(f"{count} {each.name}" for each, count in zip(types, fleet, strict=True) if count) or "nothing"
 
 
@@ -232,7 +272,9 @@ def _print(
     price = f", {sizing.price:g} per hour" if priced else ""
     fleet, share = _format_fleet(types, sizing.best.counts), f"{sizing.best.share:.0%}"
     print(f"\n{fleet}{price}: meets the targets for {share} of the inputs. Results on the trace:")
-    output.print_table(["FIGURE", "VALUE"], [[name, f"{sizing.best.figures[name]:.6g}"] for name in figures])
+    output.print_table(
+        [output.heading("METRIC", "FIGURE"), "VALUE"], [[name, f"{sizing.best.figures[name]:.6g}"] for name in figures]
+    )
     for each in sizing.missed:
         values = ", ".join(f"{target.figure} {each.figures[target.figure]:.6g}" for target in targets)
         print(
@@ -254,5 +296,5 @@ def _print_trials(trials: Sequence[Trial], types: Sequence[NodeType], as_json: b
         [_format_fleet(types, trial.counts), f"{trial.share:.0%}"]
         for trial in sorted(trials, key=lambda each: each.counts)
     ]
-    met = output.heading("TARGETS MET", "MEET THE TARGETS")
-    output.print_table(["NODES", f"{met}, OF {resamples + 1} INPUTS"], rows)
+    passed = output.heading(f"INPUTS PASSED (OF {resamples + 1})", f"MEET THE TARGETS, OF {resamples + 1} INPUTS")
+    output.print_table(["NODES", passed], rows)

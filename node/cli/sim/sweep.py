@@ -9,7 +9,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from node.cli import output
-from node.cli.sim.agents_policy import applicable_settings, read_settings, record_rejected_jobs, settings_option
+from node.cli.sim.agents_policy import (
+    applicable_settings,
+    note_ignored_requests,
+    read_settings,
+    record_rejected_jobs,
+    settings_option,
+)
 from node.cli.sim.inputs import filter_option, fingerprint, print_findings, strict_option
 from node.cli.sim.overcommit import parse_ratios, read_usage
 from node.cli.sim.progress import check_writable, progress_counter
@@ -51,7 +57,7 @@ SHOWN_METRICS = {
     default="100%",
     show_default=True,
     metavar="PERCENT,...",
-    help="Cluster sizes, as percentages of --cluster.",
+    help="Cluster sizes, as percentages of the node counts in --cluster.",
 )
 @click.option("--overcommit", default="1", show_default=True, metavar="RATIO,...",
               help="Overcommit ratios, such as 1.5 or CPU:MEMORY.")  # fmt: skip
@@ -81,7 +87,9 @@ def sweep(out: str, as_json: bool, processes: int, **options: Any) -> None:
     """
 
     check_writable("--out", out)
+    option_notes = _check_options(options)
     kind, runs, work, assumed = _plan(**options)
+    assumed = [*option_notes, *assumed]
     complete = _sweep(out, runs, work, processes)
     results = _results(out, runs)
     if as_json:
@@ -94,6 +102,34 @@ def sweep(out: str, as_json: bool, processes: int, **options: Any) -> None:
             "Repeat the command to resume.",
             exit_codes.INTERRUPTED,
         )
+
+
+def _check_options(options: Mapping[str, Any]) -> list[str]:
+    """Print and return a note for each option that is ignored or that the user may have misread."""
+    from sim.text_files import Findings
+
+    findings = Findings("options")
+    requirements = {"processors": "trace", "clairvoyant": "trace", "overcommit": "pods", "usage": "pods"}
+    for name, required in {**requirements, "nodes": "cluster"}.items():
+        given = click.get_current_context().get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE
+        if given and options[required] is None:
+            findings.assume(f"--{name} is ignored without {'TRACE' if required == 'trace' else f'--{required}'}")
+    bare = [text for text in _split_list(options["nodes"]) if not text.endswith("%")]
+    if bare and options["cluster"] is not None:
+        findings.assume(f"--nodes takes percentages of --cluster, not node counts, so {bare[0]} means {bare[0]}%")
+    print_findings(findings)
+    return findings.assumed
+
+
+def _scale(cluster: Cluster, share: float) -> Cluster:
+    """Scale a cluster for --nodes. Raises CommandError if no node remains."""
+    scaled = cluster.scaled(share)
+    if not scaled.node_count:
+        raise CommandError(
+            f"--nodes: {share * 100:g}% of the {cluster.node_count} nodes in --cluster leaves no node. "
+            "Use larger percentages, such as --nodes 100%,150%."
+        )
+    return scaled
 
 
 def _plan(
@@ -143,6 +179,7 @@ def _batch(
     from sim.planning.sweep import grid
     from sim.planning.trials import BatchInputs
     from sim.replay.jobs import AGENTS, check_policy
+    from sim.text_files import Findings
     from sim.traces.batch import read_batch
 
     for policy in policies:
@@ -150,24 +187,33 @@ def _batch(
     settings = read_settings(on.settings, policies)
     sizes = [_integer("--processors", text) for text in _split_list(on.processors)] if on.processors else []
     clusters: dict[int, Cluster] = {}
+    cluster_findings = Findings(on.cluster or "")
     if on.cluster is not None:
-        clusters = {each.processors: each for each in map(read_cluster(on.cluster).scaled, on.shares)}
+        full_cluster = read_cluster(on.cluster, cluster_findings)
+        clusters = {each.processors: each for each in (_scale(full_cluster, share) for share in on.shares)}
         sizes = list(clusters)
     source = read_batch(trace, max(sizes, default=0), strong == "strong", strict, mapping)
     sizes = sizes or [source.processors]
     if AGENTS in policies:
         settings = applicable_settings(source, settings, source.bad, on_nodes=bool(clusters))
+    note_ignored_requests(source, policies, "--cluster", on_nodes=bool(clusters))
     trials = BatchInputs(source, settings)
-    if AGENTS in policies:
-        record_rejected_jobs(trials.queue(0, clusters.get(max(sizes), max(sizes))), source, source.bad)
-    print_findings(source.bad, rows="jobs")
+    if AGENTS in policies and min(sizes) >= trials.largest:
+        queue = trials.queue(0, clusters.get(max(sizes), max(sizes)))
+        record_rejected_jobs(queue, source, source.bad)
+        for each in clusters.values():
+            more = trials.queue(0, each).refusals(source.workload).total() - queue.refusals(source.workload).total()
+            if more > 0:
+                source.bad.assume(f"the results for {each.node_count} nodes exclude {more} jobs that do not fit there")
+    print_findings(source.bad, cluster_findings, rows="jobs")
     if min(sizes) < trials.largest:
         option = f"--nodes: a cluster of {min(sizes)} processors is" if clusters else f"--processors: {min(sizes)} is"
         raise CommandError(f"{option} not valid. The largest job requests {trials.largest}.")
 
     def work(run: Parameters) -> Mapping[str, Any]:
         size: int = run["processors"]
-        return trials.run(run["input"], clusters.get(size, size), run["policy"], run["clairvoyant"])
+        figures = trials.run(run["input"], clusters.get(size, size), run["policy"], run["clairvoyant"])
+        return {**figures, "node_count": clusters[size].node_count} if clusters else figures
 
     axes: dict[str, Sequence[Any]] = {
         "policy": policies,
@@ -177,7 +223,7 @@ def _batch(
     }
     contents = fingerprint(trace, mapping, on.cluster, on.settings)
     fixed = {"trace": [Path(trace).name], "contents": [contents], "filter": [strong]}
-    return "batch", grid({**fixed, **axes}), work, source.bad.assumed
+    return "batch", grid({**fixed, **axes}), work, source.bad.assumed + cluster_findings.assumed
 
 
 def _node_wise(
@@ -197,13 +243,15 @@ def _node_wise(
     cluster_findings = Findings(cluster)
     trials, full_cluster = NodeInputs(visits), read_cluster(cluster, cluster_findings)
     print_findings(findings, cluster_findings)
+    clusters = {share: _scale(full_cluster, share) for share in shares}
     ratios = {str(each): each for each in parse_ratios(overcommit)}
     use, usage_findings = read_usage(usage, 0)
     assumed = [assumption for each in (findings, cluster_findings, *usage_findings) for assumption in each.assumed]
 
     def work(run: Parameters) -> Mapping[str, Any]:
-        specs = full_cluster.scaled(run["nodes"]).specs
-        return trials.run(run["input"], specs, run["policy"], ratios[run["overcommit"]], use)
+        specs = clusters[run["nodes"]].specs
+        figures = trials.run(run["input"], specs, run["policy"], ratios[run["overcommit"]], use)
+        return {**figures, "node_count": len(specs)}
 
     fixed: dict[str, Sequence[Any]] = {
         "pods": [Path(pods).name],
@@ -272,4 +320,8 @@ def _print(kind: str, results: Sequence[tuple[Parameters, Mapping[str, Any]]]) -
         [*(str(run[name]) for name in axes), *(f"{figures.get(name, 0):.4f}" for name in SHOWN_METRICS[kind])]
         for run, figures in results
     ]
-    output.print_table([*(name.upper() for name in axes), *SHOWN_METRICS[kind]], rows)
+    head = [*(name.upper() for name in axes), *SHOWN_METRICS[kind]]
+    if any("node_count" in figures for _, figures in results):  # Results of earlier versions lack the count.
+        head.append("NODE_COUNT")
+        rows = [[*row, str(figures.get("node_count", "-"))] for row, (_, figures) in zip(rows, results, strict=True)]
+    output.print_table(head, rows)
