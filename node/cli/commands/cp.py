@@ -115,7 +115,11 @@ class TarWriter(threading.Thread):
 
 
 def _reset_owner(entry: tarfile.TarInfo) -> tarfile.TarInfo:
-    """Make the entry owned by root inside the task, regardless of its local owner."""
+    """Make the entry owned by root inside the task, regardless of its local owner.
+
+    The set-ID bits and the write access of other users are removed, because they were meant for the local owner.
+    """
+    entry.mode &= 0o755
     entry.uid = entry.gid = 0
     entry.uname = entry.gname = ""
     return entry
@@ -137,6 +141,8 @@ def _get(session: ExecSession, target: str) -> None:
     if extractor.skipped_links:
         links = abbreviate_list(extractor.skipped_links, 1)
         click.echo(f"fofoca: Skipped links that point outside the copied directory: {printable(links)}", err=True)
+    if extractor.skipped_pipes:
+        click.echo(f"fofoca: Skipped named pipes: {printable(abbreviate_list(extractor.skipped_pipes, 1))}", err=True)
 
 
 class TarExtractor(threading.Thread):
@@ -152,6 +158,7 @@ class TarExtractor(threading.Thread):
         self.failed: Exception | None = None
         self.skipped_links: list[str] = []
         """Symbolic links that point outside the copy. On this host they would dangle or refer to a different file."""
+        self.skipped_pipes: list[str] = []
         self.start()
 
     def run(self) -> None:
@@ -177,6 +184,8 @@ class TarExtractor(threading.Thread):
                         entry.linkname = name + "/" + entry.linkname.partition("/")[2]
                 if entry.issym():
                     links.append(entry)
+                elif entry.isfifo():
+                    self.skipped_pipes.append(entry.name)
                 elif hasattr(tarfile, "data_filter"):
                     tar.extract(entry, directory, filter="data")
                 else:

@@ -14,6 +14,7 @@ imported, and the C library must not load name service modules, because they wou
 groups are therefore handled only by number.
 """
 
+import contextlib
 import ctypes
 import errno
 import os
@@ -21,6 +22,7 @@ import shutil
 import stat
 import sys
 import tarfile
+from collections.abc import Iterator
 
 CLONE_NEWNS, CLONE_NEWUSER = 0x00020000, 0x10000000
 PR_SET_DUMPABLE, PR_SET_PDEATHSIG, SIGKILL = 4, 1, 9
@@ -51,17 +53,23 @@ KINDS = (("user", CLONE_NEWUSER), ("mnt", CLONE_NEWNS))
 
 
 def get(path: str) -> None:
-    """Write the file or directory tree at `path` to stdout as a tar whose entries start with the path's base name."""
+    """Write the file or directory tree at `path` to stdout as a tar whose entries start with the path's base name.
+
+    Named pipes are included only if `path` ends with "/.", as in a volume export. Released versions of `fofoca cp`
+    fail on them.
+    """
     source = path.rstrip("/") or "/"
     kind = stat.S_IFMT(os.lstat(source).st_mode)
     if kind not in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK):
         raise OSError("not a regular file or directory")
     with tarfile.open(fileobj=sys.stdout.buffer, mode="w|", bufsize=BLOCK_BYTES, format=tarfile.PAX_FORMAT) as tar:
-        tar.add(source, arcname=os.path.basename(source) or ".", filter=_filter_entry)
+        tar.add(source, arcname=os.path.basename(source) or ".", filter=lambda each: _filter_entry(each, source))
 
 
-def _filter_entry(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
-    """Keep files, directories and links. Sockets, pipes and devices have no content to copy."""
+def _filter_entry(entry: tarfile.TarInfo, source: str) -> tarfile.TarInfo | None:
+    """Keep files, directories and links, and the named pipes of a directory's contents. Omit devices."""
+    if entry.isfifo() and source.endswith("/."):
+        return entry
     return entry if entry.isreg() or entry.isdir() or entry.issym() or entry.islnk() else None
 
 
@@ -81,6 +89,7 @@ class StrictEntry(tarfile.TarInfo):
 def put(path: str) -> None:
     """Extract a tar with one top-level entry from stdin: into `path` if it is a directory, and otherwise as `path`."""
     directory, name = (path, "") if _is_directory(path) or path.endswith("/") else os.path.split(path)
+    directory_times: list[tuple[str, float]] = []
     with tarfile.open(fileobj=sys.stdin.buffer, mode="r|", bufsize=BLOCK_BYTES, tarinfo=StrictEntry) as tar:
         for entry in tar:
             if name:
@@ -88,7 +97,47 @@ def put(path: str) -> None:
                 entry.name = name + slash + below
                 if entry.islnk():
                     entry.linkname = f"{name}/{entry.linkname.partition('/')[2]}"
+            target, mode = os.path.join(directory or "/", entry.name.lstrip("/")), entry.mode
             _replace(tar, entry, directory or "/")
+            _restore_mode(target, mode, entry)
+            if entry.isdir():
+                directory_times.append((target, entry.mtime))
+            elif entry.issym():
+                _restore_time(target, entry.mtime)
+    for target, mtime in directory_times:  # Creating a directory's entries has changed its time.
+        _restore_time(target, mtime)
+
+
+def _restore_mode(path: str, mode: int, entry: tarfile.TarInfo) -> None:
+    """Give an extracted entry its full mode if the copying user is root, as tar does.
+
+    A setuid or setgid bit is restored only if the file has the owner or group that the archive specifies.
+    """
+    if os.geteuid() != 0:
+        return
+    actual = os.lstat(path)
+    if actual.st_uid != entry.uid:
+        mode &= ~stat.S_ISUID
+    if actual.st_gid != entry.gid:
+        mode &= ~stat.S_ISGID
+    if not stat.S_ISLNK(actual.st_mode) and stat.S_IMODE(actual.st_mode) != stat.S_IMODE(mode):
+        with _unless_unchangeable():
+            os.chmod(path, stat.S_IMODE(mode))
+
+
+def _restore_time(path: str, mtime: float) -> None:
+    with _unless_unchangeable(), contextlib.suppress(OverflowError):
+        os.utime(path, (mtime, mtime), follow_symlinks=False)
+
+
+@contextlib.contextmanager
+def _unless_unchangeable() -> Iterator[None]:
+    """Leave the attributes of an existing entry as they are if it belongs to another user or is mounted read-only."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in (errno.EPERM, errno.EACCES, errno.EROFS, errno.ENOTSUP):
+            raise
 
 
 def _replace(tar: tarfile.TarFile, entry: tarfile.TarInfo, directory: str) -> None:
@@ -99,7 +148,7 @@ def _replace(tar: tarfile.TarFile, entry: tarfile.TarInfo, directory: str) -> No
     """
     name = entry.name.lstrip("/")
     target = os.path.join(directory, name)
-    if entry.isdir() or not _is_replaceable(target):
+    if entry.isdir() or not (entry.isfifo() or _is_replaceable(target)):
         _extract(tar, entry, directory)
         return
     entry.name = os.path.join(os.path.dirname(name), f".fofoca-copy-{os.urandom(8).hex()}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import tarfile
 import threading
 from collections.abc import Callable, Iterator
@@ -85,7 +86,10 @@ def put(target: Path, monkeypatch: pytest.MonkeyPatch, entry: tarfile.TarInfo) -
 
 
 @pytest.mark.usefixtures("filters")
-def test_extraction_strips_set_id_bits_and_stays_inside_target(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unprivileged_extraction_strips_set_id_bits_and_stays_inside_target(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
     target = tmp_path / "target"
     target.mkdir()
     tool = tarfile.TarInfo("tool")
@@ -139,3 +143,38 @@ def test_archive_with_hard_links_can_be_extracted_twice(tmp_path: Path, monkeypa
 def test_archive_without_end_marker_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rest: bytes) -> None:
     with pytest.raises(tarfile.TarError, match="truncated or damaged at byte 1024"):
         extract(tmp_path, monkeypatch, archive(a=b"a", b=b"b")[:1024] + rest)
+
+
+def test_local_files_lose_set_id_bits_and_shared_write_access(source: Path) -> None:
+    (source / "a").chmod(0o6777)
+    session = Session()
+    cp.put(session, str(source))  # type: ignore[arg-type]
+    with tarfile.open(fileobj=BytesIO(session.received)) as tar:
+        assert tar.getmember("source/a").mode == 0o755
+
+
+@pytest.mark.usefixtures("filters")
+def test_root_restores_modes_times_and_pipes_of_an_exported_directory(
+    source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def attributes(top: Path) -> dict[Path, tuple[int, float]]:
+        return {each.relative_to(top): (each.lstat().st_mode, each.lstat().st_mtime) for each in (top, *top.rglob("*"))}
+
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    (source / "shared").mkdir()
+    (source / "shared/hard").hardlink_to(source / "a")
+    (source / "link").symlink_to("b")
+    os.mkfifo(source / "pipe")
+    for name, mode in {".": 0o1777, "shared": 0o2775, "a": 0o664, "b": 0o4750, "pipe": 0o622}.items():
+        (source / name).chmod(mode)
+    for each in (source, *source.rglob("*")):
+        os.utime(each, (1000, 1000), follow_symlinks=False)
+    exported = BytesIO()
+    with monkeypatch.context() as patch:
+        patch.setattr(copy_files.sys, "stdout", SimpleNamespace(buffer=exported))
+        copy_files.get(f"{source}/.")
+    (target := tmp_path / "target").mkdir()
+    for _ in range(2):  # The second import overwrites the first.
+        monkeypatch.setattr(copy_files.sys, "stdin", SimpleNamespace(buffer=BytesIO(exported.getvalue())))
+        copy_files.put(str(target))
+        assert attributes(target) == attributes(source)

@@ -57,10 +57,9 @@ def test_files_and_links_are_extracted_under_new_name(tmp_path: Path) -> None:
         (entry("../out"),),
         (entry("top/../../out"),),
         (entry("top/twin", tarfile.LNKTYPE, "../../out"),),
-        (entry("top/pipe", tarfile.FIFOTYPE),),
         (entry("top/device", tarfile.CHRTYPE),),
     ],
-    ids=["above", "around", "hard link", "pipe", "device"],
+    ids=["above", "around", "hard link", "device"],
 )
 def test_escaping_paths_and_special_files_fail_extraction(tmp_path: Path, hostile: tuple[tarfile.TarInfo, ...]) -> None:
     target = tmp_path / "deep" / "target"
@@ -105,3 +104,8 @@ def assert_outside_untouched(tmp_path: Path) -> None:
 def test_set_id_bits_are_stripped(tmp_path: Path) -> None:
     assert unpack(tmp_path, entry("tool", mode=0o6755)).failed is None
     assert (tmp_path / "tool").stat().st_mode & 0o7000 == 0
+
+
+def test_named_pipe_is_reported_and_not_created(tmp_path: Path) -> None:
+    result = unpack(tmp_path, entry("pipe", tarfile.FIFOTYPE), entry("file"))
+    assert (result.failed, result.skipped_pipes, os.listdir(tmp_path)) == (None, ["pipe"], ["file"])
