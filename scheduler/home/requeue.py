@@ -36,9 +36,7 @@ class Requeues(HomeComponent):
         """Returns whether a service or site replaces this job with another one before stopping it."""
 
     def on_requeue_job(self, fx: Effects, job: Job, event: RequeueJob) -> None:
-        """Stop a job's live tasks and queue them again at the owner's request, regardless of the job's `on_lost`
-        policy.
-        """
+        """Stop a job's live tasks and queue them again on request, regardless of the job's `on_lost` policy."""
         indices = job.live_among(job.select_positions(event.tasks))
         if not indices:
             state = "finished" if job.finished else "no running tasks" + " among those selected" * bool(event.tasks)
@@ -48,8 +46,9 @@ class Requeues(HomeComponent):
             raise OperationNotAllowed(f"Cannot requeue job {job.id}: it has {state}.{hint}")
         notify_job(fx, job, NoticeKind.JOB_REQUEUED, "requeued", by=event.by, tasks=event.tasks)
         self._handovers.finish_all(job)
+        reason = "requeued by its owner" if event.by in ("", job.record.owner) else "requeued by an operator"
         for index in indices:
-            self.requeue(fx, job, index, "requeued by its owner", again=True)
+            self.requeue(fx, job, index, reason, again=True)
 
     def requeue(self, fx: Effects, job: Job, index: int, reason: str, *, again: bool) -> None:
         """Stop a task's live attempt so that the task is rescheduled.

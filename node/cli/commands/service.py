@@ -349,7 +349,8 @@ def _describe_problem(agents: Agents, service: dict[str, Any]) -> str:
     with contextlib.suppress(ApiProblem, AgentUnreachable):
         service = agents.get(_path(service["name"]), owner=service["owner"]).json()
     reasons = (each["reason"] for each in service["instances"])
-    return next(filter(None, (_describe_failed_deployment(service), *reasons)), "")
+    activity = service["doing"] if not service["instances"] and service["replicas"] else ""
+    return next(filter(None, (_describe_failed_deployment(service), *reasons, activity)), "")
 
 
 def _describe_failed_deployment(service: dict[str, Any]) -> str:

@@ -138,6 +138,13 @@ def test_list_shows_restart_loop(fofoca: Callable[..., Any], agent: Any) -> None
     assert fofoca("service", "ls").out.splitlines()[1].endswith("started again 2 times, last after: out of memory")
 
 
+def test_list_explains_service_without_instances(fofoca: Callable[..., Any], agent: Any) -> None:
+    known = service(state="degraded", ready=0, instances=[], doing="an operator has suspended its owner")
+    agent.prepare("GET", "/v1/services", [known])
+    agent.prepare("GET", PATH, known)
+    assert fofoca("service", "ls").out.splitlines()[1].endswith("an operator has suspended its owner")
+
+
 def test_list_names_failed_version(fofoca: Callable[..., Any], agent: Any) -> None:
     known = service(version=2, failed_version=1, failed_reason="unhealthy")
     agent.prepare("GET", "/v1/services", [known])

@@ -327,3 +327,13 @@ def test_invalid_queueing_options_are_rejected_with_field_name(queueing: Queuein
     with pytest.raises(InvalidSpec) as refusal:
         check(queueing)
     assert refusal.value.field == field
+
+
+@pytest.mark.parametrize(("by", "reason"), [("user", "requeued by its owner"), ("olga", "requeued by an operator")])
+def test_requeue_reason_distinguishes_owner_from_operator(by: str, reason: str) -> None:
+    cluster = Cluster(run_mean_s=500.0)
+    job = cluster.submit("n2", msgspec.structs.replace(SPEC, stop_grace_s=3.0))
+    cluster.run(1)
+    cluster.world.hosts["n2"].request(RequeueJob(job, by=by), lambda _: None)
+    cluster.run(1)
+    assert cluster.agent("n2").job(job).tasks[0].reason == reason
