@@ -19,6 +19,7 @@ from node.driver import home_registry
 from node.driver.home_registry import HomeRegistry, decode
 from node.driver.members import ANNOUNCEMENT_KEY, Members, NodeAnnouncement
 from node.peers.rpc import Peers
+from scheduler.core.records import SERVICES
 from scheduler.model.events import (
     Event,
     GossipReceived,
@@ -30,6 +31,7 @@ from scheduler.model.events import (
 )
 from scheduler.model.timeline import Timeline
 from tests.node.shell import Wire
+from tests.scheduler.services.test_services import ServiceCluster
 
 TIMELINES = (Timeline("t"),)
 
@@ -310,3 +312,33 @@ def test_node_number_conflict_is_lost_by_node_that_started_last(n1: GossipNode, 
     n1.set_member_status("n2")
     n1.receive("n2", ANNOUNCEMENT_KEY, other)
     assert n1.members_.number_conflict.is_set() == yields
+
+
+async def test_rebooted_node_receives_instances_if_its_digest_arrives_before_it_is_up() -> None:
+    """An agent gossips the digest of its services while it starts, and announces itself only when it is ready."""
+    cluster = ServiceCluster(2)
+    cluster.deploy(1, replicas=1)
+    cluster.until(lambda: cluster.healthy(1))
+    (instance,) = cluster.show().instances
+    running = cluster.world.hosts.pop(instance.node)
+    (rebooted,) = cluster.world.hosts.values()
+    cluster.world.hosts[running.name] = running
+    digest = running.agent.parts.services.definitions._map.digest
+
+    network = FakeGossipNetwork()
+    observer, starting = network.join(running.name), network.join(rebooted.name)
+    observer.connect()
+    starting.set_state(SERVICES, digest)
+    starting.members_.publish(rebooted.number, rebooted.boot_epoch + 1, settled=True)
+
+    post = running.post
+    rebooted.lose_power()
+    cluster.advance(11)
+    with pytest.MonkeyPatch.context() as patch:  # Replace the simulated gossip's events with those of `Members`.
+        patch.setattr(running, "post", lambda event: isinstance(event, MemberUp | GossipReceived) or post(event))
+        rebooted.power_on()
+        cluster.advance(3)
+    for event in observer.events:
+        post(event)
+    cluster.advance(10)
+    assert cluster.serving(rebooted.name) == [1]
