@@ -8,7 +8,7 @@ from scheduler.core.effects import Effects
 from scheduler.home.jobs import Job
 from scheduler.model.events import VolumesMoved
 from scheduler.model.job import JobSpec, State
-from scheduler.model.volume_jobs import pinned_node
+from scheduler.model.volume_jobs import pinned_node, pinned_volumes
 from scheduler.placement.requirements import failover_host
 from scheduler.settings.shared import Component, Shared
 
@@ -45,28 +45,34 @@ class VolumeMoves(Component):
                 self._released.add(job.id)
 
     def _on_timer(self, fx: Effects) -> None:
-        without_volume = set()
+        still_moving = set()
         for job in self._jobs.values():
             if job.spec.files.volumes and not job.finished:
                 spec = self._job_policy.pin_to_volumes(job.record.owner, job.spec)
-                if self._should_follow(job, pinned_node(job.spec), pinned_node(spec)):
+                if self._should_follow(job, _pinned_nodes(job.spec), _pinned_nodes(spec)):
                     self._replace_spec(fx, job, spec)
-                if not pinned_node(spec):
-                    without_volume.add(job.id)
-        self._released &= without_volume
+                if len(_pinned_nodes(spec)) != 1 or not all(map(self._job_policy.volumes.get, _volume_keys(job))):
+                    still_moving.add(job.id)
+        self._released &= still_moving
 
     def _is_host_alive(self, name: str) -> bool:
         """Return whether a node is alive on its own host. A failover agent does not have the node's volumes."""
         node = self._view.get(name)
         return self._view.alive(name) and not (node is not None and failover_host(node.report))
 
-    def _should_follow(self, job: Job, old: str, new: str) -> bool:
+    def _should_follow(self, job: Job, old: set[str], new: set[str]) -> bool:
         if old == new:
             return False
         if not new:  # The volume was deleted. A node that is alive can create it again.
-            return not self._is_host_alive(old) and all(key in self._job_policy.volumes for key in _volume_keys(job))
+            is_known = all(key in self._job_policy.volumes for key in _volume_keys(job))
+            return is_known and not any(map(self._is_host_alive, old))
         # A job must not continue on other data that nobody chose, as after a network partition.
         return not old or job.id in self._released or not _has_run(job)
+
+
+def _pinned_nodes(spec: JobSpec) -> set[str]:
+    """Return the nodes of a job's volumes. There are several while its volumes move one after the other."""
+    return {each.values[0] for each in spec.constraints if pinned_volumes(each)}
 
 
 def _volume_keys(job: Job) -> list[str]:

@@ -97,6 +97,31 @@ def test_retried_job_follows_a_restored_volume_but_not_a_duplicate(deleted: bool
     assert cluster.states(job) == [State.RUNNING if deleted else State.PENDING]
 
 
+@pytest.mark.parametrize("order", [("data", "conf"), ("conf", "data")])
+@pytest.mark.parametrize("pause_s", [0.1, 10.0])
+def test_evicted_job_follows_two_volumes_that_move_one_after_the_other(order: tuple[str, str], pause_s: float) -> None:
+    cluster = VolumeCluster()
+
+    def move(name: str, node: str) -> None:
+        cluster.world.volumes = {**cluster.world.volumes, f"user/{name}": node}
+        for host in cluster.world.hosts.values():
+            host.post(VolumesMoved(cluster.world.volumes))
+
+    move("conf", "n2")
+    volumes = (*VOLUME.volumes, replace(VOLUME.volumes[0], folder="conf", target="/conf"))
+    job = cluster.submit("n1", replace(JOB, files=replace(VOLUME, volumes=volumes)))
+    assert cluster.states(job) == [State.RUNNING]
+    cluster.world.hosts["n2"].post(Drain(0.0, cluster.world.hosts["n2"].unix()))
+    assert cluster.states(job) == [State.PENDING]
+    for name in order:
+        move(name, "")
+        cluster.run(pause_s)
+        move(name, "n3")
+        cluster.run(10.0)
+    assert cluster.states(job) == [State.RUNNING]
+    assert cluster.agent("n1").job(job).tasks[0].node == "n3"
+
+
 def test_job_is_released_from_a_failover_agent_when_its_volume_is_deleted() -> None:
     cluster = VolumeCluster()
     for each in cluster.world.hosts.values():
