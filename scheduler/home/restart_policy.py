@@ -145,10 +145,9 @@ class RestartPolicy(HomeComponent):
         self._unfit_nodes.exclude(fx, job, node, reason)
 
     def attempt_lost(self, fx: Effects, job: Job, index: int, reason: str, result: Result | None = None) -> None:
-        """Handle the loss of a task's latest attempt, by retrying the task or marking it as lost according to
-        `on_lost`.
+        """Retry a task whose latest attempt was lost, or mark it as lost, according to `on_lost`.
 
-        With `result`, the attempt has exited but does not count as having completed.
+        Pass `result` if the attempt exited but the restart rules treat the exit as a loss.
         """
         if result is None:
             # This is a failure, unless the attempt was being rescheduled anyway or was just stopped with its gang.

@@ -272,7 +272,7 @@ class JobPolicy:
         )
 
     def conflicting_reservations(self, spec: JobSpec, now: float) -> tuple[str, ...]:
-        """Return the names of the other users' reservations that a job would run into if it started now."""
+        """Return the names of the reservations that a job would overlap if it started now, except its own."""
         return () if self.settings.empty else tuple(name for name, _ in self._reserved(spec, now))
 
     def reservations(self, now: float) -> tuple[dict[str, Reservation], float]:
@@ -284,7 +284,7 @@ class JobPolicy:
         return active, self.wall.to_monotonic(min(boundaries, default=inf))
 
     def _reserved(self, spec: JobSpec, now: float) -> Iterator[tuple[str, Reservation]]:
-        """Yield the other users' reservations that a job would run into if it started now.
+        """Yield the reservations that a job would overlap if it started now, except the one that it requests.
 
         Future reservations do not affect services, because services are evicted in time.
         """

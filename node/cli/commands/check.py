@@ -80,7 +80,8 @@ def shutdown(config: Path | None, for_good: bool) -> None:
     settings = load_local_config(config)
     if for_good and in_use(settings.data_dir):
         raise CommandError(
-            "Cannot use --for-good while this node's agent is running. Stop and disable the agent first."
+            "Cannot remove this node from the host (--for-good) while its agent is running. "
+            "Stop and disable the agent first."
         )
     containers = runtime.running_containers(DataDirectory(settings.data_dir).containers)
     if hidden := runtime.invisible_containers(containers):

@@ -135,7 +135,7 @@ def from_headers(headers: Mapping[str, str]) -> SiteRequest:
             raise InvalidValue(
                 _title(header),
                 headers[header],
-                "The header is also given in its other spelling, with a different value. Send only one of them.",
+                "X-Idle-Timeout and its alias X-Idle-Timout have different values. Send only one of them.",
             )
     if missing := [_title(header) for header in REQUIRED if not fields.get(HEADERS[header])]:
         raise InvalidValue(missing[0], "", "A site request needs all of X-Backend, X-User and X-Application.")
@@ -157,7 +157,12 @@ def check(request: SiteRequest, *, by_header: bool = False) -> None:
 
     backend = _BACKEND.fullmatch(request.backend)
     require(USER_NAME.fullmatch(request.user), "user", request.user, f"Use {EXPECTED['user']}.")
-    require(backend, "backend", request.backend, "Use b:u:USER:INSTANCE, such as b:u:shimoo:1.")
+    require(
+        backend,
+        "backend",
+        request.backend,
+        "Use the literal prefix b:u: followed by USER:INSTANCE, such as b:u:shimoo:1.",
+    )
     assert backend is not None
     require(
         backend[1] == request.user, "backend", request.backend, f"The key must contain the user's name, {request.user}."

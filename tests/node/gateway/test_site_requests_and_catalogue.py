@@ -73,7 +73,7 @@ def test_misspelt_idle_timeout_header_of_hosting_platform_is_accepted() -> None:
     headers = {name: value for name, value in PLATFORM_HEADERS.items() if name != "x-idle-timeout"}
     assert from_headers({**headers, "x-idle-timout": "7"}).idle_minutes == 7
     assert from_headers({**PLATFORM_HEADERS, "x-idle-timout": "5"}).idle_minutes == 5
-    with pytest.raises(InvalidValue, match="its other spelling"):
+    with pytest.raises(InvalidValue, match="its alias X-Idle-Timout"):
         from_headers({**PLATFORM_HEADERS, "x-idle-timout": "7"})
 
 

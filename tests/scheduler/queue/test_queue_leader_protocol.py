@@ -677,7 +677,7 @@ def test_capacity_holds_are_resent_until_acknowledged():
     assert holds(lead.wait(0.2)) == {}
 
 
-def test_gang_reservation_is_resent_to_slow_nodes_before_timeout():
+def test_home_resends_gang_reservation_to_slow_nodes_before_timeout():
     home = LeaderHarness(reserve_s=1.0).begin()
     spec = JobSpec("gang", ("true",), Resources(100, MIB), gang=Gang(nodes=2))
     requests = [(node, item) for node, item in home.handle(SubmitJob("user", spec, 0.0)) if isinstance(item, Admit)]

@@ -199,9 +199,9 @@ def with_checksum(block: bytearray) -> bytes:
     ("field", "value", "reason"),
     [
         (slice(124, 136), b"\xff" * 12, "negative size"),
-        (slice(124, 136), b"12x45678901\0", "no number"),
+        (slice(124, 136), b"12x45678901\0", "not a number"),
         (slice(124, 136), b"\x80" + b"\x7f" * 11, "truncated"),
-        (slice(100, 108), b"zzzzzzz\0", "no number"),
+        (slice(100, 108), b"zzzzzzz\0", "not a number"),
         (slice(136, 148), b"\x80" + b"\x7f" * 11, "out of range"),
     ],
 )

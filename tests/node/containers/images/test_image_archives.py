@@ -218,7 +218,7 @@ async def test_malicious_layer_rejects_whole_image(tmp_path: Path, reason: str, 
         assert len(archive) > SMALL.total_bytes_max
     message = await import_error(tmp_path, archive, bounds)
     assert reason in message or "exceeds the size limit" in message
-    assert "layer 2 of 2" in message or "must be" in message or "larger" in message
+    assert "layer 2 of 2" in message or "must be" in message or "size limit" in message
 
 
 def _layout(change: Callable[[Layout], object], layers: list[bytes] | None = None, **config: Any) -> bytes:
@@ -278,7 +278,7 @@ async def test_index_nesting_depth_is_bounded(tmp_path: Path) -> None:
     for _ in range(5):
         inner = layout.add(json.dumps(layout.index).encode())
         layout.index = {"manifests": [{**inner, "mediaType": "application/vnd.oci.image.index.v1+json"}]}
-    assert "more than 3 deep" in await import_error(tmp_path, layout.pack())
+    assert "more than 3 levels deep" in await import_error(tmp_path, layout.pack())
 
 
 async def test_archive_with_two_images_is_rejected_and_error_names_them(tmp_path: Path) -> None:

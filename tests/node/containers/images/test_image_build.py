@@ -99,7 +99,7 @@ async def test_missing_mmdebstrap_error_names_package_to_install(
 
 async def test_build_timeout_kills_all_child_processes(tmp_path: Path, play: InstallScript) -> None:
     play(f"(sleep 300 & echo $! > {tmp_path}/child; wait) & sleep 300")
-    with pytest.raises(ImageError, match="longer than 2 s"):
+    with pytest.raises(ImageError, match="timed out after 2 s"):
         await run_build(
             tmp_path, settings=SimpleNamespace(build_mirror=None, build_timeout_s=2, disk_bytes_max=1 << 36)
         )

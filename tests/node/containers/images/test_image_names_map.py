@@ -97,7 +97,7 @@ def test_name_over_limit_is_rejected_without_evicting_others(monkeypatch: pytest
         names.merge([NamedImage(name, DIGESTS[0], version)])
     assert {entry.name for entry in names.entries()} == {"a:1", "b:1", "c:1"}, "a registry knows its own"
     names.require_capacity("a:1")
-    with pytest.raises(ImageError, match="the cluster has 3 names"):
+    with pytest.raises(ImageError, match="limit of 3 image names"):
         names.require_capacity("d:1")
     names.merge([NamedImage("d:1", DIGESTS[0], 4)])  # from a node that lacked the other names
     assert len(names.entries()) == 4

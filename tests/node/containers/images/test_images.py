@@ -524,7 +524,7 @@ async def test_exhausted_fetch_fails_all_waiters_and_later_fetch_resumes(
     failures = []
 
     async def wait() -> None:
-        with pytest.raises(FetchInterrupted, match="broke 5 times"):
+        with pytest.raises(FetchInterrupted, match="interrupted 5 times"):
             await store.fetch(digest, remote.open)
         failures.append(1)
 
@@ -589,7 +589,7 @@ async def test_wrong_content_from_peer_is_rejected_and_not_stored(
 async def test_fetch_size_is_bounded(tmp_path: Path, peer: tuple[str, Peer]) -> None:
     digest, remote = peer
     store = await ImageStore.open(tmp_path / "images", ArchiveLimits(total_bytes_max=5000))
-    with pytest.raises(ArchiveError, match="more than 5000 bytes"):
+    with pytest.raises(ArchiveError, match="size limit of 5000 bytes"):
         await store.fetch(digest, remote.open)
     with pytest.raises(ImageError, match="64 hexadecimal"):
         await store.fetch("sha256:../../etc", remote.open)

@@ -203,7 +203,7 @@ async def test_login_over_tls_with_custom_certificate_authority(tmp_path: Path, 
             with pytest.raises(UnknownImage, match="registry-ca"):
                 await n1.images.digest_of(name)
             await n1.registries.allow(Registry(closed_registry.host, authorities=pem), None)
-            with pytest.raises(UnknownImage, match="no access without a login"):
+            with pytest.raises(UnknownImage, match="denied access without credentials"):
                 await n1.images.digest_of(name)
             with pytest.raises(RegistryRefused, match=f"no access as {USER}"):
                 await n1.registries.allow(Registry(closed_registry.host, authorities=pem, user=USER), "wrong")
@@ -407,7 +407,7 @@ async def test_unresponsive_registry_does_not_block_jobs(
             for _ in range(40):
                 await node.pull(name)
             assert trio.current_time() - start_s < 40 * 0.5 / 2, "one of them waits, and not each"
-            with pytest.raises(RegistryUnavailable, match=r"no answer .* \(asked by n1\)"):
+            with pytest.raises(RegistryUnavailable, match=r"did not respond .* \(from node n1\)"):
                 await node.images.digest_of(f"{proxy.host}/team/other")
     finally:
         resume.set()

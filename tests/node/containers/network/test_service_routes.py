@@ -157,7 +157,7 @@ def test_service_address_resolves_for_owner_and_for_others_if_open():
     assert resolve(names(), "shop.fofoca", "Ana") is None
 
 
-def test_service_instance_resolves_only_to_reachable_addresses():
+def test_dns_name_of_service_instance_resolves_only_to_reachable_addresses():
     assert resolve(names(), "job-2.web.ana.fofoca", "Ana") == ["10.77.1.2", "fd77::1:2"]
     assert resolve(names(), "job-3.web.ana.fofoca", "Ana") == ["10.77.2.3"]
 

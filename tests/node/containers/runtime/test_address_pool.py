@@ -46,7 +46,7 @@ def test_exhausted_pool_shortens_cooldown_starting_with_oldest_address() -> None
     taken = [pool.allocate(f"a{number}", 0.0) for number in range(5)]
     for number in (3, 1):
         pool.release(f"a{number}", 4.0 - number)
-    with pytest.raises(NetworkError, match="2 rest"):
+    with pytest.raises(NetworkError, match="2 will be available again"):
         pool.allocate("b", 1.0 + QUARANTINE_MIN_S - 0.1)
     assert pool.allocate("b", 1.0 + QUARANTINE_MIN_S) == taken[3]
     with pytest.raises(NetworkError, match="1 rest"):
@@ -77,7 +77,7 @@ def test_invalid_pool_is_rejected(four: str, six: str) -> None:
 def test_host_port_has_one_holder_per_protocol() -> None:
     ports = PortPool(range(1024, 2048), range(2000, 2002), [("tcp", 1500)])
     assert ports.allocate("udp", 1500) == 1500
-    for wanted, reason in ((1500, "is taken"), (80, "allows 1024 to 2047")):
+    for wanted, reason in ((1500, "is in use by another task"), (80, "allows 1024 to 2047")):
         with pytest.raises(NetworkError, match=reason):
             ports.allocate("tcp", wanted)
     with pytest.raises(NetworkError, match="is in use by a program on this node's host") as host_conflict:

@@ -187,7 +187,7 @@ def test_missing_controller_is_named_in_error(tmp_path: Path) -> None:
     groups = Cgroups("fofoca", fake_v2(tmp_path, "cpu memory"))
     with pytest.raises(CgroupError, match="no pids controller"):
         groups.create("a", Limits(pids_max=5))
-    with pytest.raises(CgroupError, match=r"no memory controller with memory\.swappiness"):
+    with pytest.raises(CgroupError, match=r"memory\.swappiness .* no memory controller"):
         groups.create("a", Limits(swappiness=5))
 
 

@@ -70,7 +70,7 @@ def test_container_name_conflict_leaves_existing_and_pooled_directories_intact(t
     exited_container(root, "1.0.1")
     runtime._prepare(spec("2.0.1"))
     runtime._clean_and_discard(ContainerDirectory(root / "2.0.1"))
-    with pytest.raises(SpecError, match="no container here has"):
+    with pytest.raises(SpecError, match="already exists on this node"):
         runtime._prepare(spec("1.0.1"))
     assert getattr(ContainerDirectory(root / "1.0.1").exit(), "exit_code", None) == 3
     runtime._prepare(spec("3.0.1"))
