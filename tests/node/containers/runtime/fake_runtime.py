@@ -171,7 +171,7 @@ class FakeRuntime:
         container = self._get_container(spec.name)
         await trio.lowlevel.checkpoint()
         if container.started_s is None or self._poll_exit(container) is not None:
-            raise UpdateError(spec.name, "it does not run (any more)")
+            raise UpdateError(spec.name, "it is not running")
         if spec.memory_bytes and spec.memory_bytes < container.spec.memory_bytes // 2:
             raise UpdateError(spec.name, f"{container.spec.memory_bytes // 2} bytes are in use")
         container.spec = replace(with_limits(container.spec, spec), labels=spec.labels)
@@ -219,7 +219,7 @@ class FakeRuntime:
     def _running(self, name: str, error: type[FreezeError | EnterError | SignalError]) -> _Container:
         container = self._get_container(name)
         if container.started_s is None or self._poll_exit(container) is not None:
-            raise error(name, "it does not run (any more)")
+            raise error(name, "it is not running")
         return container
 
     async def kill(self, name: str) -> None:
