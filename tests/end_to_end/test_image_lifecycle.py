@@ -149,7 +149,7 @@ def test_job_pulls_image_from_registry_after_login(fofoca: CommandLine, tmp_path
     image = f"{host}/team/app:1.2"
     try:
         refused = fofoca("submit", "--image", image)
-        assert (refused.code, "Cannot reach registry" in refused.err, host in refused.err) == (2, True, True), refused
+        assert (refused.code, f"fofoca registry allow {host}" in refused.err) == (2, True), refused
         login = ("registry", "login", host, "--user", USER, "--password-stdin", "--plain-http")
         eventually("it listens", lambda: "denied access" in fofoca(*login, stdin="wrong").err)
         fofoca.ok(*login, stdin=f"{PASSWORD}\n")

@@ -107,7 +107,7 @@ def test_stdout_write_error_is_reported(words: tuple[str, ...], fofoca: CommandL
     with Path("/dev/full").open("wb") as full:
         done = subprocess.run([FOFOCA, *words], stdout=full, stderr=subprocess.PIPE, env=fofoca.full_environment())
     assert done.returncode == 74
-    assert b"Cannot write the output" in done.stderr
+    assert (b"Cannot write stdout" if words[0] == "run" else b"Cannot write the output") in done.stderr
     assert b"No space left on device" in done.stderr
 
 

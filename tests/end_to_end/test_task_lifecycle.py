@@ -194,7 +194,7 @@ def test_lower_tier_is_frozen_for_higher_tier_and_finishes_in_same_attempt(
     assert _is_frozen(lab_name, low)
     refused = fofoca("thaw", low)
     assert refused.code == 2
-    assert f"was frozen for job {high} by preemption" in refused.err
+    assert f"was frozen because job {high} preempted it" in refused.err
     assert "frozen for a higher tier" in fofoca("update", low, "--memory", "32M").err
     fofoca.ok("lab", "kill", "n2")
     assert _is_frozen(lab_name, low)

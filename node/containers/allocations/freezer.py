@@ -62,7 +62,9 @@ class Freezer:
             job = self._preempted.get(AllocationId.parse(container))
             if job is not None:
                 cause = (
-                    f"to preempt it for job {job}" if job != NODE_PRESSURE else "because its node is low on resources"
+                    f"because job {job} preempted it"
+                    if job != NODE_PRESSURE
+                    else "because its node is low on resources"
                 )
                 raise CallerError(
                     f"Container {container} was frozen {cause}. It resumes automatically when its CPU is free."

@@ -171,7 +171,7 @@ async def test_two_agents_never_hold_the_same_home(tmp_path: Path, etcd: FakeEtc
         first = await open_ledger(etcd, tmp_path / "1", "host-a")
         nursery.start_soon(first.run)
         start_s = trio.current_time()
-        with pytest.raises(LedgerLocked, match="held by an agent on host-a"):
+        with pytest.raises(LedgerLocked, match="locked by an agent on host-a"):
             await open_ledger(etcd, tmp_path / "2", "host-b")
         assert trio.current_time() - start_s > LEASE_S
         with pytest.raises(LedgerLocked, match="this data directory"):

@@ -222,7 +222,7 @@ async def expect_ledger_full(ledger: SqliteLedger) -> None:
 
 
 @pytest.mark.parametrize("name", ["ledger.db", "ledger.db-wal"])
-@pytest.mark.parametrize("how", ["removed", "replaced", "written to"])
+@pytest.mark.parametrize("how", ["removed", "replaced", "modified"])
 async def test_commit_fails_after_external_change_to_ledger_file(tmp_path: Path, name: str, how: str) -> None:
     ledger = await SqliteLedger.open(tmp_path / "ledger.db")
     for number in range(3):

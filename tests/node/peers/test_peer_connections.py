@@ -117,7 +117,7 @@ async def test_timed_out_connection_is_discarded(answering, autojump_clock):
     with pytest.raises(AgentUnreachable, match="timed out"):
         await peers.post(ADDRESS, b"", 2, 10)
     assert not node.connections[0].open
-    node.answer = lambda _: ok(b"fresh")
+    node.respond = lambda _: ok(b"fresh")
     assert await peers.post(ADDRESS, b"", 2, 10) == (200, b"fresh")
 
 

@@ -87,7 +87,7 @@ async def test_owner_cannot_thaw_or_freeze_container_frozen_by_preemption(
     bench.freezer.perform(FreezeContainer(ALLOCATION_ID, 9))
     await trio.sleep(0.5)
     for frozen in (False, True):
-        with pytest.raises(CallerError, match="frozen to preempt it for job 9"):
+        with pytest.raises(CallerError, match="frozen because job 9 preempted it"):
             await bench.freezer.set_frozen(str(ALLOCATION_ID), frozen)
     bench.freezer.perform(ThawContainer(ALLOCATION_ID))
     await trio.sleep(2)
