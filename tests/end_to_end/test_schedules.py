@@ -56,10 +56,10 @@ def test_schedule_usage_errors_are_reported(lab: CommandLine) -> None:
     lab.ok("submit", "--every", "day@03:00", "--timezone", "America/Sao_Paulo", "--", "date")
     for words, expected_error in (
         (("submit", "--every", "day@03:00", "--", "date"), "Schedule date already exists"),
-        (("submit", "--every", "sometimes", "--name", "x", "--", "date"), '--every: "sometimes" is not valid'),
-        (("submit", "--every", "day", "--timezone", "Brazil", "--name", "x", "--", "date"), '--timezone: "Brazil"'),
+        (("submit", "--every", "sometimes", "--name", "x", "--", "date"), "--every: 'sometimes' is not valid"),
+        (("submit", "--every", "day", "--timezone", "Brazil", "--name", "x", "--", "date"), "--timezone: 'Brazil'"),
         (("submit", "--overlap", "skip", "--", "date"), "--overlap requires --every"),
-        (("schedule", "show", "dat"), "no schedule dat; did you mean date?"),
+        (("schedule", "show", "dat"), "Schedule 'dat' not found. Did you mean date?"),
         (("schedule", "create", "x"), "`fofoca submit --every`"),
     ):
         refused = lab(*words)
