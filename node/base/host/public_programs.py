@@ -17,7 +17,7 @@ from node.base.errors import NodeError
 from node.base.host.slurm_commands import SLURM_COMMANDS
 
 PACKAGES = ("cluster", "node", "scheduler", "sim")
-DEPENDENCIES = ("click", "cryptography", "msgspec", "rich", "sortedcontainers")
+DEPENDENCIES = ("click", "cryptography", "msgpack", "msgspec", "psutil", "pyyaml", "rich", "sortedcontainers")
 """The distributions that the user-facing programs need. The agent needs more."""
 PRIVATE_IN_JOBS = ("/tmp", "/run", "/dev/shm")  # noqa: S108
 DISK_RESERVE_BYTES = 1 << 30

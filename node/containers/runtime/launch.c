@@ -116,7 +116,7 @@ static int open_output(const char *path) {
     for (int turns = DIRECTORY_WAIT_S * 20; fd < 0 && errno == ENOENT && turns; turns--)
         usleep(50000), fd = open(path, flags, 0666); /* some tools create the directory only after submission */
     int own = errno == ENOENT && !strncmp(path, "/tmp/", 5);
-    if (fd < 0) print_error("cannot write the output file %s: %s%s", path, strerror(errno), own ? " (the job has a private /tmp)" : ""), _exit(1);
+    if (fd < 0) print_error("can't write the output file %s: %s%s", path, strerror(errno), own ? " (the job has a private /tmp)" : ""), _exit(1);
     fcntl(fd, F_SETFL, O_APPEND);
     return fd;
 }
@@ -131,7 +131,7 @@ static void open_files(void) {
     }
     if (!*self.input) return;
     int input = open(self.input, O_RDONLY | O_NOCTTY);
-    if (input < 0) print_error("cannot read the input file %s: %s", self.input, strerror(errno)), _exit(1);
+    if (input < 0) print_error("can't read the input file %s: %s", self.input, strerror(errno)), _exit(1);
     if (input != 0) dup2(input, 0), close(input);
 }
 

@@ -82,7 +82,7 @@ def test_output_file_is_limited_to_users_permissions(ana: User, ben: User) -> No
     for path in ("/etc/cron.d/fofoca-test", str(secret), "link"):
         ran = ana.run("echo never", "--output", path)
         assert ran.code == 1
-        assert f"cannot write the output file {path if path.startswith('/') else ana.home / path}: " in ran.err
+        assert f"can't write the output file {path if path.startswith('/') else ana.home / path}: " in ran.err
     assert (
         "No such file or directory (the job has a private /tmp)" in ana.run("echo never", "--output", "/tmp/none/x").err
     )
