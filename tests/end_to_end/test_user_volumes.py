@@ -6,6 +6,7 @@ It is never recreated on another node.
 from __future__ import annotations
 
 import io
+import os
 import re
 import shutil
 import signal
@@ -146,7 +147,7 @@ def test_compose_directory_copy_refreshes_read_only_directories_and_keeps_writte
     lab.ok("service", "rm", "shop-web")
 
 
-def test_import_replaces_files_only_with_overwrite_and_leaves_no_partial_volume(lab: CommandLine) -> None:
+def test_import_into_used_volume_is_refused_on_terminal_and_leaves_no_partial_volume(lab: CommandLine) -> None:
     def volume(*words: str, data: bytes = b"") -> subprocess.CompletedProcess[bytes]:
         command = [FOFOCA, "volume", *words]
         return subprocess.run(command, env=lab.full_environment(), input=data, capture_output=True, check=False)
@@ -155,10 +156,14 @@ def test_import_replaces_files_only_with_overwrite_and_leaves_no_partial_volume(
     lab.ok(*run, "printf old >/data/file")
     archive = volume("export", "rows").stdout
     lab.ok(*run, "printf new >/data/file")
-    refused = volume("import", "rows", data=archive)
-    assert (refused.returncode, b"--overwrite" in refused.stderr) == (2, True)
+    primary, secondary = os.openpty()
+    with open(primary, "rb", buffering=0) as screen, open(secondary, "wb") as terminal:
+        command = [FOFOCA, "volume", "import", "rows"]
+        refused = subprocess.run(command, env=lab.full_environment(), input=archive, stderr=terminal, check=False)
+        assert (refused.returncode, b"--overwrite" in screen.read(4096)) == (2, True)
     assert lab.ok(*run, "cat /data/file").out == "new"
-    assert volume("import", "rows", "--overwrite", data=archive).returncode == 0
+    scripted = volume("import", "rows", data=archive)
+    assert (scripted.returncode, b"already has files" in scripted.stderr) == (0, True)
     assert lab.ok(*run, "cat /data/file").out == "old"
     for name in ("rows", "partial"):
         assert volume("import", name, "--overwrite", data=b"no archive").returncode == 1

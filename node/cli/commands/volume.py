@@ -101,8 +101,8 @@ def export(name: str, image: str) -> None:
 def import_(name: str, image: str, overwrite: bool, node: str) -> None:
     """Extract a tar archive from standard input into a volume. The volume is created if it does not exist.
 
-    A volume that already has files is refused without `--overwrite`. To move a volume, export it, delete it, and import
-    it again.
+    On a terminal, a volume that already has files is refused without `--overwrite`. In a script, the import prints a
+    warning and continues. To move a volume, export it, delete it, and import it again.
     """
     current_node = _locate(name)
     if node and current_node not in ("", node):
@@ -113,9 +113,16 @@ def import_(name: str, image: str, overwrite: bool, node: str) -> None:
     is_new = not current_node
     with _filling(name, image, node, is_new=is_new) as job:
         if not is_new and not overwrite and not _is_empty(job):
-            raise CommandError(
-                f"Cannot import into the volume {name}: it already has files. Add --overwrite to replace files of the "
-                "same name, or import into a new volume."
+            if sys.stderr.isatty():
+                raise CommandError(
+                    f"Cannot import into the volume {name}: it already has files. Add --overwrite to replace files of "
+                    "the same name, or import into a new volume."
+                )
+            # Scripts written for a release without --overwrite must keep working.
+            print(
+                f"fofoca: warning: The volume {name} already has files, and those of the same name will be replaced. "
+                "Add --overwrite to suppress this warning.",
+                file=sys.stderr,
             )
         _copy("-", f"{job}:{MOUNT_POINT}")
 
