@@ -230,11 +230,11 @@ def test_task_ranges_of_lost_ledger_do_not_block_other_messages():
 
 
 @pytest.mark.parametrize(
-    ("name", "stand_in"),
-    [("_give_up", lambda self, *words: self._return_unstarted(*words[:-1])), ("restore", lambda *_: None)],
+    ("name", "replacement"),
+    [("_retry_unknown", lambda self, *words: self._return_unstarted(*words[:-1])), ("restore", lambda *_: None)],
 )
-def test_fault_injection_detects_started_tasks_treated_as_unstarted(monkeypatch, name, stand_in):
-    monkeypatch.setattr(HomeRanges, name, stand_in)
+def test_fault_injection_detects_started_tasks_treated_as_unstarted(monkeypatch, name, replacement):
+    monkeypatch.setattr(HomeRanges, name, replacement)
     assert any(not run_with_faults(seed).passed for seed in range(16))
 
 
