@@ -118,10 +118,10 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     node: Annotated[list[dict[str, object]], msgspec.Meta(min_length=1, max_length=TYPES_MAX)]
 
 
-def read_cluster(path: str | Path, findings: Findings | None = None) -> Cluster:
+def read_cluster(path: str | Path, said: Findings | None = None) -> Cluster:
     """Read a cluster file or a snapshot of a live cluster (see `live_snapshot.py`).
 
-    Warnings about implausible values are recorded in `findings`, if it is given. Raises BadTrace with the name of the
+    Warnings about implausible values are recorded in `said`, if it is given. Raises BadTrace with the name of the
     invalid field.
     """
     text = read_text(path, SNAPSHOT_BYTES_MAX)
@@ -140,8 +140,8 @@ def read_cluster(path: str | Path, findings: Findings | None = None) -> Cluster:
         raise BadTrace(str(path), str(error)) from None
     if not 1 <= sum(each.count for each in types) <= NODES_MAX:
         raise BadTrace(str(path), f"count: the total number of nodes must be between 1 and {NODES_MAX}")
-    if findings is not None:
-        warn_about_node_sizes(types, findings)
+    if said is not None:
+        warn_about_node_sizes(types, said)
     return Cluster(tuple(types))
 
 

@@ -60,15 +60,15 @@ class Sizing(NamedTuple):
 
 def size(
     judge: Judge, types: Sequence[NodeType], targets: Sequence[Target], confidence: float, start: int,
-    on_trial: Callable[[Trial], object] = lambda trial: None,
+    tell: Callable[[Trial], object] = lambda trial: None,
 ) -> Sizing:  # fmt: skip
     """Find the fewest or cheapest nodes that meet the targets, starting the search at `start` nodes.
 
-    `on_trial` is called with each completed trial. Raises BadValue if no size meets the targets.
+    `tell` is called with each completed trial. Raises BadValue if no size meets the targets.
     """
     if not 0 < confidence <= 1:
         raise BadValue("confidence", confidence, "The value must be greater than 0 and at most 1.")
-    search = _Search(judge, types, targets, confidence, on_trial)
+    search = _Search(judge, types, targets, confidence, tell)
     singles = [search.find_smallest(type_index, start) for type_index in range(len(types))]
     large_enough = [fleet for fleet in singles if fleet is not None]
     needs = " and ".join(each.text for each in targets if not each.limits_size)
@@ -170,7 +170,7 @@ class _Search:
 
     def mixes(self, best: Fleet) -> list[Fleet]:
         """Replace parts of the best single-type fleet with each other type, and return the resulting fleets."""
-        found = []
+        fleets = []
         main = max(range(len(best)), key=best.__getitem__)
         for other in range(len(best)):
             for share in SHARES_TRIED if other != main else ():
@@ -178,6 +178,6 @@ class _Search:
                 partial_fleet[main] = round(max(best) * share)
                 mixed = self.find_smallest(other, 1, tuple(partial_fleet), self.price(best))
                 if mixed is not None:
-                    found.append(mixed)
+                    fleets.append(mixed)
                     best = min(best, mixed, key=self.cost)
-        return found
+        return fleets

@@ -81,13 +81,13 @@ def parse_rate(text: str) -> tuple[float, float]:
     return seconds["every"], seconds["repair"]
 
 
-def read_outages(path: str | Path, names: Sequence[str], findings: Findings | None = None) -> list[Outage]:
+def read_outages(path: str | Path, names: Sequence[str], said: Findings | None = None) -> list[Outage]:
     """Read an outage file for the nodes in `names`.
 
-    Assumptions about the file are recorded in `findings`, if it is given. Raises BadTrace at the first invalid line.
+    Assumptions about the file are recorded in `said`, if it is given. Raises BadTrace at the first invalid line.
     """
     node_indexes = {name: number for number, name in enumerate(names)}
-    findings = findings or Findings(path, strict=True)
+    findings = said or Findings(path, strict=True)
 
     def read() -> list[Outage]:
         with open_table(findings, {name: (name,) for name in COLUMNS}) as table:

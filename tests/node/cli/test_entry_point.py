@@ -209,7 +209,10 @@ def test_fast_path_prints_same_output_as_full_program(
 
 
 def test_frequent_commands_do_not_import_click() -> None:
-    show = "import sys; from node.cli import quick, error_handling, connect, job_list; print(*sys.modules)"
+    show = (
+        "import sys; import node.command_support.connect; from node.cli import quick, error_handling, job_list; "
+        "print(*sys.modules)"
+    )
     done = subprocess.run([sys.executable, "-c", show], capture_output=True, text=True, check=True)
     assert not {"click", "inspect", "ssl", "http.client", "importlib.metadata"} & set(done.stdout.split())
 

@@ -205,7 +205,7 @@ async def test_login_over_tls_with_custom_certificate_authority(tmp_path: Path, 
             await n1.registries.allow(Registry(closed_registry.host, authorities=pem), None)
             with pytest.raises(UnknownImage, match="denied access without credentials"):
                 await n1.images.digest_of(name)
-            with pytest.raises(RegistryRefused, match=f"no access as {USER}"):
+            with pytest.raises(RegistryRefused, match=f"denied access as {USER}"):
                 await n1.registries.allow(Registry(closed_registry.host, authorities=pem, user=USER), "wrong")
             assert n1.registries.find(closed_registry.host).user == ""
             await n1.registries.allow(Registry(closed_registry.host, authorities=pem, user=USER), PASSWORD)

@@ -49,7 +49,7 @@ def test_exhausted_pool_shortens_cooldown_starting_with_oldest_address() -> None
     with pytest.raises(NetworkError, match="2 will be available again"):
         pool.allocate("b", 1.0 + QUARANTINE_MIN_S - 0.1)
     assert pool.allocate("b", 1.0 + QUARANTINE_MIN_S) == taken[3]
-    with pytest.raises(NetworkError, match="1 rest"):
+    with pytest.raises(NetworkError, match="1 will be available again"):
         pool.allocate("c", 3.0 + QUARANTINE_MIN_S - 0.1)
 
 
@@ -77,7 +77,7 @@ def test_invalid_pool_is_rejected(four: str, six: str) -> None:
 def test_host_port_has_one_holder_per_protocol() -> None:
     ports = PortPool(range(1024, 2048), range(2000, 2002), [("tcp", 1500)])
     assert ports.allocate("udp", 1500) == 1500
-    for wanted, reason in ((1500, "is in use by another task"), (80, "allows 1024 to 2047")):
+    for wanted, reason in ((1500, "is in use by another task"), (80, "allows only ports 1024 to 2047")):
         with pytest.raises(NetworkError, match=reason):
             ports.allocate("tcp", wanted)
     with pytest.raises(NetworkError, match="is in use by a program on this node's host") as host_conflict:
