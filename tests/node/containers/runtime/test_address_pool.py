@@ -84,7 +84,7 @@ def test_host_port_has_one_holder_per_protocol() -> None:
         ports.allocate("tcp", 1600, in_use=[("tcp", 1600)])
     assert not isinstance(host_conflict.value, PoolExhausted), "that is no matter of waiting"
     assert [ports.allocate("tcp", 0), ports.allocate("tcp", 0)] == [2000, 2001]
-    with pytest.raises(NetworkError, match="no tcp port of 2000 to 2001 is free"):
+    with pytest.raises(NetworkError, match="No tcp port in the range 2000 to 2001 is free"):
         ports.allocate("tcp", 0)
     ports.release([("tcp", 2000)])
     assert ports.allocate("tcp", 0) == 2000
