@@ -39,7 +39,7 @@ from node.base import logs
 from node.base.config.addresses import join_address
 from node.base.config.agent import AgentConfig
 from node.base.config.node_address import with_node_address
-from node.base.errors import IdentityTaken, NodeError
+from node.base.errors import IdentityTaken, NodeError, first_leaf
 from node.base.host.boot import BootRecord
 from node.base.host.process_tree import child_pids, reap
 from node.containers.network.bridges import NetworkError
@@ -112,7 +112,7 @@ def run(config: AgentConfig, first_start: Path | None = None) -> None:
             elif not agent.must_restart:
                 return
     except BaseException as error:
-        raise _to_operator_error(_first_leaf(error)) from error
+        raise _to_operator_error(first_leaf(error)) from error
 
 
 async def _run_agent(agent: Agent) -> None:
@@ -139,13 +139,6 @@ def _to_operator_error(error: BaseException) -> BaseException:
         return AgentFailed(str(error))
     if isinstance(error, Exception) and not isinstance(error, NodeError):
         log.exception("the agent stopped because of an internal error")
-    return error
-
-
-def _first_leaf(error: BaseException) -> BaseException:
-    """Return the first exception in a nested exception group."""
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
     return error
 
 

@@ -30,7 +30,7 @@ from node.base.config.agent import AgentConfig
 from node.base.config.gateway import GatewaySection
 from node.base.config.limits import LimitsSection
 from node.base.config.sections import NetworkSection, ResourcesSection
-from node.base.errors import NodeError
+from node.base.errors import NodeError, first_leaf
 from node.ledger.home_record import RecordLocator
 from node.ledger.protocol import LedgerElsewhere, LedgerLocked
 from scheduler.placement.requirements import FAILOVER_LABEL
@@ -105,7 +105,7 @@ class FailoverManager:
             await self._run_agent(config)
             log.info("failover finished: the home node has returned or was removed", home=home)
         except Exception as error:  # noqa: BLE001 (a failed failover agent must not stop this node)
-            leaf = _first_leaf(error)
+            leaf = first_leaf(error)
             if isinstance(leaf, LedgerElsewhere):
                 self._not_replicated.add(home)
             _log_failure(home, leaf)
@@ -174,9 +174,3 @@ def _log_failure(home: str, error: BaseException) -> None:
         log.warning("cannot take over for the home node", home=home, why=str(error))
     else:
         log.exception("a failover agent stopped because of an internal error", home=home)
-
-
-def _first_leaf(error: BaseException) -> BaseException:
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
-    return error

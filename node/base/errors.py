@@ -244,3 +244,10 @@ def first_message(error: BaseException) -> str:
     while cause is not None and not str(cause):
         cause = cause.__cause__ or cause.__context__
     return str(cause or type(error).__name__)
+
+
+def first_leaf(error: BaseException) -> BaseException:
+    """Return the first exception in a nested exception group, or `error` itself if it is not a group."""
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    return error
