@@ -18,8 +18,7 @@ from typing import Any
 
 from node.base.client.api_client import Agents, ApiResponse
 from node.base.errors import AgentUnreachable, ApiProblem
-from node.cli.commands.wait import UNAVAILABLE
-from node.command_support.waiting import RETRY_S, is_retryable
+from node.command_support.waiting import RETRY_S, UNAVAILABLE, is_retryable
 
 CHUNK_BYTES = 1 << 20
 FOLLOW_WAIT_S = 10.0

@@ -12,6 +12,7 @@ FINAL_STATES = frozenset({"succeeded", "failed", "cancelled", "lost"})
 LONG_POLL_S = 30.0  # how long the node may hold one request
 READ_MARGIN_S = 10.0
 RETRY_S = 0.3
+UNAVAILABLE = 503
 UNREACHABLE_S_MAX = 120.0  # how long to retry an unreachable home node when there is no timeout
 
 
@@ -47,7 +48,7 @@ def is_retryable(error: AgentUnreachable | ApiProblem, last_response_at: float |
 
     `last_response_at` is the monotonic time of the last response, or None if there was none.
     """
-    if isinstance(error, ApiProblem) and error.status != 503:
+    if isinstance(error, ApiProblem) and error.status != UNAVAILABLE:
         return False
     if last_response_at is None:
         return isinstance(error, ApiProblem)

@@ -16,10 +16,9 @@ from node.cli import output
 from node.cli.arguments import JOB_ID
 from node.command_support import connect
 from node.command_support.exit_codes import TASK_FAILED, TIMED_OUT, CommandError
-from node.command_support.waiting import wait_for
+from node.command_support.waiting import UNAVAILABLE, wait_for
 
 FAILED_TASKS_SHOWN = 3
-UNAVAILABLE = 503
 
 
 @click.command()
