@@ -124,9 +124,9 @@ class TokenRegistry:
         return True
 
     async def retry_forever(self) -> None:
-        """Retry nodes that did not respond, until cancelled.
+        """Periodically repeat failed exchanges of revoked tokens with live nodes, until cancelled.
 
-        Unreachable nodes are synchronized when they come up again.
+        Unreachable nodes are skipped, because they are synchronized when they come up again.
         """
         while True:
             await aligned_sleep(RETRY_S)
