@@ -24,7 +24,7 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import put_job
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
-from scheduler.model.errors import OperationNotAllowed, OperatorRequired
+from scheduler.model.errors import JobBusy, OperationNotAllowed, OperatorRequired
 from scheduler.model.events import UpdateJob
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import TasksUpdated, UpdateTasks
@@ -109,7 +109,7 @@ class JobUpdates(Component):
         if job.finished:
             raise OperationNotAllowed(f"Cannot update job {job.id}: it has finished.")
         if job.id in self._in_progress:
-            raise OperationNotAllowed(f"Another update of job {job.id} is in progress. Try again in a moment.")
+            raise JobBusy(f"Another update of job {job.id} is in progress. Try again in a moment.")
         if spec.queueing != job.spec.queueing and not job.waiting:
             raise OperationNotAllowed(f"Cannot change when or where job {job.id} starts: it is no longer waiting.")
         if job.tasks and _layout(spec) != _layout(job.spec):
@@ -129,9 +129,7 @@ class JobUpdates(Component):
                 "Set the limit explicitly with --time."
             )
         if job.ranges and not event.tasks:
-            raise OperationNotAllowed(
-                f"Tasks of job {job.id} are starting. Try again in a moment, or hold the job first."
-            )
+            raise JobBusy(f"Tasks of job {job.id} are starting. Try again in a moment, or hold the job first.")
         for id_, name in running.items():
             limit_s, node = job.record.time_limit_of(id_.index, id_.attempt), self._view.get(name)
             if limit_s == event.spec.time_limit_s:
@@ -157,7 +155,7 @@ class JobUpdates(Component):
             )
         for each in indices:
             if phase_of(job.tasks[each]) is not Phase.RUNNING:
-                raise OperationNotAllowed(f"Task {each} of job {job.id} is starting. Try again in a moment.")
+                raise JobBusy(f"Task {each} of job {job.id} is starting. Try again in a moment.")
         return {AllocationId(job.id, each, job.tasks[each].attempt): job.tasks[each].node for each in indices}
 
     def status(self, job_id: int) -> UpdateStatus:

@@ -48,6 +48,10 @@ class OperationNotAllowed(SchedulerError):
     """The operation is not allowed in the object's current state, or not for this caller."""
 
 
+class JobBusy(OperationNotAllowed):
+    """The job cannot be updated while its tasks start or another update is in progress. The caller can retry."""
+
+
 class OperatorRequired(SchedulerError):
     """The operation requires operator privileges."""
 

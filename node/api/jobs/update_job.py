@@ -10,10 +10,11 @@ from functools import partial
 from typing import Any, get_args
 
 import msgspec
+import trio
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from node.api.framework.forward import at_home
+from node.api.framework.forward import at_home, get_visible_job
 from node.api.framework.parameters import TASKS, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
@@ -23,13 +24,17 @@ from node.api.schema.partial_spec import changed_spec
 from node.api.schema.resized_script import resized
 from node.api.schema.syntax import TASK_INDEX_MAX
 from node.base.errors import InvalidValue, NotPermitted
-from scheduler.model.errors import InvalidSpec, OperationNotAllowed
+from scheduler.home.updates import UpdateStatus
+from scheduler.model.errors import InvalidSpec, JobBusy, OperationNotAllowed
 from scheduler.model.events import UpdateJob
 from scheduler.model.job import JobSpec
 from scheduler.model.options import OPTIONS
+from scheduler.model.ranges import Ranges
 
-WAIT_S = 20.0
-"""The extra time allowed for the home node, which is twice its timeout for executing nodes."""
+BUSY_WAIT_S, BUSY_POLL_S = 10.0, 0.1
+"""How long an update waits for starting tasks and for other updates of the same job, and how often it checks."""
+WAIT_S = BUSY_WAIT_S + 20.0
+"""The extra time allowed for the home node, which includes twice its timeout for executing nodes."""
 _LIVE = frozenset(option.field for option in OPTIONS if option.live)
 _PARTS = ("limit", "limits", "life", "queueing", "gang", "script")
 _NULLABLE = ("time_limit_s", "health")
@@ -69,12 +74,32 @@ _decode = msgspec.json.Decoder(UpdateBody).decode
 )
 async def update_job(context: RequestContext) -> TasksChangedDocument:
     """Change the limits of an active job. With `tasks`, change only the selected tasks."""
-    change, previous, job_id = decode(_decode, await context.body(), UpdateBody), context.job.spec, context.job.id
+    change, job_id = decode(_decode, await context.body(), UpdateBody), context.job.id
     chosen = context.tasks
     if "task" in context.request.query_params:  # the form that first-release nodes accept
         if chosen and chosen != ((context.integer("task"),) * 2,):
             context.refuse("task", because="the request already selects other tasks")
         chosen = ((context.integer("task"),) * 2,)
+    # The elements of an array often update themselves as their first step, all at once and before their nodes have
+    # reported that they started.
+    deadline_s = trio.current_time() + BUSY_WAIT_S
+    while True:
+        try:
+            outcome = await _update_once(context, change, chosen)
+            break
+        except JobBusy:
+            if trio.current_time() >= deadline_s:
+                raise
+        await trio.sleep(BUSY_POLL_S)
+    if outcome.refusals:
+        raise OperationNotAllowed(f"Cannot update job {job_id}: {'; '.join(outcome.refusals).rstrip('.')}.")
+    return TasksChangedDocument(job_id, outcome.tasks)
+
+
+async def _update_once(context: RequestContext, change: msgspec.Struct, chosen: Ranges) -> UpdateStatus:
+    """Apply the change to the job's current spec, which another update may have replaced since the request arrived."""
+    job_id = context.job.id
+    previous = get_visible_job(context.services, context.principal, job_id).spec
     spec = apply_update(previous, change)
     if spec.priority > previous.priority and not context.principal.operator:
         raise NotPermitted(
@@ -82,14 +107,11 @@ async def update_job(context: RequestContext) -> TasksChangedDocument:
         )
     timed, caller = getattr(change, "time_limit_s", UNSET) is not UNSET, context.principal
     try:
-        outcome = await context.services.jobs.update_job(
+        return await context.services.jobs.update_job(
             UpdateJob(job_id, spec, chosen, caller.name, sets_time_limit=timed, operator=caller.operator)
         )
     except InvalidSpec as error:
         raise InvalidValue(body_field(error.field), error.value, error.expected) from None
-    if outcome.refusals:
-        raise OperationNotAllowed(f"Cannot update job {job_id}: {'; '.join(outcome.refusals).rstrip('.')}.")
-    return TasksChangedDocument(job_id, outcome.tasks)
 
 
 def apply_update(spec: JobSpec, change: msgspec.Struct) -> JobSpec:

@@ -84,9 +84,12 @@ def test_scripts_and_commands_match_slurm_reference(ana: User, as_ana: list[str]
     known_to_differ = {question for questions in KNOWN_DIFFERENCES.values() for question in questions}
     assert set(answers) == set(reference)
     compared = reference.keys() - known_to_differ - DEPENDS_ON_OTHER_JOBS
-    assert {each: comparable_lines(each, answers[each]) for each in compared} == {
-        each: comparable_lines(each, reference[each]) for each in compared
-    }
+    differing = [
+        each for each in compared if comparable_lines(each, answers[each]) != comparable_lines(each, reference[each])
+    ]
+    assert not differing, "".join(
+        f"\n=== {each}\n--- Slurm\n{reference[each]}\n--- Fofoca\n{answers[each]}" for each in sorted(differing)
+    )
 
 
 def test_manual_lists_every_difference_from_slurm() -> None:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
+from scheduler.model.errors import JobBusy
 from scheduler.model.resources import Resources
 from scheduler.model.spec.health import Health
 from scheduler.model.spec.life import Life, Restart
@@ -53,6 +55,23 @@ async def test_begin_time_can_be_updated_but_hold_cannot(cluster):
     assert (response.status_code, refused.status_code) == (200, 400)
     ((_, spec, _),) = cluster["n1"].jobs.amended
     assert (spec.queueing.begin_unix_s, spec.queueing.nice) == (7, 5)
+
+
+async def test_update_waits_for_another_update_and_keeps_its_change(cluster, monkeypatch):
+    job, jobs = await submit_job(cluster), cluster["n1"].jobs
+
+    async def finish_other_update(_change):
+        monkeypatch.undo()
+        owner, spec = jobs.specs[job]
+        jobs.specs[job] = owner, replace(spec, pids_max=9)
+        raise JobBusy("Another update is in progress.")
+
+    monkeypatch.setattr(jobs, "update_job", finish_other_update)
+    async with cluster["n2"].client() as client:
+        response = await client.patch(f"/v1/jobs/{job}", json={"time_limit_s": 60})
+    assert response.status_code == 200
+    ((_, spec, _),) = jobs.amended
+    assert (spec.time_limit_s, spec.pids_max) == (60, 9)
 
 
 async def test_only_operator_can_raise_priority(cluster):
