@@ -239,6 +239,11 @@ class Queries:
             (each.name, each.value) for each in self.parts.settings.settings.entries() if each.value is not None
         )
 
+    def is_stopping(self, id_: AllocationId) -> bool:
+        """Return whether a local allocation has begun to stop."""
+        local = self.parts.executor.allocations().get(id_)
+        return local is not None and local.stopping
+
     def allocations(self) -> list[Allocation]:
         """Return the local allocations that have not exited.
 

@@ -15,6 +15,7 @@ from hashlib import blake2b
 
 from msgspec.structs import replace
 
+from scheduler.model import external_volumes
 from scheduler.model.job import JobSpec
 from scheduler.model.service import Service, is_service_name
 from scheduler.services import completion
@@ -133,14 +134,17 @@ def inherit_project(service: Service, spec: JobSpec) -> JobSpec:
 
 
 def differs_only_in_marks(old: JobSpec | None, new: JobSpec) -> bool:
-    """Return whether two specifications differ only in the project and completion labels, which earlier releases
-    lacked.
+    """Return whether two specifications differ only in labels that earlier releases lacked.
+
+    These labels mark the project, completion and external volumes.
     """
     return old is not None and old != new and _unmarked(old) == _unmarked(new)
 
 
 def _unmarked(spec: JobSpec) -> JobSpec:
-    labels = tuple(each for each in spec.placement.labels if not each.startswith((LABEL, completion.LABEL)))
+    labels = tuple(
+        each for each in spec.placement.labels if not each.startswith((LABEL, completion.LABEL, external_volumes.LABEL))
+    )
     return replace(spec, placement=replace(spec.placement, labels=labels))
 
 

@@ -5,12 +5,16 @@ It is never recreated on another node.
 
 from __future__ import annotations
 
+import bz2
+import gzip
 import io
+import lzma
 import os
 import re
 import shutil
 import signal
 import subprocess
+import sys
 import tarfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,6 +23,11 @@ import pytest
 
 from node.containers.runtime.factory import lxc_problems
 from tests.end_to_end.command_line import FOFOCA, CommandLine, eventually
+
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
 
 pytestmark = pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_problems()))
 
@@ -53,6 +62,47 @@ def run_with_volume(cli: CommandLine, volume: str, line: str) -> str:
 
 def volumes(cli: CommandLine) -> dict[str, str]:
     return {each["name"]: each["node"] for each in cli.ok("volume", "ls", "--json").json}
+
+
+def transfer(cli: CommandLine, *words: str, data: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+    command = [FOFOCA, "volume", *words]
+    return subprocess.run(command, env=cli.full_environment(), input=data, capture_output=True, check=False)
+
+
+def test_external_volume_keeps_its_last_writes_and_is_never_recreated(lab: CommandLine, tmp_path: Path) -> None:
+    (tmp_path / "compose.yaml").write_text(
+        "name: bank\nvolumes: {books: {external: true}}\nservices: {db: {image: busybox, volumes: ['books:/d'], "
+        "command: [sh, -c, 'trap \"echo closed >>/d/x; exit\" TERM; sleep 1000 & wait']}}\n"
+    )
+    run_with_volume(lab, "books", "echo opened >/data/x")
+    lab.ok("service", "deploy", "--file", tmp_path / "compose.yaml")
+    refused = transfer(lab, "import", "books", data=bytes(tarfile.RECORDSIZE))
+    assert (refused.returncode, b"in use by bank-db" in refused.stderr) == (2, True), refused.stderr
+    assert transfer(lab, "import", "books", "--overwrite", data=bytes(tarfile.RECORDSIZE)).returncode == 0
+    lab.ok("service", "scale", "bank-db", 0)
+    assert [each["used_by"] for each in lab.ok("volume", "ls", "--json").json if each["name"] == "books"] == [[]]
+    archive = transfer(lab, "export", "books").stdout
+    eventually("deleted", lambda: lab("volume", "rm", "books").code == 0)
+    lab.ok("service", "scale", "bank-db", 1, "--detach")
+    eventually("it waits", lambda: "external volume books is missing" in lab.ok("service", "show", "bank-db").out, 60)
+    assert "books" not in volumes(lab)
+    assert transfer(lab, "import", "books", data=archive).returncode == 0
+    eventually("it is ready", lambda: lab.ok("service", "show", "bank-db", "--json").json["ready"] == 1, 120)
+    lab.ok("service", "rm", "bank-db")
+    assert b"opened\nclosed\nclosed\n" in transfer(lab, "export", "books").stdout
+
+
+def test_import_accepts_compressed_archives_and_refuses_unknown_nodes(lab: CommandLine) -> None:
+    run_with_volume(lab, "plain", "echo content >/data/x")
+    archive = transfer(lab, "export", "plain").stdout
+    for name, module in (("gz", gzip), ("bz", bz2), ("xz", lzma), ("zst", zstd)):
+        result = transfer(lab, "import", name, data=module.compress(archive))
+        assert result.returncode == 0, result.stderr
+        assert run_with_volume(lab, name, "cat /data/x") == "content\n"
+    damaged = transfer(lab, "import", "damaged", data=gzip.compress(archive)[:-4])
+    assert (damaged.returncode, b"damaged or truncated" in damaged.stderr) == (1, True)
+    assert b"There is no node 'n9'" in transfer(lab, "import", "damaged", "--node", "n9").stderr
+    assert "damaged" not in volumes(lab)
 
 
 def test_volume_is_shared_by_name_only_among_its_owners_jobs(lab: CommandLine) -> None:

@@ -26,7 +26,8 @@ class VolumeDocument(msgspec.Struct, frozen=True, kw_only=True):
     `size_bytes` is null until the node has measured the volume, and while the node is unreachable. `used_by` lists the
     tasks that mount it. `was` is the former name of a volume that was renamed because that name was reassigned or
     deleted. `missing` is true if the node is running but does not have the volume's directory. `unreachable` is
-    true if the node's host did not report the volume.
+    true if the node's host did not report the volume. `stopping` lists the tasks of `used_by` that are shutting down.
+    `job_names` has the name of the service or job of each task in `used_by`.
     """
 
     name: str
@@ -37,6 +38,8 @@ class VolumeDocument(msgspec.Struct, frozen=True, kw_only=True):
     was: str = ""
     missing: bool = False
     unreachable: bool = False
+    stopping: list[str] = []
+    job_names: dict[str, str] = {}
 
 
 @route("GET /v1/volumes", OWNER, headers=MISSING)
@@ -114,11 +117,19 @@ def _document(context: RequestContext, volume: UserVolume) -> VolumeDocument:
             else []
         ),
     }
+    machine = context.services.jobs.machine
     users = [
-        str(each.id)
-        for each in context.services.jobs.machine.allocations()
+        each
+        for each in machine.allocations()
         if each.owner == volume.owner and not names.isdisjoint(each.spec.files.personal_volumes)
     ]
     missing = volumes.is_missing(volume)
     size_bytes = None if missing else volumes.sizes.get(volume.key)
-    return msgspec.structs.replace(_basic_document(volume), size_bytes=size_bytes, used_by=users, missing=missing)
+    return msgspec.structs.replace(
+        _basic_document(volume),
+        size_bytes=size_bytes,
+        used_by=[str(each.id) for each in users],
+        missing=missing,
+        stopping=[str(each.id) for each in users if machine.is_stopping(each.id)],
+        job_names={str(each.id): each.spec.name for each in users},
+    )

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from node.cli.commands.volume import copy_into_volume, volume_nodes
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
+from scheduler.model.external_volumes import external_labels
 
 OWN = "own"
 """The same as `scheduler.model.spec.files.OWN`, whose import would slow down every `fofoca service` command."""
@@ -59,7 +60,7 @@ def locate(named: Iterable[str], project: str, owner: str | None) -> dict[str, t
     return locations
 
 
-def use_named_volumes(body: dict[str, Any], named: Iterable[str], project: str, owner: str | None) -> None:
+def use_named_volumes(body: dict[str, Any], named: Sequence[str], project: str, owner: str | None) -> None:
     """Point the mounts in a request at the volumes that the Compose file names. Raises CommandError."""
     locations = locate(named, project, owner)
     for warning in filter(None, (warning for _, warning in locations.values())):
@@ -70,6 +71,9 @@ def use_named_volumes(body: dict[str, Any], named: Iterable[str], project: str, 
             mount["name"] = location.name
             if folder := "/".join(filter(None, (location.folder, mount.get("folder")))):
                 mount["folder"] = folder
+    external = (locations[each.partition("=")[0]][0] for each in named if each.endswith(":external"))
+    if labels := external_labels(each.folder for each in external if each.name == OWN):
+        body.setdefault("placement", {}).setdefault("labels", []).extend(labels)
 
 
 def copy_folders(

@@ -69,7 +69,7 @@ def put(session: ExecSession, source: str, archive_name: str = "") -> None:
     """Copy `source` into a task under the name `archive_name`, which defaults to the source's own name."""
     if source == "-":
         session.feed(lambda size: os.read(sys.stdin.fileno(), size))
-        _finish(session, lambda _data: None)
+        finish(session, lambda _data: None)
         return
     reader, writer = os.pipe()
     tar_writer = TarWriter(source, archive_name or os.path.basename(os.path.abspath(source)), writer)
@@ -83,7 +83,7 @@ def put(session: ExecSession, source: str, archive_name: str = "") -> None:
 
     session.feed(read)
     try:
-        _finish(session, lambda _data: None)
+        finish(session, lambda _data: None)
     except (OSError, ClientError):
         if tar_writer.failed is None:
             raise
@@ -128,13 +128,13 @@ def _reset_owner(entry: tarfile.TarInfo) -> tarfile.TarInfo:
 def _get(session: ExecSession, target: str) -> None:
     session.end_input()
     if target == "-":
-        _finish(session, sys.stdout.buffer.write)
+        finish(session, sys.stdout.buffer.write)
         sys.stdout.buffer.flush()
         return
     reader, writer = os.pipe()
     extractor = TarExtractor(reader, Path(target))
     with os.fdopen(writer, "wb") as pipe:
-        _finish(session, pipe.write)
+        finish(session, pipe.write)
     extractor.join()
     if extractor.failed is not None:
         raise CommandError(f"{target}: {extractor.failed}", TASK_FAILED)
@@ -240,7 +240,8 @@ def _require_inside(directory: Path, name: str, entry: str) -> None:
         raise PathEscapeError(f"{entry} points outside the target directory.")
 
 
-def _finish(session: ExecSession, on_stdout: Callable[[bytes], Any]) -> None:
+def finish(session: ExecSession, on_stdout: Callable[[bytes], Any]) -> None:
+    """Wait until a copy is complete. Raises CommandError if it fails."""
     stderr = b""
     for out, err, code in session.output():
         on_stdout(out)

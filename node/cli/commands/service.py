@@ -491,8 +491,9 @@ def _follow(agents: Agents, name: str, owner: str | None, status: dict[str, Any]
     """Print a deployment's progress until the service settles, possibly on another version. Return its last status."""
     target_version, last_printed, last_response_at, rollback_started_s = status["version"], "", time.monotonic(), None
     while not _is_settled(status, target_version):
-        if status["doing"] and status["doing"] != last_printed:
-            last_printed = status["doing"]
+        activity = "waiting for the instances to exit" if _is_stopping(status) else status["doing"]
+        if activity and activity != last_printed:
+            last_printed = activity
             print(f"fofoca: {name}: {printable(last_printed)}", file=sys.stderr, flush=True)
         if status["version"] != target_version:
             rollback_started_s = rollback_started_s or time.monotonic()
@@ -513,10 +514,15 @@ def _follow(agents: Agents, name: str, owner: str | None, status: dict[str, Any]
 def _is_settled(status: dict[str, Any], target_version: int) -> bool:
     """Return whether the service is healthy, unhealthy, failed, or superseded by a newer version."""
     return (
-        status["state"] in ("healthy", "failed")
+        (status["state"] in ("healthy", "failed") and not _is_stopping(status))
         or status["version"] > target_version
         or bool(_unhealthy_reason(status))
     )
+
+
+def _is_stopping(status: dict[str, Any]) -> bool:
+    """Return whether a service was scaled to zero and still has instances that have not exited."""
+    return not status["replicas"] and bool(status["leaving"] or status["instances"])
 
 
 def _deployment_error(status: dict[str, Any], target_version: int) -> str:
@@ -545,7 +551,7 @@ def _state(status: dict[str, Any]) -> str:
 
 def _summary(status: dict[str, Any]) -> str:
     if not status["replicas"] and status["state"] == "healthy":
-        return f"{status['name']}: version {status['version']}, stopped"
+        return f"{status['name']}: version {status['version']}, {'stopping' if _is_stopping(status) else 'stopped'}"
     activity = f": {status['doing']}" if status["doing"] else ""
     ready = f"{status['ready']} of {status['replicas']} instances ready"
     return f"{status['name']}: version {status['version']}, {_state(status)}, {ready}{activity}"

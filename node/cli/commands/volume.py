@@ -18,11 +18,13 @@ import click
 
 from node.base.errors import ApiProblem, ClientError
 from node.cli import output
+from node.cli.archive_input import put_archive
 from node.cli.commands.cp import cp, put
 from node.cli.volume_helper import MOUNT_POINT, interrupt_on_termination, mounted
 from node.command_support import connect
 from node.command_support.exec_session import ExecSession
 from node.command_support.exit_codes import CommandError
+from scheduler.model.formatting import abbreviate_list, did_you_mean
 
 RELEASE_TIMEOUT_S, RELEASE_POLL_S = 30.0, 0.2
 
@@ -87,6 +89,12 @@ def export(name: str, image: str) -> None:
     if not _locate(name):
         raise CommandError(f"You have no volume named {name!r}. Run `fofoca volume ls` to list your volumes.")
     with interrupt_on_termination(), mounted(name, image) as job:
+        if users := _running_users(name, job):
+            print(
+                f"fofoca: warning: The volume {name} is in use by {users}. "
+                "If its files change during the export, the archive may be inconsistent.",
+                file=sys.stderr,
+            )
         _copy(f"{job}:{MOUNT_POINT}/.", "-")
 
 
@@ -101,9 +109,12 @@ def export(name: str, image: str) -> None:
 def import_(name: str, image: str, overwrite: bool, node: str) -> None:
     """Extract a tar archive from standard input into a volume. The volume is created if it does not exist.
 
-    On a terminal, a volume that already has files is refused without `--overwrite`. In a script, the import prints a
-    warning and continues. To move a volume, export it, delete it, and import it again.
+    The archive may be compressed with gzip, bzip2, xz or zstd. A volume that already has files is refused without
+    `--overwrite`. In a script, the import prints a warning and continues, unless a running task uses the volume. To
+    move a volume, export it, delete it, and import it again.
     """
+    if node:
+        _require_node(node)
     current_node = _locate(name)
     if node and current_node not in ("", node):
         raise CommandError(
@@ -112,7 +123,13 @@ def import_(name: str, image: str, overwrite: bool, node: str) -> None:
         )
     is_new = not current_node
     with _filling(name, image, node, is_new=is_new) as job:
+        users = "" if is_new else _running_users(name, job)
         if not is_new and not overwrite and not _is_empty(job):
+            if users:
+                raise CommandError(
+                    f"Cannot import into the volume {name}: it has files and is in use by {users}. Stop those tasks "
+                    "first, or add --overwrite to replace the files while they run."
+                )
             if sys.stderr.isatty():
                 raise CommandError(
                     f"Cannot import into the volume {name}: it already has files. Add --overwrite to replace files of "
@@ -124,7 +141,36 @@ def import_(name: str, image: str, overwrite: bool, node: str) -> None:
                 "Add --overwrite to suppress this warning.",
                 file=sys.stderr,
             )
-        _copy("-", f"{job}:{MOUNT_POINT}")
+        with closing(ExecSession(connect.agents(), job, {"copy": "put", "path": MOUNT_POINT, "task": 0})) as session:
+            put_archive(session)
+
+
+def _require_node(node: str) -> None:
+    names = [each["name"] for each in connect.agents().get("/v1/nodes").json()]
+    if node not in names:
+        raise CommandError(
+            f"--node: There is no node {node!r}.{did_you_mean(node, names)} Run `fofoca nodes` to list the nodes."
+        )
+
+
+def _running_users(name: str, helper: int) -> str:
+    """Wait until no task that uses a volume is shutting down. Then describe the tasks other than `helper`, if any.
+
+    Commands such as `cancel` and `service rm` return before their tasks have written their last data.
+    """
+    reported: list[str] = []
+    while stopping := (listed := _volumes().get(name, {})).get("stopping"):  # older nodes omit this field
+        if not reported:
+            reported = stopping
+            print(f"fofoca: Waiting for {_describe_tasks(listed, stopping)} to exit.", file=sys.stderr, flush=True)
+        time.sleep(RELEASE_POLL_S)
+    return _describe_tasks(listed, [each for each in listed.get("used_by", ()) if not each.startswith(f"{helper}.")])
+
+
+def _describe_tasks(listed: dict[str, Any], tasks: list[str]) -> str:
+    names = listed.get("job_names", {})
+    described = [f"{names[each]} (task {each})" if names.get(each) else f"task {each}" for each in tasks]
+    return abbreviate_list(described, 5) if described else ""
 
 
 def volume_nodes(owner: str | None = None) -> dict[str, str]:

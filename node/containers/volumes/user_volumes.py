@@ -36,6 +36,7 @@ from node.containers.volumes.registry import UserVolume, VolumeRegistry, decode
 from node.peers.rpc import Peers, call_all
 from node.peers.shared_map import MapExchange, encode
 from scheduler.model.events import VolumesMoved
+from scheduler.model.external_volumes import is_external
 from scheduler.model.job import JobSpec
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.settings import AnySetting
@@ -122,7 +123,7 @@ class UserVolumes:
         if len(known := sorted({node for node in nodes.values() if node})) > 1:
             where = ", ".join(f"{name} is on {node}" for name, node in nodes.items() if node)
             raise InvalidValue("files.volumes", where, "All of a job's volumes must be on the same node.")
-        new = [name for name, node in nodes.items() if not node]
+        new = [name for name, node in nodes.items() if not node and not is_external(name, spec.placement.labels)]
         if not new:
             return {}
         self.registry.check_limits(owner, len(planned) + len(new))
@@ -151,6 +152,12 @@ class UserVolumes:
         if not all(self.registry.get(owner, name) and self.has_directory(owner, name) for name in names):
             with _as_unavailable():
                 await self._refresh_unless_missing(owner, names)
+        for name in names:
+            if is_external(name, spec.placement.labels) and not self.registry.node_of(owner, name):
+                raise VolumeUnavailable(
+                    f"{VOLUME_UNAVAILABLE}: the external volume {name} is missing; "
+                    f"create it with `fofoca volume import {name}`"
+                )
         for name in names:
             if not self.registry.node_of(owner, name):
                 with _as_unavailable():

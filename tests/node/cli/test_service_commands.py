@@ -189,6 +189,14 @@ def test_service_without_ready_instance_is_shown_as_down(fofoca: Callable[..., A
         assert '"degraded"' in fofoca("service", "show", "web", "--json").out
 
 
+def test_scaling_to_zero_waits_until_the_instances_have_exited(fofoca: Callable[..., Any], agent: Any) -> None:
+    stopping, stopped = (service(2, replicas=0, ready=0, instances=[], leaving=count) for count in (1, 0))
+    agent.prepare("POST", f"{PATH}/scale", stopping)
+    agent.prepare("GET", PATH, stopping, stopped)
+    assert fofoca("service", "scale", "web", "0", "--detach").out == "web: version 2, stopping\n"
+    assert fofoca("service", "scale", "web", "0").out == "web: version 2, stopped\n"
+
+
 def test_service_that_is_scaled_to_zero_is_reported_as_stopped(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("POST", f"{PATH}/scale", service(2, replicas=0, ready=0, instances=[]))
     assert fofoca("service", "scale", "web", "0").out == "web: version 2, stopped\n"
