@@ -290,7 +290,9 @@ class BodyCipher:
         age_s = self._clock() - int.from_bytes(data[:8], "big") / 1000
         if abs(age_s) > self._lifetime_s:
             raise BadPacket(
-                "expired", f"sent {age_s:.0f} s ago by the sender's clock; the limit is {self._lifetime_s:.0f} s"
+                "expired",
+                f"the sender's timestamp is {abs(age_s):.1f} s {'behind' if age_s > 0 else 'ahead of'} the receiver's "
+                f"clock, and the limit is {self._lifetime_s:.0f} s; synchronize the clocks of the nodes",
             )
         end = 9 + data[8]
         try:

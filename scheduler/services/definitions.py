@@ -330,11 +330,15 @@ class Definitions(Component, Generic[V]):
 
     def _check_quota(self, owner: str) -> None:
         owners = Counter(each.owner for each in self.all())
-        if not is_below_threshold(owners[owner], owners.total(), self._kind.count_max):
+        owned, total, limit, noun = owners[owner], owners.total(), self._kind.count_max, self._kind.name
+        if total >= limit:
             raise Overloaded(
-                f"User {owner} has {owners[owner]} of the cluster's {owners.total()} {self._kind.name}. The limit is "
-                f"{self._kind.count_max}, and the remainder is reserved for other users. "
-                f"Remove some {self._kind.name} first."
+                f"The cluster has reached its limit of {limit:,} {noun}. Remove some {noun}, or ask an operator to."
+            )
+        if not is_below_threshold(owned, total, limit):
+            raise Overloaded(
+                f"User {owner} has {owned:,} of the cluster's {total:,} {noun}. The cluster's limit is {limit:,}, and "
+                f"the remainder is reserved for other users. Remove some {noun} first."
             )
 
     def _merge(self, fx: Effects, entries: list[Any]) -> None:

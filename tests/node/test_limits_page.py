@@ -11,6 +11,7 @@ from node.cli.commands import settings
 from node.cli.compose import document, values, yaml_reader
 from node.cli.options import environment
 from node.containers.volumes import registry
+from node.peers.events.log import OTHER_EVENTS_SHARE
 from scheduler import text_encoding
 from scheduler.home import retention
 from scheduler.model import job, job_id, messages, service, validate
@@ -49,7 +50,8 @@ NUMBERS = {
     "Stored output of one stream": [CONFIG.runtime.log_bytes_max >> 20],
     "Finished jobs per home node": [CONFIG.scheduler.history_jobs_max],
     "Tasks of finished jobs per home node": [retention.ENDED_TASKS_MAX],
-    "Events per node": [CONFIG.events.count_max],
+    "Job events per node": [CONFIG.events.count_max],
+    "Other events per node": [CONFIG.events.count_max // OTHER_EVENTS_SHARE],
     "Size of a Compose file, env file or TOML service file": [toml_files.BYTES_MAX >> 20],
     "Size of a settings file": [settings.FILE_BYTES_MAX >> 20],
     "Nesting depth of YAML, TOML and JSON": [text_encoding.DEPTH_MAX],

@@ -241,7 +241,7 @@ async def test_refusals_are_immediate_and_keep_their_type(autojump_clock: MockCl
         one, other = "b:u:shimoo:1", "b:u:shimoo:2"
         await gateway.ensure_awake(site(one), 10.0)
         before_s = trio.current_time()
-        with pytest.raises(Busy, match="sites_per_owner_max"):
+        with pytest.raises(Busy, match="sites_per_user_max"):
             await gateway.ensure_awake(site(other), 30.0)
         assert trio.current_time() - before_s < 1.0
         await gateway.ensure_awake(site(one, always_on=True), 10.0)

@@ -396,7 +396,7 @@ def test_site_ownership_and_limits_are_enforced() -> None:
     harness.ensure()
     with pytest.raises(OperationNotAllowed, match="belongs to another user"):
         harness.ensure(site(owner="mallory"))
-    with pytest.raises(Overloaded, match="sites_up_per_owner_max"):
+    with pytest.raises(Overloaded, match="sites_up_per_user_max"):
         harness.ensure(site("b:u:shimoo:2"))
     assert list(harness.controller.site_keys()) == [KEY]
     harness.ensure(site("b:u:ana:1", "ana"))

@@ -16,6 +16,7 @@ import psutil
 import pytest
 import trio
 
+from node.base.config.agent import AgentConfig
 from node.containers.runtime import shutdown, supervisor
 from node.containers.runtime.directory import ContainerDirectory
 from node.containers.runtime.errors import UnavailableError
@@ -73,6 +74,19 @@ async def test_short_output_is_stored_completely(start: Start) -> None:
     assert (await exit_of(directory)).exit_code == 0
     assert read_log(directory.path, "stdout", 0, 1000).data == b"line 1\nline 2\nline 3\n"
     assert read_log(directory.path, "stderr", 0, 1000).data == b"oops\n"
+
+
+@pytest.mark.parametrize("excess", [0, 1])
+async def test_output_is_complete_at_default_limit_and_has_gap_one_byte_past_it(start: Start, excess: int) -> None:
+    limit = 64 << 20
+    directory = start(f"head -c {limit + excess} /dev/zero", log_bytes=AgentConfig().runtime.log_bytes_max)
+    assert (await exit_of(directory)).exit_code == 0
+    after_head = read_log(directory.path, "stdout", limit // 2, 1)
+    assert (after_head.size, after_head.offset) == (limit + excess, limit * 3 // 4 if excess else limit // 2)
+    segments = list(directory.path.glob("stdout*"))
+    assert sum(path.stat().st_size for path in segments) == (limit * 3 // 4 + 1 if excess else limit)
+    for path in segments:  # pytest retains temporary directories
+        path.unlink()
 
 
 @pytest.mark.parametrize("lines", [100, 5_000, 30_000])
