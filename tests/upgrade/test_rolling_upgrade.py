@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -226,6 +227,94 @@ def test_service_with_new_options_does_not_hide_other_services_from_released_nod
     )
     for name in ("newest", "plain"):
         ours.delete(f"/v1/services/{name}")
+
+
+def output_of(lab: MixedLab, home: str, line: str, **fields: Any) -> tuple[str, str]:
+    """Run a shell command as Ana, and return its node and its output."""
+    job = lab.submit(home, argv=["sh", "-c", line], time_limit_s=60, **fields)
+    (task,) = lab.client(home, lab.ana).get(f"/v1/jobs/{job}", wait_s=60).json()["tasks"]
+    assert task["state"] == "succeeded", task
+    return task["node"], lab.client(home, lab.ana).get(f"/v1/jobs/{job}/logs").body.decode()
+
+
+def test_suspension_applies_on_upgraded_nodes_and_reports_released_node(
+    lab: MixedLab, work: Workload, released_code: Path
+) -> None:
+    if released_code.name != COMMITS[2]:
+        return
+    unsupported = lab.fofoca("user", "suspend", "bob", "--node-api", lab.url("n2"))
+    assert unsupported.code == 2
+    assert "earlier release that does not support the request" in unsupported.err
+    try:
+        suspended = lab.fofoca("user", "suspend", "bob", "--node-api", lab.url("n1"))
+        assert suspended.code == 1
+        assert "but n2 did not confirm it" in suspended.err
+        assert "ignores suspensions until you upgrade it" in suspended.err
+        for node in lab.present:
+            with pytest.raises(ApiProblem, match="suspended"):
+                lab.client(node, lab.bob).get("/v1/jobs")
+        assert lab.client("n2", lab.bob).get("/v1/jobs").json() == []
+    finally:
+        resumed = lab.client("n3").post("/v1/users/bob/resume", {})
+    assert resumed.missing == "n2"
+    assert [lab.client(node, lab.bob).get("/v1/jobs").json() for node in NODES] == [[]] * 3
+
+
+def test_service_with_stored_address_is_reachable_from_both_versions(
+    lab: MixedLab, work: Workload, released_code: Path
+) -> None:
+    """The first candidate addresses of these two services collide. An upgraded node controls the second service."""
+    if not lab.in_containers or released_code.name != COMMITS[2]:
+        return
+    older, newer = "/v1/services/s7678", "/v1/services/s7511"
+    serve = "mkdir /tmp/www; echo hello >/tmp/www/index.html; exec httpd -f -p 8080 -h /tmp/www"
+    spec = {"image": "busybox", "argv": ["sh", "-c", serve], "cpu_milli": 20, "memory_bytes": 16 << 20}
+    ana, bob = lab.client("n1", lab.ana), lab.client("n2", lab.bob)
+
+    def addresses() -> list[str]:
+        """Return the address on each node. Only the list is not forwarded to the service's controller."""
+        lists = (lab.client(node, lab.ana).get("/v1/services").json() for node in NODES)
+        return [each["address"] for services in lists for each in services]
+
+    first = bob.put(older, {**spec, "replicas": 0}).json()["address"]
+    eventually("n1 has the older service", lambda: lab.client("n1", lab.bob).get("/v1/services").json())
+    second = ana.put(newer, spec).json()["address"]
+    eventually("the service is healthy", lambda: ana.get(newer).json()["state"] == "healthy", 60)
+    assert first != second
+    eventually("all nodes use the same address", lambda: addresses() == [second] * 3)
+    bob.delete(older)
+    eventually("only the released node changes the address", lambda: addresses() == [second, first, second])
+    fetch = "until wget -qO- http://s7511:8080 2>/dev/null; do sleep 0.2; done"
+    for node in ("n1", "n2"):
+        assert output_of(lab, node, fetch, constraints=[f"node={node}"]) == (node, "hello\n")
+    ana.delete(newer)
+
+
+def test_user_volume_is_found_and_removed_through_other_version(
+    lab: MixedLab, work: Workload, released_code: Path
+) -> None:
+    if not lab.in_containers or released_code.name != COMMITS[2]:
+        return
+
+    def listed() -> list[list[str]]:
+        return [[each["node"] for each in lab.client(node, lab.ana).get("/v1/volumes").json()] for node in NODES]
+
+    def remove(via_node: str, name: str) -> bool:
+        try:
+            lab.client(via_node, lab.ana).delete(f"/v1/volumes/{name}")
+        except ApiProblem as problem:
+            if "in use" not in str(problem):  # the container outlives its task briefly
+                raise
+            return False
+        return True
+
+    for node, other in (("n1", "n2"), ("n2", "n1")):
+        files = {"volumes": [{"name": f"on-{node}", "target": "/data"}]}
+        output_of(lab, node, "echo stored >/data/x", files=files, constraints=[f"node={node}"])
+        eventually("all nodes list the volume", lambda node=node: listed() == [[node]] * 3)
+        assert output_of(lab, other, "cat /data/x", files=files) == (node, "stored\n")
+        eventually("the volume is removed", partial(remove, other, f"on-{node}"))
+        eventually("no node lists the volume", lambda: listed() == [[]] * 3)
 
 
 def test_all_jobs_submitted_before_upgrade_succeed(lab: MixedLab, work: Workload) -> None:

@@ -275,6 +275,13 @@ def _problem(status: int, body: bytes) -> ApiProblem:
         document = None
     if not isinstance(document, dict):
         document = {"title": _status_phrase(status)}
+    # Released nodes report an unknown route with this text, which does not help someone who typed a valid command.
+    if status == 404 and (detail := str(document.get("detail"))).startswith("there is nothing at "):
+        path = detail.removeprefix("there is nothing at ").partition("; docs/")[0]
+        document["detail"] = (
+            f"This node runs an earlier release that does not support the request {path}. "
+            "Upgrade the node, or select an upgraded node with --node-api."
+        )
     return ApiProblem(status, document)
 
 
