@@ -227,7 +227,13 @@ def _describe_unschedulable(job: Job, diagnosis: Diagnosis) -> str:
     disabled = sum(each.nodes for each in diagnosis.disabled())
     excluded = sum(diagnosis.excluded.values())
     candidates = diagnosis.nodes - disabled - excluded
-    if diagnosis.able >= needed or diagnosis.nodes == disabled:
+    if diagnosis.able >= needed:
+        return ""
+    if diagnosis.nodes == disabled:
+        for dimension, shortfalls in diagnosis.too_small.items():
+            if len(shortfalls) == diagnosis.nodes:
+                largest = max(each.free for each in shortfalls)
+                return _describe_oversized(job, dimension, shortfalls[0].need, largest, "node")
         return ""
     if diagnosis.able:
         now = " now" if disabled else ""
@@ -241,10 +247,16 @@ def _describe_unschedulable(job: Job, diagnosis: Diagnosis) -> str:
     short = diagnosis.exhausted()[0]
     if short.never < candidates:
         return f"no {node} has enough of all the requested resources"
-    need, largest = (format_amount(short.dimension, each) for each in (short.need, diagnosis.largest[short.dimension]))
-    unit = {"cpu": "", "memory": " of memory"}.get(short.dimension, f" {short.dimension}")
-    per_node, node = " per node" if gang is not None else "", "eligible node" if excluded else node
-    return f"the job requests {need}{unit}{per_node}, and the largest {node} has {largest.split()[0]}"
+    node = "eligible node" if excluded else node
+    return _describe_oversized(job, short.dimension, short.need, diagnosis.largest[short.dimension], node)
+
+
+def _describe_oversized(job: Job, dimension: str, need: int, largest: int, node: str) -> str:
+    """Compare a request with the largest node. `node` is the noun for the nodes that were compared."""
+    requested, available = format_amount(dimension, need), format_amount(dimension, largest).split()[0]
+    unit = {"cpu": "", "memory": " of memory"}.get(dimension, f" {dimension}")
+    per_node = " per node" if job.spec.gang is not None else ""
+    return f"the job requests {requested}{unit}{per_node}, and the largest {node} has {available}"
 
 
 def _excluded(job: Job, diagnosis: Diagnosis) -> tuple[tuple[str, int], ...]:

@@ -38,7 +38,7 @@ class ExhaustedDimension(msgspec.Struct, frozen=True):
     def describe(self, nodes: int) -> str:
         """Describe the shortage for users. `nodes` is the total number of nodes."""
         need, free = (format_amount(self.dimension, value) for value in (self.need, max(0, self.most_free)))
-        never = f", of which {self.never} could never fit the task" if self.never else ""
+        never = f", and {self.never} of those nodes could never fit the task" if self.never else ""
         return (
             f"insufficient {self.dimension} on {self.nodes} of {nodes} nodes (requested {need}, at most {free} "
             f"free){never}"
@@ -89,6 +89,8 @@ class Diagnosis:
         self.excluded: dict[str, int] = {}
         self.largest: dict[str, int] = {}
         """For each insufficient resource, the most that one of the affected nodes could provide when empty."""
+        self.too_small: dict[str, list[Shortage]] = {}
+        """For each resource, the shortages of the cordoned and reserved nodes that lack it even when empty."""
 
     def add_node(self, node: Node) -> None:
         self.nodes += 1
@@ -118,6 +120,9 @@ class Diagnosis:
             self.able += able
 
     def _disable(self, node: Node, reason: str, detail: str) -> None:
+        if reason in (CORDONED, RESERVED):
+            for each in shortages(self._request, node.largest):
+                self.too_small.setdefault(each.dimension, []).append(each)
         count, names = self._disabled.get((reason, detail), (0, []))
         if count < NAMED_MAX:
             names.append(node.name)

@@ -152,7 +152,7 @@ def test_oversized_job_is_accepted_and_explained_and_blocks_nothing():
     assert cluster.agent("n2").job_state(after) is State.SUCCEEDED
     explanation = cluster.agent("n2").explain(giant)
     assert [(each.dimension, each.never) for each in explanation.short] == [("memory", 3)]
-    assert "of which 3 could never fit the task" in explanation.summary
+    assert "and 3 of those nodes could never fit the task" in explanation.summary
     assert explanation.short[0].describe(explanation.nodes) in explanation.summary, "so that nobody reads it twice"
 
 
@@ -170,6 +170,14 @@ def test_explanation_names_excluding_constraint():
     assert "3 nodes excluded: the constraint zone in z" in cluster.agent("n1").explain(nowhere).summary
     there = cluster.submit("n1", replace_spec(constraints=(Constraint("zone", Operator.IN, ("b",)),)))
     assert cluster.agent("n1").job(there).tasks[0].node == "n2"
+
+
+def test_oversized_job_is_unschedulable_even_if_all_nodes_are_cordoned():
+    cluster = Cluster(nodes=1)
+    cluster.world.hosts["n1"].post(SetAccepting(False))
+    small, giant = cluster.submit("n1"), cluster.submit("n1", replace_spec(request=Resources(64_000, MIB)))
+    assert cluster.agent("n1").explain(small).unschedulable == ""
+    assert cluster.agent("n1").explain(giant).unschedulable == "the job requests 64 cores, and the largest node has 1"
 
 
 def test_cordoned_node_is_reported_and_runs_nothing_until_uncordoned():

@@ -102,8 +102,8 @@ def test_unschedulable_job_gets_warning_at_submission():
 
     assert warned() == ""
     assert (
-        "insufficient cpu on 2 of 3 nodes (requested 64 cores, at most 1 core free), of which 2 could never fit"
-        in warned(request=Resources(64_000, MIB))
+        "insufficient cpu on 2 of 3 nodes (requested 64 cores, at most 1 core free), and 2 of those nodes could "
+        "never fit" in warned(request=Resources(64_000, MIB))
     )
     assert warned(gang=Gang(nodes=2)) == ""
     assert "needs 3 nodes at once, but only 2 could run its tasks" in warned(gang=Gang(nodes=3))
