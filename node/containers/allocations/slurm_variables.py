@@ -71,6 +71,11 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         **_user_variables(allocation),
         **_array_variables(allocation),
     }
+    if job_components.VARIABLE not in dict(spec.env) and "SLURM_OVERCOMMIT" not in from_client:
+        # The CPU request can be reduced after the client set this variable, and scripts use it as their thread count.
+        available = max(1, cpus // max(1, *per_node))
+        if available < _positive_int_or_one(from_client.get("SLURM_CPUS_PER_TASK", "")):
+            values["CPUS_PER_TASK"] = available
     variables = {f"SLURM_{name}": str(value) for name, value in values.items() if value is not None}
     if components := dict(spec.env).get(job_components.VARIABLE):
         variables |= job_components.variables(components, nodes, str(number))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from node.api.schema.job_schema import read_submission
@@ -17,6 +18,7 @@ from node.containers.allocations.slurm_variables import has_all_gpus, slurm_vari
 from node.slurm.request import Submission, job_body
 from node.slurm.sbatch_options import SBATCH
 from scheduler.model.job import JobSpec
+from scheduler.model.resources import Resources
 from scheduler.model.task import Allocation, AllocationId
 
 REFERENCE = json.loads(Path(__file__).with_name("variables_22_05.json").read_text())["jobs"]
@@ -92,3 +94,19 @@ def test_script_without_submitters_variables_gets_login_environment_as_base() ->
 
 def test_zero_nodes_means_one_node() -> None:
     assert variables_for("-N0", ["n1"], 0) == variables_for("-N1", ["n1"], 0)
+
+
+@pytest.mark.parametrize(("options", "cores", "expected"), [("-c2", 1, "1"), ("-N1 -n2 -c4", 4, "2"), ("-c2", 2, None)])
+def test_cpus_per_task_follows_reduced_cpu_request(options: str, cores: int, expected: str | None) -> None:
+    spec = msgspec.structs.replace(submitted(options), request=Resources(cores * 1000, 1 << 30))
+    allocation = Allocation(AllocationId(1001, 0, 1), "n1", "ana", spec, ())
+    assert slurm_variables(allocation, "n1", "hpc", 8).get("SLURM_CPUS_PER_TASK") == expected
+
+
+@pytest.mark.parametrize("options", [*REFERENCE, "-N2 -n3 -c2", "-n4 -c2 --overcommit", "-c2 --ntasks-per-node=3 -N2"])
+def test_cpus_per_task_is_unchanged_for_original_request(options: str) -> None:
+    allocation = Allocation(AllocationId(1001, 0, 1), "n1", "ana", spec := submitted(options), ())
+    if spec.gang is not None:
+        nodes = tuple(f"n{index + 1}" for index in range(spec.gang.nodes))
+        allocation = Allocation(allocation.id, "n1", "ana", spec, nodes)
+    assert "SLURM_CPUS_PER_TASK" not in slurm_variables(allocation, "n1", "hpc", 8)
