@@ -69,8 +69,9 @@ def errors_with_option_names() -> Iterator[None]:
 
 def _with_script(file: Path, arguments: tuple[str, ...], options: dict[str, Any]) -> dict[str, Any]:
     """Return the request body built from a script's directives. Command-line options override the directives."""
-    body = script.script_body(file, arguments, options["export"])
-    for name, value in body_of((), options).items():
+    typed = body_of((), options)
+    body = script.script_body(file, arguments, options["export"], typed.get("script", {}), bool(options.get("strict")))
+    for name, value in typed.items():
         body[name] = {**body.get(name, {}), **value} if isinstance(value, dict) else value
     return body
 

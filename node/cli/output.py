@@ -184,4 +184,6 @@ def print_warnings(response: dict[str, Any]) -> None:
     """Flush stdout, then print the warnings in a job or service response on stderr."""
     for text in response.get("warnings", ()):
         sys.stdout.flush()
-        print(f"fofoca: warning: {printable(text)}", file=sys.stderr)
+        # Agents keep this wording, because released Slurm commands parse it.
+        reworded = text.replace("it waits until ", "the job will stay pending until ", 1)
+        print(f"fofoca: warning: {printable(reworded)}", file=sys.stderr)

@@ -27,7 +27,7 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "job": ("jobs", "Jobs", "Show a job and its tasks."),
     "jobs": ("jobs", "Jobs", "List jobs."),
     "explain": ("jobs", "Jobs", "Explain why a job is pending or how it was placed."),
-    "update": ("update", "Jobs", "Change the limits of an active job."),
+    "update": ("update", "Jobs", "Change the limits of a pending or running job."),
     "cancel": ("jobs", "Jobs", "Cancel jobs and stop their running tasks."),
     "events": ("events", "Jobs", "Show or follow cluster events."),
     "queue": ("queue", "Jobs", "List pending jobs in scheduling order."),

@@ -84,10 +84,11 @@ def _with_option_name(problem: ApiProblem) -> str:
         return text
     if field == "time_limit_s" and isinstance(value, int | float) and value > 0:
         text = text.replace(str(value), format_time(value), 1)
+        text = re.sub(r"(?<=at most )(\d+) seconds", lambda match: format_time(int(match[1])), text)
     return _OPTIONS_BY_FIELD[field] + text.removeprefix(field)
 
 
-def lasting_cause(body: Mapping[str, Any], nodes: Iterable[Mapping[str, Any]], forecast: Mapping[str, Any]) -> str:
+def lasting_cause(body: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]], forecast: Mapping[str, Any]) -> str:
     """Return why no node could ever run a job, without temporary shortages. Return "" if the forecast has no cause."""
     names = {node["name"] for node in nodes}
     for each in body.get("constraints", ()):
@@ -96,7 +97,15 @@ def lasting_cause(body: Mapping[str, Any], nodes: Iterable[Mapping[str, Any]], f
             return f"--nodelist: there is no node {compress_hosts(sorted(unknown))}"
         if operator == "node not in" and names <= set(listed.split(", ")):
             return "--exclude excludes all nodes"
-    return _unschedulable_cause(forecast)
+    # The forecast has no cause if all nodes are drained, although a missing feature still rejects the job.
+    missing = _missing_features(body, nodes)
+    return _unschedulable_cause(forecast) or (f"--constraint: no node has the feature {missing[0]}" if missing else "")
+
+
+def _missing_features(body: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return the required features that no node has."""
+    features = (each for each in body.get("constraints", ()) if re.fullmatch(r"[\w.-]+", each))
+    return [each for each in features if not any(each in node["labels"] for node in nodes)]
 
 
 def _unschedulable_cause(forecast: Mapping[str, Any]) -> str:
@@ -139,8 +148,8 @@ def _unknown_resource_message(body: Mapping[str, Any], nodes: Sequence[Mapping[s
     for each in body.get("constraints", ()):
         if each.startswith("node in (") and not set(each[9:-1].split(", ")) <= names:
             return "Invalid node name specified"
-        if re.fullmatch(r"[\w.-]+", each) and not any(each in node["labels"] for node in nodes):
-            return MESSAGES_BY_FIELD["constraints"]
+    if _missing_features(body, nodes):
+        return MESSAGES_BY_FIELD["constraints"]
     offered = {name for node in nodes for name in node["allocatable"].get("extra", {})}
     return "" if {name.partition("/")[0] for name in body.get("extra", ())} <= offered else NO_GRES
 

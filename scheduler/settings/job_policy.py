@@ -308,4 +308,4 @@ def _is_listed(owner: str, account: str, users: tuple[str, ...], accounts: tuple
 def _check_time_limit(limit_s: float | None, name: str, partition: Partition) -> None:
     maximum_s = partition.time_limit_max_s
     if maximum_s is not None and (limit_s or inf) > maximum_s:
-        raise InvalidSpec("time_limit_s", limit_s, f"Partition {name} allows at most {maximum_s:g} seconds.")
+        raise InvalidSpec("time_limit_s", limit_s, f"Partition {name} allows at most {maximum_s:.15g} seconds.")

@@ -129,7 +129,8 @@ def explain(job: JobTasks) -> Any:
 
 def _print_explanation(response: dict[str, Any]) -> None:
     failure = failure_lines(response["last_failure"]) if response.get("last_failure") else []
-    causes = cause_lines(response) if response.get("pending_tasks", 1) else [printable(response["summary"])]
+    summary = response["summary"].replace(f"the job has finished: {response['state']}", "the job has finished", 1)
+    causes = cause_lines(response) if response.get("pending_tasks", 1) else [printable(summary)]
     first, *others = [*failure, *causes] or [""]
     status = f"{response['id']} {output.coloured(response['state'])}: {first}"
     print(*conclusion_lines(response), status, *others, sep="\n  ")

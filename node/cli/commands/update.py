@@ -25,9 +25,10 @@ from scheduler.model.ranges import size
 @output.json_option(lambda response: _print_changed(response))
 @connect.connection_options
 def update(job: JobTasks, **options: Any) -> Any:
-    """Change the limits of an active job without restarting it.
+    """Change the limits of a pending or running job without restarting it.
 
-    The change applies to all current and future tasks, or only to the running tasks that you select.
+    Settings that you omit keep their values. The change applies to all current and future tasks, or only to the
+    running tasks that you select.
 
     You can also change the restart policy and the health check. A new health check replaces the old one, including all
     its settings. For a pending job, you can change the time, partition, dependencies and nodes. A time limit counts

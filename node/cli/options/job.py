@@ -58,7 +58,8 @@ def _print_all(context: click.Context, _option: click.Parameter, requested: bool
 
 def live_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options that can be changed on an active job."""
-    return _apply_options(command, map(_click_option, command_line_rows(each for each in OPTIONS if each.live)))
+    rows = command_line_rows(each for each in OPTIONS if each.live)
+    return _apply_options(command, (_click_option(row, show_default=False) for row in rows))
 
 
 def _apply_options(command: Callable[..., Any], options: Iterable[Callable[..., Any]]) -> Callable[..., Any]:
@@ -77,9 +78,9 @@ def command_line_rows(rows: Iterable[Option]) -> Iterator[Option]:
     return (row for row in rows if row.name and row.value != SAME_OPTION)
 
 
-def _click_option(row: Option) -> Callable[..., Any]:
+def _click_option(row: Option, show_default: bool = True) -> Callable[..., Any]:
     value = row.value
-    default = f"  [default: {row.default}]" if row.default else ""
+    default = f"  [default: {row.default}]" if row.default and show_default else ""
     return click.option(
         f"--{row.name}",
         *((f"-{row.short}",) if row.short else ()),

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import click
+
 from node.base.host.login_environment import login_environment
+from node.cli import output
 from node.command_support.exit_codes import CommandError
 from node.command_support.umask import current_umask
 from node.slurm.directives import check_script, is_script, script_components
 from node.slurm.host_files import expand_host_files
 from node.slurm.option_parser import OptionError, check_support
-from node.slurm.request import Submission, job_body
+from node.slurm.request import Submission, job_body, submission_warnings
 from node.slurm.sbatch_options import SBATCH
 from scheduler.text_encoding import SAMPLE_BYTES
 
@@ -29,8 +33,13 @@ def find_script(words: tuple[str, ...]) -> Path | None:
         return None
 
 
-def script_body(path: Path, arguments: tuple[str, ...], export: str | None) -> dict[str, Any]:
-    """Return the request body for a job that runs a script with its #SBATCH directives."""
+def script_body(
+    path: Path, arguments: tuple[str, ...], export: str | None, overrides: Mapping[str, Any], strict: bool
+) -> dict[str, Any]:
+    """Return the request body for a job that runs a script with its #SBATCH directives.
+
+    `overrides` has the script fields that the command line sets.
+    """
     try:
         text = check_script(path.read_bytes())
         parsed, *others = script_components(text)
@@ -41,6 +50,7 @@ def script_body(path: Path, arguments: tuple[str, ...], export: str | None) -> d
     except OptionError as error:
         raise CommandError(f"{path}: {error}") from None
     options = {**parsed.values, "export": export} if export else parsed.values
+    _warn(path, options, overrides, strict)
     submission = Submission(
         text=text,
         file=str(path.absolute()),
@@ -52,3 +62,17 @@ def script_body(path: Path, arguments: tuple[str, ...], export: str | None) -> d
         login=login_environment,
     )
     return job_body(expand_host_files(options), submission, [expand_host_files(each.values) for each in others])
+
+
+def _warn(path: Path, directives: Mapping[str, str], overrides: Mapping[str, Any], strict: bool) -> None:
+    """Print sbatch's warnings about a script. With `strict`, raise a usage error instead."""
+    fields = {"output": "stdout", "error": "stderr", "chdir": "directory"}
+    options = {**directives, **{name: overrides[field] for name, field in fields.items() if field in overrides}}
+    warnings = [
+        f"{path}: {each.removeprefix('Warning: ')}"
+        for each in submission_warnings(options, os.getcwd())
+        if "output" in directives or not each.startswith("--output")  # The script has no such directive to correct.
+    ]
+    if warnings and strict:
+        raise click.UsageError(f"{'; '.join(warnings)}. Correct the script, or omit --strict.")
+    output.print_warnings({"warnings": warnings})

@@ -20,6 +20,7 @@ from node.slurm.submission_messages import (
 )
 
 TEST_ONLY = "/v1/jobs?test_only=1"
+BEYOND_LIMIT = "warning: {}. The job will stay pending until an operator raises the limit."
 
 SendRequest = Callable[[str, str, Any], Any]
 """Sends a request with a method, a path and a body. Returns the JSON response or raises ApiProblem."""
@@ -95,5 +96,6 @@ def _id_of(response: Mapping[str, Any]) -> int:
     """Return the job's ID, and print warnings about ignored settings and exceeded quotas."""
     for warning, code in zip(response.get("warnings", ()), response.get("warning_codes", ()), strict=False):
         if code in ("nobody-told", "image-ignored", "beyond-limit"):
-            print(f"{os.path.basename(sys.argv[0])}: {warning}", file=sys.stderr)
+            text = BEYOND_LIMIT.format(warning) if code == "beyond-limit" else warning
+            print(f"{os.path.basename(sys.argv[0])}: {text}", file=sys.stderr)
     return int(response["id"])

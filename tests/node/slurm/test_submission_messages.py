@@ -156,4 +156,22 @@ def test_dry_run_names_default_partition() -> None:
 
 def test_exceeded_quota_is_printed_as_warning(capsys: pytest.CaptureFixture[str]) -> None:
     assert submit(lambda *_: {"id": 1, "warnings": ["too many"], "warning_codes": ["beyond-limit"]}, {}, "failed") == 1
-    assert capsys.readouterr().err.endswith(": too many\n")
+    assert ": warning: too many. The job will stay pending until " in capsys.readouterr().err
+
+
+def test_missing_feature_is_named_if_all_nodes_are_drained() -> None:
+    def respond(method: str, path: str, _: object) -> Any:
+        if method == "GET":
+            return [node(accepting=False)]
+        if path.endswith("test_only=1"):
+            return {}
+        raise ApiProblem(409, {"type": WOULD_WAIT, "warnings": ["it waits until the cluster changes: 1 node cordoned"]})
+
+    with pytest.raises(SubmissionRejected, match="no node has the feature avx2\nfailed: Invalid feature"):
+        submit(respond, {"constraints": ["avx2"]}, "failed")
+
+
+def test_partition_time_limit_is_shown_in_slurms_format() -> None:
+    error = InvalidValue("time_limit_s", 18000.0, "Partition compute allows at most 7200 seconds.")
+    document = {"detail": str(error), "field": "time_limit_s", "value": 18000.0}
+    assert "allows at most 2:00:00." in str(rejection_for(ApiProblem(400, document)))
