@@ -61,9 +61,15 @@ def _decompressing_reader(source: _Input) -> Callable[[int], bytes] | None:
     return read
 
 
-def put_archive(session: ExecSession) -> None:
-    """Send standard input to a session that extracts a tar stream. Raises CommandError if the archive is damaged."""
+def put_archive(session: ExecSession, volume: str) -> None:
+    """Send standard input to a session that extracts a tar stream. Raises CommandError if it is empty or damaged."""
     source = _Input(sys.stdin.fileno())
+    if not source.head:
+        raise CommandError(
+            f"Cannot import into the volume {volume}: standard input is empty. Provide a tar archive, as in "
+            f"`fofoca volume import {volume} < {volume}.tar`.",
+            TASK_FAILED,
+        )
     decompress = _decompressing_reader(source)
     if decompress is None:
         session.feed(source.read)

@@ -102,7 +102,26 @@ def test_import_accepts_compressed_archives_and_refuses_unknown_nodes(lab: Comma
     damaged = transfer(lab, "import", "damaged", data=gzip.compress(archive)[:-4])
     assert (damaged.returncode, b"damaged or truncated" in damaged.stderr) == (1, True)
     assert b"There is no node 'n9'" in transfer(lab, "import", "damaged", "--node", "n9").stderr
+    assert b"into the volume damaged: standard input is empty" in transfer(lab, "import", "damaged").stderr
     assert "damaged" not in volumes(lab)
+
+
+def test_import_creates_a_volume_on_the_node_of_its_services_other_volumes(lab: CommandLine) -> None:
+    eve, archive = user(lab, "eve"), bytes(tarfile.RECORDSIZE)
+    for name in ("left", "right"):
+        assert transfer(eve, "import", name, "--node", "n3", data=archive).returncode == 0
+    mounts = ("--image", "busybox", "--volume", "left:/a", "--volume", "right:/b")
+    eve.ok("service", "deploy", "pair", *mounts, "--", "sleep", 1000)
+    try:
+        warning = lab.ok("drain", "n3")
+        assert "eve's pair cannot move because its volumes (left, right) are on n3" in warning.out + warning.err
+        eve.ok("service", "scale", "pair", 0)
+        eventually("deleted", lambda: eve("volume", "rm", "right").code == 0)
+        assert transfer(eve, "import", "right", data=archive).returncode == 0
+        assert volumes(eve) == {"left": "n3", "right": "n3"}
+    finally:
+        lab.ok("uncordon", "n3")
+        eve.ok("service", "rm", "pair")
 
 
 def test_volume_is_shared_by_name_only_among_its_owners_jobs(lab: CommandLine) -> None:
@@ -248,10 +267,9 @@ def test_volume_transfer_job_runs_on_full_or_drained_node_and_stops_with_its_cli
                 client.send_signal(number)
                 client.wait(60)
             assert helpers() == []
-        with start("import", "nowhere", "--node", "n2") as client:
-            assert b"cordoned: n2" in client.stderr.readline()
-            client.terminate()
-            client.wait(60)
+        with start("import", "fresh", "--node", "n2") as client:
+            client.communicate(bytes(tarfile.RECORDSIZE), timeout=60)
+        assert (client.returncode, volumes(lab)["fresh"]) == (0, "n2")
     finally:
         lab.ok("uncordon", "n2")
         lab.ok("cancel", job)

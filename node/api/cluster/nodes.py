@@ -37,7 +37,7 @@ class AcceptingBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class DrainedDocument(NodeOrderDocument, frozen=True, kw_only=True):
-    """A node that is draining. `warnings` lists the services that no other node has capacity for."""
+    """A node that is draining. `warnings` lists the services that cannot move to another node."""
 
     warnings: list[str]
 
@@ -149,13 +149,19 @@ async def drain(context: RequestContext) -> DrainedDocument:
     deadline_s, reason = context.seconds("deadline_s"), context.text("reason")
     stranded = context.services.jobs.machine.stranded_services(trio.current_time())
     await context.services.jobs.request(Drain(deadline_s, time.time(), context.principal.name, reason))
-    specs = ((each.owner, each.spec) for each in stranded)
-    services = Counter((owner, spec.service.name if spec.service is not None else spec.name) for owner, spec in specs)
+    services = Counter(
+        (each.owner, (each.spec.service or each.spec).name, ", ".join(each.spec.files.personal_volumes))
+        for each in stranded
+    )
+    node = context.services.node
     warnings = [
-        f"no other node has capacity for {owner}'s {name} ({count} to move), so it will stop and wait for capacity"
-        for (owner, name), count in services.items()
+        f"{owner}'s {name} cannot move because its volumes ({volumes}) are on {node}, so it will stay down until you "
+        f"run `fofoca uncordon {node}` or its owner moves the volumes"
+        if volumes
+        else f"no other node has capacity for {owner}'s {name} ({count} to move), so it will stop and wait for capacity"
+        for (owner, name, volumes), count in services.items()
     ]
-    return DrainedDocument(node=context.services.node, accepting=False, draining=True, warnings=warnings)
+    return DrainedDocument(node=node, accepting=False, draining=True, warnings=warnings)
 
 
 @route(

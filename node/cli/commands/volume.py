@@ -109,9 +109,11 @@ def export(name: str, image: str) -> None:
 def import_(name: str, image: str, overwrite: bool, node: str) -> None:
     """Extract a tar archive from standard input into a volume. The volume is created if it does not exist.
 
-    The archive may be compressed with gzip, bzip2, xz or zstd. A volume that already has files is refused without
-    `--overwrite`. In a script, the import prints a warning and continues, unless a running task uses the volume. To
-    move a volume, export it, delete it, and import it again.
+    The archive may be compressed with gzip, bzip2, xz or zstd. To move a volume, export it, delete it, and import it
+    again.
+
+    If the volume already has files, pass `--overwrite`. Without it, the import is refused in a terminal, or while a
+    task uses the volume. Otherwise the import prints a warning and overwrites the files.
     """
     if node:
         _require_node(node)
@@ -142,7 +144,7 @@ def import_(name: str, image: str, overwrite: bool, node: str) -> None:
                 file=sys.stderr,
             )
         with closing(ExecSession(connect.agents(), job, {"copy": "put", "path": MOUNT_POINT, "task": 0})) as session:
-            put_archive(session)
+            put_archive(session, name)
 
 
 def _require_node(node: str) -> None:

@@ -37,10 +37,11 @@ from node.peers.rpc import Peers, call_all
 from node.peers.shared_map import MapExchange, encode
 from scheduler.model.events import VolumesMoved
 from scheduler.model.external_volumes import is_external
-from scheduler.model.job import JobSpec
+from scheduler.model.job import JobSpec, Operator
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.settings import AnySetting
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, VOLUME_UNAVAILABLE, Volume
+from scheduler.model.volume_jobs import is_volume_helper
 from scheduler.scheduler import Scheduler
 from scheduler.services.projects import project_of
 from scheduler.settings.job_policy import NODE
@@ -122,7 +123,12 @@ class UserVolumes:
         nodes = {name: self.registry.node_of(owner, name) or planned.get(name, "") for name in names}
         if len(known := sorted({node for node in nodes.values() if node})) > 1:
             where = ", ".join(f"{name} is on {node}" for name, node in nodes.items() if node)
-            raise InvalidValue("files.volumes", where, "All of a job's volumes must be on the same node.")
+            raise InvalidValue(
+                "files.volumes",
+                next(name for name, node in nodes.items() if node and node != known[0]),
+                f"All of a job's volumes must be on the same node, but {where}. To move a volume, export it, delete "
+                "it, and run `fofoca volume import --node NODE`.",
+            )
         new = [name for name, node in nodes.items() if not node and not is_external(name, spec.placement.labels)]
         if not new:
             return {}
@@ -234,6 +240,15 @@ class UserVolumes:
 
         Return "" if no node could run the job. The volume is then created wherever the job eventually starts.
         """
+        if is_volume_helper(spec) and (target := self._import_target(machine, owner, spec)):
+            try:
+                await self._peers.call(target, CHECK_QUOTA_METHOD, owner.encode(), TIMEOUT_S)
+            except PeerError as error:
+                raise Conflict(
+                    f"Cannot create the volume {spec.files.personal_volumes[0]} on {target}: {error}. Try again "
+                    "later, or choose another node with --node."
+                ) from error
+            return target
         reason = ""
         immediate = machine.forecast(owner, spec, trio.current_time()).places
         for node in dict.fromkeys((*immediate, *machine.feasible_nodes(owner, spec, trio.current_time()))):
@@ -246,6 +261,21 @@ class UserVolumes:
         if reason:
             raise Conflict(f"No node has quota left for a new volume of user {owner}: {reason}")
         return ""
+
+    def _import_target(self, machine: Scheduler, owner: str, helper: JobSpec) -> str:
+        """Return the node on which an import must create its volume, or "" if any node will do.
+
+        This is the requested node, or else the node of the volumes that a service mounts together with the new one.
+        The node may be full or cordoned, because it admits the helper regardless.
+        """
+        for each in helper.constraints:
+            if (each.label, each.operator, len(each.values)) == ("node", Operator.IN, 1):
+                return each.values[0] if each.values[0] in _providers(machine) else ""
+        name = helper.files.personal_volumes[0]
+        services = (view.service for view in machine.services(owner, trio.current_time()))
+        specs = filter(None, (each.spec_of(each.version) for each in services))
+        groups = (spec.files.personal_volumes for spec in specs if name in spec.files.personal_volumes)
+        return next(filter(None, (self.registry.node_of(owner, each) for each in chain.from_iterable(groups))), "")
 
     async def _claim(self, owner: str, name: str, node: str) -> str:
         """Assign a new volume to `node` unless it has been assigned meanwhile, and return its node."""

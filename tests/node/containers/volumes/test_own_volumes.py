@@ -190,3 +190,11 @@ async def test_failover_agent_neither_reports_nor_replaces_the_volumes_of_its_no
         with pytest.raises(VolumeUnavailable, match="the host of n1 is unreachable"):
             await host.start_task(name)
     assert (host.events, host.book.of("ana")) == ([], [entry])
+
+
+async def test_job_with_volumes_on_two_nodes_is_refused_with_their_locations(tmp_path: Path) -> None:
+    async with home_with_volumes(tmp_path) as (home, book):
+        book.merge([UserVolume("ana", "v1", "n1", 1), UserVolume("ana", "v2", "n2", 1)])
+        with pytest.raises(InvalidValue, match="but v1 is on n1, v2 is on n2") as refusal:
+            await home.submit("ana", using("v1", "v2"))
+        assert refusal.value.value == "v2"
