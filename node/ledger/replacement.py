@@ -122,6 +122,10 @@ def _read(path: Path, copy: Path) -> Backup:
     if not copy.exists() or not copy.stat().st_size:
         fault = "is empty" if copy.exists() else "does not exist"
         raise InvalidValue("FILE", str(path), f"The file {fault}. Use a ledger backup.")
+    with copy.open("rb") as file:
+        if file.read(len(database_file.MAGIC)) != database_file.MAGIC:
+            advice = "Use a file written by `fofoca node backup`."
+            raise InvalidValue("FILE", str(path), f"The file has no valid SQLite header. {advice}")
     try:
         database_file.read_change_counter(copy)
         with closing(database_file.connect(copy)) as connection:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from node.base.errors import InvalidValue
 from node.cli import output
 from node.cli.local_config import config_option, load_local_config
 from node.cli.progress import with_progress
@@ -37,9 +38,14 @@ def backup(path: Path, as_json: bool) -> None:
 
     The backup contains the jobs submitted through this node, and the cluster settings except volume quotas.
     Only administrators can create one, because it includes the command and environment of every job.
+
+    A highly available (HA) cluster stores its ledgers in etcd and refuses this command. For such a cluster, see
+    docs/operations/backup.md.
     """
     from node.ledger.replacement import read_backup
 
+    if _is_missing(path.parent):
+        raise CommandError(f"Cannot write {path}: the directory {path.parent} does not exist. Create it first.")
     chunks = connect.agents().get_stream("/v1/node/backup", BACKUP_TIMEOUT_S)
     new = path.with_name(f".{path.name}.new")
     try:
@@ -64,6 +70,9 @@ def restore(path: Path, config: Path | None) -> None:
 
     Jobs submitted after the backup are lost, and tasks that finished after the backup may run again. The previous
     ledger is saved next to the new one.
+
+    A highly available (HA) cluster stores its ledgers in etcd and refuses this command. For such a cluster, see
+    docs/operations/backup.md.
     """
     from node.agent.data_directory import DataDirectory
     from node.ledger import replacement
@@ -78,7 +87,11 @@ def restore(path: Path, config: Path | None) -> None:
             f"Cannot restore the ledger of {settings.node_name}: it is replicated across several hosts, so the backup "
             "would be ignored. Run `fofoca cluster protect --off` first to store each ledger on its own host."
         )
-    restored, previous = replacement.restore(DataDirectory(settings.data_dir).ledger, path, settings.node_name)
+    _require_data_directory(settings, "restore")
+    try:
+        restored, previous = replacement.restore(DataDirectory(settings.data_dir).ledger, path, settings.node_name)
+    except InvalidValue as error:
+        raise CommandError(f"Cannot restore {path} on {settings.node_name}. {error.expected}") from None
     when = format_time(restored.origin.unix_s) if restored.origin else "the backup"
     print(
         f"Restored the ledger of {settings.node_name} from {when}: {_format_row_counts(restored.rows)}. "
@@ -101,6 +114,7 @@ def repair(accept_loss: bool, config: Path | None) -> None:
     from node.ledger import replacement
 
     settings = load_local_config(config)
+    _require_data_directory(settings, "repair")
     directory = DataDirectory(settings.data_dir)
     report = replacement.repair(directory.ledger, settings.node_name, used=directory.was_used, accept_loss=accept_loss)
     if report.why:
@@ -117,6 +131,24 @@ def repair(accept_loss: bool, config: Path | None) -> None:
         raise click.exceptions.Exit(TASK_FAILED)
     print(f"Repaired the ledger of {settings.node_name}. Start the agent now.")
     _print_previous_ledger(report.former)
+
+
+def _is_missing(path: Path) -> bool:
+    """Return whether a path does not exist. Other errors are left to the operation that uses the path."""
+    try:
+        path.stat()
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
+    return False
+
+
+def _require_data_directory(settings: AgentConfig, action: str) -> None:
+    """Raise CommandError if the data directory is missing. It is not created, because its disk may be unmounted."""
+    if _is_missing(settings.data_dir):
+        raise CommandError(
+            f"Cannot {action} the ledger of {settings.node_name}: the data directory {settings.data_dir} does not "
+            "exist. Mount its disk or create it, and try again."
+        )
 
 
 def _ledger_location(settings: AgentConfig) -> RecordLocator:

@@ -58,3 +58,25 @@ def test_restore_is_refused_in_ha_cluster(fofoca, tmp_path):
     (directory / "place").write_text('[1,"etcd",[["n1","https://127.0.0.1:1"]]]')
     result = fofoca("node", "restore", "x", "--config", str(settings))
     assert (result.code, "fofoca cluster protect --off" in result.err) == (2, True)
+
+
+def test_backup_names_missing_directory(fofoca, tmp_path):
+    result = fofoca("node", "backup", str(tmp_path / "no" / "n1"))
+    assert result.code == 2
+    assert f"Cannot write {tmp_path}/no/n1: the directory {tmp_path}/no does not exist." in result.err
+
+
+@pytest.mark.parametrize("words", [["restore", "x"], ["repair"]])
+def test_restore_and_repair_name_missing_data_directory(fofoca, tmp_path, words):
+    result = fofoca("node", *words, "--config", str(config(tmp_path)))
+    assert result.code == 2
+    assert f"the data directory {tmp_path}/data does not exist. Mount its disk or create it" in result.err
+
+
+def test_file_of_another_type_is_not_reported_as_damaged(fofoca, tmp_path):
+    (tmp_path / "data").mkdir()
+    notes = tmp_path / "notes.tar"
+    notes.write_text("notes")
+    result = fofoca("node", "restore", str(notes), "--config", str(config(tmp_path)))
+    assert result.code == 2
+    assert f"Cannot restore {notes} on n1. The file has no valid SQLite header. Use a file written by" in result.err
