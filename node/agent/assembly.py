@@ -301,6 +301,7 @@ class Assembly:
         settings, resources = self._config.scheduler, self._config.resources
         return SchedulerConfig(
             policy=settings.policy,
+            is_failover_agent=bool(self._failover_host),
             queue_policy=settings.queue_policy,
             reservations_max=settings.reservations_max,
             estimate_s=settings.estimate_s,

@@ -204,7 +204,8 @@ class Stream:
         output = gap["stream"] + (f" of task {self.task}" if self.prefixed else "")
         output += f" of attempt {gap['attempt']}" if self.newest > 1 else ""
         if gap["end"] is None:
-            text = f"Any {output} after byte {gap['start']:,} is unavailable: {gap['why']}"
+            rest = f" after byte {gap['start']:,}" if gap["start"] else ""
+            text = f"Cannot read the {output}{rest}: {gap['why']}"
         else:
             count = gap["end"] - gap["start"]
             text = f"{count:,} bytes of {output} between byte {gap['start']:,} and byte {gap['end']:,} are missing: "

@@ -76,12 +76,13 @@ class RecordedHomes:
 def _restore(machine: Scheduler, rows: Content, now: float) -> None:
     """Load a ledger's jobs into `machine`.
 
-    The ledger does not record whether an attempt has started, so attempts on other hosts are assumed to be running.
+    The ledger does not record whether an attempt has started, so every assigned attempt is assumed to be running.
+    This includes the attempts on the unreachable host, which count as running until they are declared lost.
     """
     machine.restore(now, time.time(), {table: rows[table] for table in (JOBS, META, TASKS) if table in rows})
     started: defaultdict[str, list[Item]] = defaultdict(list)
     for key, task in read_table(rows, TASKS, TaskRecord).items():
-        if task.state is State.PENDING and task.node not in ("", machine.node):
+        if task.state is State.PENDING and task.node:
             started[task.node].append(Started(AllocationId(*parse_task_key(key), task.attempt)))
     for node, items in started.items():
         for message in encode(items):

@@ -16,7 +16,7 @@ from scheduler.core.effects import Effects
 from scheduler.executor.gang_reservations import GangReservations
 from scheduler.executor.part import NodePart, NodeShared
 from scheduler.model.config import expected_run_s
-from scheduler.model.messages import ANSWERED_BEFORE, NODE_RESTARTED, Admit
+from scheduler.model.messages import ANSWERED_BEFORE, NODE_RESTARTED, OLDER_LEADER, Admit
 from scheduler.model.resources import Resources
 from scheduler.model.task import AllocationId
 from scheduler.model.volume_helper import HELPERS_MAX, IMPORT_LABEL
@@ -70,7 +70,7 @@ class Admission(NodePart):
         if request.boot_epoch != self._boot_epoch:
             return NODE_RESTARTED, request.boot_epoch, self._boot_epoch
         if request.epoch and request.epoch < self._reporter.epoch:
-            return "the request is from an older leader", request.epoch, self._reporter.epoch
+            return OLDER_LEADER, request.epoch, self._reporter.epoch
         if self._reporter.measured is None:
             return "the node is starting", 0, 0
         is_exempt = is_volume_helper(request.spec) and self._has_helper_slot()

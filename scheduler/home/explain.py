@@ -33,7 +33,7 @@ from scheduler.placement.diagnosis import (
     ExhaustedDimension,
     ReservedNodeMap,
 )
-from scheduler.placement.requirements import describe_missing, requirements
+from scheduler.placement.requirements import describe_missing, failover_host, requirements
 from scheduler.settings.quotas import describe_exceeded_quotas, describe_limit
 from scheduler.settings.store import ClusterSettings
 
@@ -126,7 +126,7 @@ def explain(
         causes = [each.text for each in job.pending_reasons or internal]
         if not causes:
             # The leader sets aside jobs that fit on no node, so an earlier queue position is no longer valid.
-            queue_text = _position(position if diagnosis.able else -1, waiting, view.leader)
+            queue_text = _position(position if diagnosis.able else -1, waiting, _describe_leader(view))
             causes = _home_fault(view) or [*quota_reasons, *unfit, *describe_causes(job, diagnosis), *queue_text]
         summary = f"{pending} task{'s' * (pending != 1)} waiting: {'; '.join(causes)}"
     else:
@@ -353,6 +353,12 @@ def describe_preemption(count: int) -> str:
 
 def _format_node_count(count: int) -> str:
     return f"{count} node{'s' * (count != 1)}"
+
+
+def _describe_leader(view: ClusterView) -> str:
+    node = view.get(view.leader)
+    host = failover_host(node.report) if node is not None else ""
+    return f"{view.leader} (running on the failover node {host})" if host else view.leader
 
 
 def _position(position: int, waiting: int, leader: str) -> list[str]:

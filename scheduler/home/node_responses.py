@@ -12,7 +12,7 @@ from scheduler.home.fast_path import FastPath
 from scheduler.home.gangs import Gangs
 from scheduler.home.handover import Handovers
 from scheduler.home.lifecycle import Phase, Transition, phase_of
-from scheduler.home.notices import notify_condition
+from scheduler.home.notices import notify_condition, notify_lost
 from scheduler.home.queue_client import QueueClient
 from scheduler.home.restart_policy import RestartPolicy
 from scheduler.home.task_actions import HomeComponent, TaskActions
@@ -20,6 +20,8 @@ from scheduler.home.task_ranges import HomeRanges
 from scheduler.model.condition import NO_CONDITION, Condition
 from scheduler.model.messages import (
     MAY_HAVE_RUN,
+    NODE_RESTARTED,
+    OLDER_LEADER,
     Admitted,
     AllocationStatus,
     Ended,
@@ -79,8 +81,8 @@ class NodeResponses(HomeComponent):
         A gang tries a substitute node first. A task that may already have run is handled by the job's `on_lost` policy.
         """
         job = self._jobs.get(response.job)
-        amounts = f": requested {response.need}, free {response.free}" if response.need or response.free else ""
-        reason = f"{node} refused: {response.cause}{amounts}"
+        has_restarted = response.cause == NODE_RESTARTED
+        reason = self._task_actions.describe_restart(node) if has_restarted else _describe_refusal(node, response)
         self._fast_path.refused(fx.now)
         if job is not None and response.cause.startswith(RESERVED_AS):
             self._restarts.node_reserved(fx, job, node, response.cause)
@@ -95,6 +97,11 @@ class NodeResponses(HomeComponent):
                 continue
             if response.cause in MAY_HAVE_RUN and self._restarts.may_have_run(fx, job, index, reason):
                 continue
+            if has_restarted and index in job.resumed:
+                # The ledger does not record starts, so this attempt was probably running. It cannot be proven, so it
+                # does not count toward `attempts_max`.
+                job.note_failure(index, reason, self._wall.unix_s(fx.now))
+                notify_lost(fx, job, index, reason)
             self._task_actions.advance(fx, job, index, Transition.REFUSE, reason=reason)
             job.refusals += 1
             self._task_actions.retry_later(fx, job, index, self._task_actions.retry_pause_s(job))
@@ -175,3 +182,9 @@ class NodeResponses(HomeComponent):
                 self.on_started(fx, node, id_, endpoint, unix_s)
             elif phase_of(job.tasks[id_.index]) is Phase.REQUESTED:
                 self.on_admitted(fx, node, Admitted(id_.job, ((id_.index, id_.attempt),)))
+
+
+def _describe_refusal(node: str, response: Refused) -> str:
+    has_amounts = (response.need or response.free) and response.cause != OLDER_LEADER
+    amounts = f": requested {response.need}, free {response.free}" if has_amounts else ""
+    return f"{node} refused: {response.cause}{amounts}"

@@ -62,7 +62,7 @@ def notify_step(fx: Effects, job: Job, index: int, old: TaskRecord, step: Transi
             fx, job, index, NoticeKind.TASK_MOVED, format_notice_text(f"moving off {old.node}", new.reason), old.node
         )
     elif result is None:
-        _notify_task(fx, job, index, NoticeKind.TASK_LOST, format_notice_text("lost", new.reason), old.node)
+        notify_lost(fx, job, index, new.reason, old.node)
     else:
         _notify_task(
             fx,
@@ -73,6 +73,11 @@ def notify_step(fx: Effects, job: Job, index: int, old: TaskRecord, step: Transi
             old.node,
             result,
         )
+
+
+def notify_lost(fx: Effects, job: Job, index: int, reason: str, node: str = "") -> None:
+    """Publish that a task's latest attempt was lost and will be retried. `node` defaults to the task's node."""
+    _notify_task(fx, job, index, NoticeKind.TASK_LOST, format_notice_text("lost", reason), node)
 
 
 def notify_condition(fx: Effects, job: Job, index: int, old: Condition, new: Condition) -> None:

@@ -23,6 +23,7 @@ from scheduler.model.messages import Stop
 from scheduler.model.task import AllocationId, Result, TaskRecord
 from scheduler.model.task_range import FIRST_ATTEMPT
 from scheduler.placement.node import Membership
+from scheduler.placement.requirements import failover_host
 from scheduler.settings.shared import Component, Shared
 
 REFUSALS_BEFORE_BACKOFF = 3
@@ -100,6 +101,14 @@ class TaskActions(Component):
         self.advance(fx, job, index, Transition.REFUSE, reason=reason)
         put_task(fx, job.id, index, job.tasks[index])
         job.retry_now(index)
+
+    def describe_restart(self, node: str) -> str:
+        """Describe why a node no longer has the attempts that were assigned to an earlier start of its agent."""
+        status = self._view.get(node)
+        is_failover_agent = node == self._me and self._config.is_failover_agent  # It may have no report yet.
+        if is_failover_agent or (status is not None and failover_host(status.report)):
+            return f"node {node} failed"
+        return f"node {node} restarted and does not have the task"
 
     def mark_changed(self, fx: Effects, job: Job) -> None:
         self._changed[job.id] = None

@@ -176,7 +176,10 @@ class HomeRanges(HomeComponent):
         # An earlier agent cannot have received a range that was bound after the current agent started.
         is_newer = bound.request is not None and fx.now - bound.bound_s < response.up_s
         if response.cause in MAY_HAVE_RUN and not (response.cause == NODE_RESTARTED and is_newer):
-            self._on_range_lost(fx, bound, f"{node} refused: {response.cause}")
+            reason = f"{node} refused: {response.cause}"
+            if response.cause == NODE_RESTARTED:
+                reason = self._task_actions.describe_restart(node)
+            self._on_range_lost(fx, bound, reason)
             return
         job.range_sizer.run_s = max(job.range_sizer.run_s, SHORT_S)  # Use single tasks next, whose refusals back off.
         self._return_unstarted(fx, job, bound, tuple(bound.left))

@@ -13,6 +13,7 @@ from scheduler.core.effects import Effects
 from scheduler.core.timers import Timers
 from scheduler.home.jobs import Job, UnfitNode
 from scheduler.model.config import SchedulerConfig
+from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import Constraint, Operator
 
 EXCLUDED_MAX = 64
@@ -65,12 +66,19 @@ def exclude_unfit_nodes(job: Job) -> tuple[Constraint, ...]:
 
 
 def describe_unfit(job: Job, now: float) -> list[str]:
-    """Describe which nodes failed to run a job, why, and when they will be retried."""
-    excluded = [(name, each) for name, each in job.unfit.items() if each.excluded]
-    descriptions = [
-        f"{name} could not run the task: {each.why}"
-        + (f" (retrying in {max(0.0, each.until_s - now):.0f} s)" if now < each.until_s else "")
-        for name, each in islice(excluded, DESCRIBED_MAX)
-    ]
-    more = len(excluded) - len(descriptions)
+    """Describe which nodes failed to run a job, why, and when they will be retried.
+
+    Nodes with the same reason share one description, with the time of the earliest retry.
+    """
+    by_reason: dict[str, list[str]] = {}
+    for name, each in job.unfit.items():
+        if each.excluded:
+            by_reason.setdefault(each.why, []).append(name)
+    descriptions, more = [], sum(map(len, by_reason.values()))
+    for reason, names in islice(by_reason.items(), DESCRIBED_MAX):
+        until_s = min(job.unfit[name].until_s for name in names)
+        retry = f" (retrying in {until_s - now:.0f} s)" if now < until_s else ""
+        nodes = abbreviate_list(sorted(names), DESCRIBED_MAX)
+        descriptions.append(f"{nodes} could not run the task: {reason.removesuffix('.')}{retry}")
+        more -= len(names)
     return [*descriptions, f"{more} more node{'s' * (more != 1)} could not run it either"] if more else descriptions

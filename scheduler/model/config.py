@@ -177,6 +177,8 @@ class SchedulerConfig:
     """The maximum total size of the unfinished jobs in this home's ledger."""
     scripts_bytes_max: int = 1 << 30
     """The maximum total size of the large scripts of this home's jobs. Further submissions are refused."""
+    is_failover_agent: bool = False
+    """Whether this agent runs on another host, in place of a failed home node."""
 
     def __post_init__(self) -> None:
         if self.queue_policy not in ("fcfs", "easy", "conservative"):

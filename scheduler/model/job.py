@@ -103,6 +103,24 @@ class Constraint(msgspec.Struct, frozen=True, gc=False, array_like=True):
         return (msgspec.structs.replace(self, others=()), *self.others) if self.others else (self,)
 
 
+def format_constraint(constraint: Constraint) -> str:
+    """Format a constraint in the syntax of `--constraint`."""
+    if constraint.others:
+        return "|".join(map(format_constraint, constraint.alternatives))
+    label, values = constraint.label, ", ".join(constraint.values)
+    match constraint.operator:
+        case Operator.IN:
+            return f"{label}={values}" if len(constraint.values) == 1 else f"{label} in ({values})"
+        case Operator.NOT_IN:
+            return f"{label}!={values}" if len(constraint.values) == 1 else f"{label} not in ({values})"
+        case Operator.ABSENT:
+            return f"!{label}"
+        case Operator.EXISTS:
+            return label
+        case _:  # other operators are generated internally, never by users
+            return f"{label} {constraint.operator.value} {values}"
+
+
 class ArrayRange(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The task indices of a job array: `first`, `first + step` and so on, up to `last`."""
 

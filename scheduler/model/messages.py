@@ -87,12 +87,14 @@ class Admitted(Item, frozen=True, tag="admitted"):
 NODE_RESTARTED, ANSWERED_BEFORE = "the node restarted", "an attempt as new or newer was answered here"
 MAY_HAVE_RUN = (NODE_RESTARTED, ANSWERED_BEFORE)
 """The refusal causes that leave open whether the attempt ran on the node, because the node no longer has its record."""
+OLDER_LEADER = "the request is from an older leader"
 
 
 class Refused(Item, frozen=True, tag="refused"):
     """Node to home: these attempts were refused.
 
     `cause` is either a resource dimension, with the amounts in `need` and `free`, or a reason without amounts.
+    For `NODE_RESTARTED` and `OLDER_LEADER`, the two fields contain epochs.
     """
 
     job: int

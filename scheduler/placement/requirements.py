@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from operator import attrgetter
 
-from scheduler.model.job import Constraint, JobSpec, Operator
+from scheduler.model.job import Constraint, JobSpec, Operator, format_constraint
 from scheduler.model.options import OPTIONS
 from scheduler.model.report import Report
 from scheduler.model.resources import EXCLUSIVE_CORES, Resources
@@ -214,7 +214,4 @@ def _describe_condition(constraint: Constraint) -> str:
         names = ", ".join(f'"{name}"' for name in volumes)
         subject = f"volumes {names} are" if len(volumes) > 1 else f"volume {names} is"
         return f"the {subject} on {constraint.values[0]}"
-    value = ",".join(constraint.values)
-    return (
-        f"the constraint {constraint.label} {constraint.operator.value}{f' {value}' if value else ''} is not satisfied"
-    )
+    return f"the constraint {format_constraint(constraint)} is not satisfied"

@@ -167,7 +167,7 @@ def test_throttled_array_reports_throttle_as_reason():
 def test_explanation_names_excluding_constraint():
     cluster = Cluster()
     nowhere = cluster.submit("n1", replace_spec(constraints=(Constraint("zone", Operator.IN, ("z",)),)))
-    assert "3 nodes excluded: the constraint zone in z" in cluster.agent("n1").explain(nowhere).summary
+    assert "3 nodes excluded: the constraint zone=z is not satisfied" in cluster.agent("n1").explain(nowhere).summary
     there = cluster.submit("n1", replace_spec(constraints=(Constraint("zone", Operator.IN, ("b",)),)))
     assert cluster.agent("n1").job(there).tasks[0].node == "n2"
 

@@ -10,13 +10,14 @@ import msgspec
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
 from node.api.schema.documents import SettingNameDocument
-from node.api.schema.syntax import format_constraint, parse_constraints
+from node.api.schema.syntax import parse_constraints
 from node.base.errors import InvalidValue, NotFound
 from node.containers.volumes import quotas
 from node.containers.volumes.quotas import VolumeQuota
 from scheduler.model import settings
 from scheduler.model.events import SetSetting
 from scheduler.model.formatting import did_you_mean
+from scheduler.model.job import format_constraint
 from scheduler.model.notice import NoticeKind
 from scheduler.model.settings import AnySetting, Partition, Setting
 

@@ -21,13 +21,13 @@ from node.api.schema.documents import (
     ResultDocument,
     TaskDocument,
 )
-from node.api.schema.syntax import format_array, format_constraint
+from node.api.schema.syntax import format_array
 from node.base.notation.job_syntax import SUBMIT_LINE
 from node.base.notation.task_ranges import id_of_element
 from node.containers.allocations.slurm_variables import whole_node
 from scheduler.home.dependencies import format_dependency
 from scheduler.home.explain import Explanation, describe_excluded, describe_preemption, describe_quota
-from scheduler.model.job import ArrayRange, JobSpec, OnLost, State
+from scheduler.model.job import ArrayRange, JobSpec, OnLost, State, format_constraint
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE
 from scheduler.model.spec.script import Script
 from scheduler.model.task import Failure, Result

@@ -177,21 +177,3 @@ def format_array(array: ArrayRange) -> str:
     """Format an array as an expression such as `0-9:3%2`."""
     text = format_ranges(array.listed or ((array.first, array.last),))
     return text + (f":{array.step}" if array.step > 1 else "") + (f"%{array.throttle}" if array.throttle else "")
-
-
-def format_constraint(constraint: Constraint) -> str:
-    """Format a constraint as an expression that `parse_constraints` accepts."""
-    if constraint.others:
-        return "|".join(map(format_constraint, constraint.alternatives))
-    label, values = constraint.label, ", ".join(constraint.values)
-    match constraint.operator:
-        case Operator.IN:
-            return f"{label}={values}" if len(constraint.values) == 1 else f"{label} in ({values})"
-        case Operator.NOT_IN:
-            return f"{label}!={values}" if len(constraint.values) == 1 else f"{label} not in ({values})"
-        case Operator.ABSENT:
-            return f"!{label}"
-        case Operator.EXISTS:
-            return label
-        case _:  # other operators are generated internally, never by users
-            return f"{label} {constraint.operator.value} {values}"

@@ -194,6 +194,8 @@ def _lost_host_row(node: dict[str, Any]) -> list[Any]:
     notes = (
         [f"{failover_node} has taken over its jobs"] if node.get("stand_in", failover_node) else []
     )  # older nodes omit this field
+    if node.get("leader"):
+        notes.insert(0, f"queue leader (running on {failover_node})")
     notes += _label_notes(node["labels"])
     return [node["name"], node["state"], "-", "", "-", "-", "", "-", "-", ", ".join(notes)]
 

@@ -21,7 +21,14 @@ _ABSENCE_EVENTS = {
     Status.FAILED: (NoticeKind.NODE_LOST, "failed: the node is unreachable"),
     Status.LEFT: (NoticeKind.NODE_LEFT, "agent stopped; its tasks continue"),
 }
-_REMOVED = (NoticeKind.NODE_LEFT, "removed from the cluster")
+_AFTER_FAILURE_EVENTS = {
+    Status.DOWN: (NoticeKind.NODE_DOWN, "its failover agent stopped; waiting for the node's own agent"),
+    Status.LEFT: (NoticeKind.NODE_LEFT, "removed from the cluster"),
+}
+"""The events for a member whose host had failed, and whose tasks therefore do not continue.
+
+Such a member goes down when its failover agent stops, because the host of that agent still responds.
+"""
 
 
 class MemberEvents:
@@ -49,8 +56,8 @@ class MemberEvents:
                 del self._absent[next(iter(self._absent))]
             if change.old is not None and (former is None or former.state is not member.state):
                 was = former.state if former is not None else change.old  # a departing failover agent was alive
-                removed = (was, member.state) == (Status.FAILED, Status.LEFT)
-                self._emit_event(member, *(_REMOVED if removed else _ABSENCE_EVENTS[member.state]))
+                event = _AFTER_FAILURE_EVENTS.get(member.state) if was is Status.FAILED else None
+                self._emit_event(member, *(event or _ABSENCE_EVENTS[member.state]))
         elif member.state is Status.ALIVE and former is not None:
             if former.state is Status.FAILED and former.address != member.address:
                 self._unconfirmed[member.name] = member

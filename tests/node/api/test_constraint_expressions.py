@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, reject
 from hypothesis import strategies as st
 
-from node.api.schema.syntax import format_constraint, parse_constraints
+from node.api.schema.syntax import parse_constraints
 from node.base.errors import InvalidValue
-from scheduler.model.job import Constraint, Operator
+from scheduler.model.job import Constraint, Operator, format_constraint
 from scheduler.placement.fit import first_unmet
 from scheduler.placement.requirements import describe_missing
 

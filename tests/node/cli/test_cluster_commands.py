@@ -34,11 +34,15 @@ def test_nodes_shows_utilization(fofoca: Callable[..., Any], agent: Any) -> None
 def test_nodes_marks_plain_process_and_failed_over_nodes(fofoca: Callable[..., Any], agent: Any) -> None:
     plain, failover = {"runtime": "process"}, {"runtime": "process", "stand-in": "n1"}
     lost = {**NODE, "state": "failed", "labels": failover}
-    nodes = [{**NODE, "labels": plain}, {**lost, "stand_in": "n1"}, {**lost, "stand_in": ""}]
+    nodes = [
+        {**NODE, "labels": plain},
+        {**lost, "stand_in": "n1", "leader": True},
+        {**lost, "stand_in": "", "leader": False},
+    ]
     agent.prepare("GET", "/v1/nodes", nodes)
     _, first, second, third = fofoca("nodes").out.splitlines()
     assert first.endswith("no containers")
-    assert second.endswith("  n1 has taken over its jobs")
+    assert second.endswith("  queue leader (running on n1), n1 has taken over its jobs")
     assert "/" not in second, "the amounts that a stand-in reports are not the host's"
     assert "n1" not in third.removeprefix(str(NODE["name"])), "its stand-in is lost, too"
 

@@ -230,3 +230,13 @@ def test_service_that_is_down_reports_why_and_shows_past_instances(fofoca: Calla
     agent.prepare("GET", "/v1/jobs/8/logs", stamped(ended=True))
     result = fofoca("logs", "web", "--stdout")
     assert (result.out, result.err) == ("[7] a\n", "fofoca: web is not running: node n3 failed\n")
+
+
+@pytest.mark.parametrize(("start", "subject"), [(0, "the stdout"), (9, "the stdout after byte 9")])
+def test_unreadable_output_names_offset_only_if_part_was_read(
+    fofoca: Callable[..., Any], one_task: Any, start: int, subject: str
+) -> None:
+    gaps = json.dumps([{"stream": "stdout", "why": "n2 is gone", "attempt": 1, "start": start, "end": None}])
+    headers = {"x-next-offset": str(start), "x-ended": "1", "x-newest-attempt": "1", "x-gaps": gaps}
+    one_task.prepare("GET", "/v1/jobs/1/logs", piece(b"", start, True)._replace(headers=headers))
+    assert f"Cannot read {subject}: n2 is gone" in fofoca("logs", "1", "--stdout").err

@@ -51,8 +51,7 @@ def test_task_moves_from_faulty_node_without_counting_toward_attempt_limit():
     assert view.state is State.PENDING
     explanation = dispatcher.machine.explain(job, dispatcher.now)
     assert (
-        f"{first} could not run the task: image busybox: no node that answers has it (retrying in"
-        in explanation.summary
+        "n1, n2 could not run the task: image busybox: no node that answers has it (retrying in" in explanation.summary
     )
     assert not explanation.constraints
 

@@ -1,0 +1,79 @@
+"""Tests for the states, reasons and events of tasks whose host failed together with their home node."""
+
+from __future__ import annotations
+
+import pytest
+
+from scheduler.model.codec import encode
+from scheduler.model.events import GossipReceived, MessagesReceived, ResourcesMeasured
+from scheduler.model.gossip import encode_gossip
+from scheduler.model.job import Constraint, OnLost, Operator, State
+from scheduler.model.messages import NODE_RESTARTED, OLDER_LEADER, Refused
+from scheduler.model.notice import NoticeKind
+from scheduler.model.report import Report
+from scheduler.model.resources import Resources
+from scheduler.placement.requirements import FAILOVER_LABEL
+from tests.scheduler.home.test_home_properties import CAPACITY, Dispatcher
+
+
+def fail_over(home: Dispatcher, node: str) -> None:
+    report = Report(node, int(node[1:]), 1, 10**9, CAPACITY, CAPACITY, labels=((FAILOVER_LABEL, "n3"),))
+    home.handle(GossipReceived(node, "report", encode_gossip(report)))
+
+
+def refuse(home: Dispatcher, node: str, job: int, cause: str = NODE_RESTARTED) -> list[tuple[str, str, str]]:
+    """Deliver a refusal that contains epochs, and return the resulting events."""
+    (message,) = encode([Refused(job, ((0, 1),), cause, 1798281811, 1798281959)])
+    return [(each.kind, each.node, each.text) for each in home.handle(MessagesReceived(node, message)).notices]
+
+
+def home_with_own_task(on_lost: OnLost) -> tuple[Dispatcher, int]:
+    """Return a home node that has assigned a job's task to itself, and the job's ID."""
+    home = Dispatcher(is_failover_agent=True)
+    home.handle(ResourcesMeasured(CAPACITY, CAPACITY, Resources()))
+    job = home.submit(on_lost=on_lost, constraints=(Constraint("node", Operator.IN, ("n9",)),))
+    assert home.requested_attempts()[-1][0] == "n9"
+    return home, job
+
+
+def test_failover_agent_reports_that_the_node_of_a_lost_task_failed():
+    home, job = home_with_own_task(OnLost.FAIL)
+    home.boot()
+    refuse(home, "n9", job)
+    (task,) = home.machine.job(job).tasks
+    assert (task.state, task.reason) == (State.LOST, "node n9 failed")
+
+
+def test_requeued_task_of_failed_home_has_an_event_and_a_last_failure():
+    home, job = home_with_own_task(OnLost.REQUEUE)
+    home.boot()
+    assert refuse(home, "n9", job) == [(NoticeKind.TASK_LOST, "n9", "lost: node n9 failed")]
+    assert home.machine.explain(job).last_failure.reason == "node n9 failed"
+
+
+@pytest.mark.parametrize(("failed", "text"), [(True, "failed"), (False, "restarted and does not have the task")])
+def test_restarted_home_distinguishes_failed_node_from_restarted_node(failed: bool, text: str):
+    home = Dispatcher()
+    job = home.submit(on_lost=OnLost.FAIL)
+    ((node, _),) = home.requested_attempts()
+    home.boot()
+    if failed:
+        fail_over(home, node)
+    refuse(home, node, job)
+    assert home.machine.job(job).tasks[0].reason == f"node {node} {text}"
+
+
+@pytest.mark.parametrize("cause", [NODE_RESTARTED, OLDER_LEADER])
+def test_refusal_of_new_attempt_is_no_loss_and_shows_no_epochs(cause: str):
+    home = Dispatcher()
+    job = home.submit()
+    ((node, _),) = home.requested_attempts()
+    assert refuse(home, node, job, cause) == []
+    assert "1798281811" not in home.machine.job(job).tasks[0].reason
+
+
+def test_explanation_names_the_failover_node_of_the_queue_leader():
+    home = Dispatcher()
+    job = home.submit(constraints=(Constraint("node", Operator.IN, ("n7",)),))
+    fail_over(home, "n1")
+    assert "the queue leader is n1 (running on the failover node n3)" in home.machine.explain(job).summary
