@@ -109,9 +109,9 @@ def explain_dependency(dependency: Dependency, progress: JobProgress | None, abs
         return f"{format_dependency(dependency)}: there is no such job any more"
     if progress.ended:
         return f"{format_dependency(dependency)}: that job {'succeeded' if progress.succeeded else 'did not succeed'}"
-    status = "is running" if progress.begun_s is not None else "has not started all its tasks"
+    status = "is running" if progress.begun_s is not None else "has pending tasks"
     if absence:
-        status = "was running" if progress.begun_s is not None else "had not started all its tasks"
+        status = "was running" if progress.begun_s is not None else "had pending tasks"
         return f"{format_dependency(dependency)}: {absence}; at its last report, that job {status}"
     return f"{format_dependency(dependency)}: that job {status}"
 
