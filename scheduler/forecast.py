@@ -13,11 +13,14 @@ from math import inf
 import msgspec
 
 from scheduler.home.explain import Explanation
+from scheduler.home.jobs import Job
 from scheduler.model.job import Constraint, JobSpec
+from scheduler.model.service import ServiceView
 from scheduler.model.task import Allocation, AllocationId
 from scheduler.placement.affinity import tags_in_flight
 from scheduler.placement.cluster_view import ClusterView
-from scheduler.placement.fit import first_unmet
+from scheduler.placement.fit import first_unmet, fits
+from scheduler.queue.quotas import UNBOUNDED
 from scheduler.queue.releases import ReleaseEstimates
 from scheduler.settings.job_policy import JobPolicy
 
@@ -44,6 +47,33 @@ class Forecast(msgspec.Struct, frozen=True):
     """The partition that the job would join, or "" if none applies."""
 
 
+class QuotaHeadroom(msgspec.Struct, frozen=True):
+    """The unused part of a job's quotas, according to the queue leader."""
+
+    units: int = UNBOUNDED
+    """The number of further tasks or gangs that the quotas allow."""
+    exhausted: str = ""
+    """The name of the first exhausted quota, or "" if there is none."""
+
+
+def places_now(
+    job: Job, constraints: tuple[Constraint, ...], view: ClusterView, units: int, seed: int
+) -> dict[str, int]:
+    """Return the number of tasks that would start on each node now, if the quotas allow `units` tasks or gangs."""
+    request, gang = job.spec.request, job.spec.gang
+    if gang is None:
+        return view.place(request, constraints, min(job.placeable, units), seed)
+    amount = request * gang.tasks_per_node
+    candidates = sorted(
+        (view.sort_key(amount, node, seed), node.name)
+        for node in view.nodes()
+        if node.usable and fits(amount, node.free) and first_unmet(constraints, node.labels) is None
+    )
+    if len(candidates) < gang.nodes:
+        return {}
+    return {name: gang.tasks_per_node for _, name in candidates[: gang.nodes]}
+
+
 def start_in_s(
     spec: JobSpec, job_policy: JobPolicy, view: ClusterView, releases: ReleaseEstimates, now: float
 ) -> float | None:
@@ -51,7 +81,7 @@ def start_in_s(
 
     The search considers the present and each later start or end of a reservation.
     """
-    from_s = now
+    from_s = max(now, job_policy.wall.to_monotonic(spec.queueing.begin_unix_s)) if spec.queueing.begin_unix_s else now
     for _ in range(BOUNDARIES_MAX):
         if not any(job_policy.pending_reasons(spec, from_s)):
             free_s = _earliest_capacity_s(spec, job_policy.constraints(spec, from_s), view, releases)
@@ -96,3 +126,17 @@ def find_stranded(
     for claim in claims:
         view.release(claim)
     return stranded
+
+
+def with_verdict(plan: ServiceView, forecast: Forecast) -> ServiceView:
+    """Add to a deployment plan whether it would fail or wait, given the forecast for one new instance."""
+    why = forecast.why
+    causes = why.summary.partition(" waiting: ")[2] or why.summary
+    if why.fits_no_node:
+        return msgspec.structs.replace(plan, would_fail=causes)
+    # A replaced instance releases its capacity and quota, so a shortage of those need not delay its replacement.
+    replaces = any(each.action == "replace" for each in plan.instances)
+    freed = replaces and (why.short or why.quota) and not (forecast.never or why.unschedulable)
+    if forecast.start_in_s is not None or freed:
+        return plan
+    return msgspec.structs.replace(plan, warnings=(*plan.warnings, f"a new instance would wait: {causes}"))

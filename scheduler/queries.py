@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from scheduler.components import Components
 from scheduler.executor.learning import TaskNeed
 from scheduler.executor.orphans import ORPHANED_REASON
-from scheduler.forecast import Forecast, find_stranded, start_in_s
+from scheduler.forecast import Forecast, QuotaHeadroom, find_stranded, places_now, start_in_s
 from scheduler.held_jobs import held_jobs
 from scheduler.home.dependencies import format_dependency
 from scheduler.home.explain import explain, unschedulable_reasons
@@ -21,6 +21,7 @@ from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobKind, JobRecord, JobSpec, State
 from scheduler.model.job_id import home_number
 from scheduler.model.job_warning import JobWarning, WarningCode
+from scheduler.model.messages import Draws
 from scheduler.model.ranges import Ranges
 from scheduler.model.resources import Resources
 from scheduler.model.service import Instance
@@ -33,7 +34,7 @@ from scheduler.model.validate import validate
 from scheduler.placement.requirements import RUNTIME, requirements
 from scheduler.services.projects import project_of
 from scheduler.settings.job_policy import RESERVED_AS
-from scheduler.settings.quotas import describe_exceeded_quotas
+from scheduler.settings.quotas import describe_exceeded_quotas, quota_demands
 from scheduler.snapshot import NodeSnapshot, copy_jobs, copy_node
 from scheduler.views import (
     HeldTask,
@@ -290,23 +291,41 @@ class Queries:
         held = self.parts.executor.allocations().items()
         return {id_: each.frozen_for.job for id_, each in held if each.frozen_for is not None}
 
-    def forecast(self, owner: str, spec: JobSpec, now: float) -> Forecast:
-        """Predict where and when a job would start. Raises InvalidSpec if this owner could not submit it."""
+    def quota_draws(self, owner: str, spec: JobSpec, now: float) -> Draws:
+        """Return the quota amounts that one task or gang of a new job would use. Raises InvalidSpec like `forecast`."""
+        spec = self.validate_for(owner, spec, self.parts.clock.unix_s(now))
+        return quota_demands(self.parts.settings.settings, owner, spec)
+
+    def quota_headroom(self, draws: Draws) -> QuotaHeadroom:
+        """Return how many more times `draws` fits in its quotas. Only the queue leader tracks their usage."""
+        quotas = self.parts.leader.waitlist.quotas
+        return QuotaHeadroom(quotas.units_left(draws), quotas.exhausted_quota(draws))
+
+    def forecast(self, owner: str, spec: JobSpec, now: float, headroom: QuotaHeadroom | None = None) -> Forecast:
+        """Predict where and when a job would start. Raises InvalidSpec if this owner could not submit it.
+
+        `headroom` is the result of `quota_headroom` at the queue leader. Without it, quota usage is not considered.
+        """
+        headroom = headroom or QuotaHeadroom()
         unix_s = self.parts.clock.unix_s(now)
         spec = self.validate_for(owner, spec, unix_s)
         job = Job(JobRecord(0, owner, spec, unix_s), now)
-        job.pending_reasons = tuple(block for block, _ in self.parts.job_policy.pending_reasons(job.spec, now))
+        job.pending_reasons = tuple(self.parts.home.eligibility.preview_reasons(owner, spec, now))
+        job.queue_status.quota = headroom.exhausted
         constraints = self.parts.job_policy.constraints(spec, now)
         leader, client = self.parts.leader, self.parts.home.queue_client
         waiting = leader.waitlist.waiting if leader.leading else client.waiting
         placements = {}
         never = any(describe_exceeded_quotas(self.parts.settings.settings, owner, spec))
-        if not never and not job.pending_reasons and not waiting and spec.gang is None:
-            placements = self.parts.view.place(spec.request, constraints, job.placeable, self._seed)
+        blocked = (
+            never or not headroom.units or any(each.kind in ("hold", "dependency") for each in job.pending_reasons)
+        )
+        if not blocked and not job.pending_reasons and not waiting:
+            placements = places_now(job, constraints, self.parts.view, headroom.units, self._seed)
         in_s = start_in_s(spec, self.parts.job_policy, self.parts.view, self.parts.releases, now)
         return Forecast(
             placements,
-            None if never else in_s,
+            None if blocked else in_s,
             waiting,
             explain(
                 job,

@@ -328,6 +328,7 @@ class Assembly:
             image_required="rootfs" in build_base.runtime.features,
             volumes=build_base.volumes,
             require_space=build_base.new_work.require,
+            peers=build_base.peers,
         )
 
     def _service_control(self, home: HomeService, build_base: BaseParts) -> ServiceControl:

@@ -15,12 +15,13 @@ import msgspec
 import trio
 from trio.lowlevel import ParkingLot
 
-from node.base.errors import InvalidValue
+from node.base.errors import InvalidValue, PeerError
 from node.base.security.job_secrets import JobSecrets
 from node.containers.images.exchange import ImageExchange
 from node.containers.volumes.user_volumes import UserVolumes
 from node.driver.driver import SchedulerDriver
-from scheduler.forecast import Forecast
+from node.peers.rpc import Peers
+from scheduler.forecast import Forecast, QuotaHeadroom, with_verdict
 from scheduler.home.explain import Explanation
 from scheduler.home.updates import UpdateStatus
 from scheduler.model.events import (
@@ -32,10 +33,15 @@ from scheduler.model.events import (
     UpdateJob,
 )
 from scheduler.model.job import Constraint, JobSpec, Operator, State
+from scheduler.model.messages import Draws
 from scheduler.model.schedule import Schedule, ScheduleView
 from scheduler.model.service import ServiceView
 from scheduler.model.spec.user import HOST_IMAGE
+from scheduler.services.instance_spec import instance_spec
 from scheduler.settings.job_policy import NODE
+
+HEADROOM_METHOD = "quotas.headroom"
+LEADER_TIMEOUT_S = 5.0
 
 
 class HomeService:
@@ -50,6 +56,7 @@ class HomeService:
         image_required: bool,
         volumes: UserVolumes | None = None,
         require_space: Callable[[], None] = lambda: None,
+        peers: Peers | None = None,
     ) -> None:
         """Create the service. `require_space` must raise DiskFull if no new work can be stored."""
         self.machine = driver.machine
@@ -62,6 +69,9 @@ class HomeService:
         self._volumes = volumes
         self._require_space = require_space
         self._waiting: dict[int, ParkingLot] = defaultdict(ParkingLot)
+        self._peers = peers
+        if peers is not None:
+            peers.register(HEADROOM_METHOD, self._on_quota_headroom)
 
     async def submit(self, owner: str, spec: JobSpec, key: str = "") -> int:
         """Submit a job and return its ID. From then on the job survives a crash of this node.
@@ -157,18 +167,45 @@ class HomeService:
         if event.spec.files.personal_volumes:
             self._dry_run(msgspec.structs.replace(event, plan=True))
             await self._provide_volumes(event.owner, event.spec, dry_run=event.plan)
-        return cast("ServiceView", await self.request(event))
+        view = cast("ServiceView", await self.request(event))
+        if event.plan and (view.starts or any(each.action == "replace" for each in view.instances)):
+            spec = instance_spec(view.service, view.service.version)
+            return with_verdict(view, await self._forecast_resolved(event.owner, spec))
+        return view
 
     async def forecast(self, owner: str, spec: JobSpec) -> Forecast:
         """Predict how a job would be scheduled. Raises the same errors as a submission."""
         self._require_space()
         spec = await self.resolve_spec(owner, spec)
         self.machine.parts.home.intake.check(SubmitJob(owner, spec, time.time()))
+        return await self._forecast_resolved(owner, spec)
+
+    async def _quota_headroom(self, owner: str, spec: JobSpec) -> QuotaHeadroom | None:
+        """Request the unused part of a job's quotas from the queue leader. Return None if it cannot report that."""
+        draws, leader = self.machine.quota_draws(owner, spec, trio.current_time()), self.machine.leader
+        if not draws or self._peers is None or leader == self.machine.parts.node:
+            return self.machine.quota_headroom(draws)
+        try:
+            response = await self._peers.call(leader, HEADROOM_METHOD, msgspec.msgpack.encode(draws), LEADER_TIMEOUT_S)
+            return msgspec.msgpack.decode(response, type=QuotaHeadroom)
+        except (PeerError, msgspec.DecodeError):  # Earlier releases do not have this method.
+            return None
+
+    async def _on_quota_headroom(self, _sender: str, body: bytes) -> bytes:
+        await trio.lowlevel.checkpoint()
+        return msgspec.msgpack.encode(self.machine.quota_headroom(msgspec.msgpack.decode(body, type=Draws)))
+
+    async def _forecast_resolved(self, owner: str, spec: JobSpec) -> Forecast:
         if nodes := set((await self._provide_volumes(owner, spec, dry_run=True)).values()):
             at_volumes = Constraint(NODE, Operator.IN, tuple(nodes))
             spec = msgspec.structs.replace(spec, constraints=(*spec.constraints, at_volumes))
         missing = await self._volumes.describe_missing(owner, spec) if self._volumes is not None else ""
-        forecast = self.machine.forecast(owner, spec, trio.current_time())
+        headroom = await self._quota_headroom(owner, spec)
+        forecast = self.machine.forecast(owner, spec, trio.current_time(), headroom)
+        if headroom is None:
+            summary = f"{forecast.why.summary}; the queue leader did not report the usage of quotas and licences"
+            why = msgspec.structs.replace(forecast.why, summary=summary)
+            forecast = msgspec.structs.replace(forecast, places={}, why=why)
         if not missing:
             return forecast
         why = msgspec.structs.replace(forecast.why, summary=f"the volume {missing}", fitting=0, unfit=(missing,))

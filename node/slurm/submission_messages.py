@@ -167,6 +167,9 @@ def expected_start(body: Mapping[str, Any], forecast: Mapping[str, Any]) -> str:
     Raises SubmissionRejected if it never would.
     """
     if not forecast.get("places") and forecast.get("start_in_s") is None:
+        waits = any(each["kind"] in ("limit", "hold", "dependency") for each in forecast.get("reasons", ()))
+        if waits and not forecast.get("never") and not forecast.get("unschedulable"):
+            return f"Job 0 would be accepted, but its start time is unknown: {forecast['summary']}"
         raise SubmissionRejected(f"allocation failure: {_unschedulable_cause(forecast) or forecast['summary']}")
     start_time = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(time.time() + (forecast.get("start_in_s") or 0)))
     partition = forecast.get("partition") or (body.get("queueing") or {}).get("partition") or DEFAULT_PARTITION

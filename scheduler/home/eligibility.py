@@ -131,6 +131,25 @@ class Eligibility(Component):
             self._timers.set(("eligibility", job.id), min(*self._recheck_times, fx.now + RECHECK_S))
         return job
 
+    def preview_reasons(self, owner: str, spec: JobSpec, now: float) -> Iterator[PendingReason]:
+        """Yield the pending reasons that a new job would have, without changing anything.
+
+        A dependency on a job of another home counts as unsatisfied unless this home already watches that job.
+        """
+        queueing = spec.queueing
+        if queueing.hold:
+            yield PendingReason("hold", "the job would be held until it is released")
+        if owner in self._job_policy.suspended:
+            yield PendingReason("hold", OWNER_SUSPENDED)
+        if queueing.begin_unix_s > self._clock.unix_s(now):
+            yield PendingReason("begin", f"scheduled to start at {format_time(queueing.begin_unix_s)}")
+        yield from (reason for reason, _ in self._job_policy.pending_reasons(spec, now))
+        states = [evaluate(each, self.job_watches.peek(each.job, owner, now), now) for each in queueing.after]
+        if states and (outcome := combine(states, queueing.after_any)) is not DependencyState.MET:
+            prefix = "a dependency can never be satisfied:" if outcome is DependencyState.NEVER else "depends on"
+            unmet = (each for each, state in zip(queueing.after, states, strict=True) if state is outcome)
+            yield PendingReason("dependency", f"{prefix} {', '.join(map(format_dependency, unmet))}")
+
     def changed(self, fx: Effects, job: Job) -> None:
         """Record a local job's start time if all its tasks have started, and notify the jobs that depend on it."""
         if job.begun_s is None and job.all_started:

@@ -91,6 +91,12 @@ class Explanation(msgspec.Struct, frozen=True):
     quota_reason: str = ""
     """The reason why `quota` blocks the job. Nodes of earlier releases omit it."""
 
+    @property
+    def fits_no_node(self) -> bool:
+        """Whether every node is too small for a task or excluded by a constraint, which fails a deployment."""
+        too_small = max((each.never for each in self.short), default=0)
+        return 0 < self.nodes <= too_small + sum(count for _, count in self.constraints)
+
 
 DescribeUnavailable = Callable[[Job, str, float], str]
 """Describes why a node is unavailable and what will happen to the job's tasks on it.

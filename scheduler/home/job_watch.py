@@ -58,6 +58,11 @@ class JobWatches(Component):
         """Return the known status of a job that one of this owner's local jobs depends on."""
         return self._progress.get((job_id, owner))
 
+    def peek(self, job_id: int, owner: str, now: float) -> JobProgress | None:
+        """Return the status of a local or already watched job, without starting to watch it."""
+        resolved = self._resolve_for_owner(job_id, owner)
+        return self.progress(job_id, owner) if resolved is None else _progress(*resolved, now)
+
     def is_final(self, job_id: int, owner: str) -> bool:
         """Return whether the status of a watched job is complete and can no longer change."""
         return (job_id, owner) in self._progress and (job_id, owner) not in self._open

@@ -190,6 +190,8 @@ class ServiceView(msgspec.Struct, frozen=True, gc=False):
     """In a dry run, the fields that would change."""
     warnings: tuple[str, ...] = ()
     """Warnings about possibly unintended parts of the deployed spec."""
+    would_fail: str = ""
+    """In a dry run, the reason why the deployment would fail, or "" if none is known."""
 
 
 Instances = Annotated[tuple[Instance, ...], msgspec.Meta(max_length=INSTANCES_MAX)]

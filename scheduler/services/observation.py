@@ -110,8 +110,7 @@ class ServiceObserver(Component):
             waits_s, explained = now - job.since_s, self._jobs.explain(job.id)
             behind = explained.position > 0
             reason = explained.summary.partition(": ")[2] or explained.summary
-            never = max((each.never for each in explained.short), default=0) + sum(n for _, n in explained.constraints)
-            unschedulable = waits_s >= UNSCHEDULABLE_AFTER_S and 0 < explained.nodes <= never
+            unschedulable = waits_s >= UNSCHEDULABLE_AFTER_S and explained.fits_no_node
         elif not is_ready:
             waits_s = self._no_capacity_s(job, now)
             # Omit the remaining seconds, which would count as a change each time.

@@ -560,6 +560,7 @@ class ServiceDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `failed_version`, `failed_reason`: the last failed deployment and its cause.
     - `leaving`: the number of instances that are stopping.
     - `starts`, `changes`: in a deployment plan, the number of additional instances and the fields that differ.
+    - `would_fail`: in a deployment plan, the reason why the deployment would fail. It is absent if none is known.
     - `warnings`: possible mistakes in the deployment or in the placement of its instances.
     """
 
@@ -584,6 +585,7 @@ class ServiceDocument(msgspec.Struct, frozen=True, kw_only=True):
     instances: list[InstanceDocument]
     starts: int = 0
     changes: list[str] = []
+    would_fail: str | msgspec.UnsetType = msgspec.UNSET
     warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 

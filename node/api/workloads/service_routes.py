@@ -124,7 +124,11 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
         except InvalidSpec as error:
             raise InvalidValue(body_field(error.field), error.value, error.expected) from None
         warnings = [*view.warnings, *permission_warnings, *image_warnings(context.services, [full_spec])]
-        return msgspec.structs.replace(document(context, view), warnings=list(map(str, warnings)) or msgspec.UNSET)
+        return msgspec.structs.replace(
+            document(context, view),
+            warnings=list(map(str, warnings)) or msgspec.UNSET,
+            would_fail=view.would_fail or msgspec.UNSET,
+        )
 
     return await at_controller(context, key, handle_locally, specs=(spec,))
 

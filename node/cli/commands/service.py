@@ -264,7 +264,7 @@ def deploy(
         response = send(_path(name), body, owner=owner, plan=1 if plan else None).json()
     output.print_warnings(response)
     if plan:
-        output.print_json(response) if as_json else print(plan_text(name, response))
+        _report_plan(name, response, as_json=as_json)
         return
     wait = partial(_wait_and_report, agents, response["name"], owner, response, as_json=as_json)
     if DEFERRED_WAITS not in context.meta:
@@ -446,6 +446,15 @@ def remove(names: tuple[str, ...], owner: str | None) -> None:
     """
     agents = connect.agents()
     for_each(names, lambda name: agents.delete(_path(name), owner=owner))
+
+
+def _report_plan(name: str, plan: dict[str, Any], *, as_json: bool) -> None:
+    """Print a deployment plan. Raises CommandError if the deployment would fail."""
+    output.print_json(plan) if as_json else print(plan_text(name, plan))
+    if reason := plan.get("would_fail"):
+        raise CommandError(
+            f"Deployment of version {plan['version']} of {name} would fail: {printable(reason)}", TASK_FAILED
+        )
 
 
 def plan_text(name: str, plan: dict[str, Any]) -> str:

@@ -200,3 +200,10 @@ def test_scaling_to_zero_waits_until_the_instances_have_exited(fofoca: Callable[
 def test_service_that_is_scaled_to_zero_is_reported_as_stopped(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("POST", f"{PATH}/scale", service(2, replicas=0, ready=0, instances=[]))
     assert fofoca("service", "scale", "web", "0").out == "web: version 2, stopped\n"
+
+
+def test_plan_exits_with_code_1_if_the_deployment_would_fail(fofoca: Callable[..., Any], agent: Any) -> None:
+    agent.prepare("PATCH", f"{PATH}?plan=1", service(2, "updating", would_fail="insufficient cpu"))
+    result = fofoca("service", "deploy", "web", "--image", "shop", "--plan")
+    assert result.code == 1
+    assert "Deployment of version 2 of web would fail: insufficient cpu" in result.err

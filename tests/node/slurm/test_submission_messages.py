@@ -175,3 +175,9 @@ def test_partition_time_limit_is_shown_in_slurms_format() -> None:
     error = InvalidValue("time_limit_s", 18000.0, "Partition compute allows at most 7200 seconds.")
     document = {"detail": str(error), "field": "time_limit_s", "value": 18000.0}
     assert "allows at most 2:00:00." in str(rejection_for(ApiProblem(400, document)))
+
+
+@pytest.mark.parametrize("kind", ["limit", "hold", "dependency"])
+def test_dry_run_accepts_a_job_that_would_wait(kind: str) -> None:
+    forecast = {"places": {}, "start_in_s": None, "summary": "the cause", "reasons": [{"kind": kind}]}
+    assert expected_start({}, forecast) == "Job 0 would be accepted, but its start time is unknown: the cause"

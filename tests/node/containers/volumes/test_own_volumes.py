@@ -22,7 +22,7 @@ from node.containers.volumes.registry import VOLUMES_PER_OWNER_MAX, UserVolume, 
 from node.containers.volumes.user_volumes import UserVolumes
 from node.driver.home_service import HomeService
 from scheduler.model.errors import InvalidSpec, OwnerOverloaded
-from scheduler.model.events import DeployService, ResourcesMeasured, SetSetting
+from scheduler.model.events import DeployService, Drain, ResourcesMeasured, SetSetting
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.resources import Resources
@@ -198,3 +198,13 @@ async def test_job_with_volumes_on_two_nodes_is_refused_with_their_locations(tmp
         with pytest.raises(InvalidValue, match="but v1 is on n1, v2 is on n2") as refusal:
             await home.submit("ana", using("v1", "v2"))
         assert refusal.value.value == "v2"
+
+
+async def test_plan_warns_about_a_volume_on_a_drained_node(tmp_path: Path) -> None:
+    async with home_with_volumes(tmp_path) as (home, _):
+        assert not (await home.deploy(replace(service(), plan=True))).warnings
+        await home.submit("ana", using("service"))
+        await home.request(Drain(None, 0.0))
+        plan = await home.deploy(replace(service(), plan=True))
+        assert not plan.would_fail
+        assert "a new instance would wait: 1 node cordoned" in plan.warnings[0]

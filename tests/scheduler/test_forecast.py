@@ -1,0 +1,71 @@
+"""Dry runs of jobs and deployments agree with the real requests."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from scheduler.forecast import Forecast, with_verdict
+from scheduler.model.job import JobSpec, State
+from scheduler.model.resources import Resources
+from scheduler.model.settings import Licence, User
+from scheduler.model.spec.gang import Gang
+from scheduler.model.spec.queueing import After, Dependency, Queueing
+from scheduler.services.instance_spec import instance_spec
+from tests.scheduler.queue.test_preemption import set_setting
+from tests.scheduler.services.test_services import ServiceCluster, version
+from tests.scheduler.test_whole_cluster import SPEC, Cluster
+
+
+def forecast(cluster: Cluster, spec: JobSpec, owner: str = "user") -> Forecast:
+    agent, now = cluster.agent("n2"), cluster.world.hosts["n2"].clock()
+    headroom = cluster.agent(agent.leader).quota_headroom(agent.quota_draws(owner, spec, now))
+    return agent.forecast(owner, spec, now, headroom)
+
+
+@pytest.mark.parametrize("gang", [None, Gang(nodes=2)])
+@pytest.mark.parametrize("quota", ["user/user", "licence/solver"])
+def test_forecast_reports_a_quota_in_use(quota: str, gang: Gang | None) -> None:
+    cluster, tasks = Cluster(run_mean_s=1e6), gang.size if gang else 1
+    licensed = quota.startswith("licence")
+    set_setting(
+        cluster, quota, Licence(count=tasks) if licensed else User(cpu_milli_max=tasks * SPEC.request.cpu_milli)
+    )
+    cluster.run(5)
+    spec = replace(SPEC, gang=gang, queueing=Queueing(licences={"solver": 1} if licensed else {}))
+    assert sum(forecast(cluster, spec).places.values()) == tasks
+    first = cluster.submit("n3", spec)
+    cluster.run(10)
+    predicted = forecast(cluster, spec)
+    second = cluster.submit("n3", spec)
+    cluster.run(10)
+    assert [cluster.agent("n3").job_state(each) for each in (first, second)] == [State.RUNNING, State.PENDING]
+    assert (predicted.places, predicted.start_in_s) == ({}, None)
+    assert predicted.why.quota == cluster.agent("n3").explain(second).quota == quota
+
+
+def test_forecast_reports_holds_dependencies_and_start_times() -> None:
+    cluster = Cluster(run_mean_s=1e6)
+    after = (Dependency(kind=After.OK, job=cluster.submit("n2")),)
+    for queueing, kind in ((Queueing(hold=True), "hold"), (Queueing(after=after), "dependency")):
+        predicted = forecast(cluster, replace(SPEC, queueing=queueing))
+        assert (predicted.places, predicted.start_in_s, predicted.why.blocks[0].kind) == ({}, None, kind)
+    cluster.run(10)
+    satisfied = Queueing(after=(replace(after[0], kind=After.AFTER),))
+    assert forecast(cluster, replace(SPEC, queueing=satisfied)).places
+    begin = Queueing(begin_unix_s=cluster.world.hosts["n2"].unix() + 600)
+    predicted = forecast(cluster, replace(SPEC, queueing=begin))
+    assert (predicted.places, predicted.start_in_s) == ({}, pytest.approx(600, abs=5))
+
+
+@pytest.mark.parametrize(("cpu_milli", "fails"), [(100, False), (99_000, True)])
+def test_plan_fails_only_if_the_deployment_fails(cpu_milli: int, fails: bool) -> None:
+    cluster = ServiceCluster()
+    spec = replace(version(1), request=Resources(cpu_milli, version(1).request.memory_bytes))
+    plan = cluster.request(cluster.deploy_event(spec, plan=True))
+    predicted = cluster.agent("n1").forecast("ana", instance_spec(plan.service, 1), cluster.world.hosts["n1"].clock())
+    plan = with_verdict(plan, predicted)
+    cluster.request(cluster.deploy_event(spec))
+    cluster.advance(20.0)
+    assert bool(plan.would_fail) == bool(cluster.show().service.failed) == fails
+    assert not plan.warnings
