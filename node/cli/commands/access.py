@@ -169,7 +169,11 @@ def token_revoke(ids: tuple[str, ...]) -> None:
             heading = f"fofoca: the token is revoked, but these workloads of {name} keep running:"
             print(heading, *lines, advice, sep="\n", file=sys.stderr)
         if not revoked.get("name"):
-            print("fofoca: No node has seen this token. If it exists, it is now revoked.", file=sys.stderr)
+            print(
+                "fofoca: The token is revoked. No node has seen this token in use, so check the ID if "
+                "someone has used the token.",
+                file=sys.stderr,
+            )
 
 
 def _revoke(text: str, agents: Agents) -> ApiResponse:
