@@ -16,11 +16,14 @@ from typing import IO, cast
 
 from node.base.errors import ClientError
 from node.cli.commands.cp import BLOCK_BYTES, finish
+from node.cli.volume_helper import MOUNT_POINT
 from node.command_support.exec_session import ExecSession
 from node.command_support.exit_codes import TASK_FAILED, CommandError
 
 _ZSTD = re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")
 _TAR_MAGIC_OFFSET = 257
+_BAD_ARCHIVE = re.compile(r"(empty|truncated|invalid) header|bad checksum|empty file|unexpected end of data")
+"""The messages with which `tarfile` rejects its input."""
 
 
 class _Input(io.RawIOBase):
@@ -61,6 +64,23 @@ def _decompressing_reader(source: _Input) -> Callable[[int], bytes] | None:
     return read
 
 
+def _finish_import(session: ExecSession, volume: str) -> None:
+    """Wait until the archive is extracted. Raises CommandError that names the volume instead of its mount point."""
+    try:
+        finish(session, lambda _data: None)
+    except CommandError as error:
+        reason = str(error).removeprefix(f"{MOUNT_POINT}: ").rstrip(".")
+        if _BAD_ARCHIVE.fullmatch(reason):
+            reason = "the input is not a tar archive, or is truncated. Check the archive with `tar -t`"
+        elif reason.endswith(": Is a directory"):
+            name = reason.removesuffix(": Is a directory")
+            reason = (
+                f"{name} is a file in the archive, but a directory in the volume. Remove the directory, or import "
+                "into a new volume"
+            )
+        raise CommandError(f"Cannot import into the volume {volume}: {reason}.", error.code) from None
+
+
 def put_archive(session: ExecSession, volume: str) -> None:
     """Send standard input to a session that extracts a tar stream. Raises CommandError if it is empty or damaged."""
     source = _Input(sys.stdin.fileno())
@@ -73,7 +93,7 @@ def put_archive(session: ExecSession, volume: str) -> None:
     decompress = _decompressing_reader(source)
     if decompress is None:
         session.feed(source.read)
-        finish(session, lambda _data: None)
+        _finish_import(session, volume)
         return
     errors: list[Exception] = []
 
@@ -86,7 +106,7 @@ def put_archive(session: ExecSession, volume: str) -> None:
 
     feeder = session.feed(read)
     try:
-        finish(session, lambda _data: None)
+        _finish_import(session, volume)
         feeder.join()
         while not errors and read(BLOCK_BYTES):  # the checksum follows the end of the tar stream
             pass

@@ -131,7 +131,7 @@ def test_volume_is_shared_by_name_only_among_its_owners_jobs(lab: CommandLine) -
     assert run_with_volume(bo, "data", "ls /data") == ""
     assert (list(volumes(ana)), list(volumes(bo))) == (["data"], ["data"])
     assert "Only operators can act on behalf of ana" in bo("volume", "rm", "data", "--owner", "ana").err
-    assert bo.ok("volume", "ls", "--owner", "ana", "--json").json == []
+    assert "Only operators can list the volumes of ana" in bo("volume", "ls", "--owner", "ana").err
     bo.ok("volume", "rm", "data")
     assert (list(volumes(ana)), list(volumes(bo))) == (["data"], [])
 
@@ -324,6 +324,7 @@ def test_service_waits_for_its_missing_volume_until_it_is_removed(lab: CommandLi
     assert missing in lab.ok("events", "--kind", "volume.missing").out
     assert "rows" not in lab.ok("nodes", "--json").out, "other users can read this"
     assert not list(data.glob("volumes/*/rows"))
+    assert "add --lost" in lab("volume", "rm", "rows").err
     lab.ok("volume", "rm", "--lost", "rows")
     eventually("it starts empty", lambda: lab("exec", "db", "--", "cat", "/data/x").out == "started\n", 60)
     lab.ok("service", "rm", "db")

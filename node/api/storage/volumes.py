@@ -64,7 +64,7 @@ async def list_volumes(context: RequestContext) -> list[VolumeDocument]:
     Parameter("lost", ("no", "yes"), "forget a volume that is missing, or whose node is permanently gone"),
 )
 async def remove(context: RequestContext) -> VolumeDocument:
-    """Delete a user volume and all its data. Responds with 409 while a task uses it."""
+    """Delete a user volume and all its data. Responds with 409 if it is in use, or missing without `lost`."""
     volumes, name = context.services.volumes, context.path("name")
     owner, lost = context.owner_named(), context.flag("lost")
     known = volumes.registry.get(owner, name)
@@ -87,6 +87,11 @@ async def remove(context: RequestContext) -> VolumeDocument:
         document = _document(context, known)
         if lost and volumes.has_directory(owner, name):
             raise Conflict(f"Volume {name} is not lost: node {node} is running and has it. To delete it, omit --lost.")
+        if document.missing and not lost:
+            raise Conflict(
+                f"Cannot delete volume {name}: it is missing on {node}. Mount or restore its disk, or add --lost to "
+                "give up its data. Waiting tasks then start on an empty volume."
+            )
         if document.used_by and not document.missing:
             raise Conflict(
                 f"Cannot delete volume {name}: it is in use by {abbreviate_list(document.used_by, 5)}. "

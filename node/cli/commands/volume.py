@@ -56,7 +56,13 @@ def _note(listed: dict[str, Any]) -> str:
 ))  # fmt: skip
 def list_volumes(owner: str | None) -> Any:
     """List your volumes and the node that stores each one. Operators see the volumes of all users."""
-    return connect.agents().get("/v1/volumes", owner=owner).json()
+    agents = connect.agents()
+    listed = agents.get("/v1/volumes", owner=owner).json()
+    if owner and not listed:  # The API also returns an empty list to a caller who may not see the owner's volumes.
+        caller = agents.get("/v1/version").json()
+        if owner != caller["user"] and caller["role"] not in ("operator", "admin"):
+            raise CommandError(f"Only operators can list the volumes of {owner}. Omit --owner to list your own.")
+    return listed
 
 
 @volume.command("rm", short_help="Delete volumes and their data.")

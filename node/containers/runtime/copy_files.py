@@ -98,7 +98,13 @@ def put(path: str) -> None:
                 if entry.islnk():
                     entry.linkname = f"{name}/{entry.linkname.partition('/')[2]}"
             target, mode = os.path.join(directory or "/", entry.name.lstrip("/")), entry.mode
-            _replace(tar, entry, directory or "/")
+            try:
+                _replace(tar, entry, directory or "/")
+            except OSError as error:
+                if not error.strerror or os.path.normpath(target) == os.path.normpath(path):
+                    raise
+                # `main` prints only the destination, which does not identify the entry.
+                raise OSError(error.errno, f"{os.path.relpath(target, path)}: {error.strerror}") from None
             _restore_mode(target, mode, entry)
             if entry.isdir():
                 directory_times.append((target, entry.mtime))

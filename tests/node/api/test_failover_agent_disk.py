@@ -57,3 +57,17 @@ async def test_image_names_are_not_pruned_while_the_host_may_use_them(failed_ove
             await client.put(f"/v1/images/app:{tag}", content=tag.encode())
         pruned = await client.delete("/v1/images?keep_last=1")
     assert (pruned.json()["names"], pruned.headers["x-fofoca-missing"]) == ([], "n3")
+
+
+@pytest.mark.parametrize("node", ["n1", "n2"])
+async def test_volume_missing_on_a_running_host_is_removed_only_with_lost(failed_over, node, monkeypatch):
+    monkeypatch.setattr(failed_over["n1"].jobs, "allocations", list, raising=False)
+    for each in failed_over.nodes.values():
+        each.services.volumes.registry.merge([UserVolume("ana", "rows", "n1", 1, created=True)])
+    registry = failed_over["n1"].services.volumes.registry
+    async with failed_over[node].client() as client:
+        refused = await client.delete("/v1/volumes/rows")
+        assert (refused.status_code, "add --lost" in refused.json()["detail"]) == (409, True)
+        assert registry.get("ana", "rows") is not None
+        assert (await client.delete("/v1/volumes/rows?lost=yes")).status_code == 200
+        assert registry.get("ana", "rows") is None
