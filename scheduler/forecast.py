@@ -2,7 +2,8 @@
 
 The forecast is read-only and uses the same rules as a real submission. It is the earliest time at which enough capacity
 is expected to be free, based on the time limits of running tasks. Jobs that are ahead in the queue can only delay the
-start.
+start. For a job that may preempt, it is the time at which the job could start if every running task were preempted.
+Reports omit the tasks that have not reached their minimum run time, so they give no tighter bound.
 """
 
 from __future__ import annotations
@@ -45,6 +46,8 @@ class Forecast(msgspec.Struct, frozen=True):
     """Whether the job alone exceeds a quota, so that waiting would not help."""
     partition: str = ""
     """The partition that the job would join, or "" if none applies."""
+    needs_preemption: bool = False
+    """Whether the job can start as early as `start_in_s` only by preempting lower-tier tasks."""
 
 
 class QuotaHeadroom(msgspec.Struct, frozen=True):
@@ -75,16 +78,17 @@ def places_now(
 
 
 def start_in_s(
-    spec: JobSpec, job_policy: JobPolicy, view: ClusterView, releases: ReleaseEstimates, now: float
+    spec: JobSpec, job_policy: JobPolicy, view: ClusterView, releases: ReleaseEstimates, now: float, preempts: bool
 ) -> float | None:
     """Return the time until a job could start, or None if there is no estimate.
 
-    The search considers the present and each later start or end of a reservation.
+    The search considers the present and each later start or end of a reservation. If `preempts` is true, running
+    tasks do not delay the start.
     """
     from_s = max(now, job_policy.wall.to_monotonic(spec.queueing.begin_unix_s)) if spec.queueing.begin_unix_s else now
     for _ in range(BOUNDARIES_MAX):
         if not any(job_policy.pending_reasons(spec, from_s)):
-            free_s = _earliest_capacity_s(spec, job_policy.constraints(spec, from_s), view, releases)
+            free_s = _earliest_capacity_s(spec, job_policy.constraints(spec, from_s), view, releases, preempts)
             if free_s < inf:
                 return max(from_s, free_s) - now
         from_s = job_policy.reservations(from_s)[1] + BOUNDARY_MARGIN_S
@@ -94,14 +98,14 @@ def start_in_s(
 
 
 def _earliest_capacity_s(
-    spec: JobSpec, constraints: tuple[Constraint, ...], view: ClusterView, releases: ReleaseEstimates
+    spec: JobSpec, constraints: tuple[Constraint, ...], view: ClusterView, releases: ReleaseEstimates, preempts: bool
 ) -> float:
     """Return the earliest time at which enough nodes are expected to have capacity for one task, or for a whole
     gang.
     """
     amount = spec.request * (spec.gang.tasks_per_node if spec.gang else 1)
     times = sorted(
-        releases.earliest_free_s(node, amount)
+        -inf if preempts and fits(amount, node.largest) else releases.earliest_free_s(node, amount)
         for node in view.nodes()
         if node.usable and first_unmet(constraints, node.labels) is None
     )
@@ -137,6 +141,7 @@ def with_verdict(plan: ServiceView, forecast: Forecast) -> ServiceView:
     # A replaced instance releases its capacity and quota, so a shortage of those need not delay its replacement.
     replaces = any(each.action == "replace" for each in plan.instances)
     freed = replaces and (why.short or why.quota) and not (forecast.never or why.unschedulable)
-    if forecast.start_in_s is not None or freed:
+    if freed or (forecast.start_in_s is not None and not forecast.needs_preemption):
         return plan
-    return msgspec.structs.replace(plan, warnings=(*plan.warnings, f"a new instance would wait: {causes}"))
+    unless = " unless it can preempt lower-tier tasks" if forecast.needs_preemption else ""
+    return msgspec.structs.replace(plan, warnings=(*plan.warnings, f"a new instance would wait{unless}: {causes}"))

@@ -25,7 +25,7 @@ from scheduler.model.messages import Draws
 from scheduler.model.ranges import Ranges
 from scheduler.model.resources import Resources
 from scheduler.model.service import Instance
-from scheduler.model.settings import AnySetting, Partition
+from scheduler.model.settings import AnySetting, Partition, PreemptMode
 from scheduler.model.site import SiteView
 from scheduler.model.spec.queueing import Dependency
 from scheduler.model.task import Allocation, AllocationId
@@ -322,7 +322,10 @@ class Queries:
         )
         if not blocked and not job.pending_reasons and not waiting:
             placements = places_now(job, constraints, self.parts.view, headroom.units, self._seed)
-        in_s = start_in_s(spec, self.parts.job_policy, self.parts.view, self.parts.releases, now)
+        policy, view, releases = self.parts.job_policy, self.parts.view, self.parts.releases
+        in_s = unaided_s = start_in_s(spec, policy, view, releases, now, preempts=False)
+        if self.parts.settings.settings.preemption.mode is not PreemptMode.OFF and policy.tier(spec) > 0:
+            in_s = start_in_s(spec, policy, view, releases, now, preempts=True)
         return Forecast(
             placements,
             None if blocked else in_s,
@@ -337,6 +340,7 @@ class Queries:
             ),
             never,
             spec.queueing.partition,
+            needs_preemption=not blocked and in_s != unaided_s,
         )
 
     def feasible_nodes(self, owner: str, spec: JobSpec, now: float) -> list[str]:

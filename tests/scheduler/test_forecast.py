@@ -8,11 +8,12 @@ from msgspec.structs import replace
 from scheduler.forecast import Forecast, with_verdict
 from scheduler.model.job import JobSpec, State
 from scheduler.model.resources import Resources
-from scheduler.model.settings import Licence, User
+from scheduler.model.settings import Licence, PreemptMode, User
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.queueing import After, Dependency, Queueing
 from scheduler.services.instance_spec import instance_spec
-from tests.scheduler.queue.test_preemption import set_setting
+from tests.scheduler.queue.test_preemption import set_setting, tiered_cluster
+from tests.scheduler.queue.test_preemption import spec as whole_node
 from tests.scheduler.services.test_services import ServiceCluster, version
 from tests.scheduler.test_whole_cluster import SPEC, Cluster
 
@@ -69,3 +70,24 @@ def test_plan_fails_only_if_the_deployment_fails(cpu_milli: int, fails: bool) ->
     cluster.advance(20.0)
     assert bool(plan.would_fail) == bool(cluster.show().service.failed) == fails
     assert not plan.warnings
+
+
+@pytest.mark.parametrize("gang", [None, Gang(nodes=2)])
+@pytest.mark.parametrize(
+    ("mode", "partition", "preempts"),
+    [(PreemptMode.REQUEUE, "high", True), (PreemptMode.REQUEUE, "", False), (PreemptMode.OFF, "high", False)],
+)
+def test_preemption_cannot_beat_the_forecast(
+    mode: PreemptMode, partition: str, preempts: bool, gang: Gang | None
+) -> None:
+    # At the time of the forecast, the running tasks have not reached their minimum run time.
+    cluster = tiered_cluster(mode=mode, run_min_s=20.0)
+    for _ in range(2):
+        cluster.submit("n1", whole_node(time_limit_s=3600.0))
+    cluster.run(10)
+    urgent = whole_node(partition, gang=gang)
+    predicted = forecast(cluster, urgent)
+    job = cluster.submit("n2", urgent)
+    cluster.run(40)
+    assert (cluster.agent("n2").job_state(job) is State.RUNNING) == predicted.needs_preemption == preempts
+    assert predicted.start_in_s == (0 if preempts else pytest.approx(3600, abs=60))

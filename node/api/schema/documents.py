@@ -370,7 +370,8 @@ class ForecastDocument(msgspec.Struct, frozen=True, kw_only=True):
     `places` is the number of tasks that would start now on each node. `start_in_s` is the estimated time until there is
     enough capacity, if known. `waiting` is the number of jobs ahead in the queue. `summary` and `reasons` explain the
     prediction. `never` is true if the job alone exceeds a quota, so that waiting would not help. `partition` is
-    the partition that the job would join, or empty if none applies.
+    the partition that the job would join, or empty if none applies. `needs_preemption` is true if the job can start as
+    early as `start_in_s` only by preempting lower-tier tasks.
     """
 
     places: dict[str, int]
@@ -381,6 +382,7 @@ class ForecastDocument(msgspec.Struct, frozen=True, kw_only=True):
     unschedulable: str = ""
     never: bool = False
     partition: str = ""
+    needs_preemption: bool = False
 
 
 class JobStateDocument(msgspec.Struct, frozen=True):

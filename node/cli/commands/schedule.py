@@ -117,11 +117,12 @@ def create(
     return status
 
 
-def summary(status: dict[str, Any]) -> str:
+def summary(status: dict[str, Any], *, dry_run: bool = False) -> str:
     """Return a one-line summary of a schedule."""
     next_run = "paused" if status["paused"] else f"next at {format_local_time(status['next_unix_s'])}"
     activity = f"; {printable(status['doing'])}" if status["doing"] else ""
-    return f"{status['name']}: every {status['every']} ({status['timezone']}), {next_run}{activity}"
+    verb = "would run " if dry_run else ""
+    return f"{status['name']}: {verb}every {status['every']} ({status['timezone']}), {next_run}{activity}"
 
 
 def format_local_time(unix_s: float | None) -> str:

@@ -55,7 +55,7 @@ def submit(
         from node.cli.commands.schedule import create, summary
 
         schedule_status = create(command, given, times, test=test_only)
-        output.print_json(schedule_status) if as_json else print(summary(schedule_status))
+        output.print_json(schedule_status) if as_json else print(summary(schedule_status, dry_run=test_only))
         return
     if schedule_option := next((name for name, value in times.items() if value is not None), None):
         raise click.UsageError(f"--{schedule_option} requires --every.")
@@ -79,6 +79,9 @@ def forecast_text(forecast: dict[str, Any]) -> str:
         return f"would never start; {forecast['summary']}"
     in_s = forecast["start_in_s"]
     when = "start time unknown" if in_s is None else f"would start in {output.duration(in_s)} at the earliest"
+    if forecast.get("needs_preemption"):
+        start = f"in {output.duration(in_s)}" if in_s else "now"
+        when = f"could start {start} if it can preempt enough lower-tier tasks, and otherwise would wait"
     waiting = forecast["waiting"]
     ahead = [f"{waiting} {'job is' if waiting == 1 else 'jobs are'} ahead in the queue"] if waiting else []
     return "\n  ".join([*(conclusion_lines(forecast) or [when, *ahead]), *cause_lines(forecast)])

@@ -13,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from node.cli.commands.queue import COUNTERS, sum_by_keys
+from node.cli.commands.schedule import summary
 
 QUEUE = {
     "leader": "n1",
@@ -143,6 +144,18 @@ def test_reserve_sends_start_and_end(fofoca: Callable[..., Any], agent: Any) -> 
     assert (body["nodes"], body["users"], body["accounts"]) == (["n1", "n2"], ["ana"], [])
     assert body["end_unix_s"] - body["start_unix_s"] == pytest.approx(1800)
     assert body["start_unix_s"] == pytest.approx(time.time() + 3600, abs=60)
+
+
+def test_dry_run_reports_that_the_start_needs_preemption(fofoca: Callable[..., Any], agent: Any) -> None:
+    forecast = {"places": {}, "start_in_s": 0, "waiting": 0, "summary": "", "reasons": [], "needs_preemption": True}
+    agent.prepare("POST", "/v1/jobs?test_only=1", forecast)
+    assert fofoca("submit", "--test-only", "--", "x").out.startswith("could start now if it can preempt")
+
+
+def test_dry_run_of_schedule_differs_from_submission() -> None:
+    status = {"name": "dry", "every": "day", "timezone": "UTC", "paused": False, "next_unix_s": 1, "doing": ""}
+    assert summary(status).startswith("dry: every day")
+    assert summary(status, dry_run=True).startswith("dry: would run every day")
 
 
 def test_dry_run_prints_nodes_and_start_time(fofoca: Callable[..., Any], agent: Any) -> None:
