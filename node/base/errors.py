@@ -19,9 +19,9 @@ Each message is a single line that can be shown to a user. It states what failed
     │   └── PeerRefused          the node rejected the call
     ├── Busy                     this node is temporarily at a limit; retry later
     ├── DiskFull                 this node's disk is full; another node may have space
-    ├── LedgerUnreachable        this node cannot reach its ledger; another node may work
-    └── ClientError              raised in an API client: AgentUnreachable, ApiProblem
+    └── LedgerUnreachable        this node cannot reach its ledger; another node may work
 
+An API client raises the ClientError hierarchy of `fofoca.errors`, whose most common classes are re-exported here.
 The scheduler has a separate hierarchy in `scheduler.model.errors`. node/api/framework/problems.py maps both to HTTP
 responses.
 """
@@ -29,12 +29,12 @@ responses.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
-from node.base.plain_text import redact_tokens
-
-SHOWN_LENGTH_MAX = 80
-"""The maximum number of characters of a value that an error message shows."""
+from fofoca.errors import AgentUnreachable as AgentUnreachable
+from fofoca.errors import ApiProblem as ApiProblem
+from fofoca.errors import ClientError as ClientError
+from fofoca.errors import NoAgent as NoAgent
+from fofoca.redaction import shorten as shorten
 
 
 class NodeError(Exception):
@@ -188,54 +188,6 @@ class LedgerUnreachable(NodeError):
 
 class DiskFull(NodeError):
     """This node's disk is full. Nothing was changed, unless the message states otherwise."""
-
-
-class ClientError(NodeError):
-    """The base class of the errors that an API client raises."""
-
-
-class AgentUnreachable(ClientError):
-    """No agent responded at an address."""
-
-    def __init__(self, url: str, reason: str) -> None:
-        super().__init__(f"Cannot reach an agent at {url}: {reason.removesuffix('.')}.")
-        self.url = url
-
-    @property
-    def is_unresponsive(self) -> bool:
-        """Whether an agent accepted the connection but then did not respond."""
-        return not isinstance(self, NoAgent)
-
-
-class NoAgent(AgentUnreachable):
-    """No agent accepted the connection, so nothing was sent."""
-
-
-class ApiProblem(ClientError):
-    """A node responded with a problem document (RFC 9457)."""
-
-    def __init__(self, status: int, document: dict[str, Any]) -> None:
-        super().__init__(str(document.get("detail") or document.get("title") or f"HTTP status {status}"))
-        self.status = status
-        self.document = document
-
-    @property
-    def type(self) -> str:
-        """The problem's type, such as `urn:fofoca:problem:invalid-value`."""
-        return str(self.document.get("type", "about:blank"))
-
-
-def shorten(value: object, *, quoted: bool = False) -> str:
-    """Return a value's `repr` with tokens redacted, shortened to fit on a line.
-
-    The middle is removed, because the end of a path matters most. If `quoted` is true, the value is already formatted
-    for display and `str` is used instead of `repr`.
-    """
-    text = redact_tokens(str(value) if quoted else repr(value))
-    if len(text) <= SHOWN_LENGTH_MAX:
-        return text
-    head = (SHOWN_LENGTH_MAX - 3) // 2
-    return f"{text[:head]}...{text[head + 3 - SHOWN_LENGTH_MAX :]}"
 
 
 def first_message(error: BaseException) -> str:

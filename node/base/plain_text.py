@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import re
 
-TOKEN_PREFIX = "fof1"  # noqa: S105 (the prefix of every token, not a secret)
-_TOKEN = re.compile(rf"{TOKEN_PREFIX}\.[\w.=+/%-]*")
-REDACTED = "(redacted token)"
+from fofoca.redaction import REDACTED as REDACTED
+from fofoca.redaction import TOKEN_PREFIX as TOKEN_PREFIX
+from fofoca.redaction import redact_tokens as redact_tokens
+
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
 """C0 and C1 controls except tab and newline, line and paragraph separators, and bidirectional controls."""
-
-
-def redact_tokens(text: str) -> str:
-    """Return the text with all tokens redacted, so that it is safe to show and log."""
-    return _TOKEN.sub(REDACTED, text) if TOKEN_PREFIX in text else text
 
 
 def printable(text: str) -> str:

@@ -9,8 +9,8 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import NoReturn
 
-from node.base.client.json_body import escape_invalid_bytes, is_utf8
-from node.base.errors import AgentUnreachable, ApiProblem, NodeError
+from fofoca.transport.json_body import escape_invalid_bytes, is_utf8
+from node.base.errors import AgentUnreachable, ApiProblem, ClientError, NodeError
 from node.base.plain_text import printable, redact_tokens
 from node.base.terminal.encoding import configure_stdout_encoding
 from node.base.terminal.streams import EscapedOutput
@@ -62,7 +62,7 @@ def _run_reporting_errors(args: list[str], command: Command, reword: Callable[[s
         return report_error("interrupted", exit_codes.INTERRUPTED)
     except CommandError as error:
         return report_error(reword(str(error)), error.code, error.details)
-    except NodeError as error:
+    except (NodeError, ClientError) as error:
         no_response = isinstance(error, AgentUnreachable) and error.is_unresponsive
         unreachable = no_response or (isinstance(error, ApiProblem) and error.type == UNREACHABLE)
         code = exit_codes.TEMPORARY_FAILURE if unreachable else getattr(error, "exit_code", exit_codes.BAD_INPUT)

@@ -17,7 +17,7 @@ import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from node.base.client.api_client import AgentAddress, Agents, parse_address, url_of
+from fofoca.transport.agents import AgentAddress, Agents, parse_address, url_of
 from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:

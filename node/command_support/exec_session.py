@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from node.base.client.api_client import Agents, ApiResponse
+from fofoca.transport.agents import Agents, ApiResponse
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError
 
 CHUNK_BYTES = 512 * 1024

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from node.base.client.api_client import Agents
+    from fofoca.transport.agents import Agents
 
 TASKS_PER_PAGE = 10_000
 

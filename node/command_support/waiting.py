@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from node.base.client.api_client import Agents
+from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
 
 FINAL_STATES = frozenset({"succeeded", "failed", "cancelled", "lost"})

@@ -17,7 +17,7 @@ from typing import Any
 from rich._export_format import CONSOLE_SVG_FORMAT
 from rich.console import Console
 
-from node.base.client.api_client import Agents
+from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.lab import cleanup, control, status
 from node.lab.configuration import NodeShape

@@ -16,7 +16,7 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from node.base.client.api_client import Agents
+from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
 
 BAR_CELLS = 16

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from node.base.client.api_client import Agents, parse_address
+from fofoca.transport.agents import Agents, parse_address
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.lab import cleanup, state
 from node.lab.errors import LabFailure, LabMisuse

@@ -1,7 +1,7 @@
 """Send encrypted RPC bodies to other nodes over pooled keep-alive connections.
 
 This client implements only the subset of HTTP/1.1 that `minimal_http.py` parses, because a general HTTP client would
-cost more than the call itself. The command line has its own client, `node.base.client.api_client`.
+cost more than the call itself. The command line has its own client, `fofoca.transport.agents`.
 """
 
 from __future__ import annotations

@@ -15,10 +15,10 @@ import pytest
 import trio
 
 from cluster import KeyRing
+from fofoca.transport.agents import Agents, parse_address
 from node.api.framework import server
 from node.api.framework.rpc import serve_calls
 from node.api.framework.server import ListenConfig, serve
-from node.base.client.api_client import Agents, parse_address
 from node.base.errors import AgentUnreachable, ApiProblem, PeerRefused
 from node.base.security.tokens import Tokens
 from node.peers.rpc import Peers, body_cipher

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
+from fofoca.transport.agents import Agents, parse_address
 from node.api.app import ROUTES
 from node.api.manual import heading
-from node.base.client.api_client import Agents, parse_address
 from node.base.errors import ApiProblem
 from node.base.security.tokens import Role, id_of
 from tests.end_to_end.command_line import CommandLine, eventually

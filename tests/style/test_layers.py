@@ -11,12 +11,13 @@ import pytest
 from tests.style.syntax import imports, parsed
 
 ROOT = Path(__file__).parents[2]
-PACKAGES = ("scheduler", "cluster", "sim", "node")
+PACKAGES = ("scheduler", "cluster", "sim", "node", "fofoca")
 MAY_IMPORT = {
     "scheduler": set(),
     "cluster": set(),
     "sim": {"scheduler", "cluster"},
-    "node": {"scheduler", "cluster"},
+    "node": {"scheduler", "cluster", "fofoca"},
+    "fofoca": set(),
 }  # fmt: skip
 ONLY_HERE_SIM = "node/cli/"
 # A subpackage may import only from those to its left. "." stands for the modules directly in the package.
@@ -140,6 +141,8 @@ def test_cli_startup_imports_nothing_heavy() -> None:
     """Modules that every command loads must not import heavy libraries at module level."""
     heavy = {"rich", "trio", "httpx", "msgspec", "cryptography", "starlette", "psutil", "asyncio"}
     light = [
+        ROOT / "fofoca" / "__init__.py",
+        *(ROOT / "fofoca" / "transport").glob("*.py"),
         *(ROOT / "node" / "base" / "client").glob("*.py"),
         ROOT / "node" / "base" / "notation" / "quantities.py",
         ROOT / "node" / "base" / "errors.py",

@@ -13,7 +13,9 @@ import pytest
 from tests.style.syntax import parsed
 
 ROOT = Path(__file__).parents[2]
-SOURCES = sorted(path for package in ("scheduler", "cluster", "sim", "node") for path in (ROOT / package).rglob("*.py"))
+SOURCES = sorted(
+    path for package in ("scheduler", "cluster", "sim", "node", "fofoca") for path in (ROOT / package).rglob("*.py")
+)
 FUNCTION_LINES_MAX = 70
 FILE_LINES_MAX = 650
 UNFINISHED_MARKER = re.compile(r"\b(TO" + r"DO|FIX" + r"ME|X" + r"XX|Not" + r"ImplementedError)\b")
@@ -127,4 +129,4 @@ def test_only_declared_packages_are_at_top_level() -> None:
     if not tracked:
         pytest.skip("not a git checkout")
     tops = {name.split("/")[0] for name in tracked if name.endswith(".py")}
-    assert tops <= {"scheduler", "cluster", "sim", "node", "tests", "benchmarks", "docs", "tools"}
+    assert tops <= {"scheduler", "cluster", "sim", "node", "fofoca", "tests", "benchmarks", "docs", "tools"}

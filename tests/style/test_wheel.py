@@ -1,4 +1,4 @@
-"""The wheel contains exactly the four packages, with all their files."""
+"""The wheel contains exactly the five packages, with all their files."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-ROOTS = {"scheduler", "cluster", "sim", "node"}
+ROOTS = {"scheduler", "cluster", "sim", "node", "fofoca"}
 DATA_SUFFIXES = {".c", ".html", ".js", ".css", ".svg"}
 
 

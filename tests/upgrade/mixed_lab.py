@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from node.base.client.api_client import Agents, parse_address
+from fofoca.transport.agents import Agents, parse_address
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.lab import state, status
 from node.lab.state import Lab, LabNode

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from fofoca.transport.trust import client_tls_context
 from node.agent.notify.addresses import AddressPolicy
 from node.base.errors import NodeError
-from node.base.http.trust import client_tls_context
 from node.base.lazy_module import lazy_module
 
 if TYPE_CHECKING:

@@ -1,4 +1,1 @@
-"""A small synchronous client for the agent's API, used by the command line.
-
-It uses no HTTP library, so that commands start quickly. Start with `Agents` in `api_client.py`.
-"""
+"""Operations that the command line and the lab perform through the transport in `fofoca.transport`."""

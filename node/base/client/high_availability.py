@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from node.base.errors import ClientError
 
 if TYPE_CHECKING:
-    from node.base.client.api_client import Agents
+    from fofoca.transport.agents import Agents
 
 MIGRATION_TIMEOUT_S = 120.0
 POLL_INTERVAL_S = 0.5

@@ -16,7 +16,7 @@ from pathlib import Path
 from node.base.errors import NodeError
 from node.base.host.slurm_commands import SLURM_COMMANDS
 
-PACKAGES = ("cluster", "node", "scheduler", "sim")
+PACKAGES = ("cluster", "fofoca", "node", "scheduler", "sim")
 DEPENDENCIES = ("click", "cryptography", "msgpack", "msgspec", "psutil", "pyyaml", "rich", "sortedcontainers")
 """The distributions that the user-facing programs need. The agent needs more."""
 PRIVATE_IN_JOBS = ("/tmp", "/run", "/dev/shm")  # noqa: S108
@@ -31,6 +31,7 @@ PROGRAMS = {"fofoca": "node.cli:main", **dict.fromkeys(SLURM_COMMANDS, SLURM)}
 The Slurm commands use node/slurm/commands/program.py, which imports very little because it starts so often.
 """
 PRECOMPILED = {
+    "fofoca": ("", "transport"),
     "node": ("", "base", "base/notation", "base/terminal", "command_support", "slurm", "slurm/commands", "cli"),
     "scheduler": ("", "model"),
 }

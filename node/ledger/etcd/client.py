@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import trio
 
-from node.base.http.trust import client_tls_context
+from fofoca.transport.trust import client_tls_context
 from node.ledger.etcd.connection import EtcdConnectionPool, GrpcError
 from node.ledger.protocol import LedgerError
 

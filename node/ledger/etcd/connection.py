@@ -8,8 +8,8 @@ from urllib.parse import urlsplit
 
 import trio
 
+from fofoca.transport.trust import client_tls_context
 from node.base.errors import first_message
-from node.base.http.trust import client_tls_context
 from node.base.lazy_module import lazy_module
 
 if TYPE_CHECKING:

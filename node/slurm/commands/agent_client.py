@@ -16,13 +16,13 @@ from functools import partial
 from time import monotonic, sleep, time
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from node.base.client.http_connection import BadResponse, Connection
-from node.base.client.json_body import encode_body
+from fofoca.transport.http_connection import BadResponse, Connection
+from fofoca.transport.json_body import encode_body
 from node.base.errors import AgentUnreachable, ApiProblem, NoAgent, NodeError
 from node.command_support.task_pages import TASKS_PER_PAGE, tasks_from
 
 if TYPE_CHECKING:
-    from node.base.client.api_client import ApiResponse as HttpAnswer
+    from fofoca.transport.agents import ApiResponse as HttpAnswer
 
 Result = TypeVar("Result")
 USERS_SOCKET = "/run/fofoca/api.sock"

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from node.base.client.api_client import Agents
+from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError, NodeError
 from node.command_support.exec_session import ExecSession
 from node.command_support.umask import current_umask

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import NoReturn
 
-from node.base.errors import InvalidValue, NodeError
+from node.base.errors import ClientError, InvalidValue, NodeError
 from node.base.host.slurm_commands import SLURM_COMMANDS as COMMANDS
 from node.base.terminal.encoding import configure_stdout_encoding
 from node.base.terminal.streams import EscapedOutput
@@ -97,7 +97,7 @@ def _run(name: str, arguments: Sequence[str]) -> int:
         return 1
     except InvalidValue as error:
         return _report_invalid_value(name, error)
-    except NodeError as error:
+    except (NodeError, ClientError) as error:
         print("\n".join(f"{name}: error: {line}" for line in str(error).splitlines()), file=sys.stderr)
         return 1
     except BrokenPipeError:

@@ -10,7 +10,7 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 
-from node.base.client.api_client import Agents, parse_address
+from fofoca.transport.agents import Agents, parse_address
 from node.base.notation.task_ranges import parse_job
 from node.slurm.commands.components import run_on_components
 from node.slurm.commands.step import print_messages, run_step

@@ -19,7 +19,7 @@ from functools import partial
 from types import FrameType
 from typing import Protocol
 
-from node.base.client.api_client import Agents
+from fofoca.transport.agents import Agents
 from node.base.errors import ClientError, NodeError
 from node.command_support.exec_session import ExecSession
 from node.command_support.umask import current_umask

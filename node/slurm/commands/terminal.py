@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
-from node.base.client.api_client import Agents
+from fofoca.transport.agents import Agents
 from node.command_support.attach import attach
 from node.slurm.commands.step import JobContainers, StepClaim
 from node.slurm.option_parser import ParsedOptions

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from node.base.client.api_client import AgentAddress, Agents
+from fofoca.transport.agents import AgentAddress, Agents
 from node.base.errors import ApiProblem
 from node.lab.state import Lab
 from tests.end_to_end.command_line import CommandLine, eventually

@@ -19,11 +19,12 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 from starlette.types import Receive, Scope, Send
 
+from fofoca.errors import InvalidArgument
+from fofoca.transport.agents import Agents, parse_address
 from node.api.framework.server import CALLS, ListenConfig, serve
 from node.api.framework.tls import server_context
-from node.base.client.api_client import Agents, parse_address
 from node.base.config.api import ApiSection
-from node.base.errors import AgentUnreachable, ApiProblem, InvalidConfig, InvalidValue
+from node.base.errors import AgentUnreachable, ApiProblem, InvalidConfig
 from node.base.http.streams import BufferedStream
 from tests.node.api.conftest import as_loader
 
@@ -119,8 +120,8 @@ async def test_tls_errors_explain_cause_and_fix(files: Path, tmp_path: Path) -> 
             assert "not trusted" in why
             assert "FOFOCA_CA_FILE" in why
         assert "https://" in await error_message(lambda: agents(plain).get("/"), ApiProblem)
-        assert "ca-file" in await error_message(lambda: agents(secure, files / "none.pem").get("/"), InvalidValue)
-        assert "ca-file" in await error_message(lambda: agents(secure, files / "api.key").get("/"), InvalidValue)
+        assert "ca-file" in await error_message(lambda: agents(secure, files / "none.pem").get("/"), InvalidArgument)
+        assert "ca-file" in await error_message(lambda: agents(secure, files / "api.key").get("/"), InvalidArgument)
     async with api(files, tmp_path / "s", secure=False) as port:
         why = await error_message(
             lambda: agents(f"https://127.0.0.1:{port}", files / "api.pem").get("/"), AgentUnreachable

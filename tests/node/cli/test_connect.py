@@ -7,8 +7,8 @@ from pathlib import Path
 import click
 import pytest
 
+from fofoca.errors import InvalidArgument
 from node.base.client.api_client import Agents
-from node.base.errors import InvalidValue
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from node.lab import state
@@ -100,7 +100,7 @@ def test_config_file_overrides_only_local_defaults(tmp_path: Path) -> None:
 def test_invalid_address_is_rejected(text: str) -> None:
     from node.base.client.api_client import parse_address
 
-    with pytest.raises(InvalidValue):
+    with pytest.raises(InvalidArgument):
         parse_address(text)
 
 

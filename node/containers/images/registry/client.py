@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING
 import msgspec
 import trio
 
+from fofoca.transport.trust import client_tls_context
 from node.base import logs
 from node.base.errors import first_message
-from node.base.http.trust import client_tls_context
 from node.base.lazy_module import lazy_module
 from node.base.plain_text import printable
 from node.containers.images.reference import HUB, Origin, is_digest

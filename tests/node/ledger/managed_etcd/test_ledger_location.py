@@ -13,7 +13,7 @@ import pytest
 import trio
 import trio.testing
 
-from node.base.http.trust import client_tls_context
+from fofoca.transport.trust import client_tls_context
 from node.ledger.managed_etcd.certificates import write_certificates
 from node.ledger.managed_etcd.high_availability import start_failure
 from node.ledger.managed_etcd.ledger_location import AUTHORITIES, NODE_CERTIFICATE, LedgerLocation, ManagedLocator

@@ -7,16 +7,16 @@ import os
 from collections.abc import Iterator
 from typing import Any
 
-from node.base.errors import InvalidValue
+from fofoca.errors import InvalidArgument
 
 
 def encode_body(body: Any) -> bytes:
-    """Encode a value as JSON. Raises InvalidValue with the field's name if a string is not valid UTF-8."""
+    """Encode a value as JSON. Raises InvalidArgument with the field's name if a string is not valid UTF-8."""
     try:
         return json.dumps(body, ensure_ascii=False).encode()
     except UnicodeEncodeError:
         field, text = next(_invalid_strings(body, "body"))
-        raise InvalidValue(field, escape_invalid_bytes(text), "The value must be UTF-8 text.") from None
+        raise InvalidArgument(field, escape_invalid_bytes(text), "The value must be UTF-8 text.") from None
 
 
 def is_utf8(text: str) -> bool:

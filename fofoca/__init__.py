@@ -1,0 +1,1 @@
+"""The Python client of Fofoca. It imports no other package of this repository."""

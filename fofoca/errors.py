@@ -1,0 +1,117 @@
+"""The exceptions that the client raises. Each message is one line that can be shown to a user.
+
+ClientError
+├── InvalidArgument       an argument or setting is invalid, and nothing was sent
+├── AgentUnreachable      no response, so the outcome of the request is unknown
+│   └── NoAgent           no node accepted the connection, so nothing was sent
+├── ApiProblem            a node rejected the request
+│   ├── InvalidRequest    400, 413, 422
+│   ├── PermissionDenied  401, 403
+│   ├── NotFound          404
+│   ├── Conflict          409
+│   └── Unavailable       429, 502, 503, 504, 507
+├── WaitTimeout           a job did not finish in time, and continues to run
+└── JobFailed             a job finished without succeeding
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from fofoca.redaction import shorten
+
+
+class ClientError(Exception):
+    """The base class of all errors that the client raises."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The default calls the constructor with the message, which fails for subclasses that take other arguments.
+        return type(self).__new__, (type(self),), {**self.__dict__, "args": self.args}
+
+
+class InvalidArgument(ClientError):
+    """An argument or setting is invalid. `expected` describes the valid values in complete sentences."""
+
+    def __init__(self, field: str, value: object, expected: str) -> None:
+        super().__init__(f"{field}: {shorten(value)} is not valid. {expected}")
+        self.field = field
+        self.value = value
+        self.expected = expected
+
+
+class AgentUnreachable(ClientError):
+    """No agent responded at an address."""
+
+    def __init__(self, url: str, reason: str) -> None:
+        super().__init__(f"Cannot reach an agent at {url}: {reason.removesuffix('.')}.")
+        self.url = url
+
+    @property
+    def is_unresponsive(self) -> bool:
+        """Whether an agent accepted the connection but then did not respond."""
+        return not isinstance(self, NoAgent)
+
+
+class NoAgent(AgentUnreachable):
+    """No agent accepted the connection, so nothing was sent."""
+
+
+class ApiProblem(ClientError):
+    """A node responded with a problem document (RFC 9457)."""
+
+    def __init__(self, status: int, document: dict[str, Any]) -> None:
+        super().__init__(str(document.get("detail") or document.get("title") or f"HTTP status {status}"))
+        self.status = status
+        self.document = document
+
+    @staticmethod
+    def of(status: int, document: dict[str, Any]) -> ApiProblem:
+        """Return an instance of the subclass for this HTTP status."""
+        return _PROBLEMS.get(status, ApiProblem)(status, document)
+
+    @property
+    def type(self) -> str:
+        """The problem's type, such as `urn:fofoca:problem:invalid-value`."""
+        return str(self.document.get("type", "about:blank"))
+
+
+class InvalidRequest(ApiProblem):
+    """The request has an invalid value or exceeds a limit."""
+
+
+class PermissionDenied(ApiProblem):
+    """The token is missing or invalid, or its user may not perform the operation."""
+
+
+class NotFound(ApiProblem):
+    """The object does not exist, or the user may not see it."""
+
+
+class Conflict(ApiProblem):
+    """The object's current state does not allow the operation."""
+
+
+class Unavailable(ApiProblem):
+    """The node is overloaded, or needs another node that is unreachable. The request may succeed later."""
+
+
+class WaitTimeout(ClientError, TimeoutError):
+    """A job did not finish within the timeout. The job continues to run."""
+
+
+class JobFailed(ClientError):
+    """A job finished without succeeding. `job_id` identifies it, and `state` is its final state."""
+
+    def __init__(self, job_id: int, state: str, reason: str) -> None:
+        super().__init__(f"Job {job_id} did not succeed (state: {state}). {reason}".rstrip())
+        self.job_id = job_id
+        self.state = state
+
+
+_PROBLEMS: dict[int, type[ApiProblem]] = {
+    **dict.fromkeys((400, 413, 422), InvalidRequest),
+    **dict.fromkeys((401, 403), PermissionDenied),
+    404: NotFound,
+    409: Conflict,
+    **dict.fromkeys((429, 502, 503, 504, 507), Unavailable),
+}

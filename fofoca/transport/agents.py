@@ -1,0 +1,313 @@
+"""The HTTP client that `Client`, the command line and the lab use to call an agent over TCP or a Unix socket.
+
+This module imports very little, because importing an HTTP library takes longer than submitting a job. It handles URLs,
+tokens and problem documents (RFC 9457), and is independent of jobs and nodes.
+
+`Agents` holds an ordered list of node addresses. Any node can serve any request, so a request goes to the first address
+that accepts a connection. A request is never sent twice: the client tries the next address only if it has sent nothing
+yet.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+from collections.abc import Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from fofoca.errors import AgentUnreachable, ApiProblem, InvalidArgument, NoAgent
+from fofoca.transport.http_connection import BadResponse, Connection, Response
+from fofoca.transport.json_body import encode_body
+
+if TYPE_CHECKING:
+    import ssl
+
+CONNECT_TIMEOUT_S = 3.0
+READ_TIMEOUT_S = 60.0
+RESPONSE_BYTES_MAX = 256 * 1024 * 1024
+CHUNK_BYTES = 256 * 1024
+JSON, BYTES = {"Content-Type": "application/json"}, {"Content-Type": "application/octet-stream"}
+
+QueryValue = str | int | float | None
+
+
+class AgentAddress(NamedTuple):
+    """The address of an agent's API. Exactly one of `socket_path` and `host` is set."""
+
+    label: str
+    """The address as the user wrote it."""
+    host: str = ""
+    port: int = 0
+    socket_path: str = ""
+    tls: bool = False
+    """Whether the agent serves HTTPS at this address."""
+
+
+class ApiResponse(NamedTuple):
+    """A complete response from an agent."""
+
+    status: int
+    headers: Mapping[str, str]  # lowercase names
+    body: bytes
+
+    def json(self) -> Any:
+        return json.loads(self.body)
+
+    @property
+    def missing(self) -> str:
+        """The comma-separated names of the nodes whose data is missing from the response."""
+        return self.headers.get("x-fofoca-missing", "")
+
+
+def url_of(text: str) -> str:
+    """Complete an agent's address to a URL. It may be abbreviated as `n1`, `n1:8642`, `fd77::1` or a socket path."""
+    text = text.strip()
+    if text and "://" not in text:
+        bare = text.count(":") > 1 and not text.startswith("[")
+        text = f"unix://{text}" if text.startswith("/") else f"http://[{text}]" if bare else f"http://{text}"
+    return text.rstrip("/")
+
+
+def parse_address(text: str) -> AgentAddress:
+    """Parse `[http[s]://]HOST[:PORT]` or `unix:///PATH`. Raises InvalidArgument if the address is malformed."""
+    from urllib.parse import urlsplit
+
+    parts = urlsplit(url_of(text))
+    if parts.scheme == "unix" and parts.path and not parts.netloc:
+        return AgentAddress(label=text, socket_path=parts.path)
+    try:
+        host, port = parts.hostname, parts.port
+    except ValueError:
+        host, port = None, None
+    if parts.scheme not in ("http", "https") or not host or parts.path not in ("", "/"):
+        raise InvalidArgument("node-api", text, "Use an agent address of the form http[s]://HOST:PORT or unix:///PATH.")
+    return AgentAddress(label=text, host=host, port=port or 8642, tls=parts.scheme == "https")
+
+
+def _connect(address: AgentAddress, ca_file: str | None) -> socket.socket:
+    if address.socket_path:
+        sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        try:
+            sock.settimeout(CONNECT_TIMEOUT_S)
+            sock.connect(address.socket_path)
+        except OSError:
+            sock.close()
+            raise
+        return sock
+    sock = socket.create_connection((address.host, address.port), CONNECT_TIMEOUT_S)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    if not address.tls:
+        return sock
+    try:
+        return _tls_context(ca_file).wrap_socket(sock, server_hostname=address.host)
+    except OSError:
+        sock.close()
+        raise
+
+
+def _tls_context(ca_file: str | None) -> ssl.SSLContext:
+    """Return a TLS context that trusts the CAs in `ca_file`, or by default the host's.
+
+    Raises InvalidArgument if the file is unreadable or has no certificates.
+    """
+    import ssl
+
+    from fofoca.transport.trust import client_tls_context
+
+    try:
+        return client_tls_context(ca_file)
+    except OSError as error:
+        reason = "contains no certificates" if isinstance(error, ssl.SSLError) else f"cannot be read: {error.strerror}"
+        raise InvalidArgument(
+            "ca-file", ca_file, f"The file {reason}. Use a PEM file with the CA certificates to trust."
+        ) from None
+
+
+class Agents:
+    """An API client that sends each request to the first reachable agent of a cluster.
+
+    `ca_file` contains the CA certificates to trust for HTTPS. `advice` is added to the error message if no agent is
+    reachable.
+    """
+
+    def __init__(
+        self, addresses: Iterable[AgentAddress], token: str | None, ca_file: str | None = None, advice: str = ""
+    ) -> None:
+        self.addresses = tuple(addresses)
+        self._advice = advice
+        self._ca_file = ca_file
+        self._token = token and token.strip()  # a token read from a file often ends in a newline
+
+    def with_token(self, token: str) -> Agents:
+        """Return a client that uses the same addresses with another token."""
+        return Agents(self.addresses, token, self._ca_file, self._advice)
+
+    # `body` is sent as JSON. `query` holds the query parameters, of which those set to None are omitted.
+
+    def get(self, path: str, *, read_timeout_s: float = READ_TIMEOUT_S, **query: QueryValue) -> ApiResponse:
+        return self._request("GET", target(path, query), None, read_timeout_s, {})
+
+    def post(self, path: str, body: Any, **query: QueryValue) -> ApiResponse:
+        return self.request("POST", target(path, query), body)
+
+    def put(self, path: str, body: Any, **query: QueryValue) -> ApiResponse:
+        return self.request("PUT", target(path, query), body)
+
+    def patch(self, path: str, body: Any, **query: QueryValue) -> ApiResponse:
+        return self.request("PATCH", target(path, query), body)
+
+    def delete(self, path: str, **query: QueryValue) -> ApiResponse:
+        return self.request("DELETE", target(path, query))
+
+    def request(
+        self,
+        method: str,
+        path: str,
+        body: Any = None,
+        *,
+        headers: Mapping[str, str] | None = None,
+        read_timeout_s: float = READ_TIMEOUT_S,
+    ) -> ApiResponse:
+        content, content_type = (None, {}) if body is None else (encode_body(body), JSON)
+        return self._request(method, path, content, read_timeout_s, {**content_type, **(headers or {})})
+
+    def post_bytes(self, path: str, body: bytes, **query: QueryValue) -> ApiResponse:
+        return self._request("POST", target(path, query), body, READ_TIMEOUT_S, BYTES)
+
+    def put_stream(self, path: str, chunks: Iterable[bytes], read_timeout_s: float) -> ApiResponse:
+        """Send a body of unknown length with chunked transfer encoding."""
+        return self._request("PUT", path, chunks, read_timeout_s, BYTES)
+
+    def get_stream(self, path: str, read_timeout_s: float, **query: QueryValue) -> Iterator[bytes]:
+        """Yield the response body in chunks of at most CHUNK_BYTES.
+
+        If the agent returns an error, ApiProblem is raised before the first chunk.
+        """
+        yield from self._stream("GET", target(path, query), None, read_timeout_s, {})
+
+    def post_stream(self, path: str, body: Any, read_timeout_s: float) -> Iterator[bytes]:
+        """Post a JSON body and yield the response body in chunks as they arrive.
+
+        If the agent returns an error, ApiProblem is raised before the first chunk.
+        """
+        yield from self._stream("POST", path, encode_body(body), read_timeout_s, JSON)
+
+    def _stream(
+        self, method: str, path: str, body: Any, read_timeout_s: float, headers: dict[str, str]
+    ) -> Iterator[bytes]:
+        connection, response, label = self._send(method, path, body, read_timeout_s, headers)
+        try:
+            if response.status >= 400:
+                raise problem_of(response.status, response.read(RESPONSE_BYTES_MAX))
+            while chunk := response.read_some(CHUNK_BYTES):
+                yield chunk
+        except (OSError, BadResponse) as error:
+            raise AgentUnreachable(label, f"the connection was lost ({_describe_error(error)})") from error
+        finally:
+            connection.close()
+
+    def _request(
+        self, method: str, path: str, body: Any, read_timeout_s: float, headers: dict[str, str]
+    ) -> ApiResponse:
+        connection, response, label = self._send(method, path, body, read_timeout_s, headers)
+        try:
+            data = response.read(RESPONSE_BYTES_MAX)
+        except (OSError, BadResponse) as error:
+            raise AgentUnreachable(label, f"the connection was lost ({_describe_error(error)})") from error
+        finally:
+            connection.close()
+        if response.status >= 400:
+            raise problem_of(response.status, data)
+        return ApiResponse(response.status, response.fields, data)
+
+    def _send(
+        self, method: str, path: str, body: Any, read_timeout_s: float, headers: dict[str, str]
+    ) -> tuple[Connection, Response, str]:
+        sock, address = self._open()
+        sock.settimeout(read_timeout_s)
+        connection = Connection(sock)
+        if self._token:
+            headers = {**headers, "Authorization": f"Bearer {self._token}"}
+        if address.host:
+            host = f"[{address.host}]" if ":" in address.host else address.host
+            headers = {"Host": f"{host}:{address.port}", **headers}
+        try:
+            connection.request(method, path, body, headers)
+            return connection, connection.read_response(), address.label
+        except TimeoutError as error:
+            connection.close()
+            raise AgentUnreachable(address.label, f"no response within {read_timeout_s:g} s") from error
+        except (OSError, BadResponse) as error:
+            connection.close()
+            raise AgentUnreachable(address.label, f"the connection was lost ({_describe_error(error)})") from error
+        except BaseException:
+            connection.close()
+            raise
+
+    def _open(self) -> tuple[socket.socket, AgentAddress]:
+        failure: OSError | None = None
+        for address in self.addresses:
+            try:
+                return _connect(address, self._ca_file), address
+            except OSError as error:
+                failure = error
+        labels = [address.label for address in self.addresses]
+        tried = ", ".join(labels[:3]) + (", ..." if len(labels) > 3 else "")
+        reason = _describe_error(failure) if failure else "no address is configured"
+        raise NoAgent(tried, f"{reason.removesuffix('.')}. {self._advice}" if self._advice else reason)
+
+
+def iter_lines(chunks: Iterable[bytes]) -> Iterator[str]:
+    """Yield the complete lines of a streamed response."""
+    rest = b""
+    for chunk in chunks:
+        *lines, rest = (rest + chunk).split(b"\n")
+        yield from (line.decode() for line in lines)
+
+
+def target(path: str, query: Mapping[str, QueryValue]) -> str:
+    """Return the request target: the path plus the query parameters that are not None."""
+    parameters = {name: str(value) for name, value in query.items() if value is not None}
+    if not parameters:
+        return path
+    from urllib.parse import quote
+
+    return path + "?" + "&".join(f"{name}={quote(value, safe='')}" for name, value in parameters.items())
+
+
+def problem_of(status: int, body: bytes) -> ApiProblem:
+    try:
+        document = json.loads(body)
+    except ValueError:
+        document = None
+    if not isinstance(document, dict):
+        document = {"title": _status_phrase(status)}
+    # Released nodes report an unknown route with this text, which does not help someone who typed a valid command.
+    if status == 404 and (detail := str(document.get("detail"))).startswith("there is nothing at "):
+        path = detail.removeprefix("there is nothing at ").partition("; docs/")[0]
+        document["detail"] = (
+            f"This node runs an earlier release that does not support the request {path}. "
+            "Upgrade the node, or select an upgraded node with --node-api."
+        )
+    return ApiProblem.of(status, document)
+
+
+def _status_phrase(status: int) -> str:
+    from http import HTTPStatus
+
+    return HTTPStatus(status).phrase if status in set(HTTPStatus) else f"HTTP status {status}"
+
+
+def _describe_error(error: Exception) -> str:
+    """Describe a connection error. TLS errors are recognized by their attributes, because `ssl` is slow to import."""
+    if isinstance(error, FileNotFoundError):
+        return "no such socket"
+    if verify_message := getattr(error, "verify_message", ""):
+        return (
+            f"its certificate is not trusted ({verify_message}). Set --ca-file or FOFOCA_CA_FILE to the CA certificate"
+        )
+    if getattr(error, "reason", "") == "WRONG_VERSION_NUMBER":
+        return "it does not use TLS. Use http:// in the address"
+    if isinstance(error, OSError) and error.strerror:
+        return error.strerror.lower()
+    return str(error) or type(error).__name__
