@@ -48,6 +48,7 @@ nav:
   - concepts.md
   - Guides:
       - guides/batch-jobs.md
+      - Files and workflows: guides/workflows.md
       - guides/task-logs.md
       - guides/cron-jobs.md
       - guides/slurm.md

@@ -59,6 +59,7 @@ def services(
         jobs=parts.home,
         logs=parts.runner.logs,
         images=base.images,
+        files=parts.files,
         registries=base.registries,
         volumes=base.volumes,
         peers=base.peers,

@@ -39,6 +39,8 @@ from node.containers.allocations.resources.grants import Grants
 from node.containers.allocations.resources.limit_policy import read_policy
 from node.containers.allocations.runner import AllocationRunner
 from node.containers.allocations.sessions.exec_sessions import ExecSessions
+from node.containers.files.exchange import FileExchange
+from node.containers.files.store import FileStore
 from node.containers.images.exchange import ImageExchange
 from node.containers.images.names import ImageNames
 from node.containers.images.registry.allowed import PURPOSE as REGISTRIES
@@ -74,6 +76,7 @@ from node.peers.rpc import Peers, body_cipher
 from node.peers.suspensions import Suspensions
 from node.peers.token_registry import TokenRegistry
 from scheduler import Scheduler, SchedulerConfig
+from scheduler.home.artifacts import needed_archives
 
 LEFT_GRACE_S = 600.0
 
@@ -249,7 +252,8 @@ class Assembly:
             self._scheduler_config(), self._name, number, build_base.gossip.boot_epoch, random.getrandbits(64)
         )
         driver = SchedulerDriver(machine, ledger, ledger_error)
-        services = await trio.to_thread.run_sync(self.containers.runner_services, build_base)
+        files = await self._files(build_base, machine, nursery)
+        services = await trio.to_thread.run_sync(self.containers.runner_services, build_base, files)
         services = replace(services, address=self.containers.published_host(build_base))
         home = self._home(driver, build_base)
         notifier = Notifier(
@@ -295,7 +299,18 @@ class Assembly:
             self.containers.disk_watch(build_base),
             notifier,
             load,
+            files,
         )
+
+    async def _files(self, base: BaseParts, machine: Scheduler, nursery: trio.Nursery) -> FileExchange:
+        settings = self._config.files
+        store = await trio.to_thread.run_sync(
+            FileStore, self._directory.files, settings.quota_bytes, settings.keep_s, base.new_work.require_disk
+        )
+        files = FileExchange(store, base.peers, base.members.alive, nursery)
+        nursery.start_soon(files.run)
+        nursery.start_soon(files.renew_forever, lambda: needed_archives(machine.parts.home.jobs))
+        return files
 
     def _scheduler_config(self) -> SchedulerConfig:
         settings, resources = self._config.scheduler, self._config.resources

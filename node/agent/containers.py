@@ -38,6 +38,8 @@ from node.containers.allocations.resources.limit_policy import LimitPolicy
 from node.containers.allocations.resources.limiter import Limiter
 from node.containers.allocations.services import RunnerServices
 from node.containers.allocations.task_logs.output import OutputStore
+from node.containers.allocations.work_directories import WorkDirectories
+from node.containers.files.exchange import FileExchange
 from node.containers.runtime.factory import RuntimeKind, lxc_problems, open_runtime
 from node.containers.runtime.runtime import Runtime
 from node.driver.demand import INTERVAL_S as DEMAND_INTERVAL_S
@@ -144,7 +146,7 @@ class NodeContainers:
         """Whether this node is configured to use only a part of its host."""
         return self._config.resources.memory_bytes is not None
 
-    def runner_services(self, base: BaseParts) -> RunnerServices:
+    def runner_services(self, base: BaseParts, files: FileExchange) -> RunnerServices:
         settings, offered = self._config.runtime, base.inventory.allocatable
         root = self._directory.root
         return RunnerServices(
@@ -154,6 +156,7 @@ class NodeContainers:
             ranges=self.ranges,
             network=base.network,
             output=OutputStore(root / "output", OUTPUTS_MAX, OUTPUT_BYTES_MAX),
+            work=WorkDirectories(self._directory.work, files, base.peers, mounted="rootfs" in base.runtime.features),
             grants=base.grants,
             limiter=self._limiter(base),
             devices=DeviceGrants(DevicePool(root / "devices.json", base.devices.instances), base.runtime.features),

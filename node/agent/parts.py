@@ -17,6 +17,7 @@ from node.containers.allocations.resources.grants import Grants
 from node.containers.allocations.resources.limit_policy import LimitPolicy
 from node.containers.allocations.runner import AllocationRunner
 from node.containers.allocations.sessions.exec_sessions import ExecSessions
+from node.containers.files.exchange import FileExchange
 from node.containers.images.exchange import ImageExchange
 from node.containers.images.registry.shared import SharedRegistries
 from node.containers.network.container_network import ContainerNetwork
@@ -80,3 +81,4 @@ class SchedulerParts:
     disk: DiskWatch | None
     notifier: Notifier
     load: LoadHistory
+    files: FileExchange

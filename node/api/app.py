@@ -17,8 +17,8 @@ from node.api.framework.request import FORWARDED, EncryptedEndpoint, read_body
 from node.api.framework.routes import CALLS, ROUTES, Receiver, Resource
 from node.api.framework.rpc import MEDIA_TYPE, execute_call
 from node.api.framework.services import Services
-from node.api.jobs import advice, held_tasks, job_list, job_routes, queue, update_job, usage
-from node.api.storage import images, registries, volumes
+from node.api.jobs import advice, held_tasks, job_list, job_routes, queue, update_job, usage, workflows
+from node.api.storage import files, images, registries, volumes
 from node.api.tasks import exec_sessions, log_transfer, signals, steps, task_logs
 from node.api.workloads import schedules, service_routes, sites
 from node.base.errors import NotFound

@@ -31,6 +31,8 @@ MULTI_FIELD_OPTIONS = frozenset(row.name for row in OPTIONS if row.value == SAME
 def submit_job(command: tuple[str, ...], options: dict[str, Any], **query: int) -> Any:
     """Submit a job and return the response. Errors about an API field refer to the corresponding option."""
     body = build_submission(command, options)
+    if options.get("upload"):
+        upload_files(body, Path(), {})
     with errors_with_option_names():
         try:
             return connect.agents().post("/v1/jobs", body, **query, strict=1 if options["strict"] else None).json()
@@ -39,6 +41,21 @@ def submit_job(command: tuple[str, ...], options: dict[str, Any], **query: int) 
             if reason and command and problem.document.get("field") == "image" and not options["image"]:
                 raise CommandError(f"Cannot run {command[0]}. {reason}") from None
             raise
+
+
+def upload_files(body: dict[str, Any], base: Path, uploaded: dict[str, str]) -> None:
+    """Upload the local paths in a job's `files.uploads`, and replace them with their digests.
+
+    Relative paths start at `base`. `uploaded` remembers the digest of each path, for further jobs.
+    """
+    from fofoca.files import upload
+    from node.cli.progress import transfer_progress
+
+    if paths := body.get("files", {}).get("uploads"):
+        new = [each for each in dict.fromkeys(paths) if each not in uploaded]
+        with transfer_progress("uploading") as progress:
+            uploaded.update(zip(new, upload(connect.agents(), new, progress, base), strict=True))
+        body["files"]["uploads"] = [uploaded[each] for each in paths]
 
 
 def build_submission(command: tuple[str, ...], options: dict[str, Any]) -> dict[str, Any]:

@@ -69,6 +69,22 @@ def with_progress(chunks: Iterable[bytes], label: str = "") -> Iterator[bytes]:
                 report(f"{label}{output.size(count)}")
 
 
+@contextmanager
+def transfer_progress(verb: str) -> Iterator[Callable[[str, int, int], None]]:
+    """Yield a `fofoca.files.Progress` function that displays a transfer, with a bar if its total size is known."""
+    with progress_line() as report:
+
+        def show(name: str, count: int, total: int) -> None:
+            amount = (
+                f"{output.bar(count / total)} {output.size(count)} of {output.size(total)}"
+                if total
+                else output.size(count)
+            )
+            report(f"{verb} {name} {amount}" if count else f"reading {name}")
+
+        yield show
+
+
 def _truncate(text: str) -> str:
     """Truncate `text` to the terminal width, because a wrapped line cannot be erased."""
     columns = output.terminal_columns(sys.stderr)

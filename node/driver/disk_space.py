@@ -108,6 +108,12 @@ class NewWorkCheck:
             return "its ledger is unreachable"
         return str(ledger_error or "")
 
+    def require_disk(self) -> None:
+        """Raise DiskFull if the disk cannot store users' files. A failover agent has no disk for them."""
+        if self._fault:
+            raise DiskFull(f"This node cannot store files: {self._fault}.")
+        self._disk.require()
+
     def require(self) -> None:
         """Raise an error if the disk is full or the ledger is unreachable."""
         if (ledger_error := self._ledger_error()) is not None:

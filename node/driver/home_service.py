@@ -24,6 +24,7 @@ from node.peers.rpc import Peers
 from scheduler.forecast import Forecast, QuotaHeadroom, with_verdict
 from scheduler.home.explain import Explanation
 from scheduler.home.updates import UpdateStatus
+from scheduler.home.workflows import Step
 from scheduler.model.events import (
     DeployService,
     Event,
@@ -126,11 +127,13 @@ class HomeService:
             await self._volumes.create(owner, planned)
         return planned
 
-    async def submit_all(self, owner: str, specs: Sequence[JobSpec], key: str = "") -> list[int]:
+    async def submit_all(
+        self, owner: str, specs: Sequence[JobSpec], key: str = "", needs: Sequence[tuple[int, ...]] = ()
+    ) -> list[int]:
         """Submit a list of jobs atomically and return their IDs. From then on they survive a crash of this node.
 
         Each job's idempotency key is `key` plus its index. Raises the same errors as `submit`, with the index before
-        the field name, as in `[3].cpu`.
+        the field name, as in `[3].cpu`. `needs` has each job's `SubmitJob.needs`.
         """
         self._require_space_for(owner, _key_of(key, 0))
         unix_s = time.time()
@@ -138,7 +141,7 @@ class HomeService:
         for index, spec in enumerate(specs):
             with _at_position(index):
                 resolved = await self.resolve_spec(owner, spec)
-            jobs.append(SubmitJob(owner, resolved, unix_s, _key_of(key, index)))
+            jobs.append(SubmitJob(owner, resolved, unix_s, _key_of(key, index), needs[index] if needs else ()))
         if self._volumes is not None and any(each.spec.files.personal_volumes for each in jobs):
             planned: dict[str, str] = {}
             for index, checked in enumerate(self.machine.parts.home.intake.check_all(jobs)):
@@ -150,11 +153,29 @@ class HomeService:
         assert isinstance(ids, list)
         return ids
 
+    async def resubmit(self, owner: str, steps: Sequence[Step], key: str) -> list[int]:
+        """Like `submit_all`, but for the specs of earlier jobs, whose images and secrets are already resolved."""
+        self._require_space_for(owner, _key_of(key, 0))
+        unix_s = time.time()
+        jobs = (SubmitJob(owner, spec, unix_s, _key_of(key, index), needs) for index, (spec, needs) in enumerate(steps))
+        return cast("list[int]", await self.request(SubmitJobs(tuple(jobs), unix_s)))
+
+    async def submitted_with(self, owner: str, key: str) -> list[int]:
+        """Return the IDs of the list of jobs that was submitted with an idempotency key, once they are durable."""
+        keys, specs = self.machine.parts.home.intake.idempotency_keys, list[Step]()
+        while (job_id := keys.job_id(owner, _key_of(key, len(specs)))) is not None:
+            specs.append((self.machine.spec(job_id), ()))
+        return await self.resubmit(owner, specs, key) if specs else []
+
     async def set_schedule(self, schedule: Schedule, *, new: bool, test: bool, by: str) -> ScheduleView:
         """Create or update a schedule. If `test` is true, only validate it.
 
         Raises the same errors as `submit`, and OperationNotAllowed if `new` is true and the schedule exists.
         """
+        if schedule.spec.retries or schedule.spec.files.has_work_directory:
+            # Uploads expire, and the schedule's controller can be a node of an earlier release.
+            expected = "A schedule cannot have retries, uploads or artifacts. Use a volume for its files."
+            raise InvalidValue("every", "a schedule", expected)
         spec = await self.resolve_spec(schedule.owner, schedule.spec)
         event = SetSchedule(msgspec.structs.replace(schedule, spec=spec), time.time(), new, test, by)
         if spec.files.personal_volumes:

@@ -21,6 +21,7 @@ from scheduler.home.jobs import Job
 from scheduler.home.notices import notify_submitted
 from scheduler.home.queue_client import QueueClient
 from scheduler.home.user_holds import OWNER
+from scheduler.home.workflows import with_needs
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed, Overloaded
 from scheduler.model.events import SubmitJob
 from scheduler.model.job import ArrayRange, JobRecord, JobSpec
@@ -55,6 +56,10 @@ class IdempotencyKeys:
 
     def has(self, owner: str, key: str) -> bool:
         return (owner, key) in self._jobs
+
+    def job_id(self, owner: str, key: str) -> int | None:
+        job = self._jobs.get((owner, key))
+        return None if job is None else job.id
 
     def remember(self, job: Job) -> None:
         if job.record.key:
@@ -133,10 +138,14 @@ class Intake(Component):
 
     def on_submit_jobs(self, fx: Effects, events: Sequence[SubmitJob]) -> list[int]:
         """Accept all jobs of a bulk submission or none, and return their IDs. The jobs must have the same owner."""
-        return [
-            each if isinstance(each, int) else self._accept(fx, event, each)
-            for event, each in zip(events, self.check_all(events), strict=True)
-        ]
+        ids: list[int] = []
+        for event, checked in zip(events, self.check_all(events), strict=True):
+            if isinstance(checked, int):
+                ids.append(checked)
+            else:
+                needed = [(ids[each], events[each].spec) for each in event.needs]
+                ids.append(self._accept(fx, event, with_needs(checked, needed) if needed else checked))
+        return ids
 
     def check_all(self, events: Sequence[SubmitJob]) -> list[JobSpec | int]:
         """Run all checks of `on_submit_jobs` without changing anything, and return what `check` would for each job."""
@@ -148,6 +157,8 @@ class Intake(Component):
         taken: list[JobSpec | int] = []
         for position, (event, id_) in enumerate(zip(events, known, strict=True)):
             try:
+                if event.needs:  # The IDs are not assigned yet, so validate with placeholders.
+                    validate(with_needs(event.spec, [(each + 1, events[each].spec) for each in event.needs]))
                 taken.append(self.validate_submission(event) if id_ is None else id_)
                 size += self._size if id_ is None else 0
             except InvalidSpec as error:

@@ -43,6 +43,7 @@ class NextStep(enum.StrEnum):
     ON_LOST = "follows `--on-lost`"
     OTHER_NODE = "retried on another node without counting as an attempt"
     RETRY = "retried, up to `--attempts` in total"
+    RETRY_COMMAND = "failed, after `--retries` further attempts"
     RESTART = "restarted after a backoff"
     SUCCEED = "succeeded"
     FAIL = "failed"
@@ -65,7 +66,7 @@ _ROWS: dict[AttemptOutcome, tuple[NextStep, NextStep, NextStep, NextStep]] = {
     AttemptOutcome.NEVER_RAN: (NextStep.RETRY, NextStep.WITH_GANG, NextStep.RESTART, NextStep.RESTART),
     AttemptOutcome.UNHEALTHY: (NextStep.RETRY, NextStep.WITH_GANG, NextStep.RESTART, NextStep.FAIL),
     AttemptOutcome.SUCCEEDED: (NextStep.SUCCEED, NextStep.WITH_GANG, NextStep.RESTART, NextStep.SUCCEED),
-    AttemptOutcome.FAILED: (NextStep.FAIL, NextStep.WITH_GANG, NextStep.RESTART, NextStep.FAIL),
+    AttemptOutcome.FAILED: (NextStep.RETRY_COMMAND, NextStep.WITH_GANG, NextStep.RESTART, NextStep.FAIL),
 }
 RESTART_RULES = {
     (outcome, work): row[column] for outcome, row in _ROWS.items() for column, work in enumerate(WorkloadKind)
@@ -122,6 +123,9 @@ class RestartPolicy(HomeComponent):
             case NextStep.RESTART:
                 self._restart_after_backoff(fx, job, index, result, result.run_s >= STABLE_S)
             case NextStep.RETRY if self._may_retry(job, index):
+                self._restart_after_backoff(fx, job, index, result, False)
+            case NextStep.RETRY_COMMAND if record.retried < job.spec.retries:
+                job.put(index, msgspec.structs.replace(record, retried=record.retried + 1))
                 self._restart_after_backoff(fx, job, index, result, False)
             case NextStep.SUCCEED:
                 self._task_actions.advance(fx, job, index, Transition.SUCCEED, result=result)
@@ -192,7 +196,7 @@ class RestartPolicy(HomeComponent):
         record = job.tasks[index]
         if job.spec.kind is JobKind.SERVICE or record.again:
             return True
-        has_attempts = bool(record.leaving) or record.tries + 1 < job.spec.attempts_max
+        has_attempts = bool(record.leaving) or record.tries - record.retried + 1 < job.spec.attempts_max
         return job.spec.on_lost is not OnLost.FAIL and has_attempts
 
     def _restart_after_backoff(self, fx: Effects, job: Job, index: int, result: Result, stable: bool) -> None:

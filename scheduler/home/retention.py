@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterator
 
+import msgspec
 from msgspec.structs import replace
 
 from scheduler.core.effects import Effects
@@ -28,19 +29,32 @@ SWEEP_ROWS = 1000
 SWEEP_PAUSE_S = 0.01
 
 
-NEWER_FIELDS = tuple(option.field.partition(".") for option in OPTIONS if option.since > 1)
+NEWER_FIELDS = tuple(option.field.partition(".") for option in OPTIONS if option.since > 1 and "." in option.field)
 """The spec fields that prevent the first release from opening a ledger, as (part, ".", field)."""
 
 
 def strip_newer_fields(spec: JobSpec) -> JobSpec:
     """Return a finished job's spec without the fields that older releases cannot read, so that a downgrade stays
     possible.
+
+    The original parts move into `JobSpec.stripped`, which those releases ignore.
     """
+    originals: dict[str, object] = {}
     for part, _, field in NEWER_FIELDS:
         value = getattr(spec, part)
         if getattr(value, field) != (default := getattr(type(value)(), field)):
+            originals.setdefault(part, value)
             spec = replace(spec, **{part: replace(value, **{field: default})})
-    return spec
+    return replace(spec, stripped=msgspec.msgpack.encode(originals)) if originals else spec
+
+
+def restore_newer_fields(spec: JobSpec) -> JobSpec:
+    """Return the spec as it was before `strip_newer_fields`."""
+    if not spec.stripped:
+        return spec
+    parts = msgspec.msgpack.decode(spec.stripped, type=dict[str, msgspec.Raw])
+    originals = {name: msgspec.msgpack.decode(raw, type=type(getattr(spec, name))) for name, raw in parts.items()}
+    return replace(spec, stripped=b"", **originals)
 
 
 class JobRetention(Component):

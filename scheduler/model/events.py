@@ -51,6 +51,8 @@ class SubmitJob(Event, frozen=True, gc=False):
 
     A repeated submission with the same owner and key returns the ID of the first.
     """
+    needs: tuple[int, ...] = ()
+    """In `SubmitJobs`, the positions of the earlier jobs that must succeed first and provide their artifacts."""
 
 
 class SubmitJobs(Event, frozen=True, gc=False):

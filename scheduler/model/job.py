@@ -168,6 +168,8 @@ class JobParts(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, kw_onl
     reuse: bool = False
     """Whether tasks on the same node may run one after another in one container."""
     notify: Notify = Notify()
+    retries: int = 0
+    """How many times the home runs a task again after its command has failed."""
 
 
 class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
@@ -196,6 +198,10 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
     """The service that this job is an instance of. Users cannot set this field."""
     arguments: tuple[str, ...] = ()
     """The arguments for the image's entrypoint, used if `argv` is empty."""
+    workflow: str = ""
+    """An identifier that the jobs of one workflow share, or "". Users cannot set this field."""
+    stripped: bytes = b""
+    """The encoded parts of a finished job's spec that older releases cannot read (see `home/retention.py`)."""
 
     @property
     def words(self) -> tuple[str, ...]:
@@ -229,7 +235,7 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
         The elements of a batch script's array do so automatically if they use the host's file system and network,
         because a task then leaves no state in the container.
         """
-        elements = self.is_batch_script and self.array is not None
+        elements = self.is_batch_script and self.array is not None and not self.files.has_work_directory
         return self.reuse or (elements and self.image == HOST_IMAGE and self.network == HOST_NETWORK)
 
     def indices(self) -> Sequence[int]:

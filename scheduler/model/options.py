@@ -131,7 +131,9 @@ GENERAL = (
     Option("attempts", "attempts_max", number(1),
         "Maximum number of attempts for a task that fails to start or whose node fails.",
            "The limit also applies to a `batch` task that becomes unhealthy. "
-           "A task whose command exits is not retried, regardless of its exit code."),
+           "To repeat a command that fails, use `retries`."),
+    Option("retries", "retries", number(0, 1000, "N"), "Run a task again, up to N times, if its command fails.",
+           "A non-zero exit code, a time limit and running out of memory are failures.", since=4),
     Option("on-lost", "on_lost", choice("requeue", "fail", "single"),
         "Action to take when a task's node fails. requeue: run the task again. fail: do not retry. "
         "single: run it again only after the lost attempt has certainly stopped.",
@@ -300,6 +302,14 @@ NETWORKING = (
 )  # fmt: skip
 
 FILES = (
+    Option("upload", "files.uploads", many("PATH"), "Copy a local file or directory into each task's work directory.",
+           "The API takes the digests of uploaded archives. See [Files and workflows](../guides/workflows.md).",
+           needs=("files", "transfers"), since=4),
+    Option("artifact", "files.artifacts", many("PATH"),
+           "Store this file, directory or pattern from the work directory, for `fofoca download`.",
+           needs=("files", "transfers"), since=4),
+    Option("", "files.inputs", API_ONLY, "Finished jobs whose artifacts are copied into the work directory.",
+           "See [input](#input).", needs=("files", "transfers"), since=4),
     Option("volume", "files.volumes", many("NAME[/DIR]:TARGET[:ro]", "volume"),
            "Mount a volume at TARGET. Examples: data:/var/lib/data, homes/shimoo/home:/home/shimoo, tools:/opt:ro.",
            "If no operator has defined the name, it refers to a personal volume, which is created on first use (see "

@@ -99,6 +99,8 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     """The end of the output, if the attempt failed."""
     whole_node: tuple[int, int] | None = None
     """For an exclusive task, the millicores and memory of the whole node, regardless of the request."""
+    artifacts: str = ""
+    """The digest of the archive with the attempt's artifacts, or "" if it has none."""
 
     @property
     def success(self) -> bool:
@@ -191,3 +193,5 @@ class TaskRecord(msgspec.Struct, frozen=True, gc=False):
     """The number of times that the task was preempted by a higher-tier job."""
     previous: tuple[PreviousAttempt, ...] = ()
     """The most recent earlier attempts."""
+    retried: int = 0
+    """How many of `tries` were failed commands that used one of the job's `retries`."""

@@ -110,4 +110,5 @@ def can_use_ranges(spec: JobSpec) -> bool:
         and spec.placement == _NO_PLACEMENT_RULES
         and not monitored
         and not assigned_per_task
+        and not spec.files.has_work_directory
     )

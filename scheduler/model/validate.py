@@ -39,6 +39,7 @@ SPEC_BYTES_MAX = 65_536
 The spec is sent with every admission request, and one message holds many requests.
 """
 AMOUNT_MAX = 1 << 60
+RETRIES_MAX = 1000
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 NAME_EXPECTED = "Use 1 to 63 letters, digits, '.', '_' or '-', starting with a letter or digit."
 _PLAIN = JobSpec(name="plain", argv=("true",), request=Resources(1, MEMORY_BYTES_MIN))
@@ -123,6 +124,22 @@ def _check_reuse(spec: JobSpec) -> None:
     _require(spec.array is not None and spec.network == "none", "reuse", value, expected)
 
 
+def _check_batch_options(spec: JobSpec) -> None:
+    """Validate retries, uploads and artifacts against the rest of the spec."""
+    is_batch = spec.kind is JobKind.BATCH and spec.service is None
+    _require(0 <= spec.retries <= RETRIES_MAX, "retries", spec.retries, f"Use a number from 0 to {RETRIES_MAX}.")
+    expected = "Only single batch jobs and arrays can be retried, not services or multi-node jobs."
+    _require(not spec.retries or (is_batch and spec.gang is None), "retries", spec.retries, expected)
+    if not spec.files.has_work_directory:
+        return
+    expected = "Only batch jobs can have uploads and artifacts. Use an image, a config file or a volume."
+    _require(is_batch, "kind", spec.kind.value, expected)
+    _require(not spec.reuse, "reuse", True, "Tasks with uploads or artifacts cannot share a container.")
+    if spec.script is not None and spec.user is None and not spec.script.has_text:
+        expected = "A task with uploads or artifacts starts in its own work directory. Use `cd` in the command."
+        _require(not spec.script.directory, "script.directory", spec.script.directory, expected)
+
+
 def _check_parts(spec: JobSpec) -> None:
     """Validate the option groups of a spec, such as limits and networking, that differ from their defaults.
 
@@ -141,6 +158,8 @@ def _check_parts(spec: JobSpec) -> None:
             f"with the network {spec.network}",
             "Sysctls require a private network namespace. Use the network mode bridge or none.",
         )
+    if spec.retries or spec.files.has_work_directory:
+        _check_batch_options(spec)
     if spec.files != plain.files:
         files.check(spec.files)
         targets = [each.target for each in spec.files.configs]

@@ -28,6 +28,9 @@ from node.containers.allocations.resources.limiter import Limiter
 from node.containers.allocations.runner import AllocationRunner
 from node.containers.allocations.services import RunnerServices
 from node.containers.allocations.task_logs.output import OutputStore
+from node.containers.allocations.work_directories import WorkDirectories
+from node.containers.files.exchange import FileExchange
+from node.containers.files.store import FileStore
 from node.containers.images.exchange import ImageExchange
 from node.containers.images.names import ImageNames
 from node.containers.images.store import ImageStore
@@ -72,6 +75,7 @@ class Disk:
         peers = Wire().join("n1")
         handle = self.runtime = runtime(self.containers)
         self.cores = CorePool(self.directory / "cores", {0: range(4), 1: range(4, 8)}, 7)
+        files = FileExchange(FileStore(self.directory / "files", 1 << 20, 3600), peers, list, nursery)
         host = RunnerServices(
             node="n1",
             runtime=handle,
@@ -79,6 +83,7 @@ class Disk:
             ranges=UserRanges(self.directory / "user_ranges.json", 100_000, 10),
             network=self.network(),
             output=OutputStore(self.directory / "output", 100, 1 << 20),
+            work=WorkDirectories(self.directory / "work", files, peers, mounted=False),
             grants=Grants(Allowances(), JobSecrets(None), SecretFiles(self.directory / "secrets")),
             limiter=Limiter(LimitPolicy(), self.cores, handle.features, handle.update),
             devices=DeviceGrants(DevicePool(self.directory / "devices", DEVICES), handle.features),

@@ -19,6 +19,7 @@ from scheduler.model.options import OPTIONS, Option
 from scheduler.model.service import Service, ServiceEntry, ServiceVersion
 from scheduler.model.spec.files import Config
 from scheduler.model.spec.health import ImageHealth
+from scheduler.model.spec.transfers import Input
 from scheduler.placement.requirements import requirements
 from tests.scheduler.services.test_services import WEB
 from tests.upgrade import released
@@ -40,8 +41,13 @@ SAMPLES: dict[str, Any] = {
     "life.image_health": ImageHealth(off=True),
     "security.groups": ("video",),
     "networking.sysctls": ("net.core.somaxconn=1024",),
+    "files.uploads": (f"sha256:{'0' * 64}",),
+    "files.artifacts": ("out.txt",),
+    "files.inputs": (Input(1001),),
     "networking.hosts": ("db=10.0.0.1",),
 }
+SERVICE_OPTIONS = [each for each in OPTIONS if each.field != "retries"]
+"""Only a batch job's home node reads `retries`."""
 
 
 def spec_using(option: Option) -> JobSpec:
@@ -63,7 +69,7 @@ def encode_service(spec: JobSpec) -> str:
 def test_second_release_decodes_only_the_service_options_that_it_supports(tmp_path: Path) -> None:
     if error := released.export(tmp_path, released.COMMITS[1]):
         pytest.skip(error)
-    later = [each for each in OPTIONS if each.since > 1]
+    later = [each for each in SERVICE_OPTIONS if each.since > 1]
     done = subprocess.run(
         [sys.executable, "-c", READ], input="\n".join([encode_service(WEB),
             *(encode_service(spec_using(each)) for each in later)]),
@@ -77,7 +83,7 @@ def test_second_release_decodes_only_the_service_options_that_it_supports(tmp_pa
     }
 
 
-@pytest.mark.parametrize("option", [each for each in OPTIONS if each.since > 2], ids=lambda each: each.field)
+@pytest.mark.parametrize("option", [each for each in SERVICE_OPTIONS if each.since > 2], ids=lambda each: each.field)
 def test_newest_service_option_requires_node_that_supports_it(option: Option) -> None:
     assert option.needs is not None
     label, ability = option.needs

@@ -30,6 +30,7 @@ from scheduler.model.job import JobSpec
 if TYPE_CHECKING:
     from node.containers.allocations.sessions.exec_sessions import ExecSessions
     from node.containers.allocations.task_logs.log_reading import LogReader
+    from node.containers.files.exchange import FileExchange
     from node.containers.images.exchange import ImageExchange
     from node.containers.images.registry.shared import SharedRegistries
     from node.containers.volumes.user_volumes import UserVolumes
@@ -92,6 +93,7 @@ class Services:
     jobs: HomeService
     logs: LogReader
     images: ImageExchange
+    files: FileExchange
     peers: Peers
     events: ClusterEvents
     load: LoadHistory

@@ -33,6 +33,7 @@ from node.api.schema.documents import (
     SubmittedListDocument,
 )
 from node.api.schema.job_schema import AUTO_NETWORK, JobBody, body_field, read_submission
+from node.api.storage.files import require_uploads
 from node.base.errors import InvalidValue, NotFound
 from node.containers.allocations.resources.host_grants import SCRIPT_CALL
 from scheduler.model.errors import InvalidSpec
@@ -73,7 +74,9 @@ async def submit(context: RequestContext) -> SubmittedDocument | SubmittedListDo
         if context.flag("strict"):
             await warnings_of(context, work)
         return await queue.forecast(context, work)
-    ignored = image_warnings(services, [work] if isinstance(work, JobSpec) else work)[:WARNINGS_MAX]
+    specs = [work] if isinstance(work, JobSpec) else work
+    await require_uploads(services, owner, specs)
+    ignored = image_warnings(services, specs)[:WARNINGS_MAX]
     warnings = [*await warnings_of(context, work), *permission_warnings, *ignored]
     warning_fields = {"warnings": list(map(str, warnings)), "warning_codes": list(map(warning_code, warnings))}
     try:

@@ -121,7 +121,7 @@ class ResultDocument(msgspec.Struct, frozen=True, kw_only=True):
     """The result of an attempt, as measured by its node. The times are 0 if the attempt never ran.
 
     `unhealthy` is the message of the last health check if that check caused the stop. `last_lines` holds the last
-    output lines of a failed attempt.
+    output lines of a failed attempt. `artifacts` is the digest of the attempt's artifacts, if it has any.
     """
 
     exit_code: int | None
@@ -135,6 +135,7 @@ class ResultDocument(msgspec.Struct, frozen=True, kw_only=True):
     ended_unix_s: float
     unhealthy: str = ""
     last_lines: str = ""
+    artifacts: str = ""
 
 
 class PreviousAttemptDocument(msgspec.Struct, frozen=True, kw_only=True):

@@ -475,6 +475,12 @@ class FilesSection(
         low=0,
         high=1 << 50,
     )
+    quota_bytes: int = setting(
+        50 << 30, "Disk space on this node for one user's uploads and artifacts.", low=0, high=1 << 50
+    )
+    keep_s: float = setting(
+        7 * 86_400.0, "How long uploads and artifacts are stored after their last use.", low=60, high=3660 * 86_400
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -14,6 +14,7 @@ from node.command_support import connect
 
 @click.command(cls=job.JobCommand)
 @job.options
+@click.option("--file", "workflow", metavar="FILE", type=click.Path(), help="Submit the workflow in this TOML file.")
 @click.option("--test-only", is_flag=True, help="Show where and when the job would start, without submitting it.")
 @click.option("--json", "as_json", is_flag=True, help='Print {"id", "home"} instead of only the ID.')
 @click.option("--every", metavar="TIMES", help="Run the job on a schedule: 10m, day@03:00 or '0 3 * * *'.")
@@ -29,6 +30,7 @@ from node.command_support import connect
 @connect.connection_options
 def submit(
     command: tuple[str, ...],
+    workflow: str | None,
     as_json: bool,
     test_only: bool,
     every: str | None,
@@ -48,9 +50,15 @@ def submit(
     fofoca submit --cpu 250m --memory 64M --image busybox -- echo hello
     fofoca submit --array 0-99 --gpus 1 --time 1h --image train -- ./train
     fofoca submit job.sh ARGUMENT...
+    fofoca submit --upload data.csv --artifact out.txt -- ./analyze
+    fofoca submit --file pipeline.toml
     fofoca submit --every day@03:00 --name backup --image backup -- backup
     """
     times = {"every": every, "timezone": timezone, "overlap": overlap, "missed": missed}
+    if workflow is not None:
+        others = {"a command": command, "--name": given["name"], "--test-only": test_only, "--export": given["export"]}
+        _submit_workflow(workflow, given, others | {f"--{name}": value for name, value in times.items()}, as_json)
+        return
     if every is not None:
         from node.cli.commands.schedule import create, summary
 
@@ -69,6 +77,16 @@ def submit(
         output.print_json(accepted)
     else:
         print(accepted["id"])
+
+
+def _submit_workflow(path: str, given: dict[str, Any], incompatible: dict[str, Any], as_json: bool) -> None:
+    from node.cli.workflow_file import submit_workflow
+
+    if other := next((name for name, value in incompatible.items() if value), None):
+        raise click.UsageError(f"--file cannot be combined with {other}.")
+    accepted = submit_workflow(path, given)
+    output.print_warnings(accepted)
+    output.print_json(accepted["jobs"]) if as_json else print(*accepted["jobs"].values(), sep="\n")
 
 
 def forecast_text(forecast: dict[str, Any]) -> str:

@@ -67,7 +67,7 @@ def read_service_file(
     if unknown is not None:
         raise CommandError(f"{path}: {unknown!r} is not valid. {unknown_key(unknown, [*NON_OPTION_KEYS, *options])}")
     words = _words(path, values.pop("command", ()))
-    defaults = {options[key].name or "": _value(path, key, value, options[key]) for key, value in values.items()}
+    defaults = {options[key].name or "": option_value(path, key, value, options[key]) for key, value in values.items()}
     return ServiceFile(service_name, words, defaults, project, awaited)
 
 
@@ -105,7 +105,7 @@ def _words(path: str, command: Any) -> tuple[str, ...]:
     raise CommandError(f"{path}: command: {command!r} is not valid. Use a string or a list of strings.")
 
 
-def _value(path: str, name: str, value: Any, option: click.Option) -> Any:
+def option_value(path: str, name: str, value: Any, option: click.Option) -> Any:
     """Convert a file value to its command-line form. A repeatable option gets a list."""
     if isinstance(value, dict) and option.multiple:
         return [f"{key}={_text(path, f'{name}.{key}', each)}" for key, each in value.items()]

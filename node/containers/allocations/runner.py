@@ -141,10 +141,14 @@ class AllocationRunner:
         if self._services.network is not None:
             self._services.network.recover(wanted.keys() | self._removing)
         self._services.grants.keep_only(wanted)
+        await self._services.work.keep_only(wanted)
         await self._services.limiter.keep_only(wanted.keys() | self._removing)
         await self._services.devices.keep_only(wanted.keys() | self._removing)
         for allocation in wanted.values():
-            if restarted and not _was_seen_running(self._recovered.get(allocation.id)):
+            # After a power failure, the files of a task that had just exited may be incomplete.
+            if restarted and (
+                allocation.spec.files.artifacts or not _was_seen_running(self._recovered.get(allocation.id))
+            ):
                 self._report_lost(allocation)
             # An allocation that needs a lease and is not running starts only when it gets a new lease.
             elif allocation.id in self._recovered or not allocation.single:
@@ -241,6 +245,8 @@ class AllocationRunner:
         id = live.allocation.id
         try:
             ended = result(await self._run_to_exit(live), live.allocation.spec)
+            if live.allocation.spec.files.artifacts and (ended.success or _failed_by_itself(live, ended)):
+                ended = await self._collect_artifacts(live, ended)
         except NoCommand as error:
             ended = Result(exit_code=NOT_FOUND, error=str(error))
         except EXPECTED_ERRORS as error:
@@ -264,6 +270,20 @@ class AllocationRunner:
         if ended.error:
             log.warning("cannot run a task's container", allocation=str(id), why=ended.error)
         self._post(ContainerEnded(id, ended))
+
+    async def _collect_artifacts(self, live: _LiveContainer, ended: Result) -> Result:
+        live.watching.cancel()
+        self.conditions.set(live.allocation.id, activity="storing artifacts")
+        return await self._services.work.collect(live.allocation, ended)
+
+    async def _fill_work_directory(self, live: _LiveContainer, image: ImageStack | None) -> None:
+        """Fetch and extract a task's uploads and inputs. A request to stop the task cancels this."""
+        allocation, host_user = live.allocation, live.allocation.spec.user
+        user = host_user or (image.user(allocation.spec.security.user) if image is not None else None)
+        live.fetching = trio.CancelScope()
+        with live.fetching:
+            if live.stop_grace_s is None:
+                await self._services.work.fill(allocation, (user.uid, user.gid) if user is not None else (0, 0))
 
     def _last_lines(self, name: str) -> str:
         try:
@@ -395,6 +415,8 @@ class AllocationRunner:
     async def _set_up(self, live: _LiveContainer) -> None:
         services = self._services
         image = await self._image(live)
+        if live.allocation.spec.files.has_work_directory:
+            await self._fill_work_directory(live, image)
         async with self._starting:
             if live.stop_grace_s is not None:
                 raise NodeError("stopped before it started")
@@ -430,6 +452,7 @@ class AllocationRunner:
         )
         spec = await services.host.add(spec, allocation)
         spec = await services.grants.add(spec, allocation, services.runtime.name, services.runtime.features)
+        spec = services.work.add(spec) if allocation.spec.files.has_work_directory else spec
         return without_unsupported(await services.limiter.add(spec, allocation.spec.limits), services.runtime.features)
 
     async def _user_base(self, allocation: Allocation) -> int:
@@ -521,6 +544,7 @@ class AllocationRunner:
         while not removed:
             await trio.sleep(REMOVE_RETRY_S)
             removed = await self._try_remove(name)
+        await self._services.work.remove(name)
         self._removing.discard(name)
         if self._services.network is not None:
             self._services.network.detach(name)
@@ -543,6 +567,10 @@ class AllocationRunner:
                 await trio.to_thread.run_sync(self._services.output.adopt, self._services.runtime, name)
         except Exception as error:  # usually a full disk, so the removal must continue
             log.exception("cannot store a container's output", container=name, why=str(error))
+
+
+def _failed_by_itself(live: _LiveContainer, ended: Result) -> bool:
+    return ended.exit_code is not None and live.stop_grace_s is None
 
 
 def _was_seen_running(container: RecoveredContainer | None) -> bool:

@@ -12,6 +12,7 @@ from node.containers.allocations.resources.grants import Grants
 from node.containers.allocations.resources.host_grants import HostGrants
 from node.containers.allocations.resources.limiter import Limiter
 from node.containers.allocations.task_logs.output import OutputStore
+from node.containers.allocations.work_directories import WorkDirectories
 from node.containers.images.exchange import ImageExchange
 from node.containers.network.container_network import ContainerNetwork
 from node.containers.runtime.runtime import Runtime
@@ -25,6 +26,7 @@ class RunnerServices:
     ranges: UserRanges
     network: ContainerNetwork | None
     output: OutputStore
+    work: WorkDirectories
     grants: Grants
     limiter: Limiter
     devices: DeviceGrants

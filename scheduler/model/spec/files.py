@@ -11,7 +11,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
+from scheduler.model.spec import transfers
 from scheduler.model.spec.part import Part, require
+from scheduler.model.spec.transfers import Input
 
 VOLUME_UNAVAILABLE = "volume unavailable"
 """The prefix of the error of an attempt whose node cannot provide one of the owner's volumes."""
@@ -109,6 +111,16 @@ class Files(Part, frozen=True):
     configs: tuple[Config, ...] = ()
     volume_files: tuple[str, ...] = ()
     """The targets of the volumes whose `folder` is a single file."""
+    uploads: tuple[str, ...] = ()
+    """The digests of the archives to extract into the work directory."""
+    artifacts: tuple[str, ...] = ()
+    """The paths and patterns in the work directory to store when a task exits."""
+    inputs: tuple[Input, ...] = ()
+
+    @property
+    def has_work_directory(self) -> bool:
+        """Whether each task starts in a private directory, through which files are transferred."""
+        return bool(self.uploads or self.artifacts or self.inputs)
 
     @property
     def has_writable_volume(self) -> bool:
@@ -186,6 +198,7 @@ def check(files: Files) -> None:
     _check_contents("files.secrets", files.secrets)
     _check_contents("files.configs", files.configs)
     _check_targets(files)
+    transfers.check(files.uploads, files.artifacts, files.inputs)
 
 
 def needs(files: Files) -> Iterator[Need]:
@@ -241,6 +254,7 @@ def _check_contents(field: str, files: tuple[Secret, ...] | tuple[Config, ...]) 
 def _targets(files: Files) -> list[tuple[str, str]]:
     """Return the (field, target) of every mount."""
     targets = [("files.secrets", SECRETS_TARGET)] if files.secrets else []
+    targets += [("files.uploads", transfers.WORK_TARGET)] if files.has_work_directory else []
     targets += [("files.volumes.target", each.target) for each in files.volumes]
     targets += [("files.tmpfs.target", each.target) for each in files.tmpfs]
     targets += [("files.scratch.target", files.scratch.target)] if files.scratch else []

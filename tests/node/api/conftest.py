@@ -509,6 +509,7 @@ def _make_node(
         load=FakeLoad(),
         volumes=SimpleNamespace(quotas=SimpleNamespace(settings=dict)),
         services=SimpleNamespace(all_of=lambda owner: []),
+        files=None,
         registries=None,  # tests supply their own or use a lab
         exec_sessions=None,
         sites=SimpleNamespace(list_sites=_no_sites),

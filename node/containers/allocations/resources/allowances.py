@@ -24,6 +24,7 @@ from node.containers.runtime.spec import Feature, FileMounts, Privileges, Volume
 from scheduler.model.formatting import format_size
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
 from scheduler.model.spec.security import CAPABILITIES_DEFAULT, capabilities
+from scheduler.model.spec.transfers import TRANSFERS
 from scheduler.model.task import Allocation
 from scheduler.placement.requirements import PROCESSES
 
@@ -194,6 +195,8 @@ def _profiles(directory: str | None) -> dict[str, Path]:
 
 def _file_abilities(features: frozenset[Feature]) -> Iterator[str]:
     yield "free-space"
+    if "volumes" in features or "rootfs" not in features:  # a container's work directory is mounted like a volume
+        yield TRANSFERS
     if "tmpfs" in features:
         yield "tmpfs"
     if "volumes" in features:

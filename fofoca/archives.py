@@ -1,0 +1,287 @@
+"""Pack and extract the archives that carry a job's uploads and artifacts.
+
+An archive is an uncompressed tar stream without timestamps or owners, so equal files always have the same digest.
+Memory use does not depend on the size of the files. Clients and agents both use this module. All functions block.
+"""
+
+from __future__ import annotations
+
+import fnmatch
+import hashlib
+import io
+import os
+import stat
+import tarfile
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path, PurePath
+from typing import IO, cast
+
+from fofoca.errors import ClientError
+
+CHUNK_BYTES = 1 << 20
+DIGEST_PREFIX = "sha256:"
+ENTRIES_MAX = 1_000_000
+"""The maximum number of files, directories and links in one archive."""
+_HEADER_BYTES_MAX = 4 * CHUNK_BYTES
+_END = bytes(2 * tarfile.BLOCKSIZE)
+_NO_FOLLOW = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
+
+
+class ArchiveError(ClientError):
+    """Files cannot be packed, or an archive is damaged or unsafe to extract."""
+
+
+@dataclass(frozen=True)
+class Archive:
+    """An archive that is ready for upload."""
+
+    digest: str
+    """The address of the content, as `sha256:HEX`."""
+    size_bytes: int
+    chunks: Callable[[], Iterator[bytes]]
+    """Returns the content. Each call reads the files again."""
+
+
+def pack_path(path: str | os.PathLike[str], base: str | os.PathLike[str] = ".") -> Archive:
+    """Pack a file or directory for upload. A relative `path` starts at `base`.
+
+    A path below `base` has the same relative path in the task. Any other path has only its last component. If `path`
+    itself is a symbolic link, it is followed. Links inside a directory stay links.
+
+    Raises OSError if a file cannot be read, and ArchiveError for a special file such as a device.
+    """
+    given, source = PurePath(os.path.normpath(path)), Path(base, path)
+    is_below = not given.anchor and ".." not in given.parts
+    name = "/".join(given.parts) if is_below else os.path.basename(os.path.abspath(source))
+    source.stat()  # reports a missing file under the name that the user gave
+    return _measure(partial(_pack, [(source.resolve(), name)], skip_special=False))
+
+
+def pack_bytes(files: Mapping[str, bytes]) -> Archive:
+    """Pack files that exist only in memory, given as their content by relative path."""
+
+    def chunks() -> Iterator[bytes]:
+        for name, content in sorted(files.items()):
+            yield _header(name, tarfile.REGTYPE, 0o644, len(content))
+            yield from (content[start : start + CHUNK_BYTES] for start in range(0, len(content), CHUNK_BYTES))
+            yield _padding(len(content))
+        yield _END
+
+    return _measure(lambda: filter(None, chunks()))
+
+
+def find_matches(directory: Path, pattern: str) -> list[str]:
+    """Return the relative paths below `directory` that match a shell pattern. Symbolic links are not followed."""
+    matches = [""]
+    for part in PurePath(pattern).parts:
+        parents = [each for each in matches if stat.S_ISDIR((directory / each).lstat().st_mode)]
+        matches = [
+            f"{parent}/{name}".removeprefix("/")
+            for parent in parents
+            for name in sorted(os.listdir(directory / parent))
+            if name == part or fnmatch.fnmatchcase(name, part)
+        ]
+    return matches
+
+
+def pack_matches(directory: Path, names: Iterable[str]) -> Iterator[bytes]:
+    """Yield an archive of paths that `find_matches` returned. Sockets, pipes and devices are omitted."""
+    return _pack([(directory / name, name) for name in sorted(names)], skip_special=True)
+
+
+def _measure(chunks: Callable[[], Iterator[bytes]]) -> Archive:
+    checksum, size_bytes = hashlib.sha256(), 0
+    for chunk in chunks():
+        checksum.update(chunk)
+        size_bytes += len(chunk)
+    return Archive(DIGEST_PREFIX + checksum.hexdigest(), size_bytes, chunks)
+
+
+def _pack(roots: Sequence[tuple[Path, str]], *, skip_special: bool) -> Iterator[bytes]:
+    """Yield an archive of (path, name) pairs and everything below them. Small pieces are joined into full chunks."""
+    buffer = bytearray()
+    for piece in _entries(roots, skip_special):
+        buffer += piece
+        if len(buffer) >= CHUNK_BYTES:
+            yield bytes(buffer)
+            buffer.clear()
+    yield bytes(buffer) + _END
+
+
+def _entries(roots: Sequence[tuple[Path, str]], skip_special: bool) -> Iterator[bytes]:
+    pending, seen = list(reversed(roots)), set[str]()
+    while pending:
+        path, name = pending.pop()
+        if name in seen:
+            continue
+        seen.add(name)
+        if len(seen) > ENTRIES_MAX:
+            raise ArchiveError(f"An archive can have at most {ENTRIES_MAX:,} files. Combine them with tar first.")
+        mode = path.lstat().st_mode
+        if stat.S_ISDIR(mode):
+            yield _header(name, tarfile.DIRTYPE, 0o755) if name else b""
+            children = sorted(os.listdir(path), reverse=True)
+            pending += [(path / child, f"{name}/{child}".removeprefix("/")) for child in children]
+        elif stat.S_ISLNK(mode):
+            yield _header(name, tarfile.SYMTYPE, 0o777, link=os.readlink(path))
+        elif stat.S_ISREG(mode):
+            yield from _file_entry(path, name)
+        elif not skip_special:
+            raise ArchiveError(f"{path} is not a regular file, a directory or a symbolic link.")
+
+
+def _file_entry(path: Path, name: str) -> Iterator[bytes]:
+    with open(path, "rb", opener=lambda file, flags: os.open(file, flags | _NO_FOLLOW)) as file:
+        status = os.fstat(file.fileno())
+        yield _header(name, tarfile.REGTYPE, 0o755 if status.st_mode & stat.S_IXUSR else 0o644, status.st_size)
+        remaining = status.st_size
+        while remaining:
+            chunk = file.read(min(remaining, CHUNK_BYTES))
+            if not chunk:
+                raise ArchiveError(f"{path} changed while it was being read. Try again when it is complete.")
+            remaining -= len(chunk)
+            yield chunk
+        yield _padding(status.st_size)
+
+
+def _header(name: str, kind: bytes, mode: int, size_bytes: int = 0, link: str = "") -> bytes:
+    entry = tarfile.TarInfo(name)
+    entry.type, entry.mode, entry.size, entry.linkname = kind, mode, size_bytes, link
+    return entry.tobuf(tarfile.PAX_FORMAT, "utf-8", "surrogateescape")
+
+
+def _padding(size_bytes: int) -> bytes:
+    return bytes(-size_bytes % tarfile.BLOCKSIZE)
+
+
+class _ChunkReader:
+    """A readable file over an iterator of chunks, which computes their digest."""
+
+    def __init__(self, chunks: Iterable[bytes]) -> None:
+        self._chunks = filter(None, chunks)
+        self._current = io.BytesIO()
+        self._checksum = hashlib.sha256()
+        self.allowance = _HEADER_BYTES_MAX
+        """The number of bytes that may still be read. tarfile holds a whole extended header in memory."""
+
+    def read(self, size: int) -> bytes:
+        data = self._current.read(size)
+        if not data:
+            chunk = next(self._chunks, b"")
+            self._checksum.update(chunk)
+            self._current = io.BytesIO(chunk)
+            data = self._current.read(size)
+        self.allowance -= len(data)
+        if self.allowance < 0:
+            raise ArchiveError("The archive is damaged: a header is too large.")
+        return data
+
+    def verify(self, digest: str) -> None:
+        for chunk in self._chunks:
+            self._checksum.update(chunk)
+        if digest and digest != DIGEST_PREFIX + self._checksum.hexdigest():
+            raise ArchiveError(f"The archive is incomplete or damaged: its content does not match {digest}.")
+
+
+def _members(chunks: Iterable[bytes], digest: str) -> Iterator[tuple[tarfile.TarInfo, Iterator[bytes]]]:
+    """Yield each entry of an archive with its content, and then verify the digest."""
+    reader = _ChunkReader(chunks)
+    try:
+        with tarfile.open(fileobj=cast("IO[bytes]", reader), mode="r|", bufsize=1 << 16, encoding="utf-8") as archive:
+            for count, entry in enumerate(archive):
+                if count >= ENTRIES_MAX:
+                    raise ArchiveError(f"The archive has more than {ENTRIES_MAX:,} files.")
+                if entry.issparse() or entry.size < 0 or not (entry.isreg() or entry.isdir() or entry.issym()):
+                    raise ArchiveError(f"{entry.name!r} is not a regular file, a directory or a symbolic link.")
+                reader.allowance = _HEADER_BYTES_MAX + entry.size
+                yield entry, _content(archive, entry)
+    except (tarfile.TarError, RecursionError) as error:
+        raise ArchiveError(f"The archive is not a valid tar file: {error}.") from None
+    reader.verify(digest)
+
+
+def _content(archive: tarfile.TarFile, entry: tarfile.TarInfo) -> Iterator[bytes]:
+    file = archive.extractfile(entry)
+    assert file is not None
+    try:
+        yield from iter(partial(file.read, CHUNK_BYTES), b"")
+    except tarfile.TarError as error:
+        raise ArchiveError(f"The archive is incomplete: {error}.") from None
+
+
+def read_files(chunks: Iterable[bytes], digest: str = "") -> dict[str, bytes]:
+    """Return the content of an archive's regular files by path. Raises ArchiveError if the archive is damaged."""
+    return {entry.name: b"".join(content) for entry, content in _members(chunks, digest) if entry.isreg()}
+
+
+def extract(
+    chunks: Iterable[bytes],
+    directory: str | os.PathLike[str],
+    digest: str = "",
+    *,
+    below: str = "",
+    owner: tuple[int, int] | None = None,
+) -> list[str]:
+    """Extract an archive into the subdirectory `below` of `directory`. Return the files' paths in `directory`.
+
+    Nothing is written outside `directory`, because no symbolic link inside it is followed. An existing file is replaced
+    only when its new content is complete. `owner` is the (uid, gid) for everything that is created.
+
+    Raises ArchiveError if the archive is unsafe or does not match `digest`, and OSError if a file cannot be written.
+    """
+    root, names = Path(directory), []
+    root.mkdir(parents=True, exist_ok=True)
+    for entry, content in _members(chunks, digest):
+        parts = (*_safe_parts(below), *_safe_parts(entry.name))
+        if entry.isdir():
+            _make_directories(root, parts, owner)
+            continue
+        if not parts:
+            raise ArchiveError("The archive has a file without a name.")
+        _write_entry(_make_directories(root, parts[:-1], owner) / parts[-1], entry, content, owner)
+        names.append("/".join(parts))
+    return names
+
+
+def _safe_parts(name: str) -> tuple[str, ...]:
+    path = PurePath(name)
+    if path.anchor or "\0" in name or any(part == ".." or PurePath(part).anchor for part in path.parts):
+        raise ArchiveError(f"Cannot extract {name!r}, because the path leads outside the target directory.")
+    return path.parts
+
+
+def _make_directories(path: Path, parts: Sequence[str], owner: tuple[int, int] | None) -> Path:
+    for part in parts:
+        path /= part
+        if not os.path.lexists(path):
+            path.mkdir()
+            _set_owner(path, owner, 0o755)
+        elif not stat.S_ISDIR(path.lstat().st_mode):
+            raise ArchiveError(f"Cannot extract into {path}, because it is a file or a symbolic link.")
+    return path
+
+
+def _write_entry(path: Path, entry: tarfile.TarInfo, content: Iterator[bytes], owner: tuple[int, int] | None) -> None:
+    temporary = path.with_name(f".fofoca-{os.urandom(8).hex()}")
+    try:
+        if entry.issym():
+            if "\0" in entry.linkname:
+                raise ArchiveError(f"The link {entry.name!r} has an invalid target.")
+            temporary.symlink_to(entry.linkname)
+        else:
+            mode = 0o777 if entry.mode & stat.S_IXUSR else 0o666
+            with open(temporary, "xb", opener=lambda file, flags: os.open(file, flags, mode)) as file:
+                file.writelines(content)
+        _set_owner(temporary, owner, 0o755 if entry.mode & stat.S_IXUSR else 0o644)
+        temporary.replace(path)
+    finally:
+        temporary.unlink(missing_ok=True)
+
+
+def _set_owner(path: Path, owner: tuple[int, int] | None, mode: int) -> None:
+    if owner is not None:
+        if not path.is_symlink():
+            path.chmod(mode)  # The umask of an agent must not affect a task.
+        os.chown(path, *owner, follow_symlinks=False)

@@ -1,0 +1,144 @@
+"""Upload a job's input files, and download its artifacts. All functions block, and stream the data."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from fofoca.archives import Archive, ArchiveError, extract, pack_path, read_files
+from fofoca.errors import AgentUnreachable, ClientError
+from fofoca.transport.agents import Agents
+
+STALL_TIMEOUT_S = 120.0
+COPY_BYTES_PER_S_MIN = 1 << 20
+"""The slowest expected transfer between nodes. An upload is acknowledged only after a second node has it."""
+ATTEMPTS_MAX = 3
+TASKS_PER_PAGE = 10_000
+
+Progress = Callable[[str, int, int], None]
+"""Receives the name of a transfer, the number of bytes transferred so far, and the total or 0 if it is unknown."""
+
+
+def upload(
+    agents: Agents,
+    paths: Iterable[str | os.PathLike[str]],
+    progress: Progress | None = None,
+    base: str | os.PathLike[str] = ".",
+) -> list[str]:
+    """Upload local files and directories, and return the value of the job field `files.uploads`.
+
+    Content that the cluster already has is not sent again. Raises ClientError if a path cannot be read or stored.
+    """
+    archives = {os.fspath(path): _pack(path, base, progress) for path in paths}
+    return [upload_archive(agents, archive, progress, name) for name, archive in archives.items()]
+
+
+def _pack(path: str | os.PathLike[str], base: str | os.PathLike[str], progress: Progress | None) -> Archive:
+    if not os.fspath(path):
+        raise ArchiveError("Cannot upload an empty path. Use '.' for the current directory.")
+    if progress is not None:
+        progress(os.fspath(path), 0, 0)
+    try:
+        return pack_path(path, base)
+    except OSError as error:
+        raise ArchiveError(f"Cannot upload {error.filename or path}: {error.strerror}.") from None
+
+
+def upload_archive(agents: Agents, archive: Archive, progress: Progress | None = None, name: str = "") -> str:
+    """Upload an archive unless the cluster has it, and return its digest. A broken transfer is repeated."""
+    timeout_s, attempt = STALL_TIMEOUT_S + archive.size_bytes / COPY_BYTES_PER_S_MIN, 1
+    while True:
+        try:
+            if agents.post("/v1/files/missing", {"digests": [archive.digest]}).json()["digests"]:
+                chunks = _reporting(_readable(archive, name), progress, name, archive.size_bytes)
+                agents.put_stream(f"/v1/files/{archive.digest}", chunks, timeout_s)
+        except AgentUnreachable:
+            if attempt == ATTEMPTS_MAX:
+                raise
+            attempt += 1
+        else:
+            return archive.digest
+
+
+def _readable(archive: Archive, name: str) -> Iterator[bytes]:
+    """Yield an archive's content. A local read error must not look like a network error to the transport."""
+    try:
+        yield from archive.chunks()
+    except OSError as error:
+        raise ArchiveError(f"Cannot upload {error.filename or name}: {error.strerror}.") from None
+
+
+def _reporting(chunks: Iterable[bytes], progress: Progress | None, name: str, total_bytes: int) -> Iterator[bytes]:
+    count = 0
+    for chunk in chunks:
+        yield chunk
+        count += len(chunk)
+        if progress is not None:
+            progress(name, count, total_bytes)
+
+
+def download(
+    agents: Agents, job_id: int | str, directory: str | os.PathLike[str], progress: Progress | None = None
+) -> list[Path]:
+    """Download the artifacts of a job's finished tasks into a directory, and return the paths of the files.
+
+    `job_id` can select tasks, as in "12001.0-9". Each task of an array or a gang gets a subdirectory that is named
+    after its index. Raises ClientError if there are no artifacts, or if they cannot be fetched or written.
+    """
+    job, digests = _artifacts(agents, job_id)
+    if not digests:
+        raise ClientError(_describe_no_artifacts(job))
+    has_many, paths = bool(job["asked"].get("array") or job["asked"].get("nodes")), list[Path]()
+    for index, digest in digests.items():
+        name, below = (f"{job['id']}.{index}", str(index)) if has_many else (str(job["id"]), "")
+        chunks = _reporting(_fetch(agents, digest, job["owner"]), progress, name, 0)
+        try:
+            paths += [Path(directory, each) for each in extract(chunks, directory, digest, below=below)]
+        except OSError as error:
+            path = error.filename2 or error.filename or directory
+            raise ArchiveError(f"Cannot write {path}: {error.strerror}.") from None
+    return paths
+
+
+def read_artifacts(agents: Agents, digest: str, owner: str | None = None) -> dict[str, bytes]:
+    """Return the files of one task's artifacts in memory. `digest` is the `artifacts` field of the task's result."""
+    return read_files(_fetch(agents, digest, owner), digest)
+
+
+def _fetch(agents: Agents, digest: str, owner: str | None) -> Iterator[bytes]:
+    """Yield an archive's content. After a broken connection, continue at the same offset through any node."""
+    offset, attempt = 0, 1
+    while True:
+        try:
+            for chunk in agents.get_stream(f"/v1/files/{digest}", STALL_TIMEOUT_S, owner=owner, offset=offset):
+                offset += len(chunk)
+                yield chunk
+        except AgentUnreachable:
+            if attempt == ATTEMPTS_MAX:
+                raise
+            attempt += 1
+        else:
+            return
+
+
+def _artifacts(agents: Agents, job_id: int | str) -> tuple[Mapping[str, Any], dict[int, str]]:
+    """Return a job's document, and the digest of the artifacts of each task that has any."""
+    digests, first = dict[int, str](), 0
+    while True:
+        job = agents.get(f"/v1/jobs/{job_id}", first=first, count=TASKS_PER_PAGE).json()
+        for task in job["tasks"]:
+            if digest := (task.get("result") or {}).get("artifacts"):
+                digests[task["index"]] = digest
+        first += TASKS_PER_PAGE
+        if len(job["tasks"]) < TASKS_PER_PAGE:
+            return job, digests
+
+
+def _describe_no_artifacts(job: Mapping[str, Any]) -> str:
+    if job["state"] in ("pending", "running"):
+        return f"Job {job['id']} has no artifacts yet, because it is {job['state']}. Wait for it to finish."
+    if job["state"] != "succeeded":
+        return f"Job {job['id']} has no artifacts. Its state is {job['state']}."
+    return f"Job {job['id']} has no artifacts. Only the files that match --artifact at submission are stored."

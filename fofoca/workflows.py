@@ -1,0 +1,103 @@
+"""Read workflow files, submit workflows, and rerun finished jobs.
+
+A workflow file is TOML with one `[jobs.NAME]` table per step and an optional `[defaults]` table. The keys are
+`command`, `needs` and the options of `fofoca submit`.
+"""
+
+from __future__ import annotations
+
+import os
+import tomllib
+from collections.abc import Mapping
+from graphlib import CycleError, TopologicalSorter
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from fofoca.errors import ClientError
+from fofoca.transport.agents import Agents
+
+PLURALS = {"artifacts": "artifact", "uploads": "upload"}
+"""Alternative keys for the options that usually have several values."""
+
+
+class WorkflowError(ClientError):
+    """A workflow file is unreadable or invalid."""
+
+
+class Step(NamedTuple):
+    """One job of a workflow."""
+
+    command: tuple[str, ...]
+    """The command and its arguments. A string in the file becomes `sh -c STRING`."""
+    needs: tuple[str, ...]
+    """The names of the steps that must succeed first."""
+    options: dict[str, Any]
+    """The values of the job's options, by their command-line names without the leading dashes."""
+
+
+def read_workflow(path: str | os.PathLike[str]) -> dict[str, Step]:
+    """Read a workflow file in UTF-8 and return its steps by name. Raises WorkflowError."""
+    try:
+        return parse_workflow(tomllib.loads(Path(path).read_text(encoding="utf-8-sig")))
+    except OSError as error:
+        raise WorkflowError(f"Cannot read {path}: {error.strerror}.") from None
+    except (UnicodeDecodeError, tomllib.TOMLDecodeError, RecursionError, WorkflowError) as error:
+        raise WorkflowError(f"{path}: {error}") from None
+
+
+def parse_workflow(document: Mapping[str, Any]) -> dict[str, Step]:
+    """Return the steps of a decoded workflow file. Raises WorkflowError for a wrong structure or a cycle."""
+    for key in document.keys() - {"jobs", "defaults"}:
+        raise WorkflowError(f"Unknown key {key!r}. A workflow has [jobs.NAME] tables and an optional [defaults] table.")
+    tables = document.get("jobs")
+    if not isinstance(tables, dict) or not tables:
+        raise WorkflowError("The workflow has no jobs. Add a [jobs.NAME] table for each step.")
+    defaults = _options("defaults", document.get("defaults", {}))
+    steps = {name: _step(f"jobs.{name}", defaults | _options(f"jobs.{name}", table)) for name, table in tables.items()}
+    for name, step in steps.items():
+        for unknown in (each for each in step.needs if each not in steps):
+            raise WorkflowError(f"jobs.{name}.needs: There is no step {unknown!r}. The steps are {', '.join(steps)}.")
+    try:
+        TopologicalSorter({name: step.needs for name, step in steps.items()}).prepare()
+    except CycleError as error:
+        raise WorkflowError(f"The steps form a cycle: {' needs '.join(reversed(error.args[1]))}.") from None
+    return steps
+
+
+def _options(location: str, table: object) -> dict[str, Any]:
+    if not isinstance(table, dict):
+        raise WorkflowError(f"{location} must be a table, as in [{location}].")
+    options: dict[str, Any] = {}
+    for key, value in table.items():
+        if (name := PLURALS.get(key, key.replace("_", "-"))) in options:
+            raise WorkflowError(f"{location}: {name} is set twice with different spellings. Remove one of them.")
+        options[name] = value
+    return options
+
+
+def _step(location: str, options: dict[str, Any]) -> Step:
+    if "name" in options:
+        raise WorkflowError(f"{location}.name: A job is named after its step. Remove this key.")
+    command, needs = options.pop("command", []), options.pop("needs", [])
+    words = ("sh", "-c", command) if isinstance(command, str) else _strings(f"{location}.command", command)
+    return Step(words, (needs,) if isinstance(needs, str) else _strings(f"{location}.needs", needs), options)
+
+
+def _strings(location: str, value: object) -> tuple[str, ...]:
+    if not isinstance(value, list) or not all(isinstance(each, str) for each in value):
+        raise WorkflowError(f"{location}: {value!r} is not valid. Use a string or a list of strings.")
+    return tuple(value)
+
+
+def workflow_body(steps: Mapping[str, Step], jobs: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the body of POST /v1/workflows, given each step's job body by name."""
+    return {"jobs": {name: {"needs": list(step.needs), "job": jobs[name]} for name, step in steps.items()}}
+
+
+def rerun(agents: Agents, job_id: int, *, failed: bool = False) -> dict[str, int]:
+    """Submit a finished job or its workflow again, and return the new job IDs by name.
+
+    With `failed`, only the tasks and steps that did not succeed are repeated, with the steps that depend on them.
+    """
+    body = {"failed": failed, "key": os.urandom(16).hex()}
+    return dict(agents.post(f"/v1/jobs/{job_id}/rerun", body).json()["jobs"])

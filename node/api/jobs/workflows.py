@@ -1,0 +1,125 @@
+"""Endpoints to submit a workflow and to rerun finished jobs. Both accept all of their jobs or none."""
+
+from __future__ import annotations
+
+import re
+import secrets
+from graphlib import CycleError, TopologicalSorter
+
+import msgspec
+from msgspec.structs import replace
+
+from node.api.framework.forward import at_home
+from node.api.framework.parameters import STRICT
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import route
+from node.api.jobs.job_routes import KEY_LENGTH_MAX, apply_permissions, complete_spec, idempotency_key
+from node.api.jobs.plain_processes import image_warnings
+from node.api.jobs.warnings import WARNINGS_MAX, warnings_of
+from node.api.schema.job_schema import JOBS_PER_REQUEST_MAX, JobBody, body_field, job_spec
+from node.api.storage.files import require_uploads
+from node.base.errors import InvalidValue
+from scheduler.home.workflows import plan_rerun
+from scheduler.model.errors import InvalidSpec
+from scheduler.model.formatting import did_you_mean
+from scheduler.model.job import JobKind, JobSpec
+from scheduler.model.spec.queueing import DEPENDENCIES_MAX, Unmet
+
+
+class StepBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """One step of a workflow. It starts after the steps in `needs` have succeeded, with their artifacts."""
+
+    job: JobBody
+    needs: tuple[str, ...] = ()
+
+
+class WorkflowBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The steps of a workflow by name. Each job is named after its step."""
+
+    jobs: dict[str, StepBody]
+
+
+class RerunBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """`failed` repeats only what did not succeed. `key` is an idempotency key, which makes the request repeatable."""
+
+    failed: bool = False
+    key: str = ""
+
+
+class NamedJobsDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The IDs of accepted jobs by name, in dependency order."""
+
+    jobs: dict[str, int]
+    home: str
+    warnings: list[str] = []
+
+
+@route("POST /v1/workflows", STRICT, status=201)
+async def submit_workflow(context: RequestContext, body: WorkflowBody) -> NamedJobsDocument:
+    """Submit a workflow. If a step does not succeed, the steps that depend on it are cancelled."""
+    services, owner, workflow = context.services, context.principal.name, secrets.token_hex(8)
+    names = _dependency_order(body.jobs)
+    positions = {name: position for position, name in enumerate(names)}
+    needs = [tuple(positions[each] for each in dict.fromkeys(body.jobs[name].needs)) for name in names]
+    specs = [complete_spec(context, _step_spec(name, body.jobs[name], workflow)) for name in names]
+    permitted, permission_warnings = apply_permissions(context, specs)
+    assert isinstance(permitted, list)
+    try:
+        await require_uploads(services, owner, permitted)
+        warnings = [*await warnings_of(context, permitted), *permission_warnings, *image_warnings(services, permitted)]
+        ids = await services.jobs.submit_all(owner, permitted, idempotency_key(context), needs)
+    except (InvalidSpec, InvalidValue) as error:
+        field = re.sub(r"^\[(\d+)]", lambda match: f"jobs.{names[int(match[1])]}", body_field(error.field))
+        raise InvalidValue(field, error.value, error.expected) from None
+    texts = [str(each) for each in warnings[:WARNINGS_MAX]]
+    return NamedJobsDocument(jobs=dict(zip(names, ids, strict=True)), home=services.node, warnings=texts)
+
+
+def _dependency_order(steps: dict[str, StepBody]) -> list[str]:
+    """Return the names of the steps, each after those that it needs. Raises InvalidValue if there is no such order."""
+    if not 1 <= len(steps) <= JOBS_PER_REQUEST_MAX:
+        raise InvalidValue("jobs", f"{len(steps)} steps", f"A workflow must have 1 to {JOBS_PER_REQUEST_MAX:,} steps.")
+    for name, step in steps.items():
+        for unknown in (each for each in step.needs if each not in steps):
+            raise InvalidValue(f"jobs.{name}.needs", unknown, f"There is no such step.{did_you_mean(unknown, steps)}")
+        if len(step.needs) + len(step.job.queueing.after) > DEPENDENCIES_MAX:
+            expected = f"A step can have at most {DEPENDENCIES_MAX} dependencies. Combine similar steps into an array."
+            raise InvalidValue(f"jobs.{name}.needs", f"{len(step.needs)} steps", expected)
+    try:
+        return list(TopologicalSorter({name: step.needs for name, step in steps.items()}).static_order())
+    except CycleError as error:
+        cycle = error.args[1][::-1]
+        expected = f"The steps form a cycle: {' needs '.join(cycle)}."
+        raise InvalidValue(f"jobs.{cycle[0]}.needs", cycle[1], expected) from None
+
+
+def _step_spec(name: str, step: StepBody, workflow: str) -> JobSpec:
+    spec = job_spec(replace(step.job, name=name), f"jobs.{name}.")
+    if spec.kind is not JobKind.BATCH:
+        raise InvalidValue(f"jobs.{name}.kind", spec.kind.value, "The steps of a workflow must be batch jobs.")
+    if step.needs and spec.queueing.after_any:
+        raise InvalidValue(f"jobs.{name}.needs", list(step.needs), "Do not combine it with alternative dependencies.")
+    return replace(spec, workflow=workflow, queueing=replace(spec.queueing, unmet=Unmet.CANCEL))
+
+
+@route("POST /v1/jobs/{id}/rerun", at=at_home, status=201)
+async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
+    """Submit a finished job again as a new job. For a step of a workflow, this applies to the whole workflow."""
+    services, owner = context.services, context.job.owner
+    if len(body.key) > KEY_LENGTH_MAX:
+        raise InvalidValue("key", body.key, f"Use at most {KEY_LENGTH_MAX} characters.")
+    if context.job.id != int(context.path("id")):
+        raise InvalidValue("id", context.path("id"), f"This is a task of array {context.job.id}. Use the array's ID.")
+    machine = services.jobs.machine
+
+    def plan() -> list[tuple[JobSpec, tuple[int, ...]]]:
+        home = machine.parts.home
+        return plan_rerun(
+            home.jobs, home.job(context.job.id), failed_only=body.failed, new_workflow=secrets.token_hex(8)
+        )
+
+    ids = await services.jobs.submitted_with(owner, body.key)
+    if not ids:
+        await require_uploads(services, owner, [spec for spec, _ in plan()])
+        ids = await services.jobs.resubmit(owner, plan(), body.key)  # The jobs may have changed during the check.
+    return NamedJobsDocument(jobs={machine.spec(each).name: each for each in ids}, home=services.node)

@@ -1,0 +1,126 @@
+"""Endpoints to upload, download, list and remove the archives that hold uploads and artifacts.
+
+Every request concerns the archives of one owner. Another user's archive is indistinguishable from a missing one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+from starlette.responses import Response, StreamingResponse
+
+from node.api.framework.parameters import OF_USER, Parameter
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import BYTES, ResponseType, call, route
+from node.api.framework.services import Services
+from node.base.errors import InvalidValue, NotFound, TooLarge
+from node.containers.allocations.work_directories import ARTIFACTS_CALL
+from node.containers.files.exchange import DIGESTS_PER_QUERY, StoredCopy
+from scheduler.home.artifacts import artifacts_of
+from scheduler.model.errors import OperationNotAllowed, UnknownJob
+from scheduler.model.formatting import format_size
+from scheduler.model.job import JobSpec
+from scheduler.model.spec.transfers import DIGEST, DIGEST_EXPECTED, Input
+
+
+class FileDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """An archive of uploaded files or artifacts. `nodes` lists the nodes that have a copy."""
+
+    digest: str
+    size_bytes: int
+    nodes: list[str]
+    expires_unix_s: float
+
+
+class DigestsDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A list of archives, by digest."""
+
+    digests: list[str]
+
+
+@route("GET /v1/files", OF_USER)
+async def list_files(context: RequestContext) -> list[FileDocument]:
+    """List your uploads and artifacts on the reachable nodes, in order of expiry."""
+    found = await context.services.files.locate(context.owner_named(), None)
+    return sorted((_document(*each) for each in found.items()), key=lambda each: each.expires_unix_s)
+
+
+@route("POST /v1/files/missing")
+async def missing_files(context: RequestContext, body: DigestsDocument) -> DigestsDocument:
+    """Return the digests that you still have to upload, and postpone the expiry of the others."""
+    if len(body.digests) > DIGESTS_PER_QUERY:
+        raise InvalidValue("digests", len(body.digests), f"List at most {DIGESTS_PER_QUERY:,} digests per request.")
+    return DigestsDocument(await context.services.files.missing(context.principal.name, body.digests))
+
+
+@route("PUT /v1/files/{digest}", status=201, body_type=BYTES)
+async def upload_file(context: RequestContext) -> FileDocument:
+    """Upload a tar archive for `files.uploads`. The response is sent when a second node has a copy."""
+    files, owner, digest = context.services.files, context.principal.name, _digest(context)
+    declared, quota_bytes = context.request.headers.get("content-length", "")[:20], files.store.quota_bytes
+    if declared.isdecimal() and int(declared) > quota_bytes:
+        raise TooLarge(f"The upload exceeds the quota of {format_size(quota_bytes)} per node (files.quota_bytes).")
+    _, nodes = await files.add(owner, context.stream(2 * quota_bytes + (16 << 20)), digest)
+    copy = StoredCopy(files.store.size(owner, digest) or 0, files.store.expires_unix_s(owner, digest))
+    return _document(digest, dict.fromkeys(nodes, copy))
+
+
+@route(
+    "GET /v1/files/{digest}",
+    OF_USER,
+    Parameter("offset", "integer", "number of bytes to skip, to resume a download", 1 << 50),
+    responses=(ResponseType("application/x-tar"),),
+)
+async def download_file(context: RequestContext) -> Response:
+    """Download an upload or a task's artifacts as a tar archive."""
+    offset = context.integer("offset")
+    size_bytes, chunks = await context.services.files.open(context.owner_named(), _digest(context), offset)
+    return StreamingResponse(
+        chunks, media_type="application/x-tar", headers={"content-length": str(max(0, size_bytes - offset))}
+    )
+
+
+@route("DELETE /v1/files/{digest}", OF_USER)
+async def remove_file(context: RequestContext) -> FileDocument:
+    """Remove an archive from all reachable nodes. Tasks that still need it will fail to start."""
+    digest = _digest(context)
+    removed = await context.services.files.locate(context.owner_named(), [digest], "remove")
+    if digest not in removed:
+        raise NotFound(f"No reachable node has the files {digest[:19]}.")
+    return _document(digest, removed[digest])
+
+
+def _digest(context: RequestContext) -> str:
+    digest = context.path("digest")
+    if not DIGEST.fullmatch(digest):
+        raise InvalidValue("digest", digest, DIGEST_EXPECTED)
+    return digest
+
+
+def _document(digest: str, copies: dict[str, StoredCopy]) -> FileDocument:
+    return FileDocument(
+        digest=digest,
+        size_bytes=max(each.size_bytes for each in copies.values()),
+        nodes=sorted(copies),
+        expires_unix_s=max(each.expires_unix_s for each in copies.values()),
+    )
+
+
+async def require_uploads(services: Services, owner: str, specs: Sequence[JobSpec]) -> None:
+    """Raise InvalidValue if the cluster lacks an upload of these jobs. Malformed digests are left to validation."""
+    digests = [digest for spec in specs for digest in spec.files.uploads if DIGEST.fullmatch(digest)]
+    if digests and (missing := await services.files.missing(owner, digests)):
+        raise InvalidValue(
+            "files.uploads", missing[0], "No reachable node has this upload. It may have expired. Upload it again."
+        )
+
+
+@call(ARTIFACTS_CALL)
+async def list_artifacts(services: Services, payload: bytes) -> bytes:
+    """Return the artifacts of a local job to a node that runs a task which has them as input."""
+    owner, source = msgspec.msgpack.decode(payload, type=tuple[str, Input])
+    try:
+        return msgspec.msgpack.encode(artifacts_of(services.jobs.machine.parts.home.jobs, owner, source))
+    except (UnknownJob, OperationNotAllowed) as error:
+        raise NotFound(str(error)) from None

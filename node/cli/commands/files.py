@@ -1,0 +1,97 @@
+"""Commands for the results of finished jobs: `download`, `rerun` and `files`."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import click
+
+from fofoca import files as transfers
+from fofoca import workflows
+from node.base.plain_text import printable
+from node.cli import output
+from node.cli.arguments import JOB_ID, JOB_TASKS, JobTasks
+from node.cli.progress import transfer_progress
+from node.command_support import connect
+from node.command_support.exit_codes import CommandError
+
+SHORT_DIGEST = slice(len("sha256:"), len("sha256:") + 12)
+OWNER = click.option("--owner", metavar="USER", help="Act on this user's files (operators only).")
+
+
+@click.command()
+@click.argument("job", type=JOB_TASKS, metavar="ID[.TASKS]")
+@click.argument("directory", default=".", type=click.Path(file_okay=False))
+@connect.connection_options
+def download(job: JobTasks, directory: str) -> None:
+    """Download a job's artifacts into DIRECTORY, by default the current one, and print their paths.
+
+    Each task of an array or a multi-node job gets a subdirectory that is named after its index. Existing files with the
+    same names are replaced.
+    """
+    agents, selection = connect.agents(), job.path.removeprefix("/v1/jobs/")
+    counts = agents.get(job.path, count=0).json()["counts"]
+    with transfer_progress("downloading") as progress:
+        paths = transfers.download(agents, selection, directory, progress)
+    for path in paths:
+        print(printable(str(path)))
+    others = ", ".join(f"{count} {state}" for state, count in counts.items() if count and state != "succeeded")
+    if others and not job.tasks:
+        output.print_warnings({"warnings": [f"the artifacts may be incomplete, because of these tasks: {others}"]})
+
+
+@click.command()
+@click.argument("job", type=JOB_ID, metavar="ID")
+@click.option("--failed", is_flag=True, help="Repeat only the tasks and steps that did not succeed.")
+@click.option("--json", "as_json", is_flag=True, help="Print the new job IDs by name.")
+@connect.connection_options
+def rerun(job: int, failed: bool, as_json: bool) -> None:
+    """Submit a finished job again, and print the ID of each new job.
+
+    The ID of any step of a workflow selects the whole workflow. With --failed, only its failed steps and the steps that
+    depend on them run again.
+    """
+    ids = workflows.rerun(connect.agents(), job, failed=failed)
+    output.print_json(ids) if as_json else print(*ids.values(), sep="\n")
+
+
+@click.group()
+def files() -> None:
+    """List and remove your stored uploads and artifacts."""
+
+
+@files.command("ls")
+@OWNER
+@output.json_option(
+    output.table(
+        DIGEST=lambda each: each["digest"][SHORT_DIGEST],
+        SIZE=lambda each: output.size(each["size_bytes"]),
+        EXPIRES=lambda each: f"in {output.duration(max(0, each['expires_unix_s'] - time.time()))}",
+        NODES=lambda each: ",".join(each["nodes"]),
+    )
+)
+@connect.connection_options
+def list_files(owner: str | None) -> Any:
+    """List the archives that hold your uploads and artifacts."""
+    return connect.agents().get("/v1/files", owner=owner).json()
+
+
+@files.command("rm")
+@click.argument("digests", nargs=-1, required=True, metavar="DIGEST...")
+@OWNER
+@connect.connection_options
+def remove(digests: tuple[str, ...], owner: str | None) -> None:
+    """Remove archives from all reachable nodes. A unique prefix of a digest is enough.
+
+    Tasks that still need a removed archive fail to start.
+    """
+    agents, chosen = connect.agents(), []
+    known = [each["digest"] for each in agents.get("/v1/files", owner=owner).json()]
+    for prefix in digests:
+        matches = [each for each in known if prefix and each.startswith(f"sha256:{prefix.removeprefix('sha256:')}")]
+        if len(matches) != 1:
+            raise CommandError(f"{prefix!r} matches {len(matches)} archives. Use a digest from `fofoca files ls`.")
+        chosen += matches
+    for digest in dict.fromkeys(chosen):
+        agents.delete(f"/v1/files/{digest}", owner=owner)

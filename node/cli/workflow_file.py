@@ -1,0 +1,73 @@
+"""Submit the workflow file of `fofoca submit --file`. Every step is validated before any file is uploaded."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import click
+
+from fofoca.workflows import Step, WorkflowError, parse_workflow, workflow_body
+from node.base.config.section import unknown_key
+from node.base.errors import ApiProblem, InvalidValue
+from node.base.notation.toml_files import read_toml
+from node.cli import job_body
+from node.cli.options.service_file import option_value
+from node.command_support import connect
+from node.command_support.exit_codes import CommandError
+from scheduler.text_encoding import BadText
+
+
+def submit_workflow(path: str, given: Mapping[str, Any]) -> Any:
+    """Submit a workflow and return the response. The command line's options in `given` are defaults for all steps.
+
+    Relative paths in a step start at the file's directory.
+    """
+    try:
+        steps = parse_workflow(read_toml(path))
+    except OSError as error:
+        raise CommandError(f"Cannot read {path}: {error.strerror}.") from None
+    except (BadText, WorkflowError) as error:
+        raise CommandError(f"{path}: {error}") from None
+    agents, directory, uploaded = connect.agents(), Path(path).parent, dict[str, str]()
+    with contextlib.chdir(directory):
+        jobs = {name: _step_body(f"{path}: jobs.{name}", step, given) for name, step in steps.items()}
+    for body in jobs.values():
+        job_body.upload_files(body, directory, uploaded)
+    try:
+        return agents.post("/v1/workflows", workflow_body(steps, jobs), strict=1 if given["strict"] else None).json()
+    except ApiProblem as problem:
+        if "field" not in problem.document:
+            raise
+        raise CommandError(f"{path}: {problem}") from None
+
+
+def _step_body(location: str, step: Step, given: Mapping[str, Any]) -> dict[str, Any]:
+    context, values = click.get_current_context(), dict(given)
+    options = {
+        name.removeprefix("--"): each
+        for each in context.command.params
+        if isinstance(each, click.Option) and each.name in given.keys() - {"strict", "export", "name"}
+        for name in each.opts
+        if name.startswith("--")
+    }
+    try:
+        for key, value in step.options.items():
+            if key not in options:
+                known = ["command", "needs", "artifacts", *options]
+                raise CommandError(f"{location}: {key!r} is not valid. {unknown_key(key, known)}")
+            option = options[key]
+            values[option.name or ""] = option.type_cast_value(context, option_value(location, key, value, option))
+        job_body.reject_empty_values(context, values)
+        body = job_body.body_of(step.command, values)
+    except click.BadParameter as error:
+        raise CommandError(f"{location}: {error.format_message()}") from None
+    except InvalidValue as error:
+        raise CommandError(f"{location}: {error}") from None
+    if not step.command and not body.get("image"):
+        raise CommandError(f"{location} has no command. Add `command`, or an `image` that has a default command.")
+    if not body.get("image") and (image := connect.lab_image()):
+        body["image"] = image
+    return body

@@ -1,0 +1,162 @@
+"""The work directories of tasks that have uploads, inputs or artifacts.
+
+A work directory exists from before a container starts until the container is removed. An agent that restarts in between
+can therefore still collect the artifacts. It is below a directory that only the agent can enter, and is mounted into
+the container like a volume.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+from collections.abc import AsyncIterator, Collection, Iterator
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import msgspec
+import trio
+
+from fofoca.archives import CHUNK_BYTES, ArchiveError, extract, find_matches, pack_matches
+from node.base import logs
+from node.base.errors import NodeError, PeerRefused, PeerUnreachable
+from node.base.host.mounts.volumes import VolumeRoot
+from node.containers.allocations.container_spec import runs_script
+from node.containers.files.exchange import FileExchange
+from node.containers.runtime.spec import ContainerSpec, VolumeMount
+from node.peers.rpc import Peers
+from scheduler.model.spec.transfers import WORK_TARGET, Input, is_pattern
+from scheduler.model.task import Allocation, Result
+
+ARTIFACTS_CALL = "job.artifacts"
+"""The RPC that lists a job's artifacts at its home node. It takes (owner, `Input`) and returns `Archives`."""
+ARTIFACTS_TIMEOUT_S = 30.0
+VARIABLE = "FOFOCA_WORK_DIR"
+
+Archives = list[tuple[str, str]]
+"""The digests of archives, each with the subdirectory to extract it into."""
+
+log = logs.get("files")
+
+
+class WorkDirectories:
+    """Creates, fills and removes one node's work directories. `mounted` is false if tasks are plain processes."""
+
+    def __init__(self, root: Path, files: FileExchange, peers: Peers, *, mounted: bool) -> None:
+        self.files = files
+        self._root = root
+        self._peers = peers
+        self._mounted = mounted
+
+    async def fill(self, allocation: Allocation, owner_ids: tuple[int, int]) -> None:
+        """Create a task's work directory with its uploads and inputs. Raises NodeError or OSError."""
+        requested, name = allocation.spec.files, str(allocation.id)
+        archives = [(digest, "") for digest in requested.uploads]
+        for each in requested.inputs:
+            archives += await self._artifacts_of(allocation.owner, each)
+        await self.remove(name)  # left by an agent that exited during this setup
+        directory, owner = self._root / name, owner_ids if self._mounted else None
+        self._root.mkdir(mode=0o700, exist_ok=True)
+        directory.mkdir()
+        if owner is not None:
+            directory.chmod(0o755)
+            os.chown(directory, *owner)
+        for digest, below in archives:
+            path = await self.files.fetch(allocation.owner, digest)
+            try:
+                await trio.to_thread.run_sync(
+                    partial(extract, _read(path), directory, digest, below=below, owner=owner)
+                )
+            except ArchiveError as error:
+                reason = str(error).replace(f"{directory}/", "")
+                raise NodeError(f"cannot extract the files {digest[:19]}: {reason}") from None
+
+    async def _artifacts_of(self, owner: str, source: Input) -> Archives:
+        home = self._peers.home_of(source.job)
+        if home is None:
+            raise PeerUnreachable(f"of job {source.job}", "it has not been seen recently")
+        request = msgspec.msgpack.encode((owner, source))
+        try:
+            response = await self._peers.call(home, ARTIFACTS_CALL, request, ARTIFACTS_TIMEOUT_S)
+        except PeerRefused as error:  # Another node would get the same response, so this is not the node's fault.
+            reason = error.why
+        else:
+            return msgspec.msgpack.decode(response, type=Archives)
+        raise NodeError(f"cannot get the artifacts of job {source.job}: {reason}")
+
+    def add(self, spec: ContainerSpec) -> ContainerSpec:
+        """Return the spec of a container that starts in its work directory."""
+        path, files = str(self._root.absolute() / spec.name), spec.files
+        if self._mounted:
+            mount = VolumeMount(VolumeRoot("work", self._root, writable=True), "", spec.name, WORK_TARGET, True)
+            path, files = WORK_TARGET, replace(files, volumes=(*files.volumes, mount))
+        variables = {**dict(spec.env), VARIABLE: path, "PWD": path}
+        return replace(spec, files=files, workdir=path, env=tuple(variables.items()))
+
+    async def collect(self, allocation: Allocation, result: Result) -> Result:
+        """Store the artifacts of a task that has exited, and return its result with their digest.
+
+        A task that would have succeeded fails if an artifact is missing or cannot be stored. In a gang, only the first
+        task must produce the artifacts.
+        """
+        directory, patterns = self._root / str(allocation.id), allocation.spec.files.artifacts
+        if not runs_script(allocation):
+            return result
+        digest = problem = ""
+        try:
+            matches = {each: await trio.to_thread.run_sync(find_matches, directory, each) for each in patterns}
+            if names := [name for found in matches.values() for name in found]:
+                digest, _ = await self.files.add(allocation.owner, _in_thread(pack_matches(directory, names)))
+            missing = [each for each, found in matches.items() if not found and not is_pattern(each)]
+            if missing and (allocation.spec.gang is None or allocation.id.index == 0):
+                problem = f"the command did not create the artifact {missing[0]} in its work directory"
+        except (NodeError, ArchiveError, OSError) as error:
+            problem = f"cannot store the artifacts: {error}"
+            log.warning("cannot store a task's artifacts", allocation=str(allocation.id), why=str(error))
+        reason = problem if problem and result.success else result.error
+        return msgspec.structs.replace(result, artifacts=digest, error=reason)
+
+    async def remove(self, name: str) -> None:
+        """Delete a container's work directory, if it has one."""
+        if _exists(self._root / name):
+            try:
+                await trio.to_thread.run_sync(_remove_tree, self._root / name)
+            except (OSError, RecursionError) as error:
+                log.warning("cannot remove a work directory", container=name, why=str(error))
+
+    async def keep_only(self, names: Collection[str]) -> None:
+        """Delete the work directories of all other containers. Call this method after a restart."""
+        for path in list(self._root.glob("*")):
+            if path.name not in names:
+                await self.remove(path.name)
+
+
+def _exists(path: Path) -> bool:
+    """Return whether a path exists. This runs for every container, and is faster than a switch to a thread."""
+    return os.path.lexists(path)
+
+
+def _read(path: Path) -> Iterator[bytes]:
+    """Yield a file's content in a worker thread, and stop if the trio task that waits for it is cancelled."""
+    with path.open("rb") as file:
+        while chunk := file.read(CHUNK_BYTES):
+            trio.from_thread.check_cancelled()
+            yield chunk
+
+
+async def _in_thread(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:
+    while chunk := await trio.to_thread.run_sync(next, chunks, b""):
+        yield chunk
+
+
+def _remove_tree(root: Path) -> None:
+    try:
+        shutil.rmtree(root)
+    except PermissionError:  # An agent without root must first unlock the directories that the task made read-only.
+        root.chmod(stat.S_IRWXU)
+        for parent, directories, _ in os.walk(root):
+            for path in (Path(parent, name) for name in directories):
+                if not path.is_symlink():
+                    path.chmod(stat.S_IRWXU)
+        shutil.rmtree(root)

@@ -1,0 +1,163 @@
+"""One node's archives, stored by owner and digest as OWNER/HEX.
+
+Each owner has a separate directory, so knowing a digest gives no access to another user's data. A file's modification
+time is the time of its last use, from which it expires.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+import time
+from collections import Counter
+from collections.abc import AsyncIterable, Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import BinaryIO
+from urllib.parse import quote, unquote
+
+import trio
+
+from fofoca.archives import DIGEST_PREFIX
+from node.base.errors import DiskFull, InvalidValue, TooLarge
+from node.base.host.durable_file import sync_directory
+from scheduler.model.formatting import format_size
+from scheduler.model.spec.transfers import DIGEST, DIGEST_EXPECTED
+
+BLOCK_BYTES = 4096
+"""The minimum charge for an archive, so that the quota also limits the number of archives."""
+SPACE_CHECK_BYTES = 16 << 20
+_OWNER_PREFIX = "user-"
+
+
+class FileStore:
+    """The archives on this node. The constructor blocks.
+
+    `require_space` must raise DiskFull if the disk is too full for new data.
+    """
+
+    def __init__(
+        self, root: Path, quota_bytes: int, keep_s: float, require_space: Callable[[], None] = lambda: None
+    ) -> None:
+        self.quota_bytes = quota_bytes
+        self.keep_s = keep_s
+        self.in_use = trio.Event()
+        """Set as soon as the store has held an archive."""
+        self._root = root
+        self._incoming = root / "incoming"
+        self._require_space = require_space
+        self._sizes: dict[str, dict[str, int]] = {}
+        self._charged: Counter[str] = Counter()
+        """The bytes that count against each owner's quota, including transfers in progress."""
+        shutil.rmtree(self._incoming, ignore_errors=True)
+        for path in root.glob(f"{_OWNER_PREFIX}*/*"):
+            if DIGEST.fullmatch(digest := DIGEST_PREFIX + path.name):
+                self._register(unquote(path.parent.name.removeprefix(_OWNER_PREFIX)), digest, path.stat().st_size)
+
+    def owners(self) -> list[str]:
+        return list(self._sizes)
+
+    def sizes(self, owner: str) -> dict[str, int]:
+        """Return the size of each of an owner's archives, by digest."""
+        return dict(self._sizes.get(owner, {}))
+
+    def size(self, owner: str, digest: str) -> int | None:
+        """Return an archive's size, or None if this node does not have it."""
+        return self._sizes.get(owner, {}).get(digest)
+
+    def path(self, owner: str, digest: str) -> Path:
+        """Return the location of an archive. Raises InvalidValue if the digest is malformed."""
+        if not DIGEST.fullmatch(digest):
+            raise InvalidValue("digest", digest, DIGEST_EXPECTED)
+        return self._root / f"{_OWNER_PREFIX}{quote(owner, safe='')}" / digest.removeprefix(DIGEST_PREFIX)
+
+    def expires_unix_s(self, owner: str, digest: str) -> float:
+        try:
+            return self.path(owner, digest).stat().st_mtime + self.keep_s
+        except FileNotFoundError:
+            return 0.0
+
+    def renew(self, owner: str, digest: str) -> None:
+        """Restart the expiry period of an archive, if this node has it."""
+        try:
+            os.utime(self.path(owner, digest))
+        except FileNotFoundError:
+            self.remove(owner, digest)
+
+    def remove(self, owner: str, digest: str) -> None:
+        """Delete an archive, if this node has it. Readers that have opened it are not disturbed."""
+        if (size_bytes := self._sizes.get(owner, {}).pop(digest, None)) is not None:
+            self._charged[owner] -= max(size_bytes, BLOCK_BYTES)
+            self.path(owner, digest).unlink(missing_ok=True)
+
+    async def remove_expired(self) -> None:
+        for owner in self.owners():
+            for digest in self.sizes(owner):
+                if self.expires_unix_s(owner, digest) <= time.time():
+                    self.remove(owner, digest)
+                await trio.lowlevel.checkpoint()
+
+    async def add(self, owner: str, chunks: AsyncIterable[bytes], expected: str = "") -> str:
+        """Store an archive durably and return its digest. If this raises, nothing is stored.
+
+        Raises InvalidValue if the digest differs from `expected`, TooLarge if the owner's quota is exceeded, and
+        DiskFull or OSError if the disk cannot take the data.
+        """
+        self._require_space()
+        self._root.mkdir(mode=0o700, exist_ok=True)
+        self._incoming.mkdir(exist_ok=True)
+        temporary, checksum, size_bytes = self._incoming / os.urandom(12).hex(), hashlib.sha256(), 0
+        try:
+            with temporary.open("xb") as file:
+                async for chunk in chunks:
+                    size_bytes += len(chunk)
+                    self._charged[owner] += len(chunk)
+                    self._check_quota(owner)
+                    if size_bytes % SPACE_CHECK_BYTES < len(chunk):
+                        self._require_space()
+                    await trio.to_thread.run_sync(_append, file, checksum.update, chunk)
+                digest = DIGEST_PREFIX + checksum.hexdigest()
+                if expected not in ("", digest):
+                    raise InvalidValue(
+                        "digest", expected, f"The content has the digest {digest}. A file may have changed meanwhile."
+                    )
+                with trio.CancelScope(shield=True):
+                    await trio.to_thread.run_sync(_commit, file, temporary, self.path(owner, digest))
+                    self._register(owner, digest, size_bytes)
+            return digest
+        finally:
+            self._charged[owner] -= size_bytes
+            with suppress(FileNotFoundError):
+                temporary.unlink()
+
+    def _check_quota(self, owner: str) -> None:
+        if self._charged[owner] > self.quota_bytes:
+            raise TooLarge(
+                f"The uploads and artifacts of {owner} would exceed the quota of {format_size(self.quota_bytes)} per "
+                "node (files.quota_bytes). Free space with `fofoca files rm`."
+            )
+
+    def _register(self, owner: str, digest: str, size_bytes: int) -> None:
+        if self.size(owner, digest) is None:
+            self._sizes.setdefault(owner, {})[digest] = size_bytes
+            self._charged[owner] += max(size_bytes, BLOCK_BYTES)
+            self.in_use.set()
+
+
+def _append(file: BinaryIO, add_to_checksum: Callable[[bytes], None], chunk: bytes) -> None:
+    add_to_checksum(chunk)
+    try:
+        file.write(chunk)
+        file.flush()
+    except OSError as error:
+        raise DiskFull(f"Cannot store the files on this node: {error.strerror}.") from error
+
+
+def _commit(file: BinaryIO, temporary: Path, target: Path) -> None:
+    os.fsync(file.fileno())
+    if not target.parent.exists():
+        target.parent.mkdir(exist_ok=True)
+        sync_directory(target.parent.parent)
+    temporary.replace(target)
+    sync_directory(target.parent)

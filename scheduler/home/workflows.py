@@ -1,0 +1,102 @@
+"""Link the jobs of a workflow, and decide which jobs a rerun submits.
+
+A workflow has no record of its own. Its jobs have the same `JobSpec.workflow` and the same home, and each is named
+after its step. A rerun submits new jobs and never changes a finished one. The newest job with a name is that step's
+current job.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from graphlib import TopologicalSorter
+
+from msgspec.structs import replace
+
+from scheduler.home.job_table import JobTable
+from scheduler.home.jobs import Job
+from scheduler.home.retention import restore_newer_fields
+from scheduler.model.errors import OperationNotAllowed
+from scheduler.model.job import JobKind, JobSpec, State
+from scheduler.model.ranges import index_ranges
+from scheduler.model.spec.queueing import After, Dependency
+from scheduler.model.spec.transfers import Input
+
+Step = tuple[JobSpec, tuple[int, ...]]
+"""A job to submit, with the positions of the earlier jobs in the same submission that it needs."""
+
+
+def with_needs(spec: JobSpec, needed: Sequence[tuple[int, JobSpec]]) -> JobSpec:
+    """Return a spec that starts after the given (ID, spec) jobs have succeeded, with their artifacts as inputs."""
+    after = (*spec.queueing.after, *(Dependency(After.OK, id_) for id_, _ in needed))
+    inputs = (*spec.files.inputs, *(Input(id_) for id_, other in needed if other.files.artifacts))
+    return replace(spec, queueing=replace(spec.queueing, after=after), files=replace(spec.files, inputs=inputs))
+
+
+def plan_rerun(jobs: JobTable, job: Job, *, failed_only: bool, new_workflow: str) -> list[Step]:
+    """Return the jobs that repeat `job`, or the workflow that it belongs to, in dependency order.
+
+    With `failed_only`, tasks that succeeded are not repeated. Otherwise a workflow is repeated as `new_workflow`.
+    Raises OperationNotAllowed if there is nothing to repeat, or if a job to repeat has not finished.
+    """
+    if job.spec.kind is not JobKind.BATCH or job.spec.service is not None:
+        raise OperationNotAllowed(f"Cannot rerun job {job.id}, because it is not a batch job.")
+    workflow, owner = job.spec.workflow, job.record.owner
+    members = [each for each in jobs.values() if each.spec.workflow == workflow] if workflow else [job]
+    members = sorted((each for each in members if each.record.owner == owner), key=lambda each: each.id)
+    names = {each.id: each.spec.name for each in members}
+    current = {each.spec.name: each for each in members}
+    needs = {
+        name: [names[each.job] for each in step.spec.queueing.after if each.job in names]
+        for name, step in current.items()
+    }
+    positions: dict[str, int] = {}
+    steps: list[Step] = []
+    for name in TopologicalSorter(needs).static_order():
+        step, repeated = current[name], [each for each in needs[name] if each in positions]
+        if failed_only and not repeated and not (step.finished and step.state is not State.SUCCEEDED):
+            continue
+        if not step.finished:
+            raise OperationNotAllowed(f"Cannot rerun job {step.id} ({name}), because it has not finished.")
+        stale = {id_ for id_, other in names.items() if other in repeated}
+        spec = _repetition(jobs, step, stale, failed_only)
+        if failed_only and not repeated:
+            spec = _without_succeeded_tasks(spec, step)
+        positions[name] = len(steps)
+        spec = replace(spec, workflow=new_workflow) if workflow and not failed_only else spec
+        steps.append((spec, tuple(positions[each] for each in repeated)))
+    if not steps:
+        raise OperationNotAllowed(_nothing_failed(job, current))
+    return steps
+
+
+def _repetition(jobs: JobTable, step: Job, stale: set[int], failed_only: bool) -> JobSpec:
+    """Return a job's spec without satisfied dependencies and without references to the `stale` jobs.
+
+    A stale array remains an input if only its failed tasks are repeated, because it has the other tasks' artifacts.
+    """
+    spec, met = restore_newer_fields(step.spec), step.record.met
+    waiting = () if met and spec.queueing.after_any else enumerate(spec.queueing.after)
+    after = tuple(each for position, each in waiting if position not in met and each.job not in stale)
+    inputs = tuple(
+        each
+        for each in spec.files.inputs
+        if each.job not in stale or (failed_only and jobs[each.job].spec.array is not None)
+    )
+    queueing = replace(spec.queueing, after=after, hold=False)
+    return replace(spec, attached=False, queueing=queueing, files=replace(spec.files, inputs=inputs))
+
+
+def _without_succeeded_tasks(spec: JobSpec, step: Job) -> JobSpec:
+    if spec.array is None or not (succeeded := set(step.succeeded())):
+        return spec
+    listed = tuple(index_ranges([index for index in step.indices if index not in succeeded]))
+    return replace(spec, array=replace(spec.array, first=listed[0][0], last=listed[-1][1], step=1, listed=listed))
+
+
+def _nothing_failed(job: Job, current: Mapping[str, Job]) -> str:
+    if job.spec.workflow:
+        suffix = "" if all(each.finished for each in current.values()) else " so far"
+        return f"Nothing to rerun: no step in the workflow of job {job.id} has failed{suffix}."
+    if not job.finished:
+        return f"Cannot rerun job {job.id}, because it has not finished."
+    return f"Nothing to rerun: job {job.id} succeeded. Omit --failed to run it again."

@@ -1,0 +1,54 @@
+"""The files that are transferred into a task's work directory before it starts, and out of it after it exits."""
+
+from __future__ import annotations
+
+import re
+
+from scheduler.model.spec.part import Part, require
+
+WORK_TARGET = "/run/work"
+"""The location of the work directory in a container."""
+TRANSFERS = "transfers"
+"""The entry in the `files` label of nodes that support uploads and artifacts."""
+UPLOADS_MAX = 64
+ARTIFACTS_MAX = 64
+INPUTS_MAX = 200
+PATH_LENGTH_MAX = 1024
+DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
+DIGEST_EXPECTED = "Use the digest of an uploaded archive, which is `sha256:` and 64 lowercase hexadecimal digits."
+
+
+class Input(Part, frozen=True):
+    """A finished job of the same owner whose artifacts are extracted into the work directory."""
+
+    job: int
+    directory: str = ""
+
+
+def is_pattern(path: str) -> bool:
+    """Return whether an artifact's path has wildcards, in which case it need not match any file."""
+    return any(each in path for each in "*?[")
+
+
+def check(uploads: tuple[str, ...], artifacts: tuple[str, ...], inputs: tuple[Input, ...]) -> None:
+    for name, count, count_max in (
+        ("uploads", len(uploads), UPLOADS_MAX),
+        ("artifacts", len(artifacts), ARTIFACTS_MAX),
+        ("inputs", len(inputs), INPUTS_MAX),
+    ):
+        require(count <= count_max, f"files.{name}", count, f"A job can list at most {count_max} {name}.")
+    for digest in uploads:
+        require(DIGEST.fullmatch(digest), "files.uploads", digest, DIGEST_EXPECTED)
+    expected = "Use a path relative to the task's work directory, without '..' or a leading '/'."
+    for path in artifacts:
+        require(path and _is_relative(path), "files.artifacts", path, expected)
+        require("**" not in path, "files.artifacts", path, "`**` is not supported. Name the directory instead.")
+    for each in inputs:
+        require(each.job > 0, "files.inputs.job", each.job, "Use a job ID.")
+        require(_is_relative(each.directory), "files.inputs.directory", each.directory, expected)
+
+
+def _is_relative(path: str) -> bool:
+    return (
+        not path.startswith("/") and ".." not in path.split("/") and "\0" not in path and len(path) <= PATH_LENGTH_MAX
+    )
