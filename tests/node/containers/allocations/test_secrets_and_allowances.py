@@ -125,7 +125,7 @@ def test_node_advertises_allowed_volumes_and_security_options_as_labels(tmp_path
     )
     assert first_unmet(requirements(job_spec), labels) is None
     assert first_unmet(requirements(job_spec), default_labels()) is not None
-    plain = {"files": "free-space", "processes": "stdin,terminal"}
+    plain = {"files": "free-space,transfers", "processes": "stdin,terminal"}
     assert Allowances().labels(frozenset()) == plain, "plain processes can do no more"
 
 
