@@ -90,9 +90,9 @@ def test_transition_table_covers_every_exit_and_workload() -> None:
         follows = RESTART_RULES[ended, work]
         met.add((ended, work))
         assert (follows is NextStep.SUCCEED) <= result.success, "only what succeeded has succeeded"
-        assert (follows in (NextStep.FAIL, NextStep.RETRY_COMMAND)) <= (ended in (AttemptOutcome.FAILED, AttemptOutcome.UNHEALTHY)), (
-            "nothing fails that never ran"
-        )
+        assert (follows in (NextStep.FAIL, NextStep.RETRY_COMMAND)) <= (
+            ended in (AttemptOutcome.FAILED, AttemptOutcome.UNHEALTHY)
+        ), "nothing fails that never ran"
         assert follows is not NextStep.RESTART or kind is JobKind.SERVICE, "no batch task runs for ever"
         if leaving and not result.success:
             assert follows is NextStep.ON_LOST, "what had to leave runs elsewhere, whatever its end"
