@@ -405,10 +405,13 @@ class Agent:
         base.members.connect(parts.sites.on_member_event, lambda name: nursery.start_soon(on_peer_up, name))
         nursery.start_soon(base.members.homes.persist_forever)
         nursery.start_soon(base.volumes.run)
+        nursery.start_soon(base.volume_transfers.run)
         nursery.start_soon(self._stop_on_number_conflict, base.members)
         nursery.start_soon(identity.publish_newest_sequence, base.gossip)
         self._announce_images(base, parts.driver)
-        base.images.garbage_collector.protect(parts.driver.machine.parts.schedules.needs_image)
+        base.images.protect(
+            parts.driver.machine.parts.schedules.needs_image, parts.driver.machine.parts.service_requests.needs_image
+        )
         nursery.start_soon(base.images.garbage_collector.run)
         if base.images.pulls is not None:
             nursery.start_soon(base.images.pulls.run)

@@ -62,6 +62,7 @@ def services(
         files=parts.files,
         registries=base.registries,
         volumes=base.volumes,
+        volume_transfers=base.volume_transfers,
         peers=base.peers,
         address=address,
         host_network=config.host.network,

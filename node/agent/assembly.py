@@ -51,6 +51,7 @@ from node.containers.images.store import ImageStore
 from node.containers.runtime.runtime import Runtime
 from node.containers.volumes.quotas import VolumeQuotas
 from node.containers.volumes.registry import VolumeRegistry
+from node.containers.volumes.transfers import VolumeTransfers
 from node.containers.volumes.user_volumes import UserVolumes
 from node.driver.disk_space import DiskSpace, NewWorkCheck
 from node.driver.driver import SchedulerDriver
@@ -161,6 +162,7 @@ class Assembly:
             images=await self._images(peers, members, client, runtime),
             registries=SharedRegistries(allowed, client, peers, members.alive),
             volumes=volumes,
+            volume_transfers=VolumeTransfers(volumes, peers),
             key_rotation=self._key_rotation(gossip.key_ring, peers, members),
             grants=self._grants(gossip.key_ring, volumes),
             new_work=self._new_work_check(record, reserve),

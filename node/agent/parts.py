@@ -22,6 +22,7 @@ from node.containers.images.exchange import ImageExchange
 from node.containers.images.registry.shared import SharedRegistries
 from node.containers.network.container_network import ContainerNetwork
 from node.containers.runtime.runtime import Runtime
+from node.containers.volumes.transfers import VolumeTransfers
 from node.containers.volumes.user_volumes import UserVolumes
 from node.driver.disk_space import NewWorkCheck
 from node.driver.driver import SchedulerDriver
@@ -57,6 +58,7 @@ class BaseParts:
     images: ImageExchange
     registries: SharedRegistries
     volumes: UserVolumes
+    volume_transfers: VolumeTransfers
     key_rotation: KeyRotation | None
     grants: Grants
     new_work: NewWorkCheck

@@ -1,4 +1,4 @@
-"""Send the tar archive on standard input to a task, and decompress it if necessary."""
+"""Read the tar archive on standard input, and decompress it if necessary."""
 
 from __future__ import annotations
 
@@ -12,18 +12,14 @@ import re
 import sys
 import tarfile
 from collections.abc import Callable
+from functools import cache
 from typing import IO, cast
 
-from node.base.errors import ClientError
-from node.cli.commands.cp import BLOCK_BYTES, finish
-from node.cli.volume_helper import MOUNT_POINT
-from node.command_support.exec_session import ExecSession
+from node.cli.commands.cp import BLOCK_BYTES
 from node.command_support.exit_codes import TASK_FAILED, CommandError
 
 _ZSTD = re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")
 _TAR_MAGIC_OFFSET = 257
-_BAD_ARCHIVE = re.compile(r"(empty|truncated|invalid) header|bad checksum|empty file|unexpected end of data")
-"""The messages with which `tarfile` rejects its input."""
 
 
 class _Input(io.RawIOBase):
@@ -64,54 +60,28 @@ def _decompressing_reader(source: _Input) -> Callable[[int], bytes] | None:
     return read
 
 
-def _finish_import(session: ExecSession, volume: str) -> None:
-    """Wait until the archive is extracted. Raises CommandError that names the volume instead of its mount point."""
-    try:
-        finish(session, lambda _data: None)
-    except CommandError as error:
-        reason = str(error).removeprefix(f"{MOUNT_POINT}: ").rstrip(".")
-        if _BAD_ARCHIVE.fullmatch(reason):
-            reason = "the input is not a tar archive, or is truncated. Check the archive with `tar -t`"
-        elif reason.endswith(": Is a directory"):
-            name = reason.removesuffix(": Is a directory")
-            reason = (
-                f"{name} is a file in the archive, but a directory in the volume. Remove the directory, or import "
-                "into a new volume"
+def read_archive(volume: str) -> Callable[[int], bytes]:
+    """Return a function that reads the tar stream on standard input. It raises CommandError if the input is bad.
+
+    Standard input is first read by that function, so that a command can fail before it waits for input.
+    """
+
+    @cache
+    def reader() -> Callable[[int], bytes]:
+        source = _Input(sys.stdin.fileno())
+        if not source.head:
+            raise CommandError(
+                f"Cannot import into the volume {volume}: standard input is empty. Provide a tar archive, as in "
+                f"`fofoca volume import {volume} < {volume}.tar`.",
+                TASK_FAILED,
             )
-        raise CommandError(f"Cannot import into the volume {volume}: {reason}.", error.code) from None
-
-
-def put_archive(session: ExecSession, volume: str) -> None:
-    """Send standard input to a session that extracts a tar stream. Raises CommandError if it is empty or damaged."""
-    source = _Input(sys.stdin.fileno())
-    if not source.head:
-        raise CommandError(
-            f"Cannot import into the volume {volume}: standard input is empty. Provide a tar archive, as in "
-            f"`fofoca volume import {volume} < {volume}.tar`.",
-            TASK_FAILED,
-        )
-    decompress = _decompressing_reader(source)
-    if decompress is None:
-        session.feed(source.read)
-        _finish_import(session, volume)
-        return
-    errors: list[Exception] = []
+        return _decompressing_reader(source) or source.read
 
     def read(size: int) -> bytes:
+        read_input = reader()
         try:
-            return decompress(size)
-        except Exception as error:  # noqa: BLE001 - each format has its own exceptions, and they are reported below
-            errors.append(error)
-            return b""
+            return read_input(size)
+        except Exception as error:  # noqa: BLE001 - each format has its own exceptions
+            raise CommandError(f"The archive is damaged or truncated: {error}.", TASK_FAILED) from None
 
-    feeder = session.feed(read)
-    try:
-        _finish_import(session, volume)
-        feeder.join()
-        while not errors and read(BLOCK_BYTES):  # the checksum follows the end of the tar stream
-            pass
-    except (CommandError, ClientError):
-        if not errors:
-            raise
-    if errors:
-        raise CommandError(f"The compressed archive is damaged or truncated: {errors[0]}.", TASK_FAILED)
+    return read

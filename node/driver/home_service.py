@@ -15,9 +15,11 @@ import msgspec
 import trio
 from trio.lowlevel import ParkingLot
 
-from node.base.errors import InvalidValue, PeerError
+from node.base.errors import Busy, Conflict, InvalidValue, PeerError
 from node.base.security.job_secrets import JobSecrets
+from node.containers.images.errors import ImageError
 from node.containers.images.exchange import ImageExchange
+from node.containers.volumes import implied
 from node.containers.volumes.user_volumes import UserVolumes
 from node.driver.driver import SchedulerDriver
 from node.peers.rpc import Peers
@@ -238,7 +240,55 @@ class HomeService:
 
     def _with_user_volumes(self, spec: JobSpec) -> JobSpec:
         volumes = self._volumes if spec.files.volumes else None
-        return spec if volumes is None else volumes.resolve_names(self.machine, spec)
+        return spec if volumes is None else implied.with_root_volume(volumes.resolve_names(self.machine, spec))
+
+    async def subdirectory_warnings(self, owner: str, spec: JobSpec) -> list[str]:
+        """Return a warning for each subdirectory that a job mounts and its user volume does not have."""
+        volumes = self._volumes if spec.files.volumes else None
+        return [] if volumes is None else await volumes.subdirectory_warnings(owner, self._with_user_volumes(spec))
+
+    async def with_image_volumes(
+        self, owner: str, spec: JobSpec, former: JobSpec | None, replicas: int
+    ) -> tuple[JobSpec, list[str]]:
+        """Return a service's resolved spec with a volume for each `VOLUME` of its image, and warnings for the user.
+
+        `former` is the service's current spec. A volume that it has is never dropped because `replicas` has grown.
+        """
+        warnings, spec = [], implied.without_image_volumes(spec)
+        stored = [each.target for each in implied.image_volumes(former)] if former is not None else []
+        try:
+            paths = await self._images.volumes(spec.image_digest)
+        except (ImageError, OSError) as error:
+            paths = stored
+            warnings.append(f"cannot check whether the image has a VOLUME that needs a new volume: {error}")
+        for path in implied.unmounted(spec, paths):
+            extended = implied.with_image_volume(spec, path)
+            if extended is None:
+                reason = "no volume can be mounted there"
+            elif path in stored:
+                spec = extended
+                continue
+            elif replicas > 1:
+                reason = "the service has several instances"
+            elif not (reason := await self._volume_refusal(owner, extended)):
+                spec = extended
+                warnings.append(
+                    f"the image's VOLUME {path} is stored in the volume {spec.files.volumes[-1].folder}, which ties "
+                    "the service to one node. If its files are temporary, mount a tmpfs there"
+                )
+                continue
+            warnings.append(f"the files in the image's VOLUME {path} are lost when an instance restarts: {reason}")
+        return spec, warnings
+
+    async def _volume_refusal(self, owner: str, spec: JobSpec) -> str:
+        """Return why a spec's last volume cannot be created, or "" if it can be or exists."""
+        name = spec.files.volumes[-1].folder
+        try:
+            planned = await self._provide_volumes(owner, spec, dry_run=True)
+        except (Conflict, Busy) as error:
+            return str(error)
+        exists = self._volumes is not None and self._volumes.registry.node_of(owner, name)
+        return "" if exists or name in planned else "no node that can run the service has a volume quota"
 
     def explain(self, job_id: int) -> Explanation:
         """Explain why a job is pending, or why it was placed where it runs."""

@@ -58,6 +58,7 @@ class ServiceControl:
         plan: bool = False,
         operator: bool = False,
         by: str = "",
+        shared_volumes: bool = False,
     ) -> ServiceView:
         """Deploy a service, and return once that is durable. With `plan`, only report what would happen.
 
@@ -69,8 +70,24 @@ class ServiceControl:
         self._check_ports(publish, operator=operator)
         spec = replace(spec, name=name, networking=replace(spec.networking, publish=publish))
         spec = await self._home.resolve_spec(owner, spec, self.spec_of(service_key(owner, name)))
-        event = DeployService(owner, name, spec, replicas, at_once, time.time(), plan, by, operator=operator)
-        return await self._home.deploy(event)
+        key = service_key(owner, name)
+        count = replicas if replicas is not None else self.show(key).service.replicas if self.spec_of(key) else 1
+        spec, warnings = await self._home.with_image_volumes(owner, spec, self.spec_of(key), count)
+        warnings += await self._home.subdirectory_warnings(owner, spec)
+        event = DeployService(
+            owner,
+            name,
+            spec,
+            replicas,
+            at_once,
+            time.time(),
+            plan,
+            by,
+            operator=operator,
+            shared_volumes=shared_volumes,
+        )
+        view = await self._home.deploy(event)
+        return replace(view, warnings=(*view.warnings, *warnings))
 
     def restart_event(self, key: str, by: str) -> DeployService:
         """Return the event that replaces all instances of a service with the same specification.

@@ -19,8 +19,6 @@ from scheduler.model.config import expected_run_s
 from scheduler.model.messages import ANSWERED_BEFORE, NODE_RESTARTED, OLDER_LEADER, Admit
 from scheduler.model.resources import Resources
 from scheduler.model.task import AllocationId
-from scheduler.model.volume_helper import HELPERS_MAX, IMPORT_LABEL
-from scheduler.model.volume_jobs import is_volume_helper
 from scheduler.placement.affinity import RUNNING_TAGS, affinity_constraints
 from scheduler.placement.fit import first_unmet, shortage
 from scheduler.placement.requirements import describe_missing, requirements
@@ -73,8 +71,7 @@ class Admission(NodePart):
             return OLDER_LEADER, request.epoch, self._reporter.epoch
         if self._reporter.measured is None:
             return "the node is starting", 0, 0
-        is_exempt = is_volume_helper(request.spec) and self._has_helper_slot()
-        if not self._reporter.accepting and not is_exempt:
+        if not self._reporter.accepting:
             return "the node is not accepting new tasks", 0, 0
         if self._reporter.disabled_reason:
             return self._reporter.disabled_reason, 0, 0
@@ -86,35 +83,21 @@ class Admission(NodePart):
             return reserved, 0, 0
         if self.is_second_writer(request):
             return "another instance of the service is still using its volume", 0, 0
-        if volume := self._volume_being_imported(request):
-            return f"the volume {volume} is being imported", 0, 0
-        if is_exempt:
-            return None
+        if volume := self._root_volume_in_use(request):
+            return f"another task is using the volume {volume} as its root file system", 0, 0
         free = self._capacity.free
         if (deficit := shortage(request.spec.request, free)) is not None:
             return deficit.dimension, deficit.need, deficit.free
         return self._blocked_by_hold(fx, home, request, free)
 
-    def _has_helper_slot(self) -> bool:
-        """Return whether one more job that exports or imports a volume may start here, even if the node is full.
-
-        These helper jobs ignore capacity so that backups do not have to wait.
-        """
-        running = (each.allocation.spec for each in self._allocations.values() if each.live)
-        return not self._capacity.exclusive and sum(map(is_volume_helper, running)) < HELPERS_MAX
-
-    def _volume_being_imported(self, request: Admit) -> str:
-        """Return a volume of the job into which data is still being imported, or "" if there is none."""
-        if not request.spec.files.volumes or is_volume_helper(request.spec):
+    def _root_volume_in_use(self, request: Admit) -> str:
+        """Return the job's root volume if another task has the same one. Two overlay mounts would corrupt it."""
+        if not (name := request.spec.files.root_volume):
             return ""
-        filling = {
-            name
-            for each in self._allocations.values()
-            if each.live and each.allocation.owner == request.owner
-            if IMPORT_LABEL in each.allocation.spec.placement.labels
-            for name in each.allocation.spec.files.personal_volumes
-        }
-        return next((name for name in request.spec.files.personal_volumes if name in filling), "")
+        others = (each.allocation for each in self._allocations.values() if each.live)
+        return (
+            name if any((each.owner, each.spec.files.root_volume) == (request.owner, name) for each in others) else ""
+        )
 
     def _labels(self, running_tags: bool) -> dict[str, str]:
         measured = self._reporter.measured

@@ -23,7 +23,6 @@ from scheduler.home.unfit_nodes import exclude_unfit_nodes
 from scheduler.model.config import CONTENDED_S
 from scheduler.model.job import Constraint
 from scheduler.model.messages import BATCH_MAX
-from scheduler.model.volume_jobs import is_volume_helper, pinned_node
 from scheduler.placement.image_locality import image_prefixes
 from scheduler.placement.reasons import chosen_by_policy
 
@@ -76,17 +75,6 @@ class FastPath(HomeComponent):
             reason = f"placed on {node} by its home node{explanation}"
             self._ranges.fill(fx, job, node, min(slots, job.placeable), all_slots, reason, DEFAULT_OPTIONS)
             all_slots -= slots
-
-    def place_helper(self, fx: Effects, job: Job) -> bool:
-        """Place a job that exports or imports a volume on the volume's node, even if that node is full or drained.
-
-        Return whether admission was requested. If the node refuses, the job waits in the queue like any other job.
-        """
-        node = pinned_node(job.spec) if is_volume_helper(job.spec) else ""
-        if not (job.placeable and node and self._view.alive(node) and self._view.boot_epoch(node)):
-            return False
-        self._task_actions.request_attempt(fx, job, node, f"placed on {node}, which has its volume")
-        return True
 
     def place_at(self, fx: Effects, job: Job, node: str) -> None:
         """Place one task on a specific node directly, unless the job must go through the leader's queue."""

@@ -197,7 +197,7 @@ class Intake(Component):
         notify_submitted(fx, job)
         self._eligibility.enter(fx, job)
         self._changed[job.id] = None
-        if not self._fast_path.place_helper(fx, job) and fast:
+        if fast:
             self._fast_path.place(fx, job)
             # Queue an unplaced job immediately, so that the next job of the same bulk submission cannot overtake it.
             self._queue_client.update(job)

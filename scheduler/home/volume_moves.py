@@ -1,4 +1,4 @@
-"""Move waiting jobs to the new node of a user volume that was deleted and created again."""
+"""Move waiting jobs to the new node of a user volume that was moved, or deleted and created again."""
 
 from __future__ import annotations
 
@@ -27,14 +27,17 @@ class VolumeMoves(Component):
         self._replace_spec = replace_spec
         self._released: set[int] = set()
         """The jobs whose volume was deleted while they were not using it. They follow it even if they ran before."""
+        self._moved_from: dict[str, str] = {}
         self._timers.handle(volume_moves=self._on_timer)
 
     def on_moved(self, fx: Effects, event: VolumesMoved) -> None:
-        known = self._job_policy.volumes
-        if any(known.get(key) != node for key, node in event.nodes.items()):
+        known, moved_from = self._job_policy.volumes, self._moved_from
+        is_move = any(moved_from.get(key, "") != node for key, node in event.moved_from.items())
+        moved_from.update(event.moved_from)
+        if is_move or any(known.get(key) != node for key, node in event.nodes.items()):
             self._release({key for key, node in event.nodes.items() if not node and known.get(key)})
             known.update(event.nodes)
-            self._timers.set_if_unset(("volume_moves", None), fx.now + FOLLOW_AFTER_S)
+            self._timers.set_if_unset(("volume_moves", None), fx.now + (0.0 if is_move else FOLLOW_AFTER_S))
 
     def _release(self, deleted: set[str]) -> None:
         for job in self._jobs.values() if deleted else ():
@@ -66,6 +69,8 @@ class VolumeMoves(Component):
         if not new:  # The volume was deleted. A node that is alive can create it again.
             is_known = all(key in self._job_policy.volumes for key in _volume_keys(job))
             return is_known and not any(map(self._is_host_alive, old))
+        if any(self._moved_from.get(key) in old for key in _volume_keys(job)):
+            return True
         # A job must not continue on other data that nobody chose, as after a network partition.
         return not old or job.id in self._released or not _has_run(job)
 

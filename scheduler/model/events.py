@@ -142,6 +142,8 @@ class VolumesMoved(Event, frozen=True, gc=False):
     """The locations of user volumes changed. `nodes` maps OWNER/NAME to a node, or to "" for a deleted volume."""
 
     nodes: dict[str, str]
+    moved_from: dict[str, str] = {}
+    """The node from which each volume was last moved with its data, or "" if it never was."""
 
 
 class SuspensionsChanged(Event, frozen=True, gc=False):
@@ -511,6 +513,8 @@ class DeployService(ServiceEvent, frozen=True, gc=False):
     """Whether to replace the instances even if the spec is unchanged."""
     operator: bool = False
     """Whether the request comes from an operator, who may see other users' services."""
+    shared_volumes: bool = False
+    """Whether several instances may write to one user volume."""
 
 
 class ScaleService(ServiceEvent, frozen=True, gc=False):
@@ -519,6 +523,8 @@ class ScaleService(ServiceEvent, frozen=True, gc=False):
     key: str
     replicas: int
     by: str = ""
+    shared_volumes: bool = False
+    """Whether several instances may write to one user volume."""
 
 
 class RollBackService(ServiceEvent, frozen=True, gc=False):

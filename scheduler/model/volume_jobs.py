@@ -1,4 +1,4 @@
-"""Rules for jobs that use user volumes: the constraint that pins them, and the helper jobs that copy a volume."""
+"""Rules for jobs that use user volumes: the constraint that pins them to the volumes' node."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from scheduler.model.job import Constraint, JobKind, JobSpec, Operator
-from scheduler.model.volume_helper import CPU_LIMIT_MILLI, CPU_MILLI, EXPORT_LABEL, IMPORT_LABEL, MEMORY_BYTES
+from scheduler.model.job import Constraint, JobSpec, Operator
 
 _VOLUME = "volume:"
 
@@ -35,20 +34,3 @@ def without_volume_names(constraint: Constraint) -> Constraint:
 def pinned_node(spec: JobSpec) -> str:
     """Return the node to which a job's volumes pin it, or "" if they do not exist yet."""
     return next((each.values[0] for each in spec.constraints if pinned_volumes(each)), "")
-
-
-def is_volume_helper(spec: JobSpec) -> bool:
-    """Return whether a job is a helper that exports or imports a volume.
-
-    A helper may start on a node that is full or drained. Any user can set the label, so the job must also be tiny.
-    """
-    labels, request, limit = spec.placement.labels, spec.request, spec.limit
-    return (
-        (EXPORT_LABEL in labels or IMPORT_LABEL in labels)
-        and bool(spec.files.personal_volumes)
-        and spec.kind is JobKind.BATCH
-        and not (spec.array is not None or spec.gang is not None or request.extra or spec.queueing.licences)
-        and request.cpu_milli <= CPU_MILLI
-        and 0 < limit.cpu_milli <= CPU_LIMIT_MILLI
-        and max(request.memory_bytes, limit.memory_bytes) <= MEMORY_BYTES
-    )

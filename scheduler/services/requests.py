@@ -52,6 +52,7 @@ from scheduler.services.projects import (
     resolve_in_project,
     untagged,
 )
+from scheduler.services.shared_volumes import check_writers
 from scheduler.settings.job_policy import OWNER_SUSPENDED
 from scheduler.settings.shared import Component, Shared
 
@@ -97,6 +98,7 @@ class ServiceRequests(Component):
             )
         self._check_ports(key, event)
         new = self._with_spec(old, event, replicas, at_once)
+        check_writers(old, new, allowed=event.shared_volumes)
         self._check(SubmitJob(event.owner, instance_spec(new, new.version), event.unix_s))
         if event.plan:
             return replace(self._plan(old, new, fx.now), warnings=self._warnings(old, new))
@@ -110,7 +112,9 @@ class ServiceRequests(Component):
             event.replicas,
             f"The value must be between 0 and {REPLICAS_MAX}.",
         )
-        return self._write(fx, old, replace(old, replicas=event.replicas), event.by)
+        new = replace(old, replicas=event.replicas)
+        check_writers(old, new, allowed=event.shared_volumes)
+        return self._write(fx, old, new, event.by)
 
     def on_roll_back(self, fx: Effects, event: RollBackService) -> ServiceView:
         old = self._definitions.require(event.key)
@@ -168,6 +172,11 @@ class ServiceRequests(Component):
         """Return the status of `owner`'s services, or of all services if `owner` is empty, sorted by key."""
         keys = sorted(each.key for each in self._definitions.all(owner))
         return [self.view(key, now) for key in keys]
+
+    def needs_image(self, digest: str) -> bool:
+        """Return whether a service has a root volume on top of this image, without which its files are incomplete."""
+        specs = (version.spec for service in self._definitions.all() for version in service.versions)
+        return any(each.files.root_volume and digest in each.image_digest for each in specs)
 
     def matching_names(self, owner: str, name: str, image: str = "") -> list[str]:
         """Return the user's services that `name` can refer to, optionally narrowed to those that run `image`."""

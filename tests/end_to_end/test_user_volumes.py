@@ -239,20 +239,19 @@ def test_import_into_used_volume_is_refused_on_terminal_and_leaves_no_partial_vo
     assert {"rows", "partial"} & volumes(lab).keys() == {"rows"}
 
 
-def test_volume_transfer_job_runs_on_full_or_drained_node_and_stops_with_its_client(lab: CommandLine) -> None:
+def test_volume_transfer_runs_on_full_or_drained_node_and_stops_with_its_client(lab: CommandLine) -> None:
     def start(*words: str) -> subprocess.Popen[bytes]:
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
         return subprocess.Popen([FOFOCA, "volume", *words], env=lab.full_environment(), **pipes)
 
-    def helpers() -> list[str]:
-        jobs = lab.ok("jobs", "--json").json
-        return [job["state"] for job in jobs if job["name"] == "volume-full" and job["state"] in ("pending", "running")]
+    def is_locked() -> bool:
+        return "is being imported" in lab("volume", "move", "idle", "n3").err
 
     with start("import", "full", "--node", "n2") as client:
         client.communicate(bytes(tarfile.RECORDSIZE))
     assert (client.returncode, volumes(lab)["full"]) == (0, "n2")
     assert "already exists on n2" in lab("volume", "import", "full", "--node", "n3").err
-    eventually("the helper has stopped", lambda: not lab.nodes()["n2"]["committed"]["cpu_milli"])
+    eventually("the node is empty", lambda: not lab.nodes()["n2"]["committed"]["cpu_milli"])
     n2 = lab.nodes()["n2"]
     cpu = f"{int(n2['allocatable']['cpu_milli'] * n2['permitted']['cpu']) - 5}m"
     job = lab.submit("--image", "busybox", "--cpu", cpu, "--volume", "full:/data", "--", "sleep", 300)
@@ -262,17 +261,75 @@ def test_volume_transfer_job_runs_on_full_or_drained_node_and_stops_with_its_cli
         with start("export", "full") as client:
             assert len(client.communicate(timeout=60)[0]) == tarfile.RECORDSIZE
         for number in (signal.SIGTERM, signal.SIGHUP):
-            with start("import", "full") as client:
-                eventually("the helper runs", lambda: helpers() == ["running"])
+            with start("import", "idle", "--node", "n2") as client:
+                eventually("the import runs", lambda: "idle" in volumes(lab) and is_locked())
                 client.send_signal(number)
                 client.wait(60)
-            assert helpers() == []
+            assert "idle" not in volumes(lab)
         with start("import", "fresh", "--node", "n2") as client:
             client.communicate(bytes(tarfile.RECORDSIZE), timeout=60)
         assert (client.returncode, volumes(lab)["fresh"]) == (0, "n2")
     finally:
         lab.ok("uncordon", "n2")
         lab.ok("cancel", job)
+
+
+def test_container_keeps_its_files_through_stop_snapshot_and_move(lab: CommandLine) -> None:
+    gil = user(lab, "gil")
+
+    def inside(line: str) -> str:
+        return gil.ok("container", "attach", "box", "--", "sh", "-c", line).out
+
+    gil.ok("container", "create", "box", "--image", "busybox", "--cpu", "100m", "--memory", "64M", "--", "sleep", "1d")
+    (created,) = gil.ok("container", "ls", "--json").json
+    assert created["state"] == "stopped"
+    gil.ok("container", "start", "box")
+    inside("echo kept >/note; chown 7:8 /note; rm /bin/vi; rm -r /var; mkdir /var")
+    assert "only one can have the volume" in gil("service", "scale", "box", 2, "--shared-volumes").err
+    assert "system container is based on it" in lab("image", "rm", "busybox").err
+    gil.ok("container", "stop", "box")
+    gil.ok("container", "snapshot", "box")
+    gil.ok("container", "start", "box")
+    inside("echo later >>/note")
+    other = next(name for name in ("n1", "n2", "n3") if name != created["node"])
+    gil.ok("container", "move", "box", other)
+    assert volumes(gil) == {"container.box": other, "container.box.snap0": other}
+    assert gil.ok("container", "ls", "--json").json[0]["address"] == created["address"]
+    assert inside("cat /note; stat -c %u:%g /note; ls /var; test -e /bin/vi || hostname") == "kept\nlater\n7:8\nbox\n"
+    gil.ok("container", "restore", "box", "snap0")
+    assert inside("cat /note") == "kept\n"
+    assert "it is running" in gil("container", "rm", "box").err
+    gil.ok("container", "rm", "--force", "box")
+    assert volumes(gil) == {}
+
+
+def test_drain_names_volumes_and_moves_those_of_a_service_together(lab: CommandLine) -> None:
+    hal, line = user(lab, "hal"), "echo began >>/a/x; exec sleep 1000"
+    mounts = ("--image", "busybox", "--cpu", "100m", "--init", "--volume", "one:/a", "--volume", "two:/b")
+    hal.ok("service", "deploy", "db", *mounts, "--", "sh", "-c", line)
+    node = volumes(hal)["one"]
+    assert "write to the volume one" in hal("service", "scale", "db", 2).err
+    assert "in use by db" in hal("volume", "move", "one", "n1" if node != "n1" else "n2").err
+    assert "holds the only copy" in lab("cluster", "remove", node).err
+    assert b"began" in transfer(lab, "export", "one", "--owner", "hal").stdout
+    assert b"Only operators" in transfer(user(lab, "ida"), "export", "one", "--owner", "hal").stderr
+    try:
+        assert "hal's volume one" in lab.ok("drain", node).err
+        lab.ok("drain", node, "--move-volumes")
+        assert node not in volumes(lab).values()
+        assert len(set(volumes(hal).values())) == 1
+        eventually("it runs again", lambda: hal("exec", "db", "--", "cat", "/a/x").out == "began\n" * 2, 60)
+    finally:
+        lab.ok("uncordon", node)
+        hal.ok("service", "rm", "db")
+
+
+def test_mistyped_subdirectory_is_refused_or_reported(lab: CommandLine) -> None:
+    run_with_volume(lab, "tree", "mkdir /data/real")
+    refused = lab("run", "--image", "busybox", "--volume", "tree/typo:/v:ro", "--", "true")
+    assert (refused.code != 0, "has no directory typo" in refused.err) == (True, True)
+    assert "new, empty directory" in lab.ok("run", "--image", "busybox", "--volume", "tree/new:/v", "--", "true").err
+    assert run_with_volume(lab, "tree", "ls /data") == "new\nreal\n"
 
 
 def test_volume_created_on_both_sides_of_partition_loses_no_files(lab: CommandLine) -> None:

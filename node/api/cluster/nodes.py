@@ -21,7 +21,7 @@ from node.base.errors import Conflict, InvalidValue, NotFound, shorten
 from scheduler.home.history import TASKS_PER_PAGE_MAX, EndedPage
 from scheduler.job_list import JobFilter
 from scheduler.model.events import Drain, SetAccepting
-from scheduler.model.formatting import did_you_mean
+from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.job import State
 from scheduler.snapshot import JOBS_PER_PAGE_MAX, NodeSnapshot
 
@@ -82,6 +82,7 @@ async def remove(context: RequestContext) -> Any:
     state = node_documents.state_of(services, name)
     if not state:
         raise NotFound(f"Node {shorten(name)} not found.{did_you_mean(name, services.member_states())}")
+    require_no_volumes(services, name)
     if state not in GONE and (node := node_documents.document(services, name)) is not None and node.stand_in:
         return await at_node(context, lambda: _stop_failover(services))
     if state not in GONE:
@@ -91,6 +92,16 @@ async def remove(context: RequestContext) -> Any:
         )
     services.remove_member(name)
     return MemberDocument(name=name, state=node_documents.state_of(services, name))
+
+
+def require_no_volumes(services: Services, name: str) -> None:
+    """Raise Conflict if a node holds user volumes, which exist nowhere else."""
+    if stored := [each.key for each in services.volumes.registry.of("") if each.node == name]:
+        raise Conflict(
+            f"Cannot remove {name}: it holds the only copy of these volumes: {abbreviate_list(stored, NAMED_MAX)}. "
+            f"Move them with `fofoca drain {name} --move-volumes`. If the host is permanently gone, give up their data "
+            "with `fofoca volume rm --lost --owner USER NAME`."
+        )
 
 
 async def _stop_failover(services: Services) -> MemberDocument:
@@ -156,7 +167,7 @@ async def drain(context: RequestContext) -> DrainedDocument:
     node = context.services.node
     warnings = [
         f"{owner}'s {name} cannot move because its volumes ({volumes}) are on {node}, so it will stay down until you "
-        f"run `fofoca uncordon {node}` or its owner moves the volumes"
+        f"run `fofoca uncordon {node}` or move the volumes with `fofoca drain {node} --move-volumes`"
         if volumes
         else f"no other node has capacity for {owner}'s {name} ({count} to move), so it will stop and wait for capacity"
         for (owner, name, volumes), count in services.items()

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from node.containers.files.exchange import FileExchange
     from node.containers.images.exchange import ImageExchange
     from node.containers.images.registry.shared import SharedRegistries
+    from node.containers.volumes.transfers import VolumeTransfers
     from node.containers.volumes.user_volumes import UserVolumes
     from node.driver.home_service import HomeService
     from node.driver.load_history import LoadHistory
@@ -111,6 +112,7 @@ class Services:
     """Returns the gossip state of one node, or "" if it is unknown."""
     stop_failover: Callable[[], None] | None = None
     """Makes this failover agent leave the cluster permanently. It is None on a regular agent."""
+    volume_transfers: VolumeTransfers | None = None
     keys: KeyRotation | None = None
     invitations: Invitations | None = None
     protection: HighAvailability | None = None

@@ -30,6 +30,7 @@ async def warnings_of(context: RequestContext, work: JobSpec | Sequence[JobSpec]
             *jobs.warnings(owner, spec),
             *[await _dependency_warning(context, each) for each in spec.queueing.after],
         ]
+        job_warnings += await jobs.subdirectory_warnings(owner, spec) if spec.files.volumes else ()
         job_warnings.append(context.services.notify_warning(spec))
         warnings += [
             each if isinstance(work, JobSpec) else JobWarning(f"[{index}]: {each}", warning_code(each))

@@ -27,7 +27,8 @@ class VolumeDocument(msgspec.Struct, frozen=True, kw_only=True):
     tasks that mount it. `was` is the former name of a volume that was renamed because that name was reassigned or
     deleted. `missing` is true if the node is running but does not have the volume's directory. `unreachable` is
     true if the node's host did not report the volume. `stopping` lists the tasks of `used_by` that are shutting down.
-    `job_names` has the name of the service or job of each task in `used_by`.
+    `job_names` has the name of the service or job of each task in `used_by`. `id` stays the same when the volume
+    moves, and differs for a later volume of the same name.
     """
 
     name: str
@@ -40,6 +41,7 @@ class VolumeDocument(msgspec.Struct, frozen=True, kw_only=True):
     unreachable: bool = False
     stopping: list[str] = []
     job_names: dict[str, str] = {}
+    id: str = ""
 
 
 @route("GET /v1/volumes", OWNER, headers=MISSING)
@@ -67,10 +69,7 @@ async def remove(context: RequestContext) -> VolumeDocument:
     """Delete a user volume and all its data. Responds with 409 if it is in use, or missing without `lost`."""
     volumes, name = context.services.volumes, context.path("name")
     owner, lost = context.owner_named(), context.flag("lost")
-    known = volumes.registry.get(owner, name)
-    if known is None:
-        suggestion = did_you_mean(name, (each.name for each in volumes.registry.of(owner)))
-        raise NotFound(f'User {owner} has no volume "{name}".{suggestion}')
+    known = require_volume(context, owner, name)
     node = known.node
     taken_over = node_documents.is_taken_over(context.services, node)
     if lost and (taken_over or (node != context.services.node and context.services.member_state(node) != "alive")):
@@ -104,30 +103,23 @@ async def remove(context: RequestContext) -> VolumeDocument:
     return deleted
 
 
+def require_volume(context: RequestContext, owner: str, name: str) -> UserVolume:
+    """Return a volume's registry entry. Raises NotFound if there is none."""
+    registry = context.services.volumes.registry
+    if (entry := registry.get(owner, name)) is None:
+        suggestion = did_you_mean(name, (each.name for each in registry.of(owner)))
+        raise NotFound(f'User {owner} has no volume "{name}".{suggestion}')
+    return entry
+
+
 def _basic_document(volume: UserVolume) -> VolumeDocument:
-    return VolumeDocument(name=volume.name, owner=volume.owner, node=volume.node, was=volume.former_name)
+    return VolumeDocument(name=volume.name, owner=volume.owner, node=volume.node, was=volume.former_name, id=volume.id)
 
 
 def _document(context: RequestContext, volume: UserVolume) -> VolumeDocument:
-    """Return the document for a volume on this node.
-
-    Tasks that started before it was renamed refer to it by its former name.
-    """
-    volumes = context.services.volumes
-    names = {
-        volume.name,
-        *(
-            [volume.former_name]
-            if volumes.registry.is_superseded(volume.owner, volume.former_name, volume.node)
-            else []
-        ),
-    }
-    machine = context.services.jobs.machine
-    users = [
-        each
-        for each in machine.allocations()
-        if each.owner == volume.owner and not names.isdisjoint(each.spec.files.personal_volumes)
-    ]
+    """Return the document for a volume on this node."""
+    volumes, machine = context.services.volumes, context.services.jobs.machine
+    users = volumes.users(volume.owner, volume.name)
     missing = volumes.is_missing(volume)
     size_bytes = None if missing else volumes.sizes.get(volume.key)
     return msgspec.structs.replace(

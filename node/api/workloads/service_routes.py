@@ -57,6 +57,7 @@ class RollBackBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 _TO_PREVIOUS_VERSION = RollBackBody()
 _PLAN = Parameter("plan", YES, "report what would happen, without changing anything")
+_SHARED = Parameter("shared", YES, "let several instances write to the same user volume")
 
 
 @route("GET /v1/services", OWNER)
@@ -90,8 +91,8 @@ async def show(context: RequestContext) -> Any:
     return await at_controller(context, key, handle_locally, wait_s, local_fallback=True)
 
 
-@route("PUT /v1/services/{name}", OF_USER, _PLAN, responses=(ResponseType(ServiceDocument),))
-@route("PATCH /v1/services/{name}", OF_USER, _PLAN, responses=(ResponseType(ServiceDocument),))
+@route("PUT /v1/services/{name}", OF_USER, _PLAN, _SHARED, responses=(ResponseType(ServiceDocument),))
+@route("PATCH /v1/services/{name}", OF_USER, _PLAN, _SHARED, responses=(ResponseType(ServiceDocument),))
 async def deploy(context: RequestContext, body: ServiceBody) -> Any:
     """Create or update a service. With `?plan=1`, only report what would happen.
 
@@ -119,7 +120,15 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
             )
         try:
             view = await services.deploy(
-                owner, name, full_spec, body.replicas, body.at_once, plan=plan, operator=caller.operator, by=caller.name
+                owner,
+                name,
+                full_spec,
+                body.replicas,
+                body.at_once,
+                plan=plan,
+                operator=caller.operator,
+                by=caller.name,
+                shared_volumes=context.flag("shared"),
             )
         except InvalidSpec as error:
             raise InvalidValue(body_field(error.field), error.value, error.expected) from None
@@ -139,12 +148,14 @@ async def remove(context: RequestContext) -> Any:
     return await _apply_on_controller(context, RemoveService)
 
 
-@route("POST /v1/services/{name}/scale", OF_USER, responses=(ResponseType(ServiceDocument, 202),), status=202)
+@route("POST /v1/services/{name}/scale", OF_USER, _SHARED, responses=(ResponseType(ServiceDocument, 202),), status=202)
 async def scale(context: RequestContext, body: ScaleBody) -> Any:
     """Set the number of instances of a service."""
     if not 0 <= body.replicas <= REPLICAS_MAX:
         raise InvalidValue("replicas", body.replicas, f"Use a number from 0 to {REPLICAS_MAX}.")
-    return await _apply_on_controller(context, lambda key, by: ScaleService(key, body.replicas, by))
+    return await _apply_on_controller(
+        context, lambda key, by: ScaleService(key, body.replicas, by, context.flag("shared"))
+    )
 
 
 @route("POST /v1/services/{name}/restart", OF_USER, responses=(ResponseType(ServiceDocument, 202),), status=202)
@@ -163,6 +174,7 @@ def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
     service = view.service
     number = service.version or service.failed
     spec = service.spec_of(number)
+    stored = spec or service.versions[-1].spec
     publish = spec.networking.publish if spec is not None else ()
     nodes = (each.node for each in view.instances)
     warnings = ignored_image(context.services, spec, nodes) if spec is not None else []
@@ -178,6 +190,7 @@ def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
         image=spec.image if spec is not None else "",
         command=list(spec.words) if spec is not None else [],
         publish=[f"{each.host_port}:{each.port}/{each.protocol.value}{':local' * each.local}" for each in publish],
+        volumes=stored.files.personal_volumes,
         versions=[each.number for each in service.versions],
         failed_version=service.failed or None,
         failed_reason=service.why,

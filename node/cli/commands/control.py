@@ -118,18 +118,25 @@ def uncordon(names: tuple[str, ...]) -> None:
     help="Requeue batch tasks that are still running after this time, such as 30m. [default: never]",
 )
 @click.option("--wait", is_flag=True, help="Wait until no tasks are running on the nodes.")
+@click.option("--move-volumes", is_flag=True, help="Move the nodes' volumes and system containers to other nodes.")
 @connect.connection_options
-def drain(names: tuple[str, ...], deadline: str | None, wait: bool) -> None:
+def drain(names: tuple[str, ...], deadline: str | None, wait: bool, move_volumes: bool) -> None:
     """Cordon nodes and move their work elsewhere.
 
     Services move immediately. If another node has capacity, each instance starts there before it is stopped here. Batch
     tasks run until they finish or are requeued at the deadline. Tasks of jobs with --on-lost fail are marked as lost at
     the deadline instead. Run `fofoca uncordon` to stop draining.
+
+    Volumes and system containers stay on their node, unless you add --move-volumes.
     """
-    agents = connect.agents()
-    _send_node_action(
-        agents, names, "drain", deadline_s=None if deadline is None else parse_duration(deadline, "deadline")
-    )
+    from node.cli.commands import drain_volumes  # slow to import, and the other commands here do not need it
+
+    agents, deadline_s = connect.agents(), None if deadline is None else parse_duration(deadline, "deadline")
+    if not move_volumes:
+        drain_volumes.warn_about_volumes(names)
+    _send_node_action(agents, names, "drain", skip="--move-volumes" if move_volumes else "", deadline_s=deadline_s)
+    if move_volumes:
+        drain_volumes.move_volumes(names)
     last_reasons: dict[str, str] = {}
     while wait and (busy_nodes := [node for node in agents.get("/v1/nodes").json() if _is_still_busy(node, names)]):
         for node in busy_nodes:
@@ -140,10 +147,15 @@ def drain(names: tuple[str, ...], deadline: str | None, wait: bool) -> None:
         time.sleep(POLL_INTERVAL_S)
 
 
-def _send_node_action(agents: Agents, names: tuple[str, ...], action: str, **query: float | None) -> None:
+def _send_node_action(
+    agents: Agents, names: tuple[str, ...], action: str, skip: str = "", **query: float | None
+) -> None:
+    """Send an action to each node, and print the warnings except those that contain `skip`."""
+
     def send(name: str) -> None:
         for warning in agents.post(f"/v1/nodes/{name}/{action}", {}, **query).json().get("warnings", ()):
-            print(f"fofoca: {name}: {printable(warning)}", file=sys.stderr)
+            if not skip or skip not in warning:
+                print(f"fofoca: {name}: {printable(warning)}", file=sys.stderr)
 
     for_each(names, send)
 

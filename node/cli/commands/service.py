@@ -47,6 +47,9 @@ name_argument = click.argument("name", type=SERVICE, metavar="NAME")
 owner_option = click.option("--owner", metavar="USER", help="Owner of the service (operators only).")
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the service as JSON.")
 detach_option = click.option("--detach", "-d", is_flag=True, help="Do not wait until the service is healthy.")
+shared_option = click.option(
+    "--shared-volumes", is_flag=True, help="Let several instances write to the same user volume."
+)
 
 
 @click.group()
@@ -70,7 +73,7 @@ class DeployCommand(job.JobCommand):
 
     only_in_full_help = (
         *job.JobCommand.only_in_full_help,
-        *("name", "array", "time", "nodes", "project", "copy_folders", "anew", "as_json", "owner"),
+        *("name", "array", "time", "nodes", "project", "copy_folders", "shared_volumes", "anew", "as_json", "owner"),
     )
     also_in_short_help = ("health_http",)
 
@@ -205,6 +208,7 @@ def _load_file(context: click.Context, _: click.Parameter, paths: tuple[str, ...
 @click.option("--named-volume", "named_volumes", multiple=True, hidden=True, help="KEY=NAME[:external], from Compose.")
 @click.option("--anew", is_flag=True, help="Do not inherit any settings from the previous version.")
 @click.option("--plan", is_flag=True, help="Show what would happen to each instance, without changing anything.")
+@shared_option
 @detach_option
 @json_option
 @owner_option
@@ -221,6 +225,7 @@ def deploy(
     folders: tuple[str, ...],
     read_only_folders: tuple[str, ...],
     named_volumes: tuple[str, ...],
+    shared_volumes: bool,
     **given: Any,
 ) -> None:
     """Create or update a service. The options are those of `submit`, and everything after `--` is the command.
@@ -251,7 +256,9 @@ def deploy(
         raise CommandError("--copy-folders cannot fill another user's volumes. Deploy as that user, without --owner.")
     compose_volumes.use_named_volumes(body, named_volumes, project, owner)
     agents = connect.agents()
-    send = agents.put if anew or FILE_COMMAND in context.meta else agents.patch
+    send = partial(
+        agents.put if anew or FILE_COMMAND in context.meta else agents.patch, shared=1 if shared_volumes else None
+    )
     runs_once = context.meta.get(AWAITED) == COMPLETED
     if not plan:
         validate = None if runs_once else partial(send, _path(name), body, owner=owner, plan=1)
@@ -392,14 +399,17 @@ def _print_service(status: dict[str, Any]) -> None:
 @service.command("scale", short_help="Change the number of instances.")
 @name_argument
 @click.argument("replicas", type=click.IntRange(0), metavar="N")
+@shared_option
 @detach_option
 @json_option
 @owner_option
 @connect.connection_options
-def scale(name: str, replicas: int, detach: bool, as_json: bool, owner: str | None) -> None:
+def scale(name: str, replicas: int, shared_volumes: bool, detach: bool, as_json: bool, owner: str | None) -> None:
     """Set the number of instances of a service. The remaining instances are not restarted."""
     agents = connect.agents()
-    status = agents.post(f"{_path(name)}/scale", {"replicas": replicas}, owner=owner).json()
+    status = agents.post(
+        f"{_path(name)}/scale", {"replicas": replicas}, owner=owner, shared=1 if shared_volumes else None
+    ).json()
     _wait_and_report(agents, name, owner, status, detach=detach, as_json=as_json)
 
 
@@ -478,6 +488,13 @@ def _wait_and_report(
         output.print_json(status) if as_json else print(printable(_summary(status)))
     else:
         _report_result(_follow(agents, name, owner, status), status["version"], as_json=as_json)
+
+
+def wait_until_settled(agents: Agents, status: dict[str, Any]) -> None:
+    """Wait until a change to one of the caller's services is complete. Raises CommandError if it fails."""
+    final = _follow(agents, status["name"], None, status)
+    if final["version"] != status["version"]:
+        raise CommandError(_deployment_error(final, status["version"]), TASK_FAILED)
 
 
 def _report_result(status: dict[str, Any], target_version: int, *, as_json: bool = False) -> None:

@@ -2,31 +2,26 @@
 
 from __future__ import annotations
 
-import io
 import os
 import sys
-import tarfile
 import time
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
-from http import HTTPStatus
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote
 
 import click
 
-from node.base.errors import ApiProblem, ClientError
-from node.cli import output
-from node.cli.archive_input import put_archive
-from node.cli.commands.cp import cp, put
-from node.cli.volume_helper import MOUNT_POINT, interrupt_on_termination, mounted
+from node.cli import output, volume_helper, volume_transfer
+from node.cli.archive_input import read_archive
+from node.cli.commands.cp import TarWriter
+from node.cli.names import NODE
+from node.cli.volume_transfer import Unsupported, volume_path
 from node.command_support import connect
-from node.command_support.exec_session import ExecSession
-from node.command_support.exit_codes import CommandError
+from node.command_support.exit_codes import TASK_FAILED, CommandError
 from scheduler.model.formatting import abbreviate_list, did_you_mean
+from scheduler.model.system_container import describe_volume
 
-RELEASE_TIMEOUT_S, RELEASE_POLL_S = 30.0, 0.2
+RELEASE_POLL_S = 0.2
 
 
 @click.group()
@@ -52,6 +47,7 @@ def _note(listed: dict[str, Any]) -> str:
     VOLUME="name", OWNER="owner", NODE="node",
     SIZE=lambda each: "" if each["size_bytes"] is None else output.size(each["size_bytes"]),
     USED_BY=lambda each: " ".join(each["used_by"]),
+    ID=lambda each: each.get("id", ""),
     NOTE=_note,
 ))  # fmt: skip
 def list_volumes(owner: str | None) -> Any:
@@ -73,35 +69,37 @@ def list_volumes(owner: str | None) -> Any:
 def remove(names: tuple[str, ...], owner: str | None, lost: bool) -> None:
     """Delete volumes and all their data. Volumes are never deleted in any other way."""
     for name in names:
-        connect.agents().delete(
-            f"/v1/volumes/{quote(name, safe='')}", owner=owner or None, lost="yes" if lost else None
-        )
+        connect.agents().delete(volume_path(name), owner=owner or None, lost="yes" if lost else None)
 
 
 IMAGE = click.option(
     "--image",
     default="busybox",
     show_default=True,
-    help="Image for the helper task that mounts the volume. It must contain `sh` and `sleep`.",
+    help="Image for the job that mounts the volume if its node runs an earlier release. It needs `sh` and `sleep`.",
 )
+OWNER = click.option("--owner", metavar="NAME", help="Owner of the volume (operators only).")
 
 
 @volume.command("export", short_help="Export a volume as a tar archive.")
 @click.argument("name")
 @IMAGE
+@OWNER
 @connect.connection_options
-def export(name: str, image: str) -> None:
+def export(name: str, image: str, owner: str | None) -> None:
     """Write a volume's contents to standard output as a tar archive: `fofoca volume export data > data.tar`."""
-    if not _locate(name):
-        raise CommandError(f"You have no volume named {name!r}. Run `fofoca volume ls` to list your volumes.")
-    with interrupt_on_termination(), mounted(name, image) as job:
-        if users := _running_users(name, job):
-            print(
-                f"fofoca: warning: The volume {name} is in use by {users}. "
-                "If its files change during the export, the archive may be inconsistent.",
-                file=sys.stderr,
-            )
-        _copy(f"{job}:{MOUNT_POINT}/.", "-")
+    if users := wait_for_stopping_tasks(name, owner):
+        _warn(f"The volume {name} is in use by {users}. If its files change, the archive may be inconsistent.")
+    try:
+        with volume_transfer.started(name, owner, {"kind": "export"}) as transfer:
+            transfer.receive(sys.stdout.buffer.write)
+    except Unsupported:
+        if owner not in (None, caller()):
+            raise
+        if name not in volume_nodes():
+            raise CommandError(f"You have no volume named {name!r}. Run `fofoca volume ls` to list them.") from None
+        volume_helper.export(name, image, sys.stdout.buffer.write)
+    sys.stdout.buffer.flush()
 
 
 @volume.command("import", short_help="Import a tar archive into a volume.")
@@ -110,69 +108,128 @@ def export(name: str, image: str) -> None:
 @click.option(
     "--overwrite", is_flag=True, help="Import into a volume that has files, and replace those of the same name."
 )
-@click.option("--node", metavar="NODE", default="", help="Create the volume on this node.")
+@click.option("--node", type=NODE, metavar="NODE", default="", help="Create the volume on this node.")
+@OWNER
 @connect.connection_options
-def import_(name: str, image: str, overwrite: bool, node: str) -> None:
+def import_(name: str, image: str, overwrite: bool, node: str, owner: str | None) -> None:
     """Extract a tar archive from standard input into a volume. The volume is created if it does not exist.
 
-    The archive may be compressed with gzip, bzip2, xz or zstd. To move a volume, export it, delete it, and import it
-    again.
+    The archive may be compressed with gzip, bzip2, xz or zstd.
 
     If the volume already has files, pass `--overwrite`. Without it, the import is refused in a terminal, or while a
     task uses the volume. Otherwise the import prints a warning and overwrites the files.
     """
     if node:
-        _require_node(node)
-    current_node = _locate(name)
-    if node and current_node not in ("", node):
+        require_node(node)
+    _import(name, image, node, owner, read_archive(name), overwrite=overwrite)
+
+
+def _import(
+    name: str, image: str, node: str, owner: str | None, read: Callable[[int], bytes], *, overwrite: bool
+) -> None:
+    users = wait_for_stopping_tasks(name, owner)
+    try:
+        with volume_transfer.started(name, owner, {"kind": "import", "node": node}) as transfer:
+            if transfer.status["has_files"] and not overwrite:
+                _check_overwrite(name, users)
+            transfer.send(read)
+    except Unsupported:
+        if owner not in (None, caller()):
+            raise
+        if name in volume_nodes() and not overwrite:
+            _check_overwrite(name, users)
+        volume_helper.import_(name, image, node, read)
+
+
+def _check_overwrite(name: str, users: str) -> None:
+    """Refuse an import into a volume that has files. Scripts from before `--overwrite` only get a warning."""
+    if users:
         raise CommandError(
-            f"Cannot create the volume {name} on {node}: it already exists on {current_node}. Delete it first, or omit "
-            "--node."
+            f"Cannot import into the volume {name}: it has files and is in use by {users}. Stop those tasks first, or "
+            "add --overwrite to replace the files while they run."
         )
-    is_new = not current_node
-    with _filling(name, image, node, is_new=is_new) as job:
-        users = "" if is_new else _running_users(name, job)
-        if not is_new and not overwrite and not _is_empty(job):
-            if users:
-                raise CommandError(
-                    f"Cannot import into the volume {name}: it has files and is in use by {users}. Stop those tasks "
-                    "first, or add --overwrite to replace the files while they run."
-                )
-            if sys.stderr.isatty():
-                raise CommandError(
-                    f"Cannot import into the volume {name}: it already has files. Add --overwrite to replace files of "
-                    "the same name, or import into a new volume."
-                )
-            # Scripts written for a release without --overwrite must keep working.
-            print(
-                f"fofoca: warning: The volume {name} already has files, and those of the same name will be replaced. "
-                "Add --overwrite to suppress this warning.",
-                file=sys.stderr,
-            )
-        with closing(ExecSession(connect.agents(), job, {"copy": "put", "path": MOUNT_POINT, "task": 0})) as session:
-            put_archive(session, name)
+    if sys.stderr.isatty():
+        raise CommandError(
+            f"Cannot import into the volume {name}: it already has files. Add --overwrite to replace files of the "
+            "same name, or import into a new volume."
+        )
+    _warn(
+        f"The volume {name} already has files, and those of the same name will be replaced. Add --overwrite to "
+        "suppress this warning."
+    )
 
 
-def _require_node(node: str) -> None:
+@volume.command("move", short_help="Move volumes to another node.")
+@click.argument("names", nargs=-1, required=True, metavar="NAME...")
+@click.argument("node", type=NODE)
+@OWNER
+@connect.connection_options
+def move(names: tuple[str, ...], node: str, owner: str | None) -> None:
+    """Move volumes to another node. Stop the tasks that use them first.
+
+    Services, schedules and waiting jobs follow their volumes. If the command is interrupted, the volume that it was
+    moving stays on its old node.
+    """
+    require_node(node)
+    for name in names:
+        if volume_nodes(owner).get(name) == node:
+            print(f"{describe_volume(name)}: already on {node}")
+        else:
+            move_volume(name, node, owner)
+    nodes = volume_nodes(owner)
+    for service in connect.agents().get("/v1/services", owner=owner or caller()).json():
+        mounted = service.get("volumes", ())
+        if set(names) & set(mounted) and (others := [each for each in mounted if nodes.get(each, node) != node]):
+            _warn(f"{service['name']} cannot start until you also move {', '.join(others)} to {node}.")
+
+
+def move_volume(name: str, node: str, owner: str | None) -> None:
+    """Move a volume, and print the result. If `node` is empty, the agent chooses it."""
+    wait_for_stopping_tasks(name, owner)
+    with volume_transfer.started(name, owner, {"kind": "move", "node": node}) as transfer:
+        transfer.wait()
+    print(f"{describe_volume(name)}: moved from {transfer.status['node']} to {transfer.status['target']}", flush=True)
+
+
+def copy_into_volume(name: str, source: Path, image: str, node: str, *, is_new: bool) -> None:
+    """Copy a local file, or the contents of a local directory, into a volume. A new one is created on `node`, if
+    set."""
+    print(f"fofoca: Copying {source} into the volume {name}.", file=sys.stderr)
+    if any(each["name"] == "busybox" for each in connect.agents().get("/v1/images").json()):
+        image = "busybox"  # some application images do not have `sh` and `sleep`
+    reader, writer = os.pipe()
+    archive = TarWriter(os.path.realpath(source), "." if source.is_dir() else source.name, writer)
+
+    def read(size: int) -> bytes:
+        if not (chunk := os.read(reader, size)) and archive.failed is not None:
+            raise CommandError(f"Cannot copy all of {source}: {archive.failed}.", TASK_FAILED)
+        return chunk
+
+    _import(name, image, node if is_new else "", None, read, overwrite=True)
+    os.close(reader)
+
+
+def require_node(node: str) -> None:
+    """Raise CommandError if the cluster has no such node."""
     names = [each["name"] for each in connect.agents().get("/v1/nodes").json()]
     if node not in names:
         raise CommandError(
-            f"--node: There is no node {node!r}.{did_you_mean(node, names)} Run `fofoca nodes` to list the nodes."
+            f"There is no node {node!r}.{did_you_mean(node, names)} Run `fofoca nodes` to list the nodes."
         )
 
 
-def _running_users(name: str, helper: int) -> str:
-    """Wait until no task that uses a volume is shutting down. Then describe the tasks other than `helper`, if any.
+def wait_for_stopping_tasks(name: str, owner: str | None) -> str:
+    """Wait until no task that uses a volume is shutting down. Then describe the remaining tasks, if any.
 
     Commands such as `cancel` and `service rm` return before their tasks have written their last data.
     """
     reported: list[str] = []
-    while stopping := (listed := _volumes().get(name, {})).get("stopping"):  # older nodes omit this field
+    while stopping := (listed := _volumes(owner).get(name, {})).get("stopping"):  # older nodes omit this field
         if not reported:
             reported = stopping
             print(f"fofoca: Waiting for {_describe_tasks(listed, stopping)} to exit.", file=sys.stderr, flush=True)
         time.sleep(RELEASE_POLL_S)
-    return _describe_tasks(listed, [each for each in listed.get("used_by", ()) if not each.startswith(f"{helper}.")])
+    return _describe_tasks(listed, listed.get("used_by", []))
 
 
 def _describe_tasks(listed: dict[str, Any], tasks: list[str]) -> str:
@@ -181,92 +238,20 @@ def _describe_tasks(listed: dict[str, Any], tasks: list[str]) -> str:
     return abbreviate_list(described, 5) if described else ""
 
 
+def caller() -> str:
+    """Return the name of the user who runs the command."""
+    return str(connect.agents().get("/v1/version").json()["user"])
+
+
 def volume_nodes(owner: str | None = None) -> dict[str, str]:
     """Return the node of each volume that a user has. The default user is the caller."""
     return {name: each["node"] for name, each in _volumes(owner).items()}
 
 
-def _volumes(owner: str | None = None) -> dict[str, dict[str, Any]]:
-    agents = connect.agents()
-    owner = owner or agents.get("/v1/version").json()["user"]  # an operator's list would include all users
-    return {each["name"]: each for each in agents.get("/v1/volumes", owner=owner).json()}
+def _volumes(owner: str | None) -> dict[str, dict[str, Any]]:
+    # Without an owner, an operator's list would include all users.
+    return {each["name"]: each for each in connect.agents().get("/v1/volumes", owner=owner or caller()).json()}
 
 
-def _locate(name: str) -> str:
-    """Return the node of the caller's volume, or "" if it does not exist. Raises CommandError if it is missing."""
-    listed = _volumes().get(name, {})
-    if listed.get("missing"):
-        raise CommandError(
-            f"The volume {name} is missing on {listed['node']}. Mount or restore its disk, or give up its data with "
-            f"`fofoca volume rm --lost {name}`."
-        )
-    return str(listed.get("node", ""))
-
-
-def _copy(source: str, target: str) -> None:
-    assert cp.callback is not None
-    cp.callback(source, target)
-
-
-def _is_empty(job: int) -> bool:
-    """Return whether the volume that a job has opened is empty. This reads only the start of its archive."""
-    archive = b""
-    with closing(ExecSession(connect.agents(), job, {"copy": "get", "path": f"{MOUNT_POINT}/.", "task": 0})) as session:
-        session.end_input()
-        for out, _, code in session.output():
-            archive += out
-            if code or len(archive) > tarfile.RECORDSIZE:  # the archive of an empty directory is one record
-                return False
-    with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
-        return len(tar.getmembers()) == 1
-
-
-def copy_into_volume(name: str, source: Path, image: str, node: str, *, is_new: bool) -> None:
-    """Copy a local file, or the contents of a local directory, into a volume on `node`. An empty `node` allows any."""
-    _locate(name)
-    print(f"fofoca: Copying {source} into the volume {name}.", file=sys.stderr)
-    agents = connect.agents()
-    if any(each["name"] == "busybox" for each in agents.get("/v1/images").json()):
-        image = "busybox"  # some application images do not have `sh` and `sleep`
-    archive_name = "." if source.is_dir() else source.name
-    with _filling(name, image, node, is_new=is_new) as job:
-        put(
-            ExecSession(agents, job, {"copy": "put", "path": MOUNT_POINT, "task": 0}),
-            os.path.realpath(source),
-            archive_name,
-        )
-
-
-@contextmanager
-def _filling(name: str, image: str, node: str, *, is_new: bool) -> Iterator[int]:
-    """Mount a volume for writing, and yield the helper job's ID.
-
-    A new volume is deleted if filling it fails, so that a partial copy is not mistaken for a complete one later.
-    """
-    try:
-        with interrupt_on_termination(), mounted(name, image, node, writing=True) as job:
-            yield job
-    except BaseException:
-        if is_new:
-            _remove_partial(name)
-        raise
-
-
-def _remove_partial(name: str) -> None:
-    deadline = time.monotonic() + RELEASE_TIMEOUT_S
-    while True:
-        try:
-            connect.agents().delete(f"/v1/volumes/{quote(name, safe='')}")
-        except ClientError as error:
-            status = error.status if isinstance(error, ApiProblem) else None
-            if status == HTTPStatus.NOT_FOUND:
-                return
-            if status != HTTPStatus.CONFLICT or time.monotonic() > deadline:
-                advice = f"Delete it with `fofoca volume rm {name}` before you try again."
-                print(
-                    f"fofoca: The volume {name} is incomplete and was not deleted: {error}. {advice}", file=sys.stderr
-                )
-                return
-            time.sleep(RELEASE_POLL_S)  # the job that opened the volume is still stopping
-        else:
-            return
+def _warn(text: str) -> None:
+    print(f"fofoca: warning: {text}", file=sys.stderr)

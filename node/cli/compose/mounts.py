@@ -50,7 +50,7 @@ def declaration(section: str, name: str, file: ComposeFile) -> Table:
 
 
 def volumes(value: Any, file: ComposeFile) -> Table:
-    """Translate a service's mounts. An anonymous volume is created only if it is inside another mount."""
+    """Translate a service's mounts. An anonymous volume becomes a volume that only this service uses."""
     options: dict[str, list[str]] = defaultdict(list)
     mounts = [_mount(each) for each in list_of(value)]
     outer = tuple(f"{each.target}/" for each in mounts if each.source)
@@ -62,17 +62,24 @@ def volumes(value: Any, file: ComposeFile) -> Table:
             pairs = list(_bind(mount, file))
         elif mount.source:
             pairs = list(_named_volume(mount, file))
-        elif mount.target.startswith(outer):
+        elif mount.target.startswith(outer) or _has_one_instance(file):
             pairs = [("volume", f"{_private_volume_name(file.service, mount.target)}:{mount.destination}")]
         else:
             pairs = []
             file.warnings.append(
-                f"the anonymous volume {mount.target} is not created, so its files are lost whenever an instance "
-                f"restarts or is replaced. To keep them, name the volume, as in `data:{mount.target}`."
+                f"the anonymous volume {mount.target} is not created, because the service has several instances. Its "
+                "files are lost whenever an instance restarts or is replaced."
             )
         for option, text in pairs:
             options[option].append(text)
     return dict(options)
+
+
+def _has_one_instance(file: ComposeFile) -> bool:
+    service = file.services[file.service]
+    deploy = table_of(service.get("deploy") or {})
+    replicas = interpolate(deploy.get("replicas") or service.get("scale") or "1", file.variables)
+    return str(replicas) in ("0", "1") and deploy.get("mode") != "global"
 
 
 def _check_options(mount: Mount, file: ComposeFile) -> None:

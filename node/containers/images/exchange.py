@@ -18,7 +18,7 @@ import msgspec
 
 from node.base import logs
 from node.base.config.sections import ImagesSection
-from node.base.errors import Busy, NotFound, PeerError, UnknownImage
+from node.base.errors import Busy, Conflict, NotFound, PeerError, UnknownImage
 from node.containers.images.build import BuildRequest
 from node.containers.images.config import EMPTY
 from node.containers.images.errors import FetchInterrupted, ImageError, ImageUnreachable
@@ -74,6 +74,7 @@ class ImageExchange:
     ) -> None:
         """Without a registry `client`, no images are pulled from registries."""
         self.store = store
+        self._is_container_base: Callable[[str], bool] = lambda _digest: False
         self._names = names
         self._peers = peers
         self._alive = alive
@@ -166,6 +167,18 @@ class ImageExchange:
         """Return the stop signal of the topmost image in a stack that is known to define one, or ""."""
         return next(filter(None, map(self._names.stop_signal, split_stack(digests))), "")
 
+    async def volumes(self, digests: str) -> list[str]:
+        """Return the `VOLUME` paths of a stack's images. Raises ImageError or OSError if a registry is unreachable."""
+        paths: list[str] = []
+        for each in split_stack(digests) if digests else ():
+            paths += await self.pulls.volumes(each) if "@" in each and self.pulls else self._names.volumes(each)
+        return sorted(set(paths))
+
+    def protect(self, is_scheduled: Callable[[str], bool], is_container_base: Callable[[str], bool]) -> None:
+        """Retain the images that schedules and system containers refer to by digest."""
+        self._is_container_base = is_container_base
+        self.garbage_collector.protect(lambda digest: is_scheduled(digest) or is_container_base(digest))
+
     # --- API operations
 
     def list(self) -> Sequence[Image]:
@@ -186,7 +199,9 @@ class ImageExchange:
         """Import a tar archive and replicate its name to all nodes. Raises ImageError if nothing was stored."""
         self._names.require_capacity(f"{name}:{tag}")
         image = await self.store.import_tar(f"{name}:{tag}", tar)
-        await self._publish_name(f"{image.name}:{image.tag}", image.digest, image.size_bytes, image.stop_signal)
+        await self._publish_name(
+            f"{image.name}:{image.tag}", image.digest, image.size_bytes, image.stop_signal, volumes=image.volumes
+        )
         return image
 
     async def build(self, name: str, tag: str, request: BuildRequest) -> AsyncGenerator[str | Image, None]:
@@ -218,6 +233,8 @@ class ImageExchange:
         """
         reference = f"{name}:{tag}"
         digest = self._names.digest(reference)
+        if digest and self._is_container_base(digest) and len(self._names.by_digest()[digest]) == 1:
+            raise Conflict(f"Cannot remove image {reference}: a system container is based on it. Delete that first.")
         if self.store.resolve(reference) is not None:
             await self.store.remove(reference)
         elif digest is None:
@@ -349,9 +366,15 @@ class ImageExchange:
     # --- peer communication
 
     async def _publish_name(
-        self, name: str, digest: str, size_bytes: int, stop_signal: str = "", pulled: str = ""
+        self,
+        name: str,
+        digest: str,
+        size_bytes: int,
+        stop_signal: str = "",
+        pulled: str = "",
+        volumes: tuple[str, ...] = (),
     ) -> None:
-        entry = NamedImage(name, digest, 0, size_bytes, stop_signal, pulled)
+        entry = NamedImage(name, digest, 0, size_bytes, stop_signal, pulled, volumes)
         await self._name_exchange.broadcast(
             await self._names.put(entry, keep_on_error=not digest)
         )  # removal must work on a full disk

@@ -26,11 +26,13 @@ class NamedImage(msgspec.Struct, frozen=True, array_like=True):
     """The stop signal that the image defines. It is not part of the digest."""
     registry_digest: str = ""
     """The image's digest at its registry, or "" for an imported or built image."""
+    volumes: tuple[str, ...] = ()
+    """The paths of the image's `VOLUME` instructions. They are not part of the digest."""
 
 
 def _rank(entry: NamedImage) -> tuple[int, object]:
     # Newer fields rank last, because older nodes drop them when they forward an entry.
-    return entry.version, (entry.digest, entry.stop_signal, entry.registry_digest)
+    return entry.version, (entry.digest, entry.stop_signal, entry.registry_digest, entry.volumes)
 
 
 def _validated(entry: NamedImage) -> NamedImage | None:
@@ -69,6 +71,10 @@ class ImageNames(SharedMap[NamedImage]):
     def stop_signal(self, digest: str) -> str:
         """Return the stop signal for a digest, or "" if the image defines none."""
         return next((entry.stop_signal for entry in self._entries.values() if entry.digest == digest), "")
+
+    def volumes(self, digest: str) -> tuple[str, ...]:
+        """Return the `VOLUME` paths for a digest."""
+        return next((each.volumes for each in self._entries.values() if each.digest == digest and each.volumes), ())
 
     def by_digest(self) -> dict[str, list[str]]:
         names: dict[str, list[str]] = {}

@@ -43,6 +43,8 @@ class UnpackedImage(msgspec.Struct, frozen=True):
     """The stop signal, in the form that jobs use. It is not part of the image's digest."""
     notes: tuple[str, ...] = ()
     """Notes about entries that were changed or skipped."""
+    volumes: tuple[str, ...] = ()
+    """The paths of the image's `VOLUME` instructions. They are not part of its digest."""
 
 
 Source = Callable[[Path, CancelCheck], UnpackedImage]
@@ -115,7 +117,7 @@ def _unpack_layers(
         )
     elif plan.stop_signal and not stop_signal:
         builder.notes.add("unsupported stop signal, replaced by TERM", plan.stop_signal.encode())
-    return UnpackedImage(builder.finish(), plan.config, stop_signal, builder.notes.lines())
+    return UnpackedImage(builder.finish(), plan.config, stop_signal, builder.notes.lines(), plan.volumes)
 
 
 def _add_layer(builder: LayeredBuilder, layer: Layer, bounds: ArchiveLimits, check_cancelled: CancelCheck) -> None:

@@ -79,6 +79,8 @@ class Image:
     stop_signal: str = ""
     notes: tuple[str, ...] = ()
     """Notes about entries that a new import changed or skipped."""
+    volumes: tuple[str, ...] = ()
+    """The `VOLUME` paths of a new import."""
 
 
 class ImageStore:
@@ -378,7 +380,9 @@ class ImageStore:
                 await self._set_name(name, metadata.digest)
         finally:
             await _run_in_thread_shielded(partial(shutil.rmtree, directory, ignore_errors=True))
-        return replace(self._image(metadata, name), stop_signal=content.stop_signal, notes=content.notes)
+        return replace(
+            self._image(metadata, name), stop_signal=content.stop_signal, notes=content.notes, volumes=content.volumes
+        )
 
     async def _publish(self, directory: Path, fresh: ImageMetadata) -> ImageMetadata:
         existing = self._stored.get(fresh.digest)

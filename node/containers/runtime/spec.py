@@ -19,7 +19,7 @@ from node.base.host.mounts.volumes import VolumeRoot
 from node.containers.network.interface import NetworkSpec
 from node.containers.runtime.errors import SpecError
 from node.containers.runtime.limits import AdditionalLimits
-from scheduler.model.spec.files import Scratch, Tmpfs
+from scheduler.model.spec.files import ROOT_TARGET, Scratch, Tmpfs
 from scheduler.model.spec.networking import HOSTNAME_PATTERN, SYSCTL
 from scheduler.model.spec.part import VARIABLE, VARIABLE_EXPECTED
 from scheduler.model.spec.security import CAPABILITIES_DEFAULT
@@ -63,7 +63,12 @@ class FileMounts:
 
     @property
     def volume_directories(self) -> list[VolumeMount]:
-        return [each for each in self.volumes if not each.is_file]
+        return [each for each in self.volumes if not each.is_file and each.target != ROOT_TARGET]
+
+    @property
+    def root_volume(self) -> VolumeMount | None:
+        """The volume that holds the writable layer of the root file system."""
+        return next((each for each in self.volumes if each.target == ROOT_TARGET), None)
 
     @property
     def volume_files(self) -> list[VolumeMount]:

@@ -6,6 +6,7 @@ never start with an empty volume elsewhere because the location of its data was 
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Container, Iterable
 from itertools import count
 from pathlib import Path
@@ -36,6 +37,10 @@ class UserVolume(msgspec.Struct, frozen=True, array_like=True):
 
     Setting this does not raise the version, so it never undoes a concurrent deletion. Earlier releases drop the field.
     """
+    id: str = ""
+    """A random identifier that a move preserves. A volume of an earlier release gets one from its upgraded node."""
+    moved_from: str = ""
+    """The node from which the volume was last moved. Jobs that used it there continue on `node`."""
 
     @property
     def key(self) -> str:
@@ -45,11 +50,20 @@ class UserVolume(msgspec.Struct, frozen=True, array_like=True):
 decode = msgspec.msgpack.Decoder(list[UserVolume]).decode
 
 
+def new_id() -> str:
+    return secrets.token_hex(6)
+
+
+def _rank(entry: UserVolume) -> tuple[int, object]:
+    """Rank an entry above its copies from which an earlier release has dropped fields."""
+    return entry.version, (entry.node, entry.created, entry.id)
+
+
 class VolumeRegistry(SharedMap[UserVolume]):
     """This node's replica of the registry of user volumes."""
 
     def __init__(self, path: Path) -> None:
-        super().__init__(path, decode, lambda each: each.key, lambda each: (each.version, (each.node, each.created)))
+        super().__init__(path, decode, lambda each: each.key, _rank)
 
     def merge(self, entries: Iterable[UserVolume]) -> list[UserVolume]:
         """Store and return the entries that are newer than the known ones, then drop the oldest excess tombstones."""
@@ -80,6 +94,11 @@ class VolumeRegistry(SharedMap[UserVolume]):
         if node and not self.node_of(owner, name):
             self.check_limits(owner, 1)
         return self._new_version(owner, name, node, unix_s)
+
+    def moved_entry(self, entry: UserVolume, node: str, unix_s: float, *, created: bool) -> UserVolume:
+        """Return the entry that a volume will have after a move to `node`."""
+        moved = self._new_version(entry.owner, entry.name, node, unix_s)
+        return msgspec.structs.replace(moved, id=entry.id or moved.id, created=created, moved_from=entry.node)
 
     def check_limits(self, owner: str, count: int) -> None:
         """Raise Busy if `count` more volumes would exceed the owner's limit or the cluster's."""
@@ -112,4 +131,5 @@ class VolumeRegistry(SharedMap[UserVolume]):
 
     def _new_version(self, owner: str, name: str, node: str, unix_s: float, former_name: str = "") -> UserVolume:
         before = self._entries.get(f"{owner}/{name}")
-        return UserVolume(owner, name, node, max(before.version + 1 if before else 0, int(unix_s * 1000)), former_name)
+        version = max(before.version + 1 if before else 0, int(unix_s * 1000))
+        return UserVolume(owner, name, node, version, former_name, id=new_id() if node else "")

@@ -14,11 +14,11 @@ directory is back or the owner removes the volume.
 from __future__ import annotations
 
 import os
-import shutil
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import chain
 from pathlib import Path
 
@@ -30,18 +30,21 @@ from node.base.aligned_sleep import aligned_sleep
 from node.base.errors import Busy, Conflict, InvalidValue, PeerError, PeerUnreachable, VolumeUnavailable
 from node.base.host.durable_file import closing_fd
 from node.base.host.mounts.directory_quota import create_with_quota, rename_in_place
-from node.base.host.mounts.volumes import NAME
+from node.base.host.mounts.volumes import NAME, VolumeError
+from node.containers.volumes import staging, subdirectories
+from node.containers.volumes.destinations import candidates
 from node.containers.volumes.quotas import PER_OWNER_DIVISOR, QuotaEntry, VolumeQuota, VolumeQuotas, quota_refusal
-from node.containers.volumes.registry import UserVolume, VolumeRegistry, decode
+from node.containers.volumes.registry import UserVolume, VolumeRegistry, decode, new_id
 from node.peers.rpc import Peers, call_all
 from node.peers.shared_map import MapExchange, encode
 from scheduler.model.events import VolumesMoved
 from scheduler.model.external_volumes import is_external
-from scheduler.model.job import JobSpec, Operator
+from scheduler.model.formatting import abbreviate_list
+from scheduler.model.job import JobSpec
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.settings import AnySetting
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, VOLUME_UNAVAILABLE, Volume
-from scheduler.model.volume_jobs import is_volume_helper
+from scheduler.model.task import Allocation
 from scheduler.scheduler import Scheduler
 from scheduler.services.projects import project_of
 from scheduler.settings.job_policy import NODE
@@ -53,7 +56,7 @@ SYNC_METHOD, CLAIM_METHOD, CHECK_QUOTA_METHOD, SYNC_QUOTAS_METHOD = (
     "volumes.room",
     "volumes.rooms",
 )
-MISSING_METHOD = "volumes.missing"
+MISSING_METHOD, ABSENT_METHOD = "volumes.missing", "volumes.absent"
 TIMEOUT_S = 2.0
 MEASURE_S = 60.0
 
@@ -80,18 +83,21 @@ class UserVolumes:
         self._moved: Callable[[VolumesMoved], None] = lambda event: None
         self.sizes: Mapping[str, int] = {}
         """The last measured size of each local volume, by OWNER/NAME."""
-        self._directory = directory
+        self.directory = directory
         self._configured = [VolumeQuota(size_bytes_max=bytes_max)] if bytes_max else []
         self._applied_limits: dict[str, int] = {}
         """The file system quota that was last requested for each user."""
         self._missing: set[UserVolume] = set()
         """The missing volumes of this node for which an event was recorded."""
+        self._locks: list[tuple[str, str, bool]] = []
+        """The key of each volume that a transfer is using, the activity, and whether it excludes tasks."""
         self._is_refreshed = False
         """Whether the registry was compared with another node's since the agent started."""
         self._peers, self._alive = peers, alive
         self._registry_exchange = MapExchange(registry, SYNC_METHOD, peers, alive, self._on_merged)
         self._quota_exchange = MapExchange(quotas, SYNC_QUOTAS_METHOD, peers, alive)
         peers.register(MISSING_METHOD, self._on_missing)
+        peers.register(ABSENT_METHOD, self._on_absent)
         peers.register(CLAIM_METHOD, self._on_claim)
         peers.register(CHECK_QUOTA_METHOD, self._on_check_quota)
 
@@ -118,16 +124,15 @@ class UserVolumes:
             return {}
         if "" in names:
             raise InvalidValue("files.volumes.folder", "", "Specify the name of a volume, such as own/data.")
-        if not self._is_refreshed and not all(self.registry.node_of(owner, name) for name in names):
-            await self._refresh()
+        await self.refresh_if_unknown(owner, names)
         nodes = {name: self.registry.node_of(owner, name) or planned.get(name, "") for name in names}
         if len(known := sorted({node for node in nodes.values() if node})) > 1:
             where = ", ".join(f"{name} is on {node}" for name, node in nodes.items() if node)
             raise InvalidValue(
                 "files.volumes",
                 next(name for name, node in nodes.items() if node and node != known[0]),
-                f"All of a job's volumes must be on the same node, but {where}. To move a volume, export it, delete "
-                "it, and run `fofoca volume import --node NODE`.",
+                f"All of a job's volumes must be on the same node, but {where}. To move a volume, run "
+                "`fofoca volume move NAME NODE`.",
             )
         new = [name for name, node in nodes.items() if not node and not is_external(name, spec.placement.labels)]
         if not new:
@@ -159,6 +164,8 @@ class UserVolumes:
             with _as_unavailable():
                 await self._refresh_unless_missing(owner, names)
         for name in names:
+            if activity := self._exclusive_activity(owner, name):
+                raise VolumeUnavailable(f"{VOLUME_UNAVAILABLE}: {name} is being {activity}")
             if is_external(name, spec.placement.labels) and not self.registry.node_of(owner, name):
                 raise VolumeUnavailable(
                     f"{VOLUME_UNAVAILABLE}: the external volume {name} is missing; "
@@ -167,19 +174,49 @@ class UserVolumes:
         for name in names:
             if not self.registry.node_of(owner, name):
                 with _as_unavailable():
-                    self._check_quota(owner)
+                    self.check_quota(owner)
             node = self.registry.node_of(owner, name) or await self._claim(owner, name, me)
             if node != me:
                 advice = "if the task keeps waiting, restart its service or submit its job again"
                 raise VolumeUnavailable(f"{VOLUME_UNAVAILABLE}: {name} is now on {node}; {advice}")
             if (entry := self.registry.get(owner, name)) is not None and self._report_if_missing(entry):
                 raise VolumeUnavailable(f"{VOLUME_UNAVAILABLE}: {_describe_missing(entry)}")
+        if names:
+            self._check_subdirectories(owner, spec)
+            await self.apply_quota(owner)
+
+    async def apply_quota(self, owner: str) -> None:
+        """Make the file system enforce a user's quota, if it can."""
         settings = self._settings()
         quotas = [each.size_bytes_max for each in self._local_quotas() if each.applies_to(owner, settings)]
-        if names and quotas and self._applied_limits.get(owner) != (limit := max(quotas) // PER_OWNER_DIVISOR):
-            if not await trio.to_thread.run_sync(create_with_quota, self._directory / owner, limit):
+        if quotas and self._applied_limits.get(owner) != (limit := max(quotas) // PER_OWNER_DIVISOR):
+            if not await trio.to_thread.run_sync(create_with_quota, self.directory / owner, limit):
                 log.info("the file system does not enforce a quota on a user's volumes", owner=owner)
             self._applied_limits[owner] = limit
+
+    def _check_subdirectories(self, owner: str, spec: JobSpec) -> None:
+        """Raise VolumeError for a subdirectory that does not exist and must not be created."""
+        for mount in subdirectories.mounts(spec):
+            if not subdirectories.may_create(mount, spec) and subdirectories.is_absent(
+                self.directory, owner, mount.folder
+            ):
+                raise VolumeError(subdirectories.describe_absent(mount, spec))
+
+    async def subdirectory_warnings(self, owner: str, spec: JobSpec) -> list[str]:
+        """Return a warning for each subdirectory that a resolved spec mounts and its existing volume lacks."""
+        warnings = []
+        for mount in subdirectories.mounts(spec):
+            node = self.registry.node_of(owner, mount.folder.partition("/")[0])
+            try:
+                if node and await self._peers.call(node, ABSENT_METHOD, f"{owner}\0{mount.folder}".encode(), TIMEOUT_S):
+                    warnings.append(subdirectories.describe_absent(mount, spec))
+            except (PeerError, Busy) as error:  # Earlier releases refuse the call.
+                log.info("cannot check whether a volume has a directory", node=node, why=str(error))
+        return warnings
+
+    async def _on_absent(self, sender: str, payload: bytes) -> bytes:
+        owner, _, path = payload.decode().partition("\0")
+        return b"1" if subdirectories.is_absent(self.directory, owner, path) else b""
 
     async def describe_missing(self, owner: str, spec: JobSpec) -> str:
         """Describe the first of a job's volumes that is missing on its node, or return "" if none is known to be."""
@@ -196,16 +233,23 @@ class UserVolumes:
 
     async def mark_created(self, owner: str, spec: JobSpec) -> None:
         """Record on all nodes that the volumes of a task that has just started hold data."""
-        await self._mark_created(self.registry.get(owner, name) for name in spec.files.personal_volumes)
+        await self.mark_entries_created(self.registry.get(owner, name) for name in spec.files.personal_volumes)
 
-    async def _mark_created(self, entries: Iterable[UserVolume | None]) -> None:
-        new = [each for each in entries if each is not None and each.node == self._peers.name and not each.created]
+    async def mark_entries_created(self, entries: Iterable[UserVolume | None]) -> None:
+        """Record on all nodes that the local volumes among `entries` hold data."""
+        here = [each for each in entries if each is not None and each.node == self._peers.name]
+        new = [each for each in here if not (each.created and each.id)]
         if not new:
             return
-        stored = await trio.to_thread.run_sync(_flush_existing, self._directory, new)
-        if marked := [replace(each, created=True) for each in stored]:
+        stored = await trio.to_thread.run_sync(_flush_existing, self.directory, new)
+        if marked := [replace(each, created=True, id=each.id or new_id()) for each in stored]:
             await self._registry_exchange.apply(marked)
             await self._registry_exchange.broadcast(*marked)
+
+    async def refresh_if_unknown(self, owner: str, names: Sequence[str]) -> None:
+        """Fetch the other nodes' registries once before a volume is taken to be new. May raise Conflict."""
+        if not self._is_refreshed and not all(self.registry.node_of(owner, name) for name in names):
+            await self._refresh()
 
     async def _refresh_unless_missing(self, owner: str, names: Sequence[str]) -> None:
         """Refresh the registry, but not on each retry of a task that waits for a missing volume."""
@@ -240,15 +284,6 @@ class UserVolumes:
 
         Return "" if no node could run the job. The volume is then created wherever the job eventually starts.
         """
-        if is_volume_helper(spec) and (target := self._import_target(machine, owner, spec)):
-            try:
-                await self._peers.call(target, CHECK_QUOTA_METHOD, owner.encode(), TIMEOUT_S)
-            except PeerError as error:
-                raise Conflict(
-                    f"Cannot create the volume {spec.files.personal_volumes[0]} on {target}: {error}. Try again "
-                    "later, or choose another node with --node."
-                ) from error
-            return target
         reason = ""
         immediate = machine.forecast(owner, spec, trio.current_time()).places
         for node in dict.fromkeys((*immediate, *machine.feasible_nodes(owner, spec, trio.current_time()))):
@@ -262,20 +297,30 @@ class UserVolumes:
             raise Conflict(f"No node has quota left for a new volume of user {owner}: {reason}")
         return ""
 
-    def _import_target(self, machine: Scheduler, owner: str, helper: JobSpec) -> str:
-        """Return the node on which an import must create its volume, or "" if any node will do.
+    async def destination(self, owner: str, name: str, requested: str) -> str:
+        """Return the node to which a volume is imported or moved. Raises Conflict if no node can store it."""
+        assert self._machine is not None, "`follow` is called before requests are served"
+        node_of, providers = partial(self.registry.node_of, owner), _providers(self._machine)
+        reason = "no schedulable node has a volume quota and meets the constraints of the services that mount it"
+        nodes = (
+            [requested]
+            if requested
+            else candidates(self._machine, owner, name, node_of, providers, trio.current_time())
+        )
+        for node in nodes:
+            try:
+                await self._peers.call(node, CHECK_QUOTA_METHOD, owner.encode(), TIMEOUT_S)
+            except PeerError as error:
+                reason = str(error)
+            else:
+                return node
+        raise Conflict(
+            f"Cannot place the volume {name}: {reason.rstrip('.')}. Choose another node, or try again later."
+        )
 
-        This is the requested node, or else the node of the volumes that a service mounts together with the new one.
-        The node may be full or cordoned, because it admits the helper regardless.
-        """
-        for each in helper.constraints:
-            if (each.label, each.operator, len(each.values)) == ("node", Operator.IN, 1):
-                return each.values[0] if each.values[0] in _providers(machine) else ""
-        name = helper.files.personal_volumes[0]
-        services = (view.service for view in machine.services(owner, trio.current_time()))
-        specs = filter(None, (each.spec_of(each.version) for each in services))
-        groups = (spec.files.personal_volumes for spec in specs if name in spec.files.personal_volumes)
-        return next(filter(None, (self.registry.node_of(owner, each) for each in chain.from_iterable(groups))), "")
+    async def register_here(self, owner: str, name: str) -> str:
+        """Assign a volume to this node unless it exists, and return its node."""
+        return self.registry.node_of(owner, name) or await self._claim(owner, name, self._peers.name)
 
     async def _claim(self, owner: str, name: str, node: str) -> str:
         """Assign a new volume to `node` unless it has been assigned meanwhile, and return its node."""
@@ -320,10 +365,10 @@ class UserVolumes:
     def follow(self, machine: Scheduler, moved: Callable[[VolumesMoved], None]) -> None:
         """Report the locations of all volumes to the scheduler, now and on every change."""
         self._machine, self._moved = machine, moved
-        moved(VolumesMoved({each.key: each.node for each in self.registry.entries()}))
+        moved(_locations(self.registry.entries()))
 
     async def _on_merged(self, former: UserVolume | None, entry: UserVolume) -> None:
-        self._moved(VolumesMoved({entry.key: entry.node}))
+        self._moved(_locations([entry]))
         if former is not None and former.node == self._peers.name != entry.node:
             self._sleep_scope.cancel()
         self._report_if_missing(entry)
@@ -343,18 +388,74 @@ class UserVolumes:
         if not self.has_disk:
             raise Conflict(f"the host of {self._peers.name} is unreachable")
 
+    def require_present(self, owner: str, name: str) -> None:
+        """Raise Conflict if this node should have a volume's files and does not."""
+        self._require_disk()
+        if (entry := self.registry.get(owner, name)) is not None and self._report_if_missing(entry):
+            raise Conflict(f"The volume {_describe_missing(entry)}.")
+
+    def users(self, owner: str, name: str) -> list[Allocation]:
+        """Return the tasks that mount a local volume. Those that started before it was renamed use its former name."""
+        entry, names = self.registry.get(owner, name), {name}
+        if entry is not None and self.registry.is_superseded(owner, entry.former_name, entry.node):
+            names.add(entry.former_name)
+        allocations = self._machine.allocations() if self._machine is not None else []
+        return [each for each in allocations if each.owner == owner and names & {*each.spec.files.personal_volumes}]
+
+    def require_unused(self, owner: str, name: str) -> None:
+        """Raise Conflict if a task mounts a local volume."""
+        if users := [f"{each.spec.name} (task {each.id})" for each in self.users(owner, name)]:
+            raise Conflict(f"The volume {name} is in use by {abbreviate_list(users, 5)}. Stop those tasks first.")
+
+    @contextmanager
+    def locked(self, owner: str, name: str, activity: str, *, exclusive: bool = True) -> Iterator[None]:
+        """Reserve a volume for an `activity` such as "imported". Raises Conflict if another one is in the way.
+
+        While the lock is exclusive, no task starts on the volume.
+        """
+        lock = (f"{owner}/{name}", activity, exclusive)
+        for key, other, is_exclusive in self._locks:
+            if key == lock[0] and (exclusive or is_exclusive):
+                raise Conflict(f"The volume {name} is being {other}. Try again when that has finished.")
+        self._locks.append(lock)
+        try:
+            yield
+        finally:
+            self._locks.remove(lock)
+
+    def _exclusive_activity(self, owner: str, name: str) -> str:
+        """Return the activity that keeps tasks off a volume, or "". An import also does after the agent restarted."""
+        activities = (activity for key, activity, exclusive in self._locks if exclusive and key == f"{owner}/{name}")
+        return next(
+            activities, "imported" if os.path.exists(self.directory / owner / (staging.CREATING + name)) else ""
+        )
+
+    def measure_soon(self) -> None:
+        """Measure the local volumes without waiting for the next interval."""
+        self._sleep_scope.cancel()
+
+    def _install_if_received(self, entry: UserVolume) -> None:
+        """Complete a move to this node that its source has committed."""
+        received = staging.received_path(self.directory, entry)
+        if entry.moved_from and self.is_missing(entry) and received.exists():
+            try:
+                staging.install(received, self.directory / entry.key)
+            except OSError as error:
+                log.error("cannot install a volume that was moved here", volume=entry.key, why=str(error))
+
     def has_directory(self, owner: str, name: str) -> bool:
         """Return whether the volume's directory exists on this node."""
-        return os.path.isdir(self._directory / owner / name)
+        return os.path.isdir(self.directory / owner / name)
 
     def _report_if_missing(self, entry: UserVolume) -> bool:
         """Return whether a volume is missing, and record an event the first time that it is."""
+        self._install_if_received(entry)
         if self.registry.get(entry.owner, entry.name) != entry or not self.is_missing(entry):
             self._missing.discard(entry)
             return False
         if entry not in self._missing:
             self._missing.add(entry)
-            log.error("a volume is missing", directory=str(self._directory / entry.key))
+            log.error("a volume is missing", directory=str(self.directory / entry.key))
             text = f"volume {_describe_missing(entry)}"
             self._notify([Notice(NoticeKind.VOLUME_MISSING, text, node=entry.node, owner=entry.owner)])
         return True
@@ -369,23 +470,21 @@ class UserVolumes:
         return dict(self._machine.settings()) if self._machine is not None else {}
 
     async def remove(self, owner: str, name: str) -> None:
-        """Delete an unused local volume and its contents. May raise OSError."""
-        path, trash = self._directory / owner / name, self._directory / owner / f".removed-{time.monotonic_ns()}"
-        if path.exists():
-            rename_in_place(path, trash.name)
-        await self.forget(owner, name)
-        if trash.exists():
-            await trio.to_thread.run_sync(shutil.rmtree, trash)
+        """Delete an unused local volume and its contents. May raise Conflict or OSError."""
+        with self.locked(owner, name, "deleted"):
+            trash = staging.set_aside(self.directory / owner / name)
+            await self.forget(owner, name)
+        await trio.to_thread.run_sync(staging.delete, trash)
 
     async def forget(self, owner: str, name: str) -> None:
         """Remove a volume from the registry on all nodes."""
         await self.change(self.registry.next_entry(owner, name, "", time.time()))
 
     async def _on_check_quota(self, sender: str, payload: bytes) -> bytes:
-        self._check_quota(payload.decode())
+        self.check_quota(payload.decode())
         return b""
 
-    def _check_quota(self, owner: str) -> None:
+    def check_quota(self, owner: str) -> None:
         """Raise Conflict if a user, or all users together, have reached their quota on this node."""
         self._require_disk()
         usage: Counter[str] = Counter()
@@ -398,15 +497,15 @@ class UserVolumes:
         """Rename superseded volumes and measure the others, periodically and whenever a volume leaves this node."""
         while True:
             self._sleep_scope = trio.CancelScope()
-            paths = await trio.to_thread.run_sync(_volume_paths, self._directory, abandon_on_cancel=True)
+            paths = await trio.to_thread.run_sync(_volume_paths, self.directory, abandon_on_cancel=True)
             for path in paths:
                 try:
                     await self._rename_if_superseded(path)
                 except OSError as error:
                     log.warning("cannot rename a superseded volume", folder=str(path), why=str(error))
             await self._reconcile({f"{each.parent.name}/{each.name}" for each in paths})
+            self.sizes = await trio.to_thread.run_sync(_sizes, self.directory, abandon_on_cancel=True)
             with self._sleep_scope:
-                self.sizes = await trio.to_thread.run_sync(_sizes, self._directory, abandon_on_cancel=True)
                 await aligned_sleep(MEASURE_S)
 
     async def _reconcile(self, existing: set[str]) -> None:
@@ -417,11 +516,13 @@ class UserVolumes:
         here = [each for each in self.registry.entries() if each.node == self._peers.name]
         for entry in {*self._missing, *(each for each in here if each.key not in existing)}:
             self._report_if_missing(entry)
-        await self._mark_created(here)
+        await self.mark_entries_created(here)
 
     async def _rename_if_superseded(self, path: Path) -> None:
         """Rename a directory that is no longer the volume of its name. Tasks that have it mounted are not affected."""
         owner, name, me = path.parent.name, path.name, self._peers.name
+        if self._exclusive_activity(owner, name):
+            return
         if not self.registry.is_superseded(owner, name, me) or name not in (directories := os.listdir(path.parent)):
             return
         entry = self.registry.renamed_entry(owner, name, me, directories, time.time())
@@ -436,6 +537,10 @@ class UserVolumes:
         text = f"volume {name} {reason}; the files on {me} are now volume {entry.name}"
         self._notify([Notice(NoticeKind.VOLUME_RENAMED, text, node=me, owner=owner)])
         await self._registry_exchange.broadcast(entry)
+
+
+def _locations(entries: Sequence[UserVolume]) -> VolumesMoved:
+    return VolumesMoved({each.key: each.node for each in entries}, {each.key: each.moved_from for each in entries})
 
 
 def _offers(machine: Scheduler) -> dict[str, set[str]]:

@@ -19,6 +19,8 @@ VOLUME_UNAVAILABLE = "volume unavailable"
 """The prefix of the error of an attempt whose node cannot provide one of the owner's volumes."""
 PERSONAL_VOLUMES_ROOT = "own"
 """The name of the volume that contains the users' personal volumes, each as a directory."""
+ROOT_TARGET = "/.root-volume"
+"""The stored target of a volume that is mounted at `/`. Earlier releases can store and validate this form."""
 MOUNTS_MAX = 16
 SECRETS_MAX = 32
 SECRET_BYTES_MAX = 32 * 1024
@@ -126,6 +128,11 @@ class Files(Part, frozen=True):
     def has_writable_volume(self) -> bool:
         """Whether the task mounts a writable volume, whose data other tasks can share and which outlives the task."""
         return any(not each.read_only for each in self.volumes)
+
+    @property
+    def root_volume(self) -> str:
+        """The name of the user volume that holds the writable layer of the root file system, or ""."""
+        return next((each.folder for each in self.volumes if each.target == ROOT_TARGET), "")
 
     @property
     def is_nested(self) -> bool:

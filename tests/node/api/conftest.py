@@ -507,7 +507,7 @@ def _make_node(
         member_state=lambda name: states.get(name, ""),
         bounds=RequestLimits(**bounds),  # type: ignore[arg-type]
         load=FakeLoad(),
-        volumes=SimpleNamespace(quotas=SimpleNamespace(settings=dict)),
+        volumes=SimpleNamespace(quotas=SimpleNamespace(settings=dict), registry=SimpleNamespace(of=lambda owner: [])),
         services=SimpleNamespace(all_of=lambda owner: []),
         files=None,
         registries=None,  # tests supply their own or use a lab

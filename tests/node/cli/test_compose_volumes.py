@@ -98,7 +98,7 @@ def test_unsupported_keys_are_refused_by_name(deploy: Deploy, fields: str, rest:
 @pytest.mark.parametrize(
     ("fields", "rest", "message"),
     [
-        ("volumes: [/data]", "", "the anonymous volume /data is not created, so its files are lost"),
+        ("volumes: [/data], scale: 2", "", "the anonymous volume /data is not created, because the service has"),
         ("volumes: [{source: d, target: /d, volume: {nocopy: true}}]", "", "volumes.volume.nocopy"),
         ("", "networks: {default: {internal: true}}", "is not isolated"),
         ("networks: {default: {ipv4_address: 10.0.0.2}}", "", "networks.default.ipv4_address"),

@@ -33,6 +33,9 @@ class Images:
             raise UnknownImage(reference)
         return DIGEST
 
+    async def volumes(self, digests: str) -> list[str]:
+        return []
+
     def stop_signal(self, digests: str) -> str:
         return "QUIT" if digests == DIGEST else ""
 

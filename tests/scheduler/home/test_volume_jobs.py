@@ -1,4 +1,4 @@
-"""Jobs follow their user volume to another node, and helper jobs start where other jobs cannot."""
+"""Jobs follow their user volume to another node."""
 
 from __future__ import annotations
 
@@ -6,28 +6,16 @@ import pytest
 from msgspec.structs import replace
 
 from scheduler.model.events import CancelJob, Drain, ResourcesMeasured, SetAccepting, VolumesMoved
-from scheduler.model.job import JobSpec, State
+from scheduler.model.job import State
 from scheduler.model.resources import Resources
+from scheduler.model.spec.files import ROOT_TARGET
 from scheduler.model.spec.placement import Placement
-from scheduler.model.volume_helper import (
-    CPU_LIMIT_MILLI,
-    CPU_MILLI,
-    EXPORT_LABEL,
-    HELPERS_MAX,
-    IMPORT_LABEL,
-    MEMORY_BYTES,
-)
 from scheduler.model.volume_jobs import pinned_node
 from scheduler.placement.requirements import FAILOVER_LABEL
 from sim.faults.plan import VOLUME
 from tests.scheduler.test_whole_cluster import SPEC, Cluster
 
 JOB = replace(SPEC, files=VOLUME)
-
-
-def helper(label: str) -> JobSpec:
-    request, limit = Resources(CPU_MILLI, MEMORY_BYTES), Resources(CPU_LIMIT_MILLI, 0)
-    return replace(JOB, request=request, limit=limit, placement=Placement(labels=(label,)))
 
 
 class VolumeCluster(Cluster):
@@ -52,7 +40,7 @@ class VolumeCluster(Cluster):
         return [self.agent("n1").job_state(job) for job in jobs]
 
 
-def test_waiting_job_follows_its_volume_once_the_import_is_done() -> None:
+def test_waiting_job_follows_its_volume_after_an_import() -> None:
     cluster = VolumeCluster()
     started = cluster.submit("n1", JOB)
     cluster.world.hosts["n2"].post(SetAccepting(False))
@@ -62,10 +50,6 @@ def test_waiting_job_follows_its_volume_once_the_import_is_done() -> None:
     cluster.move("")
     cluster.run(20.0)
     cluster.move("n3")
-    importing = cluster.submit("n1", helper(IMPORT_LABEL))
-    assert cluster.states(importing, waiting) == [State.RUNNING, State.PENDING]
-    cluster.world.hosts["n1"].post(CancelJob(importing, cluster.world.hosts["n1"].unix()))
-    cluster.run(30.0)
     assert cluster.states(waiting) == [State.RUNNING]
     assert [pinned_node(cluster.agent("n1").spec(job)) for job in (started, waiting)] == ["n2", "n3"]
 
@@ -135,12 +119,32 @@ def test_job_is_released_from_a_failover_agent_when_its_volume_is_deleted() -> N
     assert (cluster.states(job), pinned_node(cluster.agent("n1").spec(job))) == ([State.PENDING], "")
 
 
-def test_drained_node_admits_only_a_few_small_volume_transfer_jobs() -> None:
+def test_label_of_the_former_helper_jobs_does_not_bypass_a_drain() -> None:
     cluster = VolumeCluster()
     cluster.world.hosts["n2"].post(Drain(None, cluster.world.hosts["n2"].unix()))
     cluster.run(5.0)
-    large = cluster.submit("n1", replace(helper(EXPORT_LABEL), request=Resources(200, MEMORY_BYTES)))
-    unlimited = cluster.submit("n1", replace(helper(EXPORT_LABEL), limit=Resources()))
-    assert cluster.states(unlimited) == [State.PENDING]
-    helpers = [cluster.submit("n1", helper(EXPORT_LABEL)) for _ in range(HELPERS_MAX + 1)]
-    assert cluster.states(large, *helpers) == [State.PENDING, *[State.RUNNING] * HELPERS_MAX, State.PENDING]
+    labelled = Placement(labels=("fofoca.volume=export",))
+    tiny = replace(JOB, request=Resources(10, 32 << 20), limit=Resources(250, 0), placement=labelled)
+    assert cluster.states(cluster.submit("n1", tiny)) == [State.PENDING]
+
+
+def test_retried_job_follows_a_volume_that_moved_with_its_data() -> None:
+    cluster = VolumeCluster()
+    job = cluster.submit("n1", JOB)
+    assert cluster.states(job) == [State.RUNNING]
+    cluster.world.hosts["n2"].lose_power()
+    cluster.run(90.0)
+    cluster.move("n3")  # an earlier release forwards the entry without its origin
+    assert cluster.states(job) == [State.PENDING]
+    cluster.world.hosts["n1"].post(VolumesMoved({"user/data": "n3"}, {"user/data": "n2"}))
+    assert cluster.states(job) == [State.RUNNING]
+
+
+def test_only_one_task_at_a_time_has_a_volume_as_its_root() -> None:
+    cluster = VolumeCluster()
+    spec = replace(JOB, files=replace(VOLUME, volumes=(replace(VOLUME.volumes[0], target=ROOT_TARGET),)))
+    first, second = cluster.submit("n1", spec), cluster.submit("n1", spec)
+    assert cluster.states(first, second) == [State.RUNNING, State.PENDING]
+    cluster.world.hosts["n1"].post(CancelJob(first, cluster.world.hosts["n1"].unix()))
+    cluster.run(30.0)
+    assert cluster.states(second) == [State.RUNNING]

@@ -50,6 +50,15 @@ class StagedMounts:
         with closing_fd(open_directory(root, owner, directory, owner_ids)) as descriptor:
             return self._attach_volume(descriptor, root, self._new_mount_point(container), writable, ids)
 
+    def root_volume(self, container: str, root: VolumeRoot, owner: str, directory: str, ids: IdMapping) -> Path:
+        """Mount a volume that holds an overlay's writable layer. Raises VolumeError or MountError.
+
+        The mount follows no symlinks, because the runtime opens the layer by its path, which the owner controls.
+        """
+        with closing_fd(open_directory(root, owner, directory)) as descriptor:
+            mount_point = self._new_mount_point(container)
+            return self._attach_volume(descriptor, root, mount_point, True, ids, mount_calls.NOSYMFOLLOW)
+
     def volume_file(
         self, container: str, root: VolumeRoot, owner: str, path: str, writable: bool, ids: IdMapping
     ) -> Path:
@@ -58,9 +67,9 @@ class StagedMounts:
             return self._attach_volume(descriptor, root, self._new_mount_point(container, is_file=True), writable, ids)
 
     def _attach_volume(
-        self, descriptor: int, root: VolumeRoot, mount_point: Path, writable: bool, ids: IdMapping
+        self, descriptor: int, root: VolumeRoot, mount_point: Path, writable: bool, ids: IdMapping, attributes: int = 0
     ) -> Path:
-        attributes = mount_calls.NOSUID | mount_calls.NODEV | (0 if writable else mount_calls.RDONLY)
+        attributes |= mount_calls.NOSUID | mount_calls.NODEV | (0 if writable else mount_calls.RDONLY)
         ids = ids.on_disk(root.first_id, root.last_id - root.first_id + 1)
         self._maps.attach(descriptor, f"volume {root.name}", mount_point, attributes, ids)
         return mount_point

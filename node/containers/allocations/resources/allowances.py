@@ -72,7 +72,7 @@ class Allowances(msgspec.Struct, frozen=True):
             scratch=requested.scratch,
             secrets=secrets,
             read_only_root=requested.read_only_root,
-            root_bytes=requested.root_bytes or self.root_bytes,
+            root_bytes=0 if requested.root_volume else requested.root_bytes or self.root_bytes,
             shm_bytes=requested.shm_bytes,
         )
 
@@ -202,6 +202,7 @@ def _file_abilities(features: frozenset[Feature]) -> Iterator[str]:
     if "volumes" in features:
         yield "nested"
         yield "volume-files"
+        yield "root-volume"
     if "secrets" in features:
         yield "secrets"
         yield "configs"

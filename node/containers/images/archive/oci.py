@@ -22,6 +22,7 @@ from node.containers.images.archive.platforms import Platform
 from node.containers.images.config import ImageConfig, validate_config
 from node.containers.images.errors import ArchiveError
 from node.containers.images.reference import is_digest
+from scheduler.model.spec.files import MOUNTS_MAX, PATH_LENGTH_MAX
 from scheduler.model.spec.health import COUNT_MAX, PERIOD_S_MAX, PERIOD_S_MIN, Health, OnUnhealthy
 
 LAYERS_MAX = 256
@@ -90,6 +91,7 @@ class _RunConfig(msgspec.Struct, frozen=True, rename="pascal"):
     user: str | None = None
     working_dir: str | None = None
     stop_signal: str | None = None
+    volumes: dict[str, object] | None = None
     healthcheck: _Healthcheck | None = None
     shell: list[str] | None = None
 
@@ -130,6 +132,7 @@ class ImagePlan(msgspec.Struct, frozen=True):
     config: ImageConfig
     stop_signal: str = ""
     """The stop signal as written in the image's configuration."""
+    volumes: tuple[str, ...] = ()
 
 
 class _ArchivedImage(msgspec.Struct, frozen=True):
@@ -324,7 +327,7 @@ def make_plan(config_file: ArchiveFile, layers: Sequence[ArchiveFile]) -> ImageP
         raise ArchiveError("The image's configuration contains a layer digest that is not a sha256 digest.")
     run = configuration.config or _RunConfig()
     pairs = zip(layers, digests, strict=True)
-    return ImagePlan(tuple(Layer(*pair) for pair in pairs), _config(run), run.stop_signal or "")
+    return ImagePlan(tuple(Layer(*pair) for pair in pairs), _config(run), run.stop_signal or "", _volumes(run))
 
 
 def _config(run: _RunConfig) -> ImageConfig:
@@ -337,6 +340,17 @@ def _config(run: _RunConfig) -> ImageConfig:
             workdir=_workdir(run.working_dir or ""),
         ).with_health(_health(run.healthcheck or _Healthcheck(), run.shell or ["/bin/sh", "-c"]))
     )
+
+
+def declared_volumes(config_file: ArchiveFile) -> tuple[str, ...]:
+    """Return the `VOLUME` paths in an image's configuration. Raises ArchiveError if it is invalid."""
+    return _volumes(_decode(config_file, _Configuration).config or _RunConfig())
+
+
+def _volumes(run: _RunConfig) -> tuple[str, ...]:
+    """Return the paths of the image's `VOLUME` instructions, up to the number that a job can mount."""
+    paths = {posixpath.normpath(f"/{each.lstrip('/')}")[:PATH_LENGTH_MAX] for each in run.volumes or ()}
+    return tuple(sorted(paths - {"/"})[:MOUNTS_MAX])
 
 
 def _health(healthcheck: _Healthcheck, shell: list[str]) -> Health | None:

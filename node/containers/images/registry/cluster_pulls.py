@@ -8,7 +8,9 @@ the image's name is replicated once it is stored.
 
 from __future__ import annotations
 
+import tempfile
 from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
 
 import msgspec
 import trio
@@ -29,6 +31,7 @@ METHOD = "image.pull"
 POLL_S, CALL_TIMEOUT_S = 1.0, 20.0
 PULLERS_MAX = 3
 PULLS_AT_ONCE_MAX = 3
+CONFIG_BYTES_MAX = 4 << 20
 RESOLVE_TIMEOUT_S = 5.0
 RESOLVED_TTL_S = 5.0
 """How long a resolved tag is cached, as jobs are often submitted many at a time."""
@@ -136,6 +139,14 @@ class ClusterPulls:
             failure = str(error)
         self._unreachable[origin.host] = failure, trio.current_time() + UNREACHABLE_CACHE_S
         raise RegistryUnavailable(failure)
+
+    async def volumes(self, reference: str) -> tuple[str, ...]:
+        """Return the `VOLUME` paths of NAME[:TAG]@DIGEST without pulling its layers. Raises ImageError or OSError."""
+        name, _, digest = reference.partition("@")
+        with trio.move_on_after(RESOLVE_TIMEOUT_S), tempfile.TemporaryDirectory() as directory:
+            origin = origin_of(parse_image_name(name).name)
+            return await ImageDownload(self._client, origin, digest, Path(directory), CONFIG_BYTES_MAX).volumes()
+        raise RegistryUnavailable(f"The registry did not respond within {RESOLVE_TIMEOUT_S:g} s.")
 
     def progress(self, reference: str) -> str:
         return self._progress.get(reference, "")

@@ -70,6 +70,13 @@ class ImageDownload:
         files = await self._download_blobs()
         return files[manifest.config.digest], [files[layer.digest] for layer in layers]
 
+    async def volumes(self) -> tuple[str, ...]:
+        """Download only the image's configuration, and return its `VOLUME` paths. Raises the same errors as `run`."""
+        config = (await self._manifest()).config
+        if config is None or not 0 <= config.size <= self._bytes_max:
+            raise ArchiveError(f"{self._digest} has no image configuration of at most {self._bytes_max} bytes.")
+        return oci.declared_volumes(await self._blob(config))
+
     async def _manifest(self) -> ManifestOrIndex:
         manifest = oci.read_manifest(await self._manifest_file(self._digest))
         for _ in range(oci.INDEX_DEPTH_MAX):

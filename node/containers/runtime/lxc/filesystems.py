@@ -15,6 +15,7 @@ from pathlib import Path
 
 from node.base.host.cgroups import PIVOT, Cgroups
 from node.base.host.mounts import new_volumes
+from node.base.host.mounts.image_layers import ShiftedCopies
 from node.base.host.mounts.mount_points import make_file_points, make_mount_points, make_world_writable
 from node.base.host.mounts.staged_mounts import StagedMounts
 from node.containers.images.stack import merged_directories
@@ -32,6 +33,8 @@ from node.containers.runtime.lxc.supplementary_groups import groups_prefix
 from node.containers.runtime.spec import ContainerSpec, VolumeMount
 
 PLANS_MAX = 64
+ROOT_LAYER = "rootfs"
+"""The directory of a root volume that holds the changes to the image. LXC uses `work` beside it."""
 
 WORLD_WRITABLE = ("/tmp", "/var/tmp")  # noqa: S108 (in the container)
 """The directories that every user of a container can write to."""
@@ -77,7 +80,21 @@ class ContainerFilesystems:
         paths = replace(
             paths, in_memory=plan.in_memory, mounts=(*paths.mounts, *staged), files=file_mounts[: len(spec.host_files)]
         )
-        return replace(paths, network_up=self._write_rate_script(spec))
+        return replace(paths, network_up=self._write_rate_script(spec), upper=self._persistent_layer(spec))
+
+    def _persistent_layer(self, spec: ContainerSpec) -> Path | None:
+        """Stage the container's root volume, if it has one, and return the writable layer in it.
+
+        The mount is idmapped, so the owners on disk are the same on every node.
+        """
+        if (volume := spec.files.root_volume) is None:
+            return None
+        if isinstance(self.images, ShiftedCopies):
+            raise StartError(spec.name, "a volume at / needs overlayfs on idmapped mounts (Linux 5.19 or later)")
+        with self._mounting:
+            new_volumes.initialize_volume(volume.root, volume.owner, volume.folder, (), (0, 0))
+        new_volumes.make_points(volume.root, volume.owner, volume.folder, {ROOT_LAYER: True, "work": True})
+        return self.staging.root_volume(spec.name, volume.root, volume.owner, volume.folder, spec.ids) / ROOT_LAYER
 
     def _plan(self, spec: ContainerSpec, paths: LxcPaths) -> MountPlan:
         """Plan the container's mounts and create missing mount points. The plan is cached if none was missing."""
@@ -95,7 +112,7 @@ class ContainerFilesystems:
     def is_lightweight(self, spec: ContainerSpec) -> bool:
         """Return whether the container's plan is cached and its setup only writes a few small files."""
         plan = self._plans.get(_plan_key(spec))
-        needs_extra_setup = spec.files.root_bytes or spec.session is not None or spec.script
+        needs_extra_setup = spec.files.root_bytes or spec.files.root_volume or spec.session is not None or spec.script
         return plan is not None and not (
             needs_extra_setup or plan.staged or plan.over_image or plan.files or plan.volume_files
         )

@@ -57,6 +57,8 @@ class LxcPaths:
     """The directories in /proc and /sys to mask. All must exist, or LXC prints errors in the job's output."""
     network_of: int | None = None
     """A process whose network and user namespaces the container shares."""
+    upper: Path | None = None
+    """The writable layer in the container's root volume. If it is set, `delta` is the topmost read-only layer."""
     network_up: Path | None = None
     """A script that LXC runs for the host end of eth0 before the container starts."""
 

@@ -25,7 +25,9 @@ def staged_targets(spec: ContainerSpec) -> list[str]:
 
 
 def lines(spec: ContainerSpec, paths: LxcPaths) -> Iterator[Line]:
-    yield "lxc.rootfs.path", f"overlay:{':'.join(map(str, paths.lowers))}:{paths.delta}"
+    # With a root volume, the files that the node generates form a lower layer, so the node never writes to the volume.
+    layers = (*paths.lowers, paths.delta) if paths.upper is None else (paths.delta, *paths.lowers, paths.upper)
+    yield "lxc.rootfs.path", f"overlay:{':'.join(map(str, layers))}"
     if options := ",".join(filter(None, ("ro" if spec.files.read_only_root else "", paths.overlay_options))):
         yield "lxc.rootfs.options", options
     yield "lxc.hook.version", 1

@@ -1,0 +1,156 @@
+"""Endpoints to export, import, move and copy user volumes. Any node forwards them to the volume's node."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Any, Literal
+
+import msgspec
+from starlette.responses import Response
+
+from node.api.framework.forward import at_node
+from node.api.framework.parameters import OF_USER, YES, Parameter
+from node.api.framework.request import RequestContext, read_body
+from node.api.framework.routes import BYTES, ResponseType, route
+from node.api.storage.volumes import require_volume
+from node.base.errors import Conflict, InvalidValue, NotFound
+from node.containers.volumes.transfer import CHUNK_BYTES, Transfer, TransferDocument
+from scheduler.model.formatting import did_you_mean
+
+if TYPE_CHECKING:
+    from node.containers.volumes.transfers import VolumeTransfers
+
+NEW_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,199}")
+OFFSET = Parameter("offset", "integer", "the position in the archive, in bytes", 1 << 62)
+STATUS = (ResponseType(TransferDocument),)
+
+
+class TransferBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A transfer to start.
+
+    `node` is the destination of a move, or of an import that creates the volume. By default, Fofoca chooses it. `to`
+    is the volume that a copy creates on the same node. With `replace`, that volume may exist, and loses its files.
+    """
+
+    kind: Literal["export", "import", "move", "copy"]
+    node: str = ""
+    to: str = ""
+    replace: bool = False
+
+
+@route("POST /v1/volumes/{name}/transfers", OF_USER, responses=STATUS)
+async def start(context: RequestContext, body: TransferBody) -> Any:
+    """Start to export, import, move or copy a volume. The transfer is cancelled after a minute without requests."""
+    services, owner, name = context.services, context.owner_named(), context.path("name")
+    _check(context, body)
+    await services.volumes.refresh_if_unknown(owner, (name,))
+    if body.kind == "import" and not services.volumes.registry.get(owner, name):
+        _check_name("name", name)
+        node = services.node if context.forwarded else await services.volumes.destination(owner, name, body.node)
+    else:
+        node = require_volume(context, owner, name).node
+        if body.kind == "import" and body.node not in ("", node):
+            raise Conflict(
+                f"Cannot create the volume {name} on {body.node}: it already exists on {node}. Move it with `fofoca "
+                "volume move`, or omit --node."
+            )
+
+    async def start_here() -> TransferDocument:
+        return (await _start(context, body, owner, name)).status
+
+    return await at_node(context, start_here, node)
+
+
+def _check(context: RequestContext, body: TransferBody) -> None:
+    if body.node and body.kind not in ("import", "move"):
+        raise InvalidValue("node", body.node, "Only an import or a move has a destination node.")
+    if body.node and body.node not in (nodes := [each.name for each in context.services.jobs.machine.nodes()]):
+        raise NotFound(f"There is no node {body.node!r}.{did_you_mean(body.node, nodes)}")
+    if body.kind == "copy":
+        _check_name("to", body.to)
+    elif body.to or body.replace:
+        raise InvalidValue("to", body.to, "Only a copy has the fields `to` and `replace`.")
+
+
+def _check_name(field: str, name: str) -> None:
+    if NEW_NAME.fullmatch(name) is None:
+        raise InvalidValue(field, name, "Use up to 200 letters, digits, periods, underscores or hyphens, such as data.")
+
+
+async def _start(context: RequestContext, body: TransferBody, owner: str, name: str) -> Transfer:
+    volumes, transfers, here = context.services.volumes, _transfers(context), context.services.node
+    volumes.require_present(owner, name)
+    if body.kind == "import":
+        return transfers.import_(owner, name)
+    entry = require_volume(context, owner, name)
+    if body.kind == "export":
+        return transfers.export(entry)
+    if body.kind == "move":
+        if body.node == here:
+            raise Conflict(f"The volume {name} is already on {here}.")
+        return transfers.move(entry, await volumes.destination(owner, name, body.node))
+    node = volumes.registry.node_of(owner, body.to)
+    if node and (not body.replace or body.to == name):
+        raise Conflict(f"Cannot copy the volume {name}: the volume {body.to} already exists. Choose another name.")
+    if node not in ("", here):
+        raise Conflict(f"Cannot copy the volume {name} on {here} to the volume {body.to} on {node}. Move one of them.")
+    return transfers.copy(entry, body.to)
+
+
+def _transfers(context: RequestContext) -> VolumeTransfers:
+    assert context.services.volume_transfers is not None, "every agent has them"
+    return context.services.volume_transfers
+
+
+def _transfer(context: RequestContext) -> Transfer:
+    transfer = _transfers(context).get(context.path("id"))
+    if transfer.status.owner != context.principal.name and not context.principal.operator:
+        raise NotFound("The transfer does not exist.")
+    return transfer
+
+
+@route("GET /v1/nodes/{name}/transfers/{id}", Parameter("wait", YES, "wait up to 5 s for the result"), at=at_node)
+async def show(context: RequestContext) -> TransferDocument:
+    """Show a volume transfer, and postpone its expiry."""
+    transfer = _transfer(context)
+    if context.flag("wait"):
+        await transfer.wait()
+    return transfer.status
+
+
+@route("DELETE /v1/nodes/{name}/transfers/{id}", at=at_node)
+async def cancel(context: RequestContext) -> TransferDocument:
+    """Cancel a volume transfer, and delete its incomplete files."""
+    transfer = _transfer(context)
+    transfer.scope.cancel()
+    await transfer.wait()
+    return transfer.status
+
+
+@route("POST /v1/nodes/{name}/transfers/{id}/read", OFFSET, at=at_node, responses=(ResponseType(BYTES),))
+async def read(context: RequestContext) -> Response:
+    """Return the next part of an export, which can be empty. After the last part, the status is 204.
+
+    The archive is complete only if the transfer's state is then `succeeded`.
+    """
+    chunk = await _transfer(context).read(context.integer("offset"))
+    return Response(status_code=204) if chunk is None else Response(chunk, media_type=BYTES)
+
+
+@route(
+    "POST /v1/nodes/{name}/transfers/{id}/write",
+    OFFSET,
+    Parameter("last", YES, "this part ends the archive"),
+    body_type=BYTES,
+    responses=STATUS,
+)
+async def write(context: RequestContext) -> Any:
+    """Send up to 1 MiB of an import. Repeat the request if `bytes` in the response does not include this part."""
+    chunk = context.content = await read_body(context.request, CHUNK_BYTES, context.services.bounds.stall_timeout_s)
+
+    async def write_here() -> TransferDocument:
+        transfer = _transfer(context)
+        await transfer.write(context.integer("offset"), chunk, is_last=context.flag("last"))
+        return transfer.status
+
+    return await at_node(context, write_here)

@@ -1,0 +1,299 @@
+"""`fofoca container`: system containers. Each is a service of one instance whose root file system is in a volume."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+from urllib.parse import quote
+
+import click
+
+from node.base.errors import InvalidValue
+from node.cli import job_body, output, volume_transfer
+from node.cli.bulk import for_each
+from node.cli.commands import exec as exec_command
+from node.cli.commands import service, volume
+from node.cli.names import NODE, SERVICE
+from node.cli.options import job
+from node.command_support import connect
+from node.command_support.exit_codes import CommandError
+from scheduler.model.formatting import did_you_mean
+from scheduler.model.system_container import root_volume_name, snapshot_volume_name
+
+INIT = "/sbin/init"
+STOP_GRACE_S = 60
+SNAPSHOT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
+NAME = "container_name"
+
+name_argument = click.argument("name", type=SERVICE, metavar="NAME")
+names_argument = click.argument("names", nargs=-1, required=True, type=SERVICE, metavar="NAME...")
+
+
+@click.group()
+def container() -> None:
+    """Manage system containers, which keep their files, name and address when they stop.
+
+    \b
+    fofoca container create box --image debian --memory 512M
+    fofoca container start box
+    fofoca container attach box
+    """
+
+
+class CreateCommand(job.JobCommand):
+    """A command that takes the container's name, followed by the options of `submit`."""
+
+    only_in_full_help = (*job.JobCommand.only_in_full_help, "name", "array", "time", "nodes")
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        ctx.meta[NAME] = args[0] if args and not args[0].startswith("-") else ""
+        return super().parse_args(ctx, args[1:] if ctx.meta[NAME] else args)
+
+    def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
+        return ["NAME", *super().collect_usage_pieces(ctx)]
+
+
+@container.command("create", cls=CreateCommand, short_help="Create a stopped container.")
+@job.options
+@connect.connection_options
+def create(command: tuple[str, ...], **given: Any) -> None:
+    """Create a container, and choose its node. The options are those of `submit`.
+
+    Without a command, the container runs the image's /sbin/init.
+    """
+    context, agents = click.get_current_context(), connect.agents()
+    if not (name := context.meta[NAME]):
+        raise click.UsageError("The name is missing. Specify it first, as in `fofoca container create box`.", context)
+    if any(each["name"] == name for each in agents.get("/v1/services", owner=volume.caller()).json()):
+        raise CommandError(f"Cannot create {name}: you already have a container or service of that name.")
+    body = {"stop_grace_s": STOP_GRACE_S, **job_body.body_of(command or (INIT,), given), "name": name, "replicas": 0}
+    job_body.reject_empty_values(context, given)
+    root = root_volume_name(name)
+    body.setdefault("files", {}).setdefault("volumes", []).append({"name": "own", "folder": root, "target": "/"})
+    body.setdefault("networking", {}).setdefault("hostname", name)
+    if command and os.path.basename(command[0]) not in ("init", "systemd") and not given["systemd"]:
+        body.setdefault("life", {}).setdefault("init", True)  # As PID 1, most programs would ignore the stop signal.
+    if root in volume.volume_nodes():
+        print(f"fofoca: {name} uses the files in the existing volume {root}.", file=sys.stderr)
+    with job_body.errors_with_option_names():
+        output.print_warnings(agents.put(_path(name), body).json())
+    if not (node := volume.volume_nodes().get(root)):
+        agents.delete(_path(name))
+        raise CommandError(
+            f"Cannot create {name}: no node can run it. Check its resources and constraints, and that the nodes are "
+            "upgraded and have a volume quota (`fofoca settings set volumes/all size_max=100G`)."
+        )
+    print(f"{name}: created on {node}")
+
+
+@container.command("start", short_help="Start containers.")
+@names_argument
+@connect.connection_options
+def start(names: tuple[str, ...]) -> None:
+    """Start containers, and wait until they are running."""
+    for_each(names, lambda name: _set_running(_find(name), True))
+
+
+@container.command("stop", short_help="Stop containers and keep their files.")
+@names_argument
+@connect.connection_options
+def stop(names: tuple[str, ...]) -> None:
+    """Stop containers, and wait until they have exited. A stopped container uses only disk space."""
+    for_each(names, lambda name: _set_running(_find(name), False))
+
+
+@container.command("attach", context_settings={"allow_interspersed_args": False}, short_help="Enter a container.")
+@name_argument
+@click.argument("command", nargs=-1, type=click.UNPROCESSED)
+@connect.connection_options
+def attach(name: str, command: tuple[str, ...]) -> None:
+    """Run a command in a running container, by default a shell. Standard input is forwarded to it."""
+    if not _find(name)["started"]:
+        raise CommandError(f"The container {name} is stopped. Run `fofoca container start {name}`.")
+    shell = ("sh", "-c", "command -v bash >/dev/null && exec bash; exec sh")
+    tty = sys.stdin.isatty() and sys.stdout.isatty()
+    assert exec_command.exec.callback is not None
+    exec_command.exec.callback(task=name, command=command or shell, interactive=True, tty=tty, workdir=None)
+
+
+@container.command("ls", short_help="List containers.")
+@click.option("--owner", metavar="USER", help="List only this user's containers.")
+@connect.connection_options
+@output.json_option(output.table(
+    CONTAINER="name", OWNER="owner", STATE="state", NODE="node", ADDRESS="address", IMAGE="image",
+    SIZE=lambda each: "" if each["size_bytes"] is None else output.size(each["size_bytes"]),
+    SNAPSHOTS=lambda each: " ".join(each["snapshots"]),
+))  # fmt: skip
+def list_containers(owner: str | None) -> Any:
+    """List your containers and their snapshots. Operators see the containers of all users."""
+    return _containers(owner)
+
+
+@container.command("move", short_help="Move a container to another node.")
+@name_argument
+@click.argument("node", type=NODE)
+@connect.connection_options
+def move(name: str, node: str) -> None:
+    """Move a container with its snapshots and volumes. A running container is stopped, and then started again."""
+    found = _find(name)
+    volume.require_node(node)
+    nodes = volume.volume_nodes()
+    names = [*found["volumes"], *(snapshot_volume_name(name, each) for each in found["snapshots"])]
+    if not (elsewhere := [each for each in names if nodes.get(each, node) != node]):
+        print(f"{name}: already on {node}")
+        return
+    with _stopped(found):
+        for each in elsewhere:
+            volume.move_volume(each, node, None)
+
+
+@container.command("snapshot", short_help="Save a copy of a container's files.")
+@name_argument
+@click.argument("snapshot_name", required=False, metavar="[SNAPSHOT]")
+@connect.connection_options
+def snapshot(name: str, snapshot_name: str | None) -> None:
+    """Save a copy of a container's root file system, by default as snap0, snap1 and so on.
+
+    A running container is stopped, and then started again.
+    """
+    found = _find(name)
+    taken = found["snapshots"]
+    if snapshot_name is None:
+        numbers = [int(each[4:]) for each in taken if re.fullmatch(r"snap[0-9]+", each)]
+        snapshot_name = f"snap{max(numbers, default=-1) + 1}"
+    if SNAPSHOT_NAME.fullmatch(snapshot_name) is None:
+        raise InvalidValue("SNAPSHOT", snapshot_name, "Use 1 to 63 letters, digits, underscores or hyphens.")
+    if snapshot_name in taken:
+        raise CommandError(f"The container {name} already has a snapshot {snapshot_name}. Choose another name.")
+    with _stopped(found):
+        _copy(root_volume_name(name), snapshot_volume_name(name, snapshot_name), replace=False)
+        print(f"{name}: saved as {snapshot_name}", flush=True)
+
+
+@container.command("restore", short_help="Return a container to a snapshot.")
+@name_argument
+@click.argument("snapshot_name", metavar="SNAPSHOT")
+@connect.connection_options
+def restore(name: str, snapshot_name: str) -> None:
+    """Replace a container's root file system with a snapshot. All later changes to it are lost.
+
+    A running container is stopped, and then started again.
+    """
+    found = _find(name)
+    source = _snapshot_volume(found, snapshot_name)
+    with _stopped(found):
+        _copy(source, root_volume_name(name), replace=True)
+        print(f"{name}: restored from {snapshot_name}", flush=True)
+
+
+@container.command("rm", short_help="Delete containers and their files.")
+@names_argument
+@click.option("--force", "-f", is_flag=True, help="Stop a running container first.")
+@click.option("--snapshot", "snapshot_name", metavar="SNAPSHOT", help="Delete only this snapshot.")
+@connect.connection_options
+def remove(names: tuple[str, ...], force: bool, snapshot_name: str | None) -> None:
+    """Delete containers with their root file systems and snapshots. Volumes from `--volume` are not deleted."""
+    agents = connect.agents()
+
+    def delete(name: str) -> None:
+        found = _find(name)
+        if snapshot_name is not None:
+            agents.delete(volume_transfer.volume_path(_snapshot_volume(found, snapshot_name)))
+            return
+        if found["started"] and not force:
+            raise CommandError(f"Cannot delete the container {name}: it is running. Stop it, or add --force.")
+        _scale(name, 0)
+        volume.wait_for_stopping_tasks(root_volume_name(name), None)
+        snapshots = [snapshot_volume_name(name, each) for each in found["snapshots"]]
+        for each in (*([root_volume_name(name)] if found["node"] else []), *snapshots):
+            agents.delete(volume_transfer.volume_path(each))
+        agents.delete(_path(name))
+
+    for_each(names, delete)
+
+
+def _containers(owner: str | None) -> list[dict[str, Any]]:
+    agents = connect.agents()
+    volumes = {(each["owner"], each["name"]): each for each in agents.get("/v1/volumes", owner=owner).json()}
+    containers = []
+    for each in agents.get("/v1/services", owner=owner).json():
+        if (name := root_volume_name(each["name"])) not in each.get("volumes", ()):
+            continue
+        root, prefix = volumes.get((each["owner"], name), {}), snapshot_volume_name(each["name"], "")
+        snapshots = [
+            key.removeprefix(prefix) for user, key in volumes if user == each["owner"] and key.startswith(prefix)
+        ]
+        containers.append(
+            {key: each[key] for key in ("name", "owner", "address", "image", "volumes")}
+            | {"state": _state(each), "started": bool(each["replicas"]), "snapshots": snapshots}
+            | {"node": root.get("node", ""), "size_bytes": root.get("size_bytes")}
+        )
+    return containers
+
+
+def _state(status: dict[str, Any]) -> str:
+    if status["replicas"]:
+        return "running" if status["ready"] else "starting" if status["version"] else "failed"
+    return "stopping" if status["leaving"] or status["instances"] else "stopped"
+
+
+def _find(name: str) -> dict[str, Any]:
+    containers = {each["name"]: each for each in _containers(volume.caller())}
+    if name not in containers:
+        raise CommandError(
+            f"You have no container {name!r}.{did_you_mean(name, containers)} Run `fofoca container ls`."
+        )
+    return containers[name]
+
+
+def _snapshot_volume(found: dict[str, Any], snapshot_name: str) -> str:
+    if snapshot_name not in found["snapshots"]:
+        known = ", ".join(found["snapshots"]) or "none"
+        raise CommandError(f"The container {found['name']} has no snapshot {snapshot_name!r}. Its snapshots: {known}.")
+    return snapshot_volume_name(found["name"], snapshot_name)
+
+
+def _scale(name: str, replicas: int) -> None:
+    agents = connect.agents()
+    status = agents.post(f"{_path(name)}/scale", {"replicas": replicas}).json()
+    if replicas and not status["version"]:  # Its first start failed, so it has no version to run.
+        status = agents.post(f"{_path(name)}/restart", {}).json()
+    service.wait_until_settled(agents, status)
+
+
+def _set_running(found: dict[str, Any], running: bool) -> None:
+    _scale(found["name"], int(running))
+    print(f"{found['name']}: {'running' if running else 'stopped'}", flush=True)
+
+
+@contextmanager
+def _stopped(found: dict[str, Any]) -> Iterator[None]:
+    """Stop a container during the block. If it was running, start it again even if the block fails."""
+    name = found["name"]
+    with volume_transfer.interrupt_on_termination():
+        try:
+            _scale(name, 0)
+            deadline_s = time.monotonic() + STOP_GRACE_S
+            while volume.wait_for_stopping_tasks(root_volume_name(name), None) and time.monotonic() < deadline_s:
+                time.sleep(volume.RELEASE_POLL_S)
+            yield
+        except BaseException:
+            if found["started"]:
+                connect.agents().post(f"{_path(name)}/scale", {"replicas": 1})
+            raise
+    if found["started"]:
+        _set_running(found, True)
+
+
+def _copy(source: str, target: str, *, replace: bool) -> None:
+    with volume_transfer.started(source, None, {"kind": "copy", "to": target, "replace": replace}) as transfer:
+        transfer.wait()
+
+
+def _path(name: str) -> str:
+    return f"/v1/services/{quote(name, safe='')}"

@@ -1,0 +1,145 @@
+"""The client of an agent's volume transfers: export, import, move and copy."""
+
+from __future__ import annotations
+
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from http import HTTPStatus
+from typing import Any
+from urllib.parse import quote
+
+from node.base.client.api_client import ApiResponse
+from node.base.errors import AgentUnreachable, ApiProblem, ClientError
+from node.base.plain_text import printable
+from node.cli import output
+from node.cli.progress import progress_line
+from node.command_support import connect
+from node.command_support.exec_session import RETRY_S_MAX, RETRY_TIMEOUT_S, UNREACHABLE_STATUSES
+from node.command_support.exit_codes import TASK_FAILED, CommandError
+
+CHUNK_BYTES = 1 << 20
+KEEPALIVE_S = 15.0
+PROGRESS_S = 10.0
+"""The interval between progress messages if stderr is not a terminal."""
+
+
+class Unsupported(CommandError):
+    """The volume's node, or the node that received the request, runs a release without transfers."""
+
+
+@contextmanager
+def interrupt_on_termination() -> Iterator[None]:
+    """Handle SIGTERM and SIGHUP like Ctrl-C, so that cleanup runs. A signal that `nohup` ignores stays ignored."""
+    numbers = [each for each in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(each) != signal.SIG_IGN]
+    previous = {each: signal.signal(each, signal.default_int_handler) for each in numbers}
+    try:
+        yield
+    finally:
+        for number, handler in previous.items():
+            signal.signal(number, handler)
+
+
+def volume_path(name: str) -> str:
+    return f"/v1/volumes/{quote(name, safe='')}"
+
+
+class Transfer:
+    """A transfer that an agent has started. `action` describes it in messages, as in "export the volume data"."""
+
+    def __init__(self, status: dict[str, Any], action: str, report: Callable[[str], None]) -> None:
+        self.status = status
+        self.path = f"/v1/nodes/{status['node']}/transfers/{status['id']}"
+        self._agents, self._action, self._report = connect.agents(), action, report
+
+    def receive(self, write: Callable[[bytes], object]) -> None:
+        """Pass an export's archive to `write`. Raises CommandError if the archive is incomplete."""
+        offset = 0
+        while (response := self._post("read", b"", offset=offset)).status != HTTPStatus.NO_CONTENT:
+            write(response.body)
+            offset += len(response.body)
+            self._show(offset)
+        self.wait()
+
+    def send(self, read: Callable[[int], bytes]) -> None:
+        """Send the archive that `read` returns to an import. Raises CommandError if it cannot be extracted."""
+        offset, is_last = 0, False
+        while not is_last and self.status["state"] == "running":
+            chunk = bytearray()
+            while len(chunk) < CHUNK_BYTES and (block := read(CHUNK_BYTES - len(chunk))):
+                chunk += block
+            while chunk and self.status["bytes"] == offset and self.status["state"] == "running":
+                self.status = self._post("write", bytes(chunk), offset=offset).json()
+            offset, is_last = offset + len(chunk), len(chunk) < CHUNK_BYTES
+            self._show(offset)
+        if self.status["state"] == "running":
+            self.status = self._post("write", b"", offset=offset, last=1).json()
+        self.wait()
+
+    def wait(self) -> None:
+        """Wait until the transfer has finished. Raises CommandError if it failed."""
+        while self.status["state"] == "running":
+            self.status = _with_retries(lambda: self._agents.get(self.path, wait=1)).json()
+            self._show(self.status["bytes"])
+        if self.status["state"] != "succeeded":
+            raise CommandError(f"Cannot {self._action}: {printable(self.status['error']).rstrip('.')}.", TASK_FAILED)
+
+    def _post(self, verb: str, body: bytes, **query: int) -> ApiResponse:
+        return _with_retries(lambda: self._agents.post_bytes(f"{self.path}/{verb}", body, **query))
+
+    def _show(self, size_bytes: int) -> None:
+        self._report(f"{self.status['volume']}: {output.size(size_bytes)} transferred" if size_bytes else "copying")
+
+
+@contextmanager
+def started(name: str, owner: str | None, body: dict[str, Any]) -> Iterator[Transfer]:
+    """Start a transfer, and cancel it if the block does not complete it. Raises Unsupported on an earlier release."""
+    agents, kind = connect.agents(), body["kind"]
+    action = f"{kind}{' into' if kind == 'import' else ''} the volume {name}"
+    with interrupt_on_termination(), progress_line(PROGRESS_S) as report:
+        try:
+            status = agents.post(f"{volume_path(name)}/transfers", body, owner=owner).json()
+        except ApiProblem as problem:
+            if problem.status != HTTPStatus.NOT_FOUND or "runs an earlier release" not in str(problem):
+                raise
+            raise Unsupported(
+                f"Cannot {action}: its node, or the node that received this request, runs an earlier release. Upgrade "
+                "the node, or export and import the volume as its owner."
+            ) from None
+        transfer, done = Transfer(status, action, report), threading.Event()
+        threading.Thread(target=_keep_alive, args=(transfer.path, agents.get, done), daemon=True).start()
+        try:
+            yield transfer
+        finally:
+            done.set()
+            try:
+                if transfer.status["state"] == "running":
+                    agents.delete(transfer.path)
+            except ClientError as error:
+                print(f"fofoca: Cannot cancel the transfer, which expires in a minute: {error}", file=sys.stderr)
+    for warning in transfer.status["warnings"]:
+        print(f"fofoca: warning: {name}: {printable(warning)}", file=sys.stderr)
+
+
+def _keep_alive(path: str, get: Callable[[str], object], done: threading.Event) -> None:
+    """Postpone a transfer's expiry while the command waits for a slow pipe."""
+    while not done.wait(KEEPALIVE_S):
+        try:
+            get(path)
+        except ClientError as error:
+            print(f"fofoca: Lost contact with the volume's node: {error}", file=sys.stderr)
+
+
+def _with_retries(request: Callable[[], ApiResponse]) -> ApiResponse:
+    deadline_s = time.monotonic() + RETRY_TIMEOUT_S
+    while True:
+        try:
+            return request()
+        except (AgentUnreachable, ApiProblem) as error:
+            is_unreachable = isinstance(error, AgentUnreachable) or error.status in UNREACHABLE_STATUSES
+            if not is_unreachable or time.monotonic() > deadline_s:
+                raise
+        time.sleep(RETRY_S_MAX)

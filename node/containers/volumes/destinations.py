@@ -1,0 +1,44 @@
+"""Choose the node for a volume that is imported or moved, so that the services that mount it can still run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from msgspec.structs import replace
+
+from scheduler.model.job import JobSpec
+from scheduler.model.spec.files import Files
+from scheduler.scheduler import Scheduler
+
+
+def related(specs: Sequence[JobSpec], name: str) -> tuple[set[str], list[JobSpec]]:
+    """Return the volumes that must be on the same node as `name`, and the specs that mount any of them."""
+    names = {name}
+    while True:
+        using = [each for each in specs if not names.isdisjoint(each.files.personal_volumes)]
+        found = names.union(*(each.files.personal_volumes for each in using))
+        if found == names:
+            return names, using
+        names = found
+
+
+def candidates(
+    machine: Scheduler, owner: str, name: str, node_of: Callable[[str], str], providers: Sequence[str], now: float
+) -> list[str]:
+    """Return the nodes to which a volume can go, the best first. `node_of` locates the owner's volumes.
+
+    If related volumes are on another node, only that node qualifies. Otherwise a node must accept tasks and meet the
+    constraints of the volume's services.
+    """
+    services = (view.service for view in machine.services(owner, now))
+    names, specs = related([spec for each in services if (spec := each.spec_of(each.version))], name)
+    if elsewhere := sorted({node_of(each) for each in names} - {"", node_of(name)}):
+        return elsewhere[:1]
+    reports = [each.report for each in machine.nodes() if each.name in providers and each.name != node_of(name)]
+    accepting = [each for each in reports if each is not None and each.accepting]
+    nodes = [each.node for each in sorted(accepting, key=lambda each: each.committed.memory_bytes)]
+    for spec in specs:
+        unpinned = replace(spec, files=Files())
+        feasible, free = machine.feasible_nodes(owner, unpinned, now), machine.forecast(owner, unpinned, now).places
+        nodes = sorted((each for each in nodes if each in feasible), key=lambda each: each not in free)
+    return nodes

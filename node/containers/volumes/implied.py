@@ -1,0 +1,76 @@
+"""Complete a spec with the volumes that it implies: a root volume's stored form, and the image's `VOLUME` paths."""
+
+from __future__ import annotations
+
+import re
+import zlib
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from node.base.errors import InvalidValue
+from scheduler.model.errors import InvalidSpec
+from scheduler.model.job import Constraint, JobSpec, Operator
+from scheduler.model.spec import files
+from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, ROOT_TARGET, Volume
+from scheduler.model.spec.user import HOST_IMAGE
+
+NEEDS_ROOT_VOLUMES = Constraint("files", Operator.HAS, ("root-volume",))
+"""The requirement is stored in the spec, so that a home node of an earlier release also enforces it."""
+
+
+def with_root_volume(spec: JobSpec) -> JobSpec:
+    """Return the spec with a volume at `/` in its stored form. Raises InvalidValue if the job cannot have one."""
+    roots = [each for each in spec.files.volumes if each.target in ("/", ROOT_TARGET)]
+    if not roots:
+        return spec
+    root = roots[0]
+    problems = {
+        "must be a whole user volume": root.name != PERSONAL_VOLUMES_ROOT or "/" in root.folder,
+        "must be the only one": len(roots) > 1,
+        "must be writable. Use --read-only-root instead of :ro": root.read_only,
+        "belongs to one task, so the job cannot be an array or a gang": spec.array or spec.gang or spec.reuse,
+        "needs an image, and cannot be used by a batch script": spec.image == HOST_IMAGE or spec.user is not None,
+        "is limited by your volume quota. Omit --root-size": spec.files.root_bytes,
+    }
+    if problem := next((text for text, applies in problems.items() if applies), ""):
+        raise InvalidValue("files.volumes", root.folder or root.name, f"A volume that is mounted at / {problem}.")
+    volumes = tuple(replace(each, target=ROOT_TARGET) if each is root else each for each in spec.files.volumes)
+    constraints = tuple(dict.fromkeys((*spec.constraints, NEEDS_ROOT_VOLUMES)))
+    return replace(spec, files=replace(spec.files, volumes=volumes), constraints=constraints)
+
+
+def unmounted(spec: JobSpec, paths: Sequence[str]) -> list[str]:
+    """Return the image's volume paths for which a spec has no mount. A root volume stores all of them."""
+    mounted = [each.target for each in (*spec.files.volumes, *spec.files.tmpfs)]
+    mounted += [spec.files.scratch.target] if spec.files.scratch is not None else []
+    return [] if spec.files.root_volume else [each for each in paths if each not in mounted]
+
+
+def image_volumes(spec: JobSpec) -> list[Volume]:
+    """Return the volumes that `with_image_volume` has added to a spec."""
+    return [each for each in spec.files.volumes if each == _image_volume(spec.name, each.target)]
+
+
+def without_image_volumes(spec: JobSpec) -> JobSpec:
+    added = image_volumes(spec)
+    return replace(
+        spec, files=replace(spec.files, volumes=tuple(each for each in spec.files.volumes if each not in added))
+    )
+
+
+def _image_volume(service: str, path: str) -> Volume:
+    words = re.sub(r"[^a-z0-9]+", "-", path.rpartition("/")[2].lower()).strip("-")[:20]
+    name = f"{service}_{words}-{zlib.crc32(path.encode()) & 0xFFFFFF:06x}"
+    return Volume(name=PERSONAL_VOLUMES_ROOT, folder=name, target=path)
+
+
+def with_image_volume(spec: JobSpec, path: str) -> JobSpec | None:
+    """Return a service's spec with a volume of its own at `path`, or None if nothing can be mounted there."""
+    volume = _image_volume(spec.name, path)
+    extended = replace(spec.files, volumes=(*spec.files.volumes, volume))
+    try:
+        files.check(extended)
+    except InvalidSpec:
+        return None
+    return replace(spec, files=extended)

@@ -1,0 +1,23 @@
+"""The names that make a service and its volumes a system container. The command line imports this module."""
+
+from __future__ import annotations
+
+_PREFIX = "container."
+
+
+def root_volume_name(container: str) -> str:
+    """Return the name of the volume that holds a container's files. `--volume` cannot create such a name by
+    accident."""
+    return _PREFIX + container
+
+
+def snapshot_volume_name(container: str, snapshot: str) -> str:
+    return f"{root_volume_name(container)}.{snapshot}"
+
+
+def describe_volume(name: str) -> str:
+    """Describe a volume as the container or snapshot that it stores, or else as a volume."""
+    if not name.startswith(_PREFIX):
+        return f"volume {name}"
+    container, _, snapshot = name.removeprefix(_PREFIX).partition(".")
+    return f"snapshot {snapshot} of container {container}" if snapshot else f"container {container}"
