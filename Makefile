@@ -45,6 +45,10 @@ test-references: setup
 	@$(BIN)/python -m tests.node.slurm.conformance
 	@$(BIN)/python -m tests.end_to_end.docker.conformance
 
+# Needs a running lab of two nodes, and builds a Debian image.
+test-system-container: setup
+	@FOFOCA=$(BIN)/fofoca tools/check-system-container
+
 test-guest: setup
 	@tools/guest-v2 ready
 	@FOFOCA_TEST_GUEST=1 $(BIN)/python -m pytest -n0 -m guest

@@ -55,6 +55,7 @@ nav:
       - guides/services.md
       - guides/images.md
       - guides/volumes.md
+      - guides/system-containers.md
       - guides/sites.md
       - guides/capacity-planning.md
       - guides/python.md

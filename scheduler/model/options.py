@@ -313,7 +313,8 @@ FILES = (
     Option("volume", "files.volumes", many("NAME[/DIR]:TARGET[:ro]", "volume"),
            "Mount a volume at TARGET. Examples: data:/var/lib/data, homes/shimoo/home:/home/shimoo, tools:/opt:ro.",
            "If no operator has defined the name, it refers to a personal volume, which is created on first use (see "
-           "[Volumes](../guides/volumes.md)). A job can mount up to 16 volumes.", common=True),
+           "[Volumes](../guides/volumes.md)). With the target `/`, the volume stores the task's root file system. "
+           "A job can mount up to 16 volumes.", common=True),
     Option("volume-file", "files.volume_files", many("TARGET"),
         "Mount a single file at TARGET. Use it together with --volume NAME/FILE:TARGET.",
            "The file must exist and must not be a symbolic link.", needs=("files", "volume-files"),

@@ -15,6 +15,11 @@ def snapshot_volume_name(container: str, snapshot: str) -> str:
     return f"{root_volume_name(container)}.{snapshot}"
 
 
+def container_of(volume: str) -> str:
+    """Return the container whose files or snapshot a volume stores, or ""."""
+    return volume.removeprefix(_PREFIX).partition(".")[0] if volume.startswith(_PREFIX) else ""
+
+
 def describe_volume(name: str) -> str:
     """Describe a volume as the container or snapshot that it stores, or else as a volume."""
     if not name.startswith(_PREFIX):

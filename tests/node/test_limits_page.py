@@ -10,7 +10,7 @@ from node.base.notation import toml_files
 from node.cli.commands import settings
 from node.cli.compose import document, values, yaml_reader
 from node.cli.options import environment
-from node.containers.volumes import registry
+from node.containers.volumes import registry, transfers
 from node.peers.events.log import OTHER_EVENTS_SHARE
 from scheduler import text_encoding
 from scheduler.home import retention
@@ -47,6 +47,8 @@ NUMBERS = {
     "Sites of one user": [CONFIG.door.sites_per_user_max],
     "Volumes in a cluster": [registry.VOLUMES_MAX],
     "Volumes of one user": [registry.VOLUMES_PER_OWNER_MAX],
+    "Volume transfers on a node": [transfers.TRANSFERS_MAX],
+    "Volume transfers of one user on a node": [transfers.TRANSFERS_PER_OWNER_MAX],
     "Stored output of one stream": [CONFIG.runtime.log_bytes_max >> 20],
     "Finished jobs per home node": [CONFIG.scheduler.history_jobs_max],
     "Tasks of finished jobs per home node": [retention.ENDED_TASKS_MAX],

@@ -117,8 +117,9 @@ def attach(name: str, command: tuple[str, ...]) -> None:
         raise CommandError(f"The container {name} is stopped. Run `fofoca container start {name}`.")
     shell = ("sh", "-c", "command -v bash >/dev/null && exec bash; exec sh")
     tty = sys.stdin.isatty() and sys.stdout.isatty()
-    assert exec_command.exec.callback is not None
-    exec_command.exec.callback(task=name, command=command or shell, interactive=True, tty=tty, workdir=None)
+    click.get_current_context().invoke(
+        exec_command.exec, task=name, command=command or shell, interactive=True, tty=tty
+    )
 
 
 @container.command("ls", short_help="List containers.")

@@ -67,7 +67,7 @@ def list_volumes(owner: str | None) -> Any:
 @click.option("--lost", is_flag=True, help="Forget volumes that are missing, or whose node is permanently gone.")
 @connect.connection_options
 def remove(names: tuple[str, ...], owner: str | None, lost: bool) -> None:
-    """Delete volumes and all their data. Volumes are never deleted in any other way."""
+    """Delete volumes and all their data. Fofoca never deletes a volume automatically."""
     for name in names:
         connect.agents().delete(volume_path(name), owner=owner or None, lost="yes" if lost else None)
 

@@ -2,43 +2,55 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from msgspec.structs import replace
 
 from scheduler.model.job import JobSpec
+from scheduler.model.report import Report
 from scheduler.model.spec.files import Files
+from scheduler.model.system_container import container_of
 from scheduler.scheduler import Scheduler
 
 
-def related(specs: Sequence[JobSpec], name: str) -> tuple[set[str], list[JobSpec]]:
-    """Return the volumes that must be on the same node as `name`, and the specs that mount any of them."""
+def related(specs: Sequence[JobSpec], volumes: Collection[str], name: str) -> tuple[set[str], list[JobSpec]]:
+    """Return the volumes that belong on the same node as `name`, and the specs that mount any of them."""
     names = {name}
     while True:
         using = [each for each in specs if not names.isdisjoint(each.files.personal_volumes)]
         found = names.union(*(each.files.personal_volumes for each in using))
+        containers = set(map(container_of, found)) - {""}
+        found |= {each for each in volumes if container_of(each) in containers}
         if found == names:
             return names, using
         names = found
 
 
 def candidates(
-    machine: Scheduler, owner: str, name: str, node_of: Callable[[str], str], providers: Sequence[str], now: float
+    machine: Scheduler, owner: str, name: str, stored: Mapping[str, str], providers: Sequence[str], now: float
 ) -> list[str]:
-    """Return the nodes to which a volume can go, the best first. `node_of` locates the owner's volumes.
+    """Return the nodes to which a volume can go, the best first. `stored` has the nodes of the owner's volumes.
 
     If related volumes are on another node, only that node qualifies. Otherwise a node must accept tasks and meet the
     constraints of the volume's services.
     """
     services = (view.service for view in machine.services(owner, now))
-    names, specs = related([spec for each in services if (spec := each.spec_of(each.version))], name)
-    if elsewhere := sorted({node_of(each) for each in names} - {"", node_of(name)}):
+    names, specs = related([spec for each in services if (spec := each.spec_of(each.version))], stored, name)
+    if elsewhere := sorted({stored[each] for each in names if stored.get(each) not in (None, stored.get(name))}):
         return elsewhere[:1]
-    reports = [each.report for each in machine.nodes() if each.name in providers and each.name != node_of(name)]
+    reports = [each.report for each in machine.nodes() if each.name in providers and each.name != stored.get(name)]
     accepting = [each for each in reports if each is not None and each.accepting]
-    nodes = [each.node for each in sorted(accepting, key=lambda each: each.committed.memory_bytes)]
+    nodes = [
+        each.node
+        for each in sorted(accepting, key=lambda each: (not _has_transfers(each), each.committed.memory_bytes))
+    ]
     for spec in specs:
         unpinned = replace(spec, files=Files())
         feasible, free = machine.feasible_nodes(owner, unpinned, now), machine.forecast(owner, unpinned, now).places
         nodes = sorted((each for each in nodes if each in feasible), key=lambda each: each not in free)
     return nodes
+
+
+def _has_transfers(report: Report) -> bool:
+    """Return whether a node can receive a volume. Transfers and root volumes came with the same release."""
+    return "root-volume" in dict(report.labels).get("files", "").split(",")

@@ -42,7 +42,7 @@ def with_root_volume(spec: JobSpec) -> JobSpec:
 
 def unmounted(spec: JobSpec, paths: Sequence[str]) -> list[str]:
     """Return the image's volume paths for which a spec has no mount. A root volume stores all of them."""
-    mounted = [each.target for each in (*spec.files.volumes, *spec.files.tmpfs)]
+    mounted = [each.target for each in spec.files.volumes] + [each.target for each in spec.files.tmpfs]
     mounted += [spec.files.scratch.target] if spec.files.scratch is not None else []
     return [] if spec.files.root_volume else [each for each in paths if each not in mounted]
 

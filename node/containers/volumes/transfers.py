@@ -20,7 +20,7 @@ import msgspec
 import trio
 
 from node.base import logs
-from node.base.errors import Busy, CallerError, Conflict, NotFound, PeerError
+from node.base.errors import Busy, CallerError, Conflict, NotFound, PeerError, PeerRefused
 from node.containers.volumes import staging
 from node.containers.volumes.registry import UserVolume
 from node.containers.volumes.transfer import WAIT_S, Transfer, TransferDocument, TransferState, copy, pack, unpack
@@ -93,12 +93,17 @@ class VolumeTransfers:
         async def extract(transfer: Transfer, directory: Path) -> None:
             transfer.status.warnings += await unpack(directory, transfer.receiver)
 
+        async def create(transfer: Transfer, directory: Path) -> None:
+            await extract(transfer, directory)
+            if self._volumes.has_directory(owner, name):
+                raise Conflict("a task that was already starting has created the volume. Stop it, and try again")
+
         path = self._root / owner / name
         with ExitStack() as locks:
             locks.enter_context(self._volumes.locked(owner, name, "imported"))
             if not (path.is_dir() and self._volumes.registry.get(owner, name)):
                 self._volumes.check_quota(owner)
-                return self._start(owner, name, locks, partial(self._fill, extract))
+                return self._start(owner, name, locks, partial(self._fill, create))
             transfer = self._start(owner, name, locks, lambda transfer: extract(transfer, path))
             transfer.status.has_files = any(path.iterdir())
             return transfer
@@ -211,8 +216,17 @@ class VolumeTransfers:
 
     async def _move(self, entry: UserVolume, target: str, transfer: Transfer) -> None:
         volumes, path = self._volumes, self._root / entry.key
-        moved = volumes.registry.moved_entry(entry, target, time.time(), created=volumes.has_directory(entry.owner, entry.name))
-        remote = _decode_status(await self._peers.call(target, RECEIVE_METHOD, _encode(moved), CALL_TIMEOUT_S))
+        moved = volumes.registry.moved_entry(
+            entry, target, time.time(), created=volumes.has_directory(entry.owner, entry.name)
+        )
+        try:
+            remote = _decode_status(await self._peers.call(target, RECEIVE_METHOD, _encode(moved), CALL_TIMEOUT_S))
+        except PeerRefused as error:
+            if "there is no method" in str(error):
+                raise Conflict(
+                    f"{target} runs an earlier release. Upgrade it, or export and import the volume"
+                ) from None
+            raise
         try:
             await self._replicate(entry, moved, partial(self._send, transfer, remote))
         except BaseException:

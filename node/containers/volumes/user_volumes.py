@@ -18,7 +18,6 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from functools import partial
 from itertools import chain
 from pathlib import Path
 
@@ -300,12 +299,10 @@ class UserVolumes:
     async def destination(self, owner: str, name: str, requested: str) -> str:
         """Return the node to which a volume is imported or moved. Raises Conflict if no node can store it."""
         assert self._machine is not None, "`follow` is called before requests are served"
-        node_of, providers = partial(self.registry.node_of, owner), _providers(self._machine)
+        stored, providers = {each.name: each.node for each in self.registry.of(owner)}, _providers(self._machine)
         reason = "no schedulable node has a volume quota and meets the constraints of the services that mount it"
         nodes = (
-            [requested]
-            if requested
-            else candidates(self._machine, owner, name, node_of, providers, trio.current_time())
+            [requested] if requested else candidates(self._machine, owner, name, stored, providers, trio.current_time())
         )
         for node in nodes:
             try:
