@@ -4,6 +4,7 @@
 # make test-fast   run all checks, and the quick tests that need neither root nor real agents or containers
 # make test-references   verify tests/*/reference against real Slurm and Docker (needs root and the packages listed in the scripts there)
 # make test-guest   run the container tests in a QEMU guest that has only cgroup v2 (takes over an hour)
+# make test-system-container   check a Debian system container in a running lab of two nodes (builds an image)
 # Each target first creates a virtual environment in .venv. As root on Debian or Ubuntu, it also installs LXC and related packages.
 
 VENV := .venv
@@ -16,7 +17,7 @@ PROCESS_TESTS := tests/end_to_end tests/upgrade tests/node/lab tests/node/agent/
 	tests/node/containers/allocations tests/node/containers/runtime tests/node/contract/test_runtime_contract.py \
 	tests/node/ledger/test_etcd_ledger.py tests/node/ledger/test_record_migration.py
 
-.PHONY: setup demo test test-fast test-references host-for-tests test-guest check docs requirements deb clean
+.PHONY: setup demo test test-fast test-references host-for-tests test-guest test-system-container check docs requirements deb clean
 
 setup: $(STAMP)
 	@tools/prepare-host
@@ -45,7 +46,6 @@ test-references: setup
 	@$(BIN)/python -m tests.node.slurm.conformance
 	@$(BIN)/python -m tests.end_to_end.docker.conformance
 
-# Needs a running lab of two nodes, and builds a Debian image.
 test-system-container: setup
 	@FOFOCA=$(BIN)/fofoca tools/check-system-container
 

@@ -396,11 +396,11 @@ def test_settings_grant_volume_quota_by_node_and_account(lab: CommandLine) -> No
     lab.ok("settings", "set", "volumes/few", "size_max=1G", "constraints=node=n3", "accounts=physics")
     assert "size_max=1G constraints=node=n3 accounts=physics" in lab.ok("settings", "show").out
     eventually("n3 offers them", lambda: "own" in lab.nodes()["n3"]["labels"].get("volumes", "").split(","))
-    dora, eve = user(lab, "dora"), user(lab, "eve")
+    dora, fay = user(lab, "dora"), user(lab, "fay")
     there = ("--image", "busybox", "--volume", "new:/data", "--constraint", "node=n3", "--", "true")
     dora.ok("run", *there)
     assert volumes(dora) == {"new": "n3"}
-    assert "user eve has no volume quota there" in eve("submit", *there).err
-    assert volumes(eve) == {}, "nor is it made where the job could never run"
+    assert "user fay has no volume quota there" in fay("submit", *there).err
+    assert volumes(fay) == {}, "nor is it made where the job could never run"
     lab.ok("settings", "remove", "volumes/few")
     assert "volumes/few" not in lab.ok("settings", "show").out

@@ -18,7 +18,7 @@ import pytest
 
 from node.base.errors import ApiProblem
 from tests.end_to_end import gateway_client
-from tests.end_to_end.command_line import eventually, lab_leftovers
+from tests.end_to_end.command_line import CommandLine, eventually, lab_leftovers
 from tests.upgrade.mixed_lab import NODES, MixedLab
 from tests.upgrade.released import COMMITS, reservation
 from tests.upgrade.workload import Workload
@@ -313,6 +313,8 @@ def test_user_volume_is_found_and_removed_through_other_version(
         output_of(lab, node, "echo stored >/data/x", files=files, constraints=[f"node={node}"])
         eventually("all nodes list the volume", lambda node=node: listed() == [[node]] * 3)
         assert output_of(lab, other, "cat /data/x", files=files) == (node, "stored\n")
+        export = ("volume", "export", f"on-{node}", "--node-api", lab.url("n1"))
+        assert "stored\n" in CommandLine(lab.fofoca.lab, {"FOFOCA_TOKEN": lab.ana}).ok(*export).out
         eventually("the volume is removed", partial(remove, other, f"on-{node}"))
         eventually("no node lists the volume", lambda: listed() == [[]] * 3)
 

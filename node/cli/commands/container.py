@@ -141,14 +141,14 @@ def list_containers(owner: str | None) -> Any:
 @connect.connection_options
 def move(name: str, node: str) -> None:
     """Move a container with its snapshots and volumes. A running container is stopped, and then started again."""
-    found = _find(name)
+    listed = _find(name)
     volume.require_node(node)
     nodes = volume.volume_nodes()
-    names = [*found["volumes"], *(snapshot_volume_name(name, each) for each in found["snapshots"])]
+    names = [*listed["volumes"], *(snapshot_volume_name(name, each) for each in listed["snapshots"])]
     if not (elsewhere := [each for each in names if nodes.get(each, node) != node]):
         print(f"{name}: already on {node}")
         return
-    with _stopped(found):
+    with _stopped(listed):
         for each in elsewhere:
             volume.move_volume(each, node, None)
 
@@ -162,8 +162,8 @@ def snapshot(name: str, snapshot_name: str | None) -> None:
 
     A running container is stopped, and then started again.
     """
-    found = _find(name)
-    taken = found["snapshots"]
+    listed = _find(name)
+    taken = listed["snapshots"]
     if snapshot_name is None:
         numbers = [int(each[4:]) for each in taken if re.fullmatch(r"snap[0-9]+", each)]
         snapshot_name = f"snap{max(numbers, default=-1) + 1}"
@@ -171,7 +171,7 @@ def snapshot(name: str, snapshot_name: str | None) -> None:
         raise InvalidValue("SNAPSHOT", snapshot_name, "Use 1 to 63 letters, digits, underscores or hyphens.")
     if snapshot_name in taken:
         raise CommandError(f"The container {name} already has a snapshot {snapshot_name}. Choose another name.")
-    with _stopped(found):
+    with _stopped(listed):
         _copy(root_volume_name(name), snapshot_volume_name(name, snapshot_name), replace=False)
         print(f"{name}: saved as {snapshot_name}", flush=True)
 
@@ -185,9 +185,9 @@ def restore(name: str, snapshot_name: str) -> None:
 
     A running container is stopped, and then started again.
     """
-    found = _find(name)
-    source = _snapshot_volume(found, snapshot_name)
-    with _stopped(found):
+    listed = _find(name)
+    source = _snapshot_volume(listed, snapshot_name)
+    with _stopped(listed):
         _copy(source, root_volume_name(name), replace=True)
         print(f"{name}: restored from {snapshot_name}", flush=True)
 
@@ -202,16 +202,16 @@ def remove(names: tuple[str, ...], force: bool, snapshot_name: str | None) -> No
     agents = connect.agents()
 
     def delete(name: str) -> None:
-        found = _find(name)
+        listed = _find(name)
         if snapshot_name is not None:
-            agents.delete(volume_transfer.volume_path(_snapshot_volume(found, snapshot_name)))
+            agents.delete(volume_transfer.volume_path(_snapshot_volume(listed, snapshot_name)))
             return
-        if found["started"] and not force:
+        if listed["started"] and not force:
             raise CommandError(f"Cannot delete the container {name}: it is running. Stop it, or add --force.")
         _scale(name, 0)
         volume.wait_for_stopping_tasks(root_volume_name(name), None)
-        snapshots = [snapshot_volume_name(name, each) for each in found["snapshots"]]
-        for each in (*([root_volume_name(name)] if found["node"] else []), *snapshots):
+        snapshots = [snapshot_volume_name(name, each) for each in listed["snapshots"]]
+        for each in (*([root_volume_name(name)] if listed["node"] else []), *snapshots):
             agents.delete(volume_transfer.volume_path(each))
         agents.delete(_path(name))
 
@@ -252,11 +252,11 @@ def _find(name: str) -> dict[str, Any]:
     return containers[name]
 
 
-def _snapshot_volume(found: dict[str, Any], snapshot_name: str) -> str:
-    if snapshot_name not in found["snapshots"]:
-        known = ", ".join(found["snapshots"]) or "none"
-        raise CommandError(f"The container {found['name']} has no snapshot {snapshot_name!r}. Its snapshots: {known}.")
-    return snapshot_volume_name(found["name"], snapshot_name)
+def _snapshot_volume(listed: dict[str, Any], snapshot_name: str) -> str:
+    if snapshot_name not in listed["snapshots"]:
+        known = ", ".join(listed["snapshots"]) or "none"
+        raise CommandError(f"The container {listed['name']} has no snapshot {snapshot_name!r}. Its snapshots: {known}.")
+    return snapshot_volume_name(listed["name"], snapshot_name)
 
 
 def _scale(name: str, replicas: int) -> None:
@@ -267,15 +267,15 @@ def _scale(name: str, replicas: int) -> None:
     service.wait_until_settled(agents, status)
 
 
-def _set_running(found: dict[str, Any], running: bool) -> None:
-    _scale(found["name"], int(running))
-    print(f"{found['name']}: {'running' if running else 'stopped'}", flush=True)
+def _set_running(listed: dict[str, Any], running: bool) -> None:
+    _scale(listed["name"], int(running))
+    print(f"{listed['name']}: {'running' if running else 'stopped'}", flush=True)
 
 
 @contextmanager
-def _stopped(found: dict[str, Any]) -> Iterator[None]:
+def _stopped(listed: dict[str, Any]) -> Iterator[None]:
     """Stop a container during the block. If it was running, start it again even if the block fails."""
-    name = found["name"]
+    name = listed["name"]
     with volume_transfer.interrupt_on_termination():
         try:
             _scale(name, 0)
@@ -284,11 +284,11 @@ def _stopped(found: dict[str, Any]) -> Iterator[None]:
                 time.sleep(volume.RELEASE_POLL_S)
             yield
         except BaseException:
-            if found["started"]:
+            if listed["started"]:
                 connect.agents().post(f"{_path(name)}/scale", {"replicas": 1})
             raise
-    if found["started"]:
-        _set_running(found, True)
+    if listed["started"]:
+        _set_running(listed, True)
 
 
 def _copy(source: str, target: str, *, replace: bool) -> None:

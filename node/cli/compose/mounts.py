@@ -76,8 +76,8 @@ def volumes(value: Any, file: ComposeFile) -> Table:
 
 
 def _has_one_instance(file: ComposeFile) -> bool:
-    service = file.services[file.service]
-    deploy = table_of(service.get("deploy") or {})
+    service = file.declared
+    deploy = service["deploy"] if isinstance(service.get("deploy"), dict) else {}
     replicas = interpolate(deploy.get("replicas") or service.get("scale") or "1", file.variables)
     return str(replicas) in ("0", "1") and deploy.get("mode") != "global"
 

@@ -112,6 +112,7 @@ def read_compose(
         raise CommandError(f"{path}: Service {name!r} not found. The file defines {', '.join(original_names)}.")
     service = services[original_names[chosen]]
     file = ComposeFile(Path(path).parent, document, services, variables, str(original_names[chosen]), copy_directories)
+    file.declared.update(fields if isinstance(fields := entry[original_names[chosen]], dict) else {})
     options = _options(path, str(original_names[chosen]), entry[original_names[chosen]], file)
     options["job-label"] = [*labels_of(_aliases(services, str(original_names[chosen]))), *_restart(service)]
     conditions = {_dependency_condition(each, str(original_names[chosen])) for each in services.values()}

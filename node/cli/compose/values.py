@@ -51,6 +51,8 @@ class ComposeFile:
     ignored: list[str] = field(default_factory=list)
     """Descriptions of the fields that were ignored, for a warning."""
     warnings: list[str] = field(default_factory=list)
+    declared: Table = field(default_factory=dict)
+    """All fields of this service, without interpolation."""
 
 
 def table_of(value: Any) -> Table:

@@ -18,12 +18,12 @@ def related(specs: Sequence[JobSpec], volumes: Collection[str], name: str) -> tu
     names = {name}
     while True:
         using = [each for each in specs if not names.isdisjoint(each.files.personal_volumes)]
-        found = names.union(*(each.files.personal_volumes for each in using))
-        containers = set(map(container_of, found)) - {""}
-        found |= {each for each in volumes if container_of(each) in containers}
-        if found == names:
+        grown = names.union(*(each.files.personal_volumes for each in using))
+        containers = set(map(container_of, grown)) - {""}
+        grown |= {each for each in volumes if container_of(each) in containers}
+        if grown == names:
             return names, using
-        names = found
+        names = grown
 
 
 def candidates(

@@ -108,7 +108,9 @@ cancel hold release requeue freeze thaw schedule.pause schedule.resume schedule.
 service.rm site.rm site.sleep site.wake image.rm cordon uncordon drain reserve
 settings.set settings.load settings.remove registry.allow registry.login registry.rm token.create token.revoke
 keys.create keys.add keys.use keys.remove agent app.check node.restore node.repair node.shutdown slurm.install
-cluster.remove site.restart volume.rm volume.export volume.import
+cluster.remove site.restart volume.rm volume.export volume.import volume.move
+container.create container.start container.stop container.attach container.move container.snapshot
+container.restore container.rm
 lab.up lab.down lab.start lab.kill lab.cut lab.heal sim.world sim.snapshot sim.model.lublin sim.model.services
 """
 """The commands that need no `--json`. They relay output, print a single word or file, or only confirm an action."""

@@ -53,6 +53,11 @@ def test_name_external_and_subpath_select_the_volume(
     assert warning in result.err if warning else "volumes.data" not in result.err
 
 
+def test_anonymous_volume_of_a_single_instance_is_created(deploy: Deploy) -> None:
+    _, (body,) = deploy("volumes: [/data]")
+    assert [each["target"] for each in body["files"]["volumes"]] == ["/data"]
+
+
 def test_a_missing_external_volume_stops_the_deploy_before_the_first_service(deploy: Deploy) -> None:
     rest = "  db: {image: x, depends_on: [web], volumes: ['data:/d']}\nvolumes: {data: {external: true}}"
     result, sent = deploy("", rest)

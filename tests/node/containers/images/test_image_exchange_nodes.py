@@ -81,13 +81,14 @@ async def test_image_resolves_by_every_docker_reference_form(cluster: Cluster) -
             await node.digest_of(name)
 
 
-async def test_image_stop_signal_propagates_to_every_node(cluster: Cluster) -> None:
+async def test_image_stop_signal_and_volumes_propagate_to_every_node(cluster: Cluster) -> None:
     async def archive() -> AsyncIterator[bytes]:
-        yield docker_archive([tar(entry("bin/web", b"web"))], StopSignal="SIGQUIT")
+        yield docker_archive([tar(entry("bin/web", b"web"))], StopSignal="SIGQUIT", Volumes={"/data/": {}})
 
     image = await cluster.nodes["n1"].put("web", "1", archive())
     assert cluster.nodes["n3"].stop_signal(f"{await cluster.put('n1')};{image.digest}") == "QUIT"
     assert [each.stop_signal for each in cluster.nodes["n1"].list()] == ["", "QUIT"]
+    assert await cluster.nodes["n3"].volumes(image.digest) == ["/data"]
 
 
 async def test_node_that_missed_name_update_catches_up_on_sync_or_lookup(cluster: Cluster) -> None:

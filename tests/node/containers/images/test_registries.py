@@ -44,7 +44,9 @@ from tests.node.shell import Wire
 
 pytestmark = pytest.mark.skipif(PROGRAM is None, reason="needs docker-registry (tools/prepare-host test)")
 LAYERS = [tar(entry("bin/sh", os.urandom(3_000_000))), tar(entry("srv/version", b"1"))]
-CONFIG = configuration(LAYERS, Cmd=["/bin/sh"], StopSignal="SIGQUIT", Healthcheck={"Test": ["CMD", "look"]})
+CONFIG = configuration(
+    LAYERS, Cmd=["/bin/sh"], StopSignal="SIGQUIT", Healthcheck={"Test": ["CMD", "look"]}, Volumes={"/data": {}}
+)
 NEXT = [LAYERS[0], tar(entry("srv/version", b"2"))]
 RING = KeyRing(b"k" * 32)
 
@@ -128,6 +130,14 @@ async def test_one_node_pulls_and_others_fetch_from_it(tmp_path: Path, registry:
         await nodes["n2"].registries.forbid(registry.host)
         pulling = [node for node in nodes.values() if not node.images.store.metadata(stored.digest).fetched]
         assert [await node.images.garbage_collector.expendable(stored.digest) for node in pulling] == [False]
+
+
+async def test_volumes_are_read_without_pulling_layers(tmp_path: Path, registry: DockerRegistry) -> None:
+    async with cluster(tmp_path, "n1") as nodes:
+        await nodes["n1"].registries.allow(Registry(registry.host, plain_http=True), None)
+        images, before = nodes["n1"].images, len(registry.read_blobs())
+        assert await images.volumes(await images.digest_of(f"{registry.host}/team/app:1.2")) == ["/data"]
+        assert set(registry.read_blobs()[before:]) <= {digest(CONFIG)}
 
 
 async def test_tag_follows_registry_and_digest_stays_pinned(
