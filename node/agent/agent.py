@@ -400,8 +400,10 @@ class Agent:
 
         nursery.start_soon(base.events.run)
         nursery.start_soon(base.tokens.persist_forever)
-        nursery.start_soon(base.tokens.retry_forever)
-        nursery.start_soon(base.suspensions.retry)
+        for replicated in (base.tokens, base.images, base.registries):
+            nursery.start_soon(replicated.retry_forever)
+        for retry in (base.suspensions.retry, *base.volumes.retry_loops):
+            nursery.start_soon(retry)
         base.members.connect(parts.sites.on_member_event, lambda name: nursery.start_soon(on_peer_up, name))
         nursery.start_soon(base.members.homes.persist_forever)
         nursery.start_soon(base.volumes.run)

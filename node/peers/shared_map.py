@@ -15,12 +15,11 @@ import msgspec
 import trio
 
 from node.base import logs
-from node.base.errors import Busy, PeerError
 from node.base.host.durable_file import write_durably
 from node.base.host.errors import HostError
-from node.peers.rpc import Peers, call_all
+from node.peers.replication import Replication
+from node.peers.rpc import Peers
 
-SYNC_TIMEOUT_S = 2.0
 VERSION_MAX = 1 << 53
 
 log = logs.get("peers")
@@ -115,7 +114,7 @@ async def _ignore_merge(former: object, entry: object) -> None:
     """Do nothing. This is the default callback for merged entries."""
 
 
-class MapExchange(Generic[E]):
+class MapExchange(Replication, Generic[E]):
     """Synchronizes a `SharedMap` between nodes through one RPC method.
 
     `alive` returns the other reachable nodes. `on_merged` is called with the previous and the new entry for each merged
@@ -130,33 +129,15 @@ class MapExchange(Generic[E]):
         alive: Callable[[], Iterable[str]],
         on_merged: Callable[[E | None, E], Awaitable[None]] = _ignore_merge,
     ) -> None:
+        super().__init__(
+            method, peers, alive, lambda: encode(shared.entries()), lambda data: self.apply(shared.decode(data))
+        )
         self._map = shared
-        self._method = method
-        self._peers = peers
-        self._alive = alive
         self._on_merged = on_merged
-        peers.register(method, self._on_entries)
 
     async def broadcast(self, *entries: E) -> None:
         """Send entries to all live nodes, and merge the full maps that they return."""
-        await call_all(self._alive(), lambda node: self._exchange(node, entries))
-
-    async def sync_with(self, node: str) -> bool:
-        """Exchange all entries with a node that has joined. Return whether it responded."""
-        return await self._exchange(node, self._map.entries())
-
-    async def _exchange(self, node: str, entries: Iterable[E]) -> bool:
-        try:
-            response = await self._peers.call(node, self._method, encode(entries), SYNC_TIMEOUT_S)
-            await self.apply(self._map.decode(response))
-        except (PeerError, Busy, ValueError) as error:  # retried when the node next comes up
-            log.info("cannot synchronize replicated data with a node", data=self._method, node=node, why=str(error))
-            return False
-        return True
-
-    async def _on_entries(self, sender: str, payload: bytes) -> bytes:
-        await self.apply(self._map.decode(payload))
-        return encode(self._map.entries())
+        await self.send_to_all(encode(entries))
 
     async def apply(self, entries: Iterable[E]) -> None:
         """Merge the newer entries and persist them. A failed write is only logged."""

@@ -13,14 +13,12 @@ from typing import Annotated
 
 import msgspec
 
-from node.base.aligned_sleep import aligned_sleep
 from node.base.errors import DiskFull
-from node.peers.rpc import Peers, call_all
+from node.peers.rpc import Peers
 from node.peers.shared_map import VERSION_MAX, MapExchange, SharedMap
 from scheduler.model.events import SuspensionsChanged
 
 METHOD = "users.suspended"
-RETRY_S = 30.0
 
 
 class Suspension(msgspec.Struct, frozen=True):
@@ -49,8 +47,8 @@ class Suspensions:
     def __init__(self, path: Path, peers: Peers, alive: Callable[[], Sequence[str]]) -> None:
         self._map = SharedMap(path, _decode, lambda each: each.user, lambda each: (each.version, each.suspended))
         self._exchange = MapExchange(self._map, METHOD, peers, alive, self._on_entry)
-        self._alive = alive
-        self._unconfirmed: set[str] = set()
+        self.sync = self._exchange.sync_with
+        self.retry = self._exchange.retry_forever
         self._active: dict[str, Suspension] = {}
         self._listener: Callable[[SuspensionsChanged], None] = lambda event: None
         self._refresh()
@@ -81,24 +79,8 @@ class Suspensions:
             ) from None
         finally:
             self._refresh()
-        confirmed = await call_all(self._alive(), self.sync)
+        confirmed = await self._exchange.sync_with_all()
         return sorted(node for node in confirmed if not confirmed[node])
-
-    async def sync(self, node: str) -> bool:
-        """Exchange the list with a node, and return whether it responded. If it did not, `retry` repeats this."""
-        self._unconfirmed.discard(node)
-        confirmed = await self._exchange.sync_with(node)
-        if not confirmed:
-            self._unconfirmed.add(node)
-        return confirmed
-
-    async def retry(self) -> None:
-        """Repeat failed exchanges with reachable nodes until cancelled."""
-        while True:
-            await aligned_sleep(RETRY_S)
-            self._unconfirmed.intersection_update(self._alive())
-            if self._map.entries():
-                await call_all(tuple(self._unconfirmed), self.sync)
 
     async def _on_entry(self, _former: Suspension | None, _entry: Suspension) -> None:
         self._refresh()

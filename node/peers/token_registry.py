@@ -16,20 +16,17 @@ import msgspec
 import trio
 
 from node.base import logs
-from node.base.aligned_sleep import aligned_sleep
-from node.base.errors import Busy, DiskFull, PeerError
+from node.base.errors import DiskFull
 from node.base.host.durable_file import write_durably
 from node.base.host.set_aside import set_aside_if_damaged
 from node.base.security.tokens import Claims
-from node.peers.rpc import Peers, call_all
+from node.peers.replication import Replication
+from node.peers.rpc import Peers
 
 METHOD = "tokens.revoked"
-SYNC_TIMEOUT_S = 2.0
 SEEN_MAX = 10_000
 REVOKED_MAX = 100_000
 RETRY_S = 10.0
-NO_METHOD = "there is no method"
-"""The error text from nodes on the first release, which do not support revocation."""
 
 log = logs.get("tokens")
 
@@ -53,14 +50,13 @@ class TokenRegistry:
 
     def __init__(self, path: Path | None, peers: Peers, alive: Callable[[], Sequence[str]]) -> None:
         self._path = path
-        self._peers = peers
-        self._alive = alive
         self._seen: dict[str, SeenToken] = {}
         self._revoked: dict[str, int] = {}
         self._changed = trio.Event()
         self._writing = trio.Lock()
-        self._retry_nodes: set[str] = set()
-        """Nodes that did not respond and need a retry."""
+        self._replication = Replication(METHOD, peers, alive, lambda: _encode(self._revoked), self._on_revoked)
+        self.sync_with = self._replication.sync_with
+        self.retry_forever = self._replication.retry_forever
         self.revision = 0
         """A counter that increases whenever the set of revoked tokens changes."""
         if path is not None and path.exists():
@@ -72,7 +68,6 @@ class TokenRegistry:
                     "cannot read the revoked tokens; recovering them from other nodes", path=str(path), why=str(error)
                 )
                 set_aside_if_damaged(path, error)
-        peers.register(METHOD, self._on_revoked)
 
     def is_revoked(self, id_: str) -> bool:
         return id_ in self._revoked
@@ -100,39 +95,13 @@ class TokenRegistry:
         """
         self._merge({id_: expires_unix_s})
         failed = await self._write()
-        responses = await call_all(self._alive(), self.sync_with)
+        responses = await self._replication.sync_with_all()
         if failed and not any(responses.values()):
             raise DiskFull(
                 f"Token {id_} is revoked, but the revocation cannot be saved ({failed}). "
                 "The token becomes valid again if this agent restarts before the write succeeds."
             )
         return sorted(node for node, responded in responses.items() if not responded)
-
-    async def sync_with(self, node: str) -> bool:
-        """Exchange revocations with a node, and return whether it responded.
-
-        A failure is retried while the node is alive.
-        """
-        self._retry_nodes.discard(node)
-        try:
-            response = await self._peers.call(node, METHOD, _encode(self._revoked), SYNC_TIMEOUT_S)
-            self._merge(_decode_revoked(response))
-        except (PeerError, Busy, msgspec.DecodeError) as error:
-            if NO_METHOD not in str(error):
-                self._retry_nodes.add(node)
-            return False
-        return True
-
-    async def retry_forever(self) -> None:
-        """Periodically repeat failed exchanges of revoked tokens with live nodes, until cancelled.
-
-        Unreachable nodes are skipped, because they are synchronized when they come up again.
-        """
-        while True:
-            await aligned_sleep(RETRY_S)
-            self._retry_nodes.intersection_update(self._alive())
-            for node in tuple(self._retry_nodes):
-                await self.sync_with(node)
 
     async def persist_forever(self) -> None:
         """Save changes until cancelled, retrying failed writes."""
@@ -143,9 +112,8 @@ class TokenRegistry:
                 self._changed.set()
                 await trio.sleep(RETRY_S)
 
-    async def _on_revoked(self, _sender: str, payload: bytes) -> bytes:
+    async def _on_revoked(self, payload: bytes) -> None:
         self._merge(_decode_revoked(payload))
-        return _encode(self._revoked)
 
     def _merge(self, is_revoked: dict[str, int]) -> None:
         new = {id_: expires for id_, expires in is_revoked.items() if id_ not in self._revoked}

@@ -87,6 +87,7 @@ class ImageExchange:
         self._name_exchange = MapExchange(names, "image.names", peers, alive, self._on_name_changed)
         self.sync_with = self._name_exchange.sync_with
         """Synchronizes image names with a node that has joined."""
+        self.retry_forever = self._name_exchange.retry_forever
         peers.register("image.has", self._on_has)
         peers.register("image.read", self._on_read)
 

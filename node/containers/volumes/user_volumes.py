@@ -95,6 +95,7 @@ class UserVolumes:
         self._peers, self._alive = peers, alive
         self._registry_exchange = MapExchange(registry, SYNC_METHOD, peers, alive, self._on_merged)
         self._quota_exchange = MapExchange(quotas, SYNC_QUOTAS_METHOD, peers, alive)
+        self.retry_loops = (self._registry_exchange.retry_forever, self._quota_exchange.retry_forever)
         peers.register(MISSING_METHOD, self._on_missing)
         peers.register(ABSENT_METHOD, self._on_absent)
         peers.register(CLAIM_METHOD, self._on_claim)

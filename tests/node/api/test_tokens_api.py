@@ -12,7 +12,7 @@ import trio.testing
 from node.api.framework import auth
 from node.base.errors import DiskFull
 from node.base.security.tokens import Tokens, id_of
-from node.peers import token_registry
+from node.peers import replication, token_registry
 from node.peers.rpc import Peers, body_cipher
 from node.peers.token_registry import TokenRegistry
 
@@ -67,9 +67,9 @@ async def test_responses_never_contain_part_of_token(cluster) -> None:
 
 
 async def test_revocation_is_resent_to_unreachable_node(cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(token_registry, "RETRY_S", 0.01)
+    monkeypatch.setattr(replication, "RETRY_S", 0.01)
     register, unreachable = cluster["n1"].services.tokens, cluster["n3"].services.tokens
-    register._alive = lambda: ["n2", "n3"]  # calls are lost, but n3 is still a member
+    register._replication._alive = lambda: ["n2", "n3"]  # calls are lost, but n3 is still a member
     cluster.wire.cut.add("n3:8642")
     assert await register.revoke("3fa9c1000000", 2_000_000_000) == ["n3"]
     async with trio.open_nursery() as nursery:

@@ -24,6 +24,7 @@ class SharedRegistries:
         self._exchange = MapExchange(allowed, METHOD, peers, alive)
         self.sync_with = self._exchange.sync_with
         """Synchronizes the allowlist with a node that has joined."""
+        self.retry_forever = self._exchange.retry_forever
 
     def entries(self) -> Sequence[Registry]:
         return sorted((each for each in self._allowed.entries() if each.allowed), key=lambda each: each.host)
