@@ -81,6 +81,7 @@ def command() -> str:
 def lab(nodes: int, cpus: int, runtime: str) -> Iterator[Client]:
     """Start a lab, yield a client for its first node, and remove the lab afterwards."""
     os.environ.setdefault("FOFOCA_LAB", "bench")
+    os.environ.setdefault("FOFOCA_LAB_HA", "0")
     options = ["--nodes", str(nodes), "--cpu", str(cpus), "--memory", "8G", "--runtime", runtime]
     subprocess.run([command(), "lab", "up", *options], check=True, stdout=subprocess.DEVNULL)
     try:

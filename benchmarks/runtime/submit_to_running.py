@@ -56,7 +56,9 @@ def main() -> None:
 def agents(image: Path, network: str = "none") -> Iterator[Run]:
     """Start a three-node lab, and yield a function that submits a job to one node and runs it on another."""
     command = Path(shutil.which("fofoca") or ".venv/bin/fofoca")
-    subprocess.run([command, "lab", "up", "--nodes", "3", "--cpu", "4"], check=True, stdout=subprocess.DEVNULL)
+    subprocess.run(
+        [command, "lab", "up", "--nodes", "3", "--cpu", "4", "--no-ha"], check=True, stdout=subprocess.DEVNULL
+    )
     try:
         subprocess.run([command, "image", "import", "stamp", image], check=True, stdout=subprocess.DEVNULL)
         clients = threading.local()

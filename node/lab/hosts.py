@@ -65,6 +65,13 @@ def _runtime(plan: LabPlan, isolated: bool) -> str:
     return "lxc" if isolated and not lxc_problems() else "process"
 
 
+def has_etcd() -> bool:
+    """Return whether the agents will find etcd on this machine."""
+    from node.ledger.managed_etcd.etcd_process import EtcdProcess
+
+    return EtcdProcess.program() is not None
+
+
 def can_isolate() -> bool:
     """Return whether this process may create namespaces. In an unprivileged container even root may not."""
     probe = ["unshare", "--net", "--pid", "--mount", "--fork", "mount", "-t", "sysfs", "sysfs", "/sys"]

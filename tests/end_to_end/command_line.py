@@ -81,7 +81,8 @@ class CommandLine:
 
     def full_environment(self) -> dict[str, str]:
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("FOFOCA_")}
-        return {**inherited, "FOFOCA_LAB": self.lab, **self.environment}
+        # Starting etcd takes seconds, so only the tests of high availability request it.
+        return {**inherited, "FOFOCA_LAB": self.lab, "FOFOCA_LAB_HA": "0", **self.environment}
 
 
 def eventually(description: str, condition: Callable[[], Any], timeout_s: float = 30.0) -> Any:

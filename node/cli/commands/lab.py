@@ -15,6 +15,7 @@ from node.base.host.public_programs import PROGRAMS_DIRECTORY, is_public
 from node.base.notation.quantities import parse_cpu, parse_size
 from node.base.terminal.streams import unfiltered
 from node.cli import output
+from node.cli.commands.protection import HOSTS_MIN
 from node.cli.names import NODE
 from node.cli.progress import progress_line
 from node.command_support import connect
@@ -72,19 +73,25 @@ def lab() -> None:
     help="Application catalogue for the gateway (docs/guides/sites.md).  [default: only the demo application]",
 )  # fmt: skip
 @click.option(
-    "--protected",
-    is_flag=True,
-    help="Make the lab highly available, so that jobs survive the loss of any node. Requires etcd and three nodes.",
-)
+    "--ha/--no-ha", default=None, envvar="FOFOCA_LAB_HA",
+    help="Replicate the job records, so that jobs survive the loss of any node. FOFOCA_LAB_HA=0 also turns this off.  "
+    "[default: on with three or more nodes, if etcd is installed]",
+)  # fmt: skip
+@click.option("--protected", is_flag=True, help="Another name for --ha.")
 def up(
-    nodes: int, cpu: str, memory: str, runtime: str, overcommit: float | None, catalogue: str | None, protected: bool
-) -> None:
+    nodes: int, cpu: str, memory: str, runtime: str, overcommit: float | None, catalogue: str | None, ha: bool | None,
+    protected: bool,
+) -> None:  # fmt: skip
     """Start a lab and wait until all nodes can reach each other."""
     from node.gateway.proxy.catalogue import read_catalogue
     from node.lab import control
     from node.lab.configuration import NodeShape
-    from node.lab.hosts import LabPlan
+    from node.lab.hosts import LabPlan, has_etcd
 
+    context = click.get_current_context()
+    if protected and not ha and context.get_parameter_source("ha") is click.core.ParameterSource.COMMANDLINE:
+        raise click.UsageError("Cannot use --protected with --no-ha.", context)
+    protected = protected or (nodes >= HOSTS_MIN and has_etcd() if ha is None else ha)
     if catalogue is not None:
         read_catalogue(catalogue)
         catalogue = str(Path(catalogue).resolve())
@@ -92,7 +99,9 @@ def up(
     with progress_line(SLOW_S) as progress:
         started_lab = control.up(LabPlan(nodes, runtime, shape, protected=protected), progress)
     count = "1 node is up" if nodes == 1 else f"{nodes} nodes are up"
-    print(f"{count}. {description(started_lab)} Try: fofoca nodes")
+    print(f"{count}. {description(started_lab)} {'The lab is highly available. ' * protected}Try: fofoca nodes")
+    if ha is None and not protected and nodes >= HOSTS_MIN:
+        print("The lab is not highly available, because etcd is not installed (on Debian: etcd-server).")
 
 
 @lab.command(short_help="Stop the lab and remove all its data.")
