@@ -2,7 +2,9 @@
 
 Nodes whose clocks differ too much reject each other's calls, so a skewed node should accept no tasks. Every report
 carries its sender's wall-clock time. The largest group of clocks that agree is taken to be correct, and ties go to the
-group with the lowest node number. All nodes therefore reach the same verdict. No other decision depends on wall clocks.
+group with the lowest node number. All nodes therefore reach the same verdict.
+
+Schedules are the only other decisions that depend on wall clocks. They use `agrees`, which has no grace period.
 """
 
 from __future__ import annotations
@@ -50,6 +52,13 @@ class ClockCheck:
         if report.unix_s and self._wall is not None:
             self._peer_clocks[report.node] = _PeerClock(report.unix_s - self._wall.unix_s(now), report.number)
 
+    def agrees(self, now: float, unix_s: float) -> bool:
+        """Return whether the local wall-clock reading `unix_s` agrees with most other nodes.
+
+        This detects a jump at once, even before the next call of `measure`.
+        """
+        return self._wall is None or not self._offset_from_majority(unix_s - self._wall.unix_s(now))
+
     def forget(self, node: str) -> None:
         self._peer_clocks.pop(node, None)
 
@@ -77,11 +86,14 @@ class ClockCheck:
             self.offset_s = offset_s
         return was_set
 
-    def _offset_from_majority(self) -> int:
-        """Return this clock's offset from the largest group of agreeing clocks, or 0 if it belongs to that group."""
-        if all(abs(each.ahead_s) <= SKEW_MAX_S for each in self._peer_clocks.values()):
+    def _offset_from_majority(self, jump_s: float = 0.0) -> int:
+        """Return this clock's offset from the largest group of agreeing clocks, or 0 if it belongs to that group.
+
+        `jump_s` is how far the local clock has jumped since it was last measured.
+        """
+        if all(abs(each.ahead_s - jump_s) <= SKEW_MAX_S for each in self._peer_clocks.values()):
             return 0
-        clocks = sorted([_PeerClock(0.0, self._number), *self._peer_clocks.values()])
+        clocks = sorted([_PeerClock(jump_s, self._number), *self._peer_clocks.values()])
         groups, first = [], 0
         for last, clock in enumerate(clocks):
             while clock.ahead_s - clocks[first].ahead_s > SKEW_MAX_S:
@@ -90,5 +102,5 @@ class ClockCheck:
         size, _ = max(groups)
         largest = (clocks[first : first + size] for count, first in groups if count == size)
         group = min(largest, key=lambda each: min(clock.number for clock in each))
-        ahead_s = group[size // 2].ahead_s
+        ahead_s = group[size // 2].ahead_s - jump_s
         return 0 if abs(ahead_s) <= SKEW_MAX_S else -round(ahead_s)

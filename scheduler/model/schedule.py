@@ -67,11 +67,28 @@ class Schedule(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     source: str = ""
     """The original text of the schedule, if it was defined in another format."""
     paused_by_operator: bool = False
+    early: tuple[int, int] = (0, 0)
+    """The first and last scheduled time that were processed early, while the clocks were ahead. They do not run
+    again."""
+    unconfirmed: tuple[str, ...] = ()
+    """Unreachable nodes that may have started a run which is missing from `runs`."""
 
     @property
     def key(self) -> str:
         """The cluster-wide identifier, OWNER/NAME."""
         return f"{self.owner}/{self.name}"
+
+    def history_with(self, run: Run) -> tuple[Run, ...]:
+        """Return the history with `run` appended.
+
+        A full history drops its oldest entry, but retains the last two started runs while they are unfinished. The
+        overlap policy needs them, however many runs are skipped meanwhile.
+        """
+        runs = [*self.runs, run]
+        active = [each for each in [each for each in runs if each.job][-2:] if not each.state]
+        while len(runs) > RUN_HISTORY_MAX:
+            runs.remove(next(each for each in runs if each not in active))
+        return tuple(runs)
 
 
 class ScheduleEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):

@@ -5,7 +5,10 @@ run, the controller requests a vote on that scheduled time from all nodes and ne
 
 A node votes for only one controller per scheduled time, persists the vote, and never votes on an earlier time
 afterwards. No scheduled time therefore gets two runs, even across a partition or a failover. Without a quorum, the run
-waits. Votes also list the runs that are still active, whichever home node they have.
+waits. Votes also list the runs that are still active, whichever home node they have. A run whose home node
+does not vote may still be active, so the next run is skipped.
+
+A node whose clock disagrees with the majority neither votes nor controls. See also `clock_jumps.py`.
 """
 
 from __future__ import annotations
@@ -25,10 +28,10 @@ from scheduler.executor.executor import Executor
 from scheduler.home.jobs import Job
 from scheduler.model.errors import SchedulerError
 from scheduler.model.events import SubmitJob
+from scheduler.model.job_id import home_number
 from scheduler.model.messages import BATCH_MAX, VoteRequest, VoteResponse
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 from scheduler.model.schedule import (
-    RUN_HISTORY_MAX,
     Missed,
     Overlap,
     Run,
@@ -37,6 +40,7 @@ from scheduler.model.schedule import (
     run_key,
 )
 from scheduler.model.spec.queueing import After, Dependency
+from scheduler.schedules.clock_jumps import is_ahead, rewind
 from scheduler.schedules.times import ScheduleTimes
 from scheduler.services.definitions import SCHEDULE_KIND, Definitions
 from scheduler.settings.shared import Component, Shared
@@ -47,9 +51,8 @@ RECHECK_S = 60.0
 """Interval at which the next scheduled time is recomputed, because the wall clock may be adjusted."""
 LATE_S = 60.0
 """A run that could not start within this time has missed its scheduled time."""
-CLOCK_ERROR_S = 86_400.0
-"""A recorded time that is this far in the future must have come from a wrong clock."""
 ROUNDS_MAX = 4
+UNCONFIRMED_MAX = 16
 STARTUP_DELAY_S = 0.5
 """Delay after startup in which a home node with a damaged ledger learns which job IDs it may issue."""
 
@@ -138,10 +141,10 @@ class ScheduleController(Component):
         """Approve or refuse the request of the node `controller` to start a schedule's due run.
 
         The response also lists the schedule's unfinished runs. No response is sent if the schedule is unknown here, or
-        if the run's time is too far ahead of the local clock.
+        if the run's time is too far ahead of the local clock, or if that clock is wrong.
         """
         key = request.schedule
-        if key in self._votes and request.unix_s < self._wall.unix_s(fx.now) + LATE_S:
+        if key in self._votes and request.unix_s < self._wall.unix_s(fx.now) + LATE_S and self._clock_agrees(fx):
             granted = self._vote(fx, key, Vote(request.unix_s, controller))
             fx.send(controller, VoteResponse(key, request.unix_s, granted, self._active_runs(key)))
 
@@ -248,8 +251,10 @@ class ScheduleController(Component):
         Return False if this node has already voted for another controller or on a later run.
         """
         old = self._votes.get(key)
-        if old is not None and old.unix_s > self._wall.unix_s(fx.now) + CLOCK_ERROR_S:
-            old = None
+        schedule, unix_s = self.definitions.get(key), self._wall.unix_s(fx.now)
+        if old and schedule and is_ahead(old.unix_s, unix_s) and not is_ahead(schedule.done, unix_s):
+            # The vote was cast while the clock was ahead. The schedule itself records the times that ran early.
+            old = Vote(max(schedule.done, int(unix_s - LATE_S)))
         if old is not None and old != vote and (old.unix_s, bool(vote.node)) >= (vote.unix_s, True):
             return False
         if old != vote:
@@ -263,6 +268,10 @@ class ScheduleController(Component):
             self._ballots.pop(key, None)
             if self._votes.pop(key, None) is not None:
                 fx.delete(META, VOTE + key)
+            return
+        if not self._clock_agrees(fx):
+            self._ballots.pop(key, None)
+            self._timers.set(("schedule", key), fx.now + VOTE_RETRY_S)
             return
         if key not in self._votes:
             # This node may have voted on earlier times and lost its ledger since.
@@ -283,6 +292,9 @@ class ScheduleController(Component):
             self._ballots.pop(key, None)
             self.definitions.schedule_failover(fx, schedule)
 
+    def _clock_agrees(self, fx: Effects) -> bool:
+        return self._executor.reporter.clock_check.agrees(fx.now, self._wall.unix_s(fx.now))
+
     def _with_final_state(self, run: Run) -> Run:
         """Return a run with its final state filled in, if it is a finished job whose home is this node."""
         job = self._jobs.get(run.job) if run.job and not run.state else None
@@ -294,8 +306,12 @@ class ScheduleController(Component):
         A run that is too late is recorded as skipped if the schedule does not catch up on missed runs.
         """
         key, times = schedule.key, ScheduleTimes(schedule.every, schedule.timezone, schedule.born)
-        # Ignore a `done` time that a badly wrong clock recorded.
-        scheduled_time = times.last(unix_s, schedule.done if schedule.done < unix_s + CLOCK_ERROR_S else 0)
+        if (rewound := rewind(schedule, unix_s)) is not None:
+            text = f"continues after a clock correction; it had already reached {format_time(schedule.done)}"
+            self.emit_event(fx, schedule, NoticeKind.SCHEDULE_CHANGED, text)
+            self.definitions.write(fx, key, rewound, status_only=True)
+            return
+        scheduled_time = times.last(unix_s, schedule.done)
         if scheduled_time and fx.now < self._settled_s:
             self._timers.set(("schedule", key), self._settled_s)
         elif not scheduled_time:
@@ -303,6 +319,10 @@ class ScheduleController(Component):
             if following := times.next(unix_s):
                 at_s = self._wall.to_monotonic(following) + 0.001
                 self._timers.set(("schedule", key), min(at_s, fx.now + RECHECK_S))
+        elif schedule.early[0] <= scheduled_time <= schedule.early[1]:
+            self._record_outcome(
+                fx, schedule, Run(scheduled_time, why="it was due earlier, when the clocks were ahead")
+            )
         elif schedule.missed is Missed.NONE and unix_s > scheduled_time + LATE_S:
             self._record_outcome(fx, schedule, Run(scheduled_time, why="no node could start it in time"))
         else:
@@ -328,16 +348,30 @@ class ScheduleController(Component):
         needed = voters // 2 + 1
         granted = sum(ballot.votes.values())
         if not ballot.votes[me] or len(ballot.votes) - granted > voters - needed:
-            self._record_outcome(
-                fx, schedule, Run(scheduled_time, why="an unreachable node may already have started it")
-            )
+            absent = tuple(node.name for node in self._view.nodes() if not node.alive)[:UNCONFIRMED_MAX]
+            skipped = Run(scheduled_time, why="an unreachable node may already have started it")
+            self._record_outcome(fx, replace(schedule, unconfirmed=absent), skipped)
         elif granted >= needed and (not silent or fx.now >= ballot.started_s + VOTE_RETRY_S):
             self._vote(fx, key, Vote(scheduled_time))
-            self._record_outcome(
-                fx, schedule, self.start(fx, schedule, scheduled_time, (*ballot.jobs, *self._active_runs(key)))
-            )
+            self._start_approved(fx, schedule, ballot)
         else:
             self._timers.set(("schedule", key), ballot.next_request_s)
+
+    def _start_approved(self, fx: Effects, schedule: Schedule, ballot: Ballot) -> None:
+        """Start a run that a majority has approved, unless an earlier run may be active on a node that did not vote."""
+        legacy = self.definitions.legacy_nodes(fx.now)
+        silent = {each.name: each.number for each in self._view.nodes() if each.name not in ballot.votes}
+        silent = {name: number for name, number in silent.items() if name not in legacy}
+        schedule = replace(schedule, unconfirmed=tuple(each for each in schedule.unconfirmed if each in silent))
+        running = dict.fromkeys((*ballot.jobs, *self._active_runs(schedule.key)))
+        reasons = [f"{node} is unreachable and may have started an earlier run" for node in schedule.unconfirmed]
+        for job in (each.job for each in schedule.runs if each.job and not each.state):
+            by_number = (name for name, number in silent.items() if number == home_number(job))
+            home = self._view.home_of(job) or next(by_number, "")
+            if home in silent and (job not in running or schedule.overlap is Overlap.REPLACE):
+                reasons.append(f"job {job} may still be running, and its home node {home} is unreachable")
+        run = Run(ballot.unix_s, why=reasons[-1]) if reasons else self.start(fx, schedule, ballot.unix_s, running)
+        self._record_outcome(fx, schedule, run)
 
     def _voters(self, now: float) -> int:
         """Return the number of nodes of which a majority must approve the start of a scheduled run.
@@ -355,7 +389,7 @@ class ScheduleController(Component):
             text = f"skipped the run at {format_time(run.unix_s)}"
             self.emit_event(fx, schedule, NoticeKind.SCHEDULE_SKIPPED, format_notice_text(text, run.why))
         self._ballots.pop(schedule.key, None)
-        runs = (*schedule.runs, run)[-RUN_HISTORY_MAX:]
+        runs = schedule.history_with(run)
         self.definitions.write(fx, schedule.key, replace(schedule, done=run.unix_s, runs=runs), status_only=True)
 
     @staticmethod

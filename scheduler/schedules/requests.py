@@ -16,9 +16,10 @@ from scheduler.model.errors import OperationNotAllowed, OperatorRequired
 from scheduler.model.events import ControlSchedule, ScheduleStep, SetSchedule, SubmitJob
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.notice import NoticeKind
-from scheduler.model.schedule import RUN_HISTORY_MAX, Schedule, ScheduleView
+from scheduler.model.schedule import Schedule, ScheduleView
 from scheduler.model.spec.part import require
 from scheduler.model.validate import validate
+from scheduler.schedules.clock_jumps import is_ahead
 from scheduler.schedules.controller import ScheduleController
 from scheduler.schedules.times import ScheduleTimes, canonical
 from scheduler.settings.job_policy import OWNER_SUSPENDED
@@ -70,6 +71,8 @@ class ScheduleRequests(Component):
             keeper=old.keeper if old is not None else self._me,
             done=max(unix_s, old.done if old is not None else 0),
             runs=old.runs if old is not None else (),
+            early=old.early if old is not None else (0, 0),
+            unconfirmed=old.unconfirmed if old is not None else (),
         )
         require(
             new.spec.kind is JobKind.BATCH,
@@ -103,7 +106,7 @@ class ScheduleRequests(Component):
                 run = self._controller.start_manually(fx, schedule, int(event.unix_s))
                 if not run.job:
                     raise OperationNotAllowed(f"Cannot run schedule {schedule.name}: {run.why.removesuffix('.')}.")
-                new = replace(schedule, runs=(*schedule.runs, run)[-RUN_HISTORY_MAX:])
+                new = replace(schedule, runs=schedule.history_with(run))
             case ScheduleStep.REMOVE:
                 view = self.view(event.key, event.unix_s)
                 self._definitions.write(fx, event.key, None, VERSIONS_AHEAD)
@@ -129,6 +132,11 @@ class ScheduleRequests(Component):
         if schedule.paused:
             return ScheduleView(schedule, 0, "only an operator can resume it" if schedule.paused_by_operator else "")
         times = ScheduleTimes(schedule.every, schedule.timezone, schedule.born)
+        if is_ahead(schedule.done, unix_s):
+            activity = (
+                f"the clocks were set back, and the runs up to {format_time(schedule.done)} were already processed"
+            )
+            return ScheduleView(schedule, times.next(schedule.done), activity)
         due = times.last(unix_s - LATE_S, schedule.done)
         activity = f"the run at {format_time(due)} is waiting until a majority of the nodes is reachable" if due else ""
         return ScheduleView(schedule, times.next(unix_s), activity)

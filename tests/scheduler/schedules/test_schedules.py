@@ -71,7 +71,8 @@ def test_one_job_runs_per_scheduled_time_and_all_nodes_see_its_result():
 def test_failed_controller_is_replaced_without_duplicate_runs():
     cluster = ScheduleCluster(lost_grace_s=5)
     controller = cluster.set(at="n2").schedule.keeper
-    cluster.run(12)
+    cluster.run(17)
+    assert cluster.show("n1").schedule.runs[0].state == State.SUCCEEDED
     cluster.world.hosts[controller].lose_power()
     cluster.run(60)
     shown = cluster.show("n1").schedule
@@ -225,6 +226,47 @@ def test_controller_with_wrong_clock_is_replaced():
     assert run_times[-1] <= cluster.world.hosts["n2"].unix()
     cluster.run(100)
     assert cluster.run_times()[-1] > cluster.world.hosts["n2"].unix() - 11
+
+
+@pytest.mark.parametrize("wrong", [("n1",), ("n1", "n2", "n3")])
+def test_schedule_continues_after_clocks_were_two_hours_ahead(wrong):
+    cluster = ScheduleCluster()
+    cluster.set(at="n1")
+    cluster.run(12)
+    for offset_s, duration_s in ((7200.0, 25), (0.0, 60)):
+        for name in wrong:
+            cluster.world.hosts[name].set_clock(offset_s)
+        cluster.run(duration_s)
+    now, run_times = cluster.world.hosts["n2"].unix(), cluster.run_times()
+    assert len(set(run_times)) == len(run_times)
+    assert len([each for each in run_times if now - 31 < each <= now]) >= 3
+    assert (run_times[-1] > now) == (len(wrong) == 3)
+
+
+def test_time_that_ran_while_the_clock_was_ahead_is_skipped_later():
+    cluster = ScheduleCluster(nodes=1)
+    first = cluster.set("100s").next_unix_s
+    cluster.world.hosts["n1"].set_clock(310.0)
+    cluster.run(70)
+    cluster.world.hosts["n1"].set_clock(0.0)
+    cluster.run(350)
+    assert cluster.run_times() == [first + 100 * number for number in range(4)]
+    assert [each.unix_s for each in cluster.show().schedule.runs if "clocks were ahead" in each.why] == [first + 200]
+
+
+@pytest.mark.parametrize("overlap", list(Overlap))
+def test_no_run_starts_while_an_earlier_run_and_its_home_are_unreachable(overlap):
+    cluster = ScheduleCluster(run_mean_s=1e9, lost_grace_s=5)
+    for name in ("n2", "n3"):
+        cluster.world.hosts[name].post(SetAccepting(accepting=False))
+    cluster.set(at="n1", overlap=overlap)
+    cluster.run(12)
+    (run,) = cluster.show().schedule.runs
+    cluster.world.injector.inject(Fault(0, "partition", ("n1",), 200.0))
+    cluster.run(150)  # More runs are skipped than the history holds.
+    assert cluster.run_times() == [run.unix_s]
+    reason = cluster.show("n2").schedule.runs[-1].why
+    assert reason == f"job {run.job} may still be running, and its home node n1 is unreachable"
 
 
 def test_schedule_continues_after_clock_was_years_ahead():
