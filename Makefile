@@ -17,7 +17,7 @@ PROCESS_TESTS := tests/end_to_end tests/upgrade tests/node/lab tests/node/agent/
 	tests/node/containers/allocations tests/node/containers/runtime tests/node/contract/test_runtime_contract.py \
 	tests/node/ledger/test_etcd_ledger.py tests/node/ledger/test_record_migration.py
 
-.PHONY: setup demo test test-fast test-references host-for-tests test-guest test-system-container check docs requirements deb clean
+.PHONY: setup demo test test-fast test-references host-for-tests test-guest test-system-container check docs requirements deb check-debian-upgrade clean
 
 setup: $(STAMP)
 	@tools/prepare-host
@@ -72,6 +72,10 @@ requirements: setup
 # Build a package for the running Debian or Ubuntu release, in dist/.
 deb: setup
 	@tools/make-deb
+
+# Upgrade a temporary Debian 12 with a running cluster to Debian 13. Requires root, and takes several minutes.
+check-debian-upgrade:
+	@tools/fresh-debian tools/check-debian-upgrade --in-temporary-system
 
 clean:
 	rm -rf $(VENV) build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis

@@ -415,6 +415,7 @@ class Agent:
             parts.driver.machine.parts.schedules.needs_image, parts.driver.machine.parts.service_requests.needs_image
         )
         nursery.start_soon(base.images.garbage_collector.run)
+        nursery.start_soon(self._assembly.image_replicas(base, parts).run)
         if base.images.pulls is not None:
             nursery.start_soon(base.images.pulls.run)
         if base.key_rotation is not None:

@@ -12,11 +12,13 @@ from typing import TYPE_CHECKING
 import trio
 
 from node.agent.containers import NodeContainers
+from node.agent.data_directory import DataDirectory
 from node.agent.parts import BaseParts, SchedulerParts
 from node.api.framework.auth import Authenticator
 from node.api.framework.http_server import Load
 from node.api.framework.server import ListenConfig
 from node.api.framework.services import RequestLimits, Services
+from node.backup.collector import BackupCollector
 from node.base.config.agent import AgentConfig
 from node.base.host.mounts.volumes import HOMES, read_roots
 from node.base.security.tokens import Claims
@@ -87,6 +89,7 @@ def services(
         events=base.events,
         load=parts.load,
         backups=base.backups,
+        collector=None if base.protection is None else _collector(config, base, location),
         exec_sessions=parts.exec_sessions,
         sites=parts.sites.directory,
         services=parts.services.control,
@@ -140,6 +143,10 @@ def listening(config: AgentConfig, containers: NodeContainers, tls: SSLContext |
         stall_timeout_s=api.stall_timeout_s,
         tls=tls,
     )
+
+
+def _collector(config: AgentConfig, base: BaseParts, location: RecordLocator) -> BackupCollector:
+    return BackupCollector(config, DataDirectory(config.data_dir).replicated_files, location, base.peers, base.backups)
 
 
 def _invitations(config: AgentConfig, gossip: GossipService) -> Invitations | None:

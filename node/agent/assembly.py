@@ -57,6 +57,7 @@ from node.driver.disk_space import DiskSpace, NewWorkCheck
 from node.driver.driver import SchedulerDriver
 from node.driver.home_registry import HomeRegistry
 from node.driver.home_service import HomeService
+from node.driver.image_replicas import ImageReplicas
 from node.driver.load_history import LoadHistory
 from node.driver.members import Members
 from node.driver.outbox import Outbox
@@ -78,6 +79,8 @@ from node.peers.suspensions import Suspensions
 from node.peers.token_registry import TokenRegistry
 from scheduler import Scheduler, SchedulerConfig
 from scheduler.home.artifacts import needed_archives
+from scheduler.needed_images import needed_images
+from scheduler.placement import requirements
 
 LEFT_GRACE_S = 600.0
 
@@ -135,7 +138,7 @@ class Assembly:
         if not self._failover_host:
             member_events = MemberEvents(events.local.emit)
             gossip.subscribe(member_events.on_member, member_events.on_state)
-        allowed = AllowedRegistries(self._directory.root / "registries", SecretBox(gossip.key_ring, REGISTRIES))
+        allowed = AllowedRegistries(self._directory.registries, SecretBox(gossip.key_ring, REGISTRIES))
         client = RegistryClient(allowed, self._name)
         volumes = UserVolumes(
             VolumeRegistry(self._directory.volume_registry),
@@ -313,6 +316,20 @@ class Assembly:
         nursery.start_soon(files.run)
         nursery.start_soon(files.renew_forever, lambda: needed_archives(machine.parts.home.jobs))
         return files
+
+    def image_replicas(self, base: BaseParts, parts: SchedulerParts) -> ImageReplicas:
+        """Return the component that maintains second copies of the images that this node's work needs."""
+        components = parts.driver.machine.parts
+
+        def hosts() -> list[str]:
+            return [
+                node.name
+                for node in components.view.nodes()
+                if node.alive and not requirements.failover_host(node.report)
+            ]
+
+        holders = partial(base.images.holders, local_node=self._name)
+        return ImageReplicas(partial(needed_images, components), hosts, holders, parts.sites.copies.request_copy)
 
     def _scheduler_config(self) -> SchedulerConfig:
         settings, resources = self._config.scheduler, self._config.resources

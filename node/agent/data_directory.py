@@ -49,6 +49,8 @@ class DataDirectory:
         """Tokens that were used or revoked (node.peers.token_registry)."""
         self.suspensions = root / "suspensions"
         """The list of suspended users (node.peers.suspensions)."""
+        self.registries = root / "registries"
+        """The allowed registries (node.containers.images.registry.allowed)."""
         self.images = root / "images"
         """The image store (node.containers.images)."""
         self.files = root / "files"
@@ -61,6 +63,11 @@ class DataDirectory:
         """The id of the host boot in which the other files were last written (node.base.host.boot)."""
         self.run = root / "run"
         """Sockets and other files that need not survive a reboot."""
+
+    @property
+    def replicated_files(self) -> list[Path]:
+        """The files that are the same on all nodes, and that a cluster backup includes."""
+        return [self.tokens, self.suspensions, self.registries, self.volume_registry, self.volume_quotas, self.homes]
 
     @property
     def was_used(self) -> bool:

@@ -52,8 +52,8 @@ class NodeSites:
         self.config = config.door
         self.metrics = GatewayMetrics()
         self.catalogue: Catalogue = read_catalogue(config.door.catalogue)
-        copies = ImageCopies(peers, driver.machine.controller_nodes, fetch, nursery)
-        self.local_sites = LocalSites(driver, peers, nursery, copy=copies.ensure_copy)
+        self.copies = ImageCopies(peers, driver.machine.controller_nodes, fetch, nursery, config.node_name)
+        self.local_sites = LocalSites(driver, peers, nursery, copy=self.copies.ensure_copy)
         self.call_handlers = SiteCallHandlers(
             driver, peers, self.local_sites, home.resolve_site_spec, sessions.set_frozen, demand
         )

@@ -83,11 +83,23 @@ def repair(path: Path, node: str, *, used: bool, accept_loss: bool) -> Repair:
             if not accept_loss:
                 return Repair(reason, salvaged.rows, salvaged.lost)
             new = copy.with_name("new.db")
-            with closing(database_file.connect(new)) as connection:
-                puts = [Put(table, key, value) for table, rows in salvaged.rows.items() for key, value in rows.items()]
-                database_file.write_batch(connection, puts, 1, synced=True)
-                database_file.mark_origin(connection, origin("repair", node))
+            _write_rows(new, salvaged.rows, origin("repair", node))
             return Repair(reason, salvaged.rows, salvaged.lost, _install(path, new, lock))
+
+
+def create(path: Path, rows: Content, rows_origin: LedgerOrigin) -> None:
+    """Replace this node's ledger with one that contains `rows`. May raise LedgerError."""
+    with closing(LedgerLock(path)) as lock, _temporary_copy(path, path.parent) as copy:
+        new = copy.with_name("new.db")
+        _write_rows(new, rows, rows_origin)
+        _install(path, new, lock)
+
+
+def _write_rows(new: Path, content: Content, rows_origin: LedgerOrigin) -> None:
+    with closing(database_file.connect(new)) as connection:
+        puts = [Put(table, key, value) for table, rows in content.items() for key, value in rows.items()]
+        database_file.write_batch(connection, puts, 1, synced=True)
+        database_file.mark_origin(connection, rows_origin)
 
 
 def _damage(path: Path, watermark: Watermark | None, used: bool) -> str:

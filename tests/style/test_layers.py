@@ -26,8 +26,8 @@ ORDER = {
         < schedules < .""",
     "cluster": ".",
     "sim": ". < gossip < replay < traces < results < faults < agents < planning",
-    "node": """base < peers < ledger | containers < driver < gateway < api < agent < lab < command_support < slurm
-        < cli""",
+    "node": """base < peers < ledger | containers < driver < backup | gateway < api < agent < lab < command_support
+        < slurm < cli""",
     "node/base": ". < terminal < notation < http < client < host < security < config",
     "node/peers": "joining | events",
     "node/ledger": "sqlite | etcd < managed_etcd",

@@ -220,7 +220,6 @@ async def backup(context: RequestContext) -> Response:
     backups = services.backups()
     if backups is None:
         raise Conflict(
-            f"Cannot back up the ledger of {services.node}: it is stored in etcd. Use `etcdctl snapshot save`, as "
-            "described in docs/operations/backup.md."
+            f"Cannot back up the ledger of {services.node}: it is stored in etcd. Use `fofoca cluster backup`."
         )
     return StreamingResponse(await backups.make(), media_type="application/vnd.sqlite3")

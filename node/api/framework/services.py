@@ -28,6 +28,7 @@ from node.peers.token_registry import TokenRegistry
 from scheduler.model.job import JobSpec
 
 if TYPE_CHECKING:
+    from node.backup.collector import BackupCollector
     from node.containers.allocations.sessions.exec_sessions import ExecSessions
     from node.containers.allocations.task_logs.log_reading import LogReader
     from node.containers.files.exchange import FileExchange
@@ -119,6 +120,7 @@ class Services:
     recorded: RecordedHomes | None = None
     tokens: TokenRegistry | None = None
     backups: Callable[[], LedgerBackups | None] = lambda: None
+    collector: BackupCollector | None = None
     applications: Catalogue = field(default_factory=Catalogue)
     bounds: RequestLimits = RequestLimits()
     address: str = ""

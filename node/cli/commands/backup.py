@@ -39,8 +39,8 @@ def backup(path: Path, as_json: bool) -> None:
     The backup contains the jobs submitted through this node, and the cluster settings except volume quotas.
     Only administrators can create one, because it includes the command and environment of every job.
 
-    A highly available (HA) cluster stores its ledgers in etcd and refuses this command. For such a cluster, see
-    docs/operations/backup.md.
+    A highly available (HA) cluster stores its ledgers in etcd and refuses this command. To back up a whole cluster,
+    with or without HA, use `fofoca cluster backup`.
     """
     from node.ledger.replacement import read_backup
 
@@ -71,8 +71,8 @@ def restore(path: Path, config: Path | None) -> None:
     Jobs submitted after the backup are lost, and tasks that finished after the backup may run again. The previous
     ledger is saved next to the new one.
 
-    A highly available (HA) cluster stores its ledgers in etcd and refuses this command. For such a cluster, see
-    docs/operations/backup.md.
+    A highly available (HA) cluster stores its ledgers in etcd and refuses this command. To restore a whole cluster,
+    with or without HA, use `fofoca cluster restore`.
     """
     from node.agent.data_directory import DataDirectory
     from node.ledger import replacement
@@ -80,7 +80,7 @@ def restore(path: Path, config: Path | None) -> None:
     settings = load_local_config(config)
     if settings.ledger.kind == "etcd":
         raise CommandError(
-            f"Cannot restore the ledger of {settings.node_name}: it is stored in etcd. Use `etcdctl snapshot restore`."
+            f"Cannot restore the ledger of {settings.node_name}: it is stored in etcd. Use `fofoca cluster restore`."
         )
     if _ledger_location(settings).etcd is not None:
         raise CommandError(

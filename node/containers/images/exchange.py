@@ -81,7 +81,7 @@ class ImageExchange:
         self._sources: dict[str, str] = {}
         self.settings = settings or ImagesSection()
         self.garbage_collector = ImageGarbageCollector(
-            store, names, self._holders, self._can_pull, self.settings.unnamed_keep_s
+            store, names, self._holders, self.can_pull, self.settings.unnamed_keep_s
         )
         self.pulls = ClusterPulls(store, client, peers, alive, self._name_pulled) if client is not None else None
         self._name_exchange = MapExchange(names, "image.names", peers, alive, self._on_name_changed)
@@ -359,7 +359,15 @@ class ImageExchange:
 
         return {node: size for node, size in (await call_all(self._alive(), query_size)).items() if size}
 
-    def _can_pull(self, digest: str) -> bool:
+    async def holders(self, digest: str, local_node: str) -> Sequence[str]:
+        """Return all reachable nodes that store an image, including this one under the name `local_node`."""
+        return [*await self._holders(digest), *([local_node] if self.store.resolve(digest) is not None else [])]
+
+    def imported_names(self) -> Sequence[str]:
+        """Return the names of the cluster's images that did not come from a registry."""
+        return sorted(entry.name for entry in self._names.entries() if entry.digest and not entry.registry_digest)
+
+    def can_pull(self, digest: str) -> bool:
         """Return whether the content is known to be available from an allowed registry."""
         names = [entry.name for entry in self._names.entries() if entry.digest == digest and entry.registry_digest]
         return self.pulls is not None and any(self.pulls.is_allowed(parse_image_name(each).name) for each in names)

@@ -31,7 +31,8 @@ _decode = msgspec.msgpack.Decoder(tuple[str, ...]).decode
 class ImageCopies:
     """Requests image copies from other nodes, and fetches the copies that they request, one at a time.
 
-    `fetch` downloads an image by digest unless it is already stored. It raises ImageError on failure.
+    `fetch` downloads an image by digest unless it is already stored. It raises ImageError on failure. `node` is the
+    name of this node.
     """
 
     def __init__(
@@ -40,7 +41,9 @@ class ImageCopies:
         controllers: Callable[[], list[str]],
         fetch: Callable[[str], Awaitable[object]],
         nursery: trio.Nursery,
+        node: str = "",
     ) -> None:
+        self._node = node
         self._peers = peers
         self._controllers = controllers
         self._fetch = fetch
@@ -60,11 +63,15 @@ class ImageCopies:
         self._seen[copy_key] = None
         if len(self._seen) > SEEN_MAX:
             self._seen.popitem(last=False)
-        self._nursery.start_soon(self._request_copy, *copy_key)
+        self._nursery.start_soon(self.request_copy, *copy_key)
 
-    async def _request_copy(self, image: str, node: str) -> None:
+    async def request_copy(self, image: str, node: str) -> None:
+        """Make a node, which can be this one, fetch an image stack in the background. A failure is only logged."""
         try:
-            await self._peers.call(node, calls.COPY, calls.encode(split_stack(image)), CALL_TIMEOUT_S)
+            if node == self._node:
+                self._nursery.start_soon(self._fetch_all, tuple(split_stack(image)))
+            else:
+                await self._peers.call(node, calls.COPY, calls.encode(split_stack(image)), CALL_TIMEOUT_S)
         except NodeError as error:
             self._seen.pop((image, node), None)
             log.debug("cannot request an image copy from a node", node=node, why=str(error))

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Iterable, Sequence
 
 import msgspec
 
@@ -53,13 +53,20 @@ async def read_record(etcd: EtcdClient, prefix: str) -> Content | None:
 
 async def read_rows(etcd: EtcdClient, prefix: str) -> tuple[Content, set[tuple[str, str]]]:
     """Return all rows under a prefix, and the set of rows that are split. May raise EtcdError or LedgerCorrupt."""
+    return assemble_rows(await scan(etcd, prefix, "parts/", "rows/"))  # "pending/" sorts between them
+
+
+def assemble_rows(
+    pairs: Iterable[tuple[bytes, bytes]], skip: Container[tuple[str, str]] = ()
+) -> tuple[dict[str, dict[str, bytes]], set[tuple[str, str]]]:
+    """Return the rows in a ledger's sorted keys, and the set of rows that are split. The rows in `skip` are omitted."""
     tables: dict[str, dict[str, bytes]] = {}
     parts: dict[tuple[str, str], list[bytes]] = {}
-    for name, stored in await scan(etcd, prefix, "parts/", "rows/"):  # "pending/" sorts between them
+    for name, stored in pairs:
         if name.startswith(b"parts/"):
             parts.setdefault(read_part_key(name), []).append(stored)
-        elif name.startswith(b"rows/"):
-            table, key = read_row_key(name)
+        elif name.startswith(b"rows/") and (row := read_row_key(name)) not in skip:
+            table, key = row
             tables.setdefault(table, {})[key] = _assemble_value(name, stored, parts.get((table, key), []))
     return tables, set(parts)
 

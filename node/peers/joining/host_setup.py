@@ -112,11 +112,20 @@ def write(path: Path, existing: AgentConfig, name: str | None, address: str, wel
         runtime=replace(existing.runtime, address_pool=welcome.address_pool),
         network=replace(existing.network, mode="routed" if welcome.routed else "nat"),
     )
-    for file in (key_file, path):
-        if file.exists():
-            file.replace(file.with_name(f"{file.name}.former"))
-    write_durably(key_file, welcome.keys.encode(), mode=0o600)
+    write_key(key_file, welcome.keys)
+    _save_former(path)
     write_durably(path, (HEADER + reference.to_toml(config)).encode(), mode=0o644)
+
+
+def write_key(path: Path, keys: str) -> None:
+    """Write the key file, and save the previous one. Raises OSError on failure."""
+    _save_former(path)
+    write_durably(path, keys.encode(), mode=0o600)
+
+
+def _save_former(path: Path) -> None:
+    if path.exists():
+        path.replace(path.with_name(f"{path.name}.former"))
 
 
 def has_service_manager() -> bool:

@@ -98,7 +98,7 @@ async def test_backup_requires_admin_and_local_ledger(cluster):
     async with cluster["n1"].client("ops", "operator") as client:
         problem(await client.get("/v1/node/backup"), 403, "not-permitted")
     async with cluster["n1"].client("root", "admin") as client:
-        assert "etcdctl snapshot save" in problem(await client.get("/v1/node/backup"), 409, "not-possible")["detail"]
+        assert "fofoca cluster backup" in problem(await client.get("/v1/node/backup"), 409, "not-possible")["detail"]
 
 
 async def test_gateway_role_cannot_list_jobs(cluster):

@@ -13,7 +13,7 @@ from node.base.config import agent as agent_config
 from node.base.errors import AgentUnreachable, InvalidValue
 from node.base.host.preflight import checks
 from node.base.security.keys import read_keys
-from node.cli.commands import cluster
+from node.cli.commands import host_start
 from node.peers.joining import host_setup
 from node.peers.joining.invitation import Invitation, Newcomer, Welcome
 
@@ -41,7 +41,7 @@ def welcoming(monkeypatch):
         return ApiResponse(200, {}, invitation.encrypt(welcome))
 
     monkeypatch.setattr(Agents, "post_bytes", respond)
-    monkeypatch.setattr(cluster, "_check_host", lambda former, force: None)
+    monkeypatch.setattr(host_start, "check_host", lambda former, force: None)
     monkeypatch.setattr(host_setup, "has_service_manager", lambda: False)
     return invitation, join_requests
 

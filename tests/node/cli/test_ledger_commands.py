@@ -44,11 +44,11 @@ def test_repair_of_node_that_never_ran_is_a_no_op(fofoca, tmp_path):
     assert (result.code, result.out) == (0, "The ledger of n1 is intact.\n")
 
 
-def test_restore_with_external_etcd_points_to_etcdctl(fofoca, tmp_path):
+def test_restore_with_external_etcd_points_to_cluster_restore(fofoca, tmp_path):
     etcd = '[ledger]\nkind = "etcd"\netcd_urls = ["http://127.0.0.1:1"]\n'
     result = fofoca("node", "restore", "x", "--config", str(config(tmp_path, etcd)))
     assert result.code == 2
-    assert "etcdctl snapshot restore" in result.err
+    assert "fofoca cluster restore" in result.err
 
 
 def test_restore_is_refused_in_ha_cluster(fofoca, tmp_path):

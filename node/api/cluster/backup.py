@@ -1,0 +1,83 @@
+"""Endpoints to back up the cluster, and to list the data that has only one copy."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+import trio
+from starlette.responses import Response
+
+from node.api.framework.forward import fan_out
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import MISSING, ResponseType, route
+from node.api.storage.images import list_images
+from node.backup import archive
+from node.base.errors import InvalidValue, NotFound
+
+DOWNLOAD_TIMEOUT_S = 60.0
+MEDIA_TYPE = "application/octet-stream"
+
+
+class BackupRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The encryption parameters of a backup, in hexadecimal. `fofoca cluster backup` derives them from a passphrase.
+
+    - `public_key`: the X25519 key for which the backup is encrypted.
+    - `salt`: the salt of the key derivation, which is stored in the file.
+    - `partial`: whether to omit the nodes whose job records cannot be read, instead of failing.
+    """
+
+    public_key: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]
+    salt: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
+    partial: bool = False
+
+
+class SingleCopyDocument(msgspec.Struct, frozen=True):
+    """A volume (named OWNER/NAME) or an image that is stored only on `node`."""
+
+    kind: Literal["volume", "image"]
+    name: str
+    node: str
+
+
+@route("POST /v1/cluster/backup", responses=(ResponseType(MEDIA_TYPE),), admins="back up the cluster")
+async def back_up(context: RequestContext, body: BackupRequest) -> Response:
+    """Return an encrypted backup of the cluster's job records, settings, services, schedules and keys."""
+    services = context.services
+    if services.collector is None:
+        raise NotFound("This agent only manages the jobs of a failed node. Send the request to a different node.")
+
+    async def download(node: str) -> bytes | None:
+        responses, _ = await fan_out(context, [node], get="/v1/node/backup", timeout_s=DOWNLOAD_TIMEOUT_S)
+        return responses[node].body if responses else None
+
+    place = services.protection.place if services.protection is not None else None
+    backup = await services.collector.collect(
+        {services.node, *(node.name for node in services.jobs.machine.nodes())},
+        download,
+        services.images.imported_names(),
+        partial=body.partial,
+        ha_disabled=place is not None and place.now.version > 0 and place.etcd is None,
+    )
+    recipient = archive.Recipient(bytes.fromhex(body.salt), bytes.fromhex(body.public_key))
+    try:
+        content = await trio.to_thread.run_sync(archive.encrypt, backup, recipient)
+    except ValueError:
+        raise InvalidValue("public_key", body.public_key, "Use an X25519 public key.") from None
+    return Response(content, media_type=MEDIA_TYPE)
+
+
+@route("GET /v1/cluster/single-copies", headers=MISSING)
+async def single_copies(context: RequestContext) -> list[SingleCopyDocument]:
+    """List the volumes and images that the loss of one host would destroy. Users see only their own volumes.
+
+    Copies of images on unreachable nodes are not counted. Images that can be pulled from a registry are omitted.
+    """
+    services, principal = context.services, context.principal
+    volumes = services.volumes.registry.of("" if principal.operator else principal.name)
+    found = [SingleCopyDocument("volume", each.key, each.node) for each in volumes]
+    for image in await list_images(context):
+        holders = [each.node for each in image.copies if each.percent == 100]
+        if len(holders) == 1 and image.name and not services.images.can_pull(image.digest):
+            found.append(SingleCopyDocument("image", f"{image.name}:{image.tag}", holders[0]))
+    return found

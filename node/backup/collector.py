@@ -1,0 +1,175 @@
+"""Collect a cluster's backup on one running agent.
+
+The ledgers in etcd are read at a single revision, whether or not their home nodes are reachable. Each other ledger is
+a snapshot that its home node sends in pieces.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import trio
+
+from node.backup.archive import ClusterBackup
+from node.backup.merge import REPLICATED_TABLES
+from node.base import logs
+from node.base.config.agent import AgentConfig
+from node.base.errors import Conflict, LedgerUnreachable, NodeError, PeerRefused
+from node.ledger.backups import LedgerBackups
+from node.ledger.home_record import RecordLocator
+from node.ledger.protocol import Content, LedgerError
+from node.peers.replication import NO_METHOD
+from node.peers.rpc import Peers, call_all
+from scheduler.core.records import SITES
+
+METHOD = "ledger.backup"
+FIRST, NEXT = b"first", b"next"
+CALL_TIMEOUT_S = 120.0
+ETCD_TIMEOUT_S = 300.0
+PARALLEL_MAX = 8
+
+Download = Callable[[str], Awaitable[bytes | None]]
+"""Returns the ledger file of a node on an earlier release, or None on failure."""
+
+log = logs.get("backup")
+
+
+class BackupCollector:
+    """Creates cluster backups, and sends this node's ledger to other nodes that create one.
+
+    `files` are the replicated files to include. `local` returns None while this node's ledger is in etcd.
+    """
+
+    def __init__(
+        self,
+        config: AgentConfig,
+        files: Sequence[Path],
+        locator: RecordLocator,
+        peers: Peers,
+        local: Callable[[], LedgerBackups | None],
+    ) -> None:
+        self._config = config
+        self._files = files
+        self._locator = locator
+        self._peers = peers
+        self._local = local
+        self._lock = trio.Lock()
+        self._downloads = trio.CapacityLimiter(PARALLEL_MAX)
+        self._streams: dict[str, AsyncGenerator[bytes, None]] = {}
+        """The snapshot that each requesting node is reading."""
+        peers.register(METHOD, self._on_read)
+
+    async def collect(
+        self, homes: Collection[str], download: Download, images: Sequence[str], *, partial: bool, ha_disabled: bool
+    ) -> ClusterBackup:
+        """Return a backup with the ledgers of `homes`, and of former home nodes that are still in etcd.
+
+        Raises Conflict if a ledger cannot be read and `partial` is false, and LedgerUnreachable if etcd fails.
+        """
+        config, unix_s = self._config, time.time()
+        async with self._lock:
+            ledgers = await self._read_etcd(homes)
+            results = await call_all(set(homes) - ledgers.keys(), lambda home: self._read_node(home, download))
+        failures = {home: result for home, result in sorted(results.items()) if isinstance(result, str)}
+        if failures and not partial:
+            reasons = " ".join(f"{home}: {reason.rstrip('.')}." for home, reason in list(failures.items())[:5])
+            raise Conflict(
+                f"Cannot back up the jobs of {', '.join(failures)}. {reasons} "
+                "Try again later, or add --partial to back up the other nodes."
+            )
+        ledgers |= {home: result for home, result in results.items() if not isinstance(result, str)}
+        keys, files = await trio.to_thread.run_sync(self._read_files)
+        return ClusterBackup(
+            cluster=config.cluster.name,
+            unix_s=unix_s,
+            keys=keys,
+            gossip_port=config.gossip.port,
+            api_port=config.api.port,
+            routed=config.network.mode == "routed",
+            ha_disabled=ha_disabled,
+            ledgers={home: {table: dict(rows[table]) for table in rows} for home, rows in sorted(ledgers.items())},
+            files=files,
+            missing=tuple(failures),
+            images=tuple(images),
+        )
+
+    def _read_files(self) -> tuple[str, dict[str, bytes]]:
+        key_file = self._config.key_file
+        keys = key_file.read_text(encoding="ascii") if key_file is not None else ""
+        return keys, {path.name: path.read_bytes() for path in self._files if path.exists()}
+
+    async def _read_etcd(self, homes: Collection[str]) -> dict[str, Content]:
+        if self._locator.etcd is None:
+            return {}
+        from node.ledger.etcd.snapshot import read_snapshot
+
+        etcd = self._locator.client()
+        try:
+            with trio.fail_after(ETCD_TIMEOUT_S):
+                ledgers = await read_snapshot(etcd, self._config.ledger.etcd_prefix, self._config.cluster.name)
+        except (LedgerError, trio.TooSlowError) as error:
+            raise LedgerUnreachable(
+                f"Cannot read the job records from etcd: {str(error).rstrip('.') or 'timed out'}. "
+                "Run `fofoca cluster` to check its members."
+            ) from None
+        finally:
+            await etcd.close()
+        # The definitions in a former node's ledger are outdated, and could bring back a deleted service.
+        outdated = {*REPLICATED_TABLES, SITES}
+        return {
+            home: rows if home in homes else {table: rows[table] for table in rows.keys() - outdated}
+            for home, rows in ledgers.items()
+        }
+
+    async def _read_node(self, home: str, download: Download) -> Content | str:
+        """Return the rows of a node's ledger file, or the reason why they cannot be read."""
+        try:
+            async with self._downloads:
+                return await trio.to_thread.run_sync(_rows_of, await self._download(home, download))
+        except (NodeError, OSError) as error:
+            log.warning("cannot back up a node's ledger", node=home, why=str(error))
+            return str(error)
+
+    async def _download(self, home: str, download: Download) -> bytes:
+        pieces: list[bytes] = []
+        try:
+            while piece := await self._next_piece(home, NEXT if pieces else FIRST):
+                pieces.append(piece)
+        except PeerRefused as error:
+            if NO_METHOD not in str(error):
+                raise
+            if (content := await download(home)) is None:
+                raise Conflict("Its release cannot send this ledger. Upgrade the node.") from None
+            return content
+        return b"".join(pieces)
+
+    async def _next_piece(self, home: str, request: bytes) -> bytes:
+        if home == self._config.node_name:
+            return await self._on_read(home, request)
+        return await self._peers.call(home, METHOD, request, CALL_TIMEOUT_S)
+
+    async def _on_read(self, sender: str, request: bytes) -> bytes:
+        """Return the next piece of a snapshot of this node's ledger, or b"" at its end."""
+        if request == FIRST:
+            if (abandoned := self._streams.pop(sender, None)) is not None:
+                await abandoned.aclose()
+            if (backups := self._local()) is None:
+                raise Conflict("Its ledger is in an etcd that the backup did not read, or is being moved.")
+            self._streams[sender] = await backups.make()
+        if (stream := self._streams.pop(sender, None)) is None:
+            raise Conflict("Its agent restarted during the backup.")
+        if piece := await anext(stream, b""):
+            self._streams[sender] = stream
+        return piece
+
+
+def _rows_of(ledger_file: bytes) -> Content:
+    from node.ledger.replacement import read_backup
+
+    with TemporaryDirectory(prefix="ledger-") as directory:
+        path = Path(directory) / "ledger.db"
+        path.write_bytes(ledger_file)
+        return read_backup(path).rows

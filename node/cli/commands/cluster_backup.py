@@ -1,0 +1,205 @@
+"""`fofoca cluster backup` and `restore`: save a whole cluster in one file, and recreate it on new hosts."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from node.cli import output
+from node.cli.commands import host_start
+from node.cli.progress import with_progress
+from node.command_support import connect
+from node.command_support.exit_codes import CommandError
+from scheduler.core.clock import format_time
+from scheduler.model.formatting import abbreviate_list
+
+if TYPE_CHECKING:
+    from node.backup.archive import ClusterBackup
+    from node.base.config.agent import AgentConfig
+
+TIMEOUT_S = 900.0
+PASSPHRASE_LENGTH_MIN = 8
+NAMES_SHOWN_MAX = 20
+COUNTED_TABLES = ("jobs", "services", "schedules", "sites", "settings")
+
+_file_argument = click.argument("file", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path))
+_passphrase_option = click.option(
+    "--passphrase-file",
+    metavar="FILE",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="Read the backup's passphrase from the first line of FILE, instead of prompting for it.",
+)
+
+
+@click.command("backup", short_help="Back up the cluster into one encrypted file.")
+@_file_argument
+@_passphrase_option
+@click.option("--partial", is_flag=True, help="Omit nodes whose job records cannot be read, instead of failing.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@connect.connection_options
+def backup(file: Path, passphrase_file: Path | None, partial: bool, as_json: bool) -> None:
+    """Write the cluster's job records, settings, services, schedules, sites, keys, token revocations and suspensions to
+    FILE. The cluster keeps running.
+
+    The file is encrypted with a passphrase, and cannot be restored without it. It does not contain images, the data in
+    volumes, or task logs. This command works with and without high availability, and requires the admin role.
+    """
+    from node.backup import archive
+
+    if not os.path.isdir(file.parent):
+        raise CommandError(f"Cannot write {file}: the directory {file.parent} does not exist. Create it first.")
+    passphrase = _read_passphrase(passphrase_file, confirm=True)
+    if len(passphrase) < PASSPHRASE_LENGTH_MIN:
+        raise CommandError(f"The passphrase is too short. Use at least {PASSPHRASE_LENGTH_MIN} characters.")
+    recipient = archive.new_recipient(passphrase)
+    request = {"public_key": recipient.public_key.hex(), "salt": recipient.salt.hex(), "partial": partial}
+    chunks = connect.agents().post_stream("/v1/cluster/backup", request, TIMEOUT_S)
+    content = b"".join(with_progress(chunks, "Downloading the backup: "))
+    with _explain_failure("Cannot verify the downloaded backup."):  # before it replaces an older backup
+        contents = archive.decrypt(content, passphrase)
+    output.write_atomically(file, [content], 0o600)
+    _report(file, contents, f"Wrote {file} ({output.size(len(content))}).", as_json)
+
+
+@click.command("restore", short_help="Restore a cluster from a backup, starting with this host.")
+@_file_argument
+@_passphrase_option
+@click.option("--check", is_flag=True, help="Only verify the backup and print its contents.")
+@click.option("--keep-config", is_flag=True, help="Use the existing configuration file, and do not start the agent.")
+@click.option("--part", default=1, show_default=True, type=click.IntRange(1), help="Part of a large backup to restore.")
+@host_start.host_options
+def restore(
+    file: Path, passphrase_file: Path | None, check: bool, keep_config: bool, part: int, name: str | None,
+    address: str | None, network: str | None, path: Path, force: bool, as_json: bool,
+) -> None:  # fmt: skip
+    """Restore a cluster from FILE, with this host as its first node. Power off the old hosts first.
+
+    Run this command on a new host instead of `fofoca cluster create`. This host takes over the jobs of all old nodes,
+    and the other hosts then join it. The new hosts can have any names and addresses. Job ids are never reused.
+
+    Jobs submitted after the backup are lost, and tasks that finished after the backup run again.
+    """
+    from node.backup.restore import prepare_ledger
+    from node.base.config import agent
+    from node.peers.joining import host_setup
+
+    configures = not keep_config and part == 1 and not check
+    if not configures and (name or address or network):
+        raise click.UsageError("Cannot use --name, --address or --network with --check, --keep-config or --part.")
+    with _explain_failure(f"Cannot restore {file}."):
+        contents = _read_backup(file, passphrase_file)
+        if check:
+            prepare_ledger(contents, part, 0)
+            _report(file, contents, f"{file} is intact.", as_json)
+            return
+        config = agent.load(path) if keep_config else host_setup.existing_config(path)
+        if keep_config and contents.keys and config.key_file is None:
+            raise CommandError(f"Cannot restore the cluster key: {path} does not set cluster.key_file. Set it first.")
+        if configures:
+            host_start.check_host(config, force)
+            address = address or host_setup.default_address()
+        _restore_data(contents, config, path, part)
+    if configures:
+        assert address is not None
+        ports = (contents.gossip_port, contents.api_port)
+        host_start.configure_first_host(
+            path, config, name, address, network, contents.cluster, contents.keys, ports, routed=contents.routed
+        )
+    elif keep_config and contents.keys and config.key_file is not None:
+        host_setup.write_key(config.key_file, contents.keys)
+    _report(file, contents, f"Restored part {part} of {file}." if part > 1 else f"Restored {file}.", as_json)
+    if configures:
+        _start_cluster(contents, config, path, as_json)
+    else:
+        click.echo(
+            "Start the agent now." if keep_config else "Now run `fofoca cluster join` on this host.", err=as_json
+        )
+
+
+def _restore_data(contents: ClusterBackup, config: AgentConfig, path: Path, part: int) -> None:
+    from node.agent import removal
+    from node.agent.data_directory import DataDirectory
+    from node.backup import restore as restoring
+    from node.backup.archive import BackupError
+    from node.ledger.factory import in_use
+    from node.peers.joining import host_setup
+
+    directory = DataDirectory(config.data_dir)
+    rows = restoring.prepare_ledger(contents, part, config.node.number or 0)
+    restoring.require_unused(directory.ledger)
+    if host_setup.has_service_manager() and path == host_setup.CONFIG:
+        host_setup.stop_service()
+    if in_use(directory.root):
+        raise BackupError(f"An agent is using {directory.root}. Stop it first.")
+    restoring.require_unused(directory.ledger)  # The agent may have accepted a job before it stopped.
+    removal.leave(config, forget=True)
+    directory.prepare()
+    restoring.write(contents, rows, directory.ledger, directory.replicated_files, directory.homes)
+
+
+def _start_cluster(contents: ClusterBackup, config: AgentConfig, path: Path, as_json: bool) -> None:
+    from node.base.client.high_availability import set_high_availability
+
+    is_running = host_start.start(path, config, as_json, joins=False)
+    if is_running:
+        host_start.make_image(as_json)
+    if contents.ha_disabled and is_running:
+        set_high_availability(connect.agents(), protected=False)
+    elif contents.ha_disabled:
+        click.echo("To keep high availability off, run `fofoca cluster protect --off`.", err=as_json)
+    click.echo("Then run `fofoca cluster invite` to add the other hosts.", err=as_json)
+
+
+@contextmanager
+def _explain_failure(summary: str) -> Iterator[None]:
+    from node.backup.archive import BackupError
+
+    try:
+        yield
+    except BackupError as error:
+        raise CommandError(f"{summary} {error}") from None
+    except OSError as error:
+        raise CommandError(f"{summary} {error.filename}: {error.strerror}.") from None
+
+
+def _read_backup(file: Path, passphrase_file: Path | None) -> ClusterBackup:
+    from node.backup import archive
+
+    with file.open("rb") as opened:
+        archive.require_backup(start := opened.read(len(archive.MAGIC)))
+        return archive.decrypt(start + opened.read(), _read_passphrase(passphrase_file, confirm=False))
+
+
+def _read_passphrase(path: Path | None, *, confirm: bool) -> str:
+    if path is not None:
+        with path.open(encoding="utf-8", errors="surrogateescape") as file:
+            return file.readline(4096).rstrip("\r\n")
+    if not sys.stdin.isatty():
+        raise CommandError("Cannot prompt for the passphrase without a terminal. Add --passphrase-file FILE.")
+    return str(click.prompt("Passphrase", hide_input=True, confirmation_prompt=confirm, err=True))
+
+
+def _report(file: Path, contents: ClusterBackup, headline: str, as_json: bool) -> None:
+    from node.backup.merge import count_records, parts_of
+
+    ledgers = list(contents.ledgers.values())
+    counts, parts = {table: count_records(ledgers, table) for table in COUNTED_TABLES}, len(parts_of(ledgers))
+    if as_json:
+        result: dict[str, Any] = {"file": str(file), "cluster": contents.cluster, "unix_s": contents.unix_s}
+        result |= {"nodes": list(contents.ledgers), "missing": contents.missing, "images": contents.images}
+        output.print_json({**result, "parts": parts, **counts})
+        return
+    listed = ", ".join(f"{count:,} {table if count != 1 else table[:-1]}" for table, count in counts.items())
+    print(f"{headline} It contains cluster {contents.cluster} as of {format_time(contents.unix_s)}: {listed}.")
+    if contents.missing:
+        print(f"The jobs submitted through {', '.join(contents.missing)} are missing.")
+    if contents.images:
+        print(f"These imported images are not included: {abbreviate_list(contents.images, NAMES_SHOWN_MAX)}.")
+    if parts > 1:
+        print(f"The backup has {parts} parts. Restore each on a different host, with --part 1 to --part {parts}.")

@@ -1,0 +1,122 @@
+"""The steps that `fofoca cluster create`, `join` and `restore` share: check, configure and start this host."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from node.base.errors import ClientError
+from node.cli.local_config import DEFAULT_CONFIG_PATH, load_local_config
+from node.command_support import connect
+from node.command_support.exit_codes import TASK_FAILED, CommandError
+
+if TYPE_CHECKING:
+    from node.base.config.agent import AgentConfig
+
+STARTUP_TIMEOUT_S = 60.0
+POLL_INTERVAL_S = 0.5
+REQUIRED_POLLS = 2
+"""The number of consecutive successful polls required, because the agent may be about to change its node number."""
+
+
+def host_options(function: Any) -> Any:
+    """Add the options of the commands that configure this host."""
+    for option in (
+        click.option("--json", "as_json", is_flag=True, help="Print JSON."),
+        click.option("--force", is_flag=True, help="Continue even if `fofoca node check` finds errors."),
+        click.option("--config", "path", metavar="FILE", default=DEFAULT_CONFIG_PATH, show_default=True,
+                     type=click.Path(dir_okay=False, path_type=Path), help="Agent configuration file to write."),
+        click.option("--network", metavar="CIDR", help="Container network of this host, such as 10.77.1.0/24."),
+        click.option("--address", metavar="IP", help="Address at which other nodes reach this host."),
+        click.option("--name", metavar="NAME", help="Node name. [default: the hostname]"),
+    ):  # fmt: skip
+        function = option(function)
+    return function
+
+
+def check_host(previous_config: AgentConfig, force: bool) -> None:
+    """Print the errors of `fofoca node check`. Raises CommandError if there are any, unless `force` is true."""
+    from node.base.host.preflight import checks
+    from node.base.host.preflight.host_view import HostView
+    from node.cli.commands.check import check_containers
+
+    host = HostView(data_directory=str(previous_config.data_dir))
+    errors = [each for each in check_containers(host) if each.severity is checks.Severity.ERROR]
+    for each in errors:
+        click.echo(f"{each.name}: {each.found}; {each.meaning}\n   {each.fix}", err=True)
+    if errors and not force:
+        raise CommandError(
+            "This host cannot run containers yet. Fix the errors above, or add --force to continue anyway.", TASK_FAILED
+        )
+
+
+def start(path: Path, previous_config: AgentConfig, as_json: bool, *, joins: bool) -> bool:
+    """Start the agent if a service manager is available. Return whether it is running as a member of the cluster."""
+    from node.cli.commands.check import warn_about_firewall
+    from node.peers.joining import host_setup
+
+    warn_about_firewall(load_local_config(path))
+
+    if host_setup.has_service_manager() and path == host_setup.CONFIG:
+        from node.agent import removal
+
+        host_setup.stop_service()
+        removal.leave(previous_config, forget=joins)
+        host_setup.start_service()
+        _wait_until_ready(2 if joins else 1)
+        click.echo("The agent is running. To list the nodes, run: fofoca nodes", err=as_json)
+        return True
+    click.echo(f"Start the agent: fofoca agent --config {path}", err=as_json)
+    return False
+
+
+def _wait_until_ready(nodes_min: int) -> None:
+    """Wait until the agent responds consistently. It is briefly unreachable after it changes its node number."""
+    agents, deadline, successful_polls = connect.agents(), time.monotonic() + STARTUP_TIMEOUT_S, 0
+    while successful_polls < REQUIRED_POLLS and time.monotonic() < deadline:
+        with suppress(ClientError):
+            alive = sum(node["state"] == "alive" for node in agents.get("/v1/nodes").json())
+            successful_polls = successful_polls + 1 if alive >= nodes_min else 0
+        time.sleep(POLL_INTERVAL_S)
+    if successful_polls < REQUIRED_POLLS:
+        raise CommandError(
+            "The agent was started but cannot reach any other node. Check `journalctl -u fofoca`.", TASK_FAILED
+        )
+
+
+def make_image(as_json: bool) -> None:
+    """Import the host's busybox as the first image. If the host has none, images must come from registries."""
+    from node.base.host.errors import HostError
+    from node.cli.commands.image import import_busybox
+
+    with suppress(HostError):
+        import_busybox(connect.agents())
+        click.echo("Try it: fofoca run --image busybox -- echo hello", err=as_json)
+
+
+def configure_first_host(
+    path: Path, previous: AgentConfig, name: str | None, address: str, network: str | None, cluster: str, keys: str,
+    ports: tuple[int, int], *, routed: bool,
+) -> str:  # fmt: skip
+    """Write the configuration and key of a cluster's first node, and return its container network.
+
+    A new key is generated if `keys` is empty. `ports` are the gossip port and the API port.
+    """
+    import base64
+    import secrets
+
+    from node.base.config.agent import AgentConfig
+    from node.peers.joining import host_setup
+    from node.peers.joining.invitation import Welcome
+    from node.peers.joining.invitations import free_pool
+
+    keys = keys or base64.b64encode(secrets.token_bytes(32)).decode() + "\n"
+    pool = network or previous.runtime.address_pool
+    if pool == (default_pool := AgentConfig().runtime.address_pool):
+        pool = free_pool(default_pool, host_setup.networks())
+    host_setup.write(path, previous, name, address, Welcome(cluster, keys, (), *ports, pool, routed))
+    return pool

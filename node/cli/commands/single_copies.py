@@ -1,0 +1,37 @@
+"""The part of `fofoca cluster` that lists the data which the loss of one host would destroy."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from node.base.errors import ApiProblem
+from scheduler.model.formatting import abbreviate_list
+
+if TYPE_CHECKING:
+    from node.base.client.api_client import Agents
+
+NAMES_SHOWN_MAX = 10
+
+
+def fetch(agents: Agents) -> list[Any] | None:
+    """Return the volumes and images that have only one copy, or None if the agent cannot list them.
+
+    An agent cannot list them if it runs an earlier release or is still starting.
+    """
+    try:
+        return list(agents.get("/v1/cluster/single-copies").json())
+    except ApiProblem:
+        return None
+
+
+def describe(copies: list[Any] | None) -> list[str]:
+    """Return the lines that list this data by host."""
+    if copies is None:
+        return []
+    by_node: dict[str, list[str]] = {}
+    for each in copies:
+        by_node.setdefault(each["node"], []).append(f"{each['kind']} {each['name']}")
+    lines = ["Losing a host's disk loses the task logs and events that are stored there."]
+    if by_node:
+        lines.append("It also loses these volumes and images, which have no second copy:")
+    return lines + [f"  {node}: {abbreviate_list(names, NAMES_SHOWN_MAX)}" for node, names in sorted(by_node.items())]

@@ -1,0 +1,73 @@
+"""Maintain a second copy of every imported image that an unfinished job, a service or a schedule needs.
+
+Each node checks the images of its own jobs and of the definitions that it controls. `scheduler/needed_images.py` makes
+the decisions. Short jobs cause no copies, because an image must be needed in two consecutive rounds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import dataclass
+
+import trio
+
+from node.base.aligned_sleep import aligned_sleep
+from scheduler.needed_images import copy_target
+
+INTERVAL_S = 5.0
+RECHECK_S = 60.0
+"""How often the copies of an image are counted while the hosts stay the same. A copy can be pruned or evicted."""
+ATTEMPTS_PER_HOST = 5
+"""A large image can take several rechecks to arrive, so the same host is chosen this many times."""
+
+
+@dataclass(slots=True)
+class _Progress:
+    check_s: float = 0.0
+    requests: int = 0
+
+
+class ImageReplicas:
+    """Counts the copies of needed images, and requests a second copy where there is only one.
+
+    `needed` returns the digests that this node is responsible for.
+    `hosts` returns the reachable nodes that have a disk of their own.
+    `holders` returns the reachable nodes that store a digest.
+    `request_copy` makes a node fetch a digest in the background.
+    """
+
+    def __init__(
+        self,
+        needed: Callable[[], Collection[str]],
+        hosts: Callable[[], Collection[str]],
+        holders: Callable[[str], Awaitable[Collection[str]]],
+        request_copy: Callable[[str, str], Awaitable[None]],
+    ) -> None:
+        self._needed = needed
+        self._hosts = hosts
+        self._holders = holders
+        self._request_copy = request_copy
+        self._images: dict[str, _Progress] = {}
+        self._last_hosts: set[str] = set()
+
+    async def run(self) -> None:
+        """Check the needed images periodically, until cancelled."""
+        while True:
+            await aligned_sleep(INTERVAL_S)
+            await self._check_all()
+
+    async def _check_all(self) -> None:
+        previous = self._images
+        self._images = {digest: previous.get(digest, _Progress()) for digest in self._needed()}
+        if not self._images:
+            return
+        hosts = set(self._hosts())
+        hosts_changed, self._last_hosts = hosts != self._last_hosts, hosts
+        for digest, progress in self._images.items():
+            if digest in previous and (hosts_changed or trio.current_time() >= progress.check_s):
+                progress.check_s = trio.current_time() + RECHECK_S
+                holders = hosts.intersection(await self._holders(digest))
+                target = copy_target(digest, holders, hosts, progress.requests // ATTEMPTS_PER_HOST)
+                progress.requests = progress.requests + 1 if target else 0
+                if target:
+                    await self._request_copy(digest, target)
