@@ -79,6 +79,7 @@ nav:
       - reference/job-options.md
       - reference/configuration.md
       - reference/http-api.md
+      - reference/python-client.md
       - reference/python-api.md
       - reference/simulator.md
       - reference/trace-formats.md

@@ -1,1 +1,97 @@
-"""The Python client of Fofoca. It imports no other package of this repository."""
+"""The Python client of Fofoca: submit commands, functions and workflows to any node of a cluster.
+
+    with fofoca.Client() as client:
+        print(client.submit("echo hello", image="busybox").wait().state)
+
+    with fofoca.Executor(cpu=0.25) as pool:
+        print(list(pool.map(abs, range(-3, 3))))
+
+This package imports no other package of the repository, because it is also distributed alone. Its names are imported
+on first use, because every command imports the package for its transport.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from fofoca.archives import ArchiveError
+    from fofoca.async_client import AsyncClient, AsyncJob
+    from fofoca.client import Client, Job
+    from fofoca.errors import (
+        AgentUnreachable,
+        ApiProblem,
+        ClientError,
+        ClusterWarning,
+        Conflict,
+        DependencyFailed,
+        InvalidArgument,
+        InvalidRequest,
+        JobFailed,
+        NoAgent,
+        NotFound,
+        PermissionDenied,
+        PythonMismatch,
+        RemoteError,
+        SubmissionUnknown,
+        Unavailable,
+        WaitTimeout,
+    )
+    from fofoca.functions.executor import Executor, Future, Results
+    from fofoca.job_options import JobOptions
+    from fofoca.results import Event, Identity, JobStatus, Node, Resources, Service, Task, Volume
+    from fofoca.workflows import WorkflowError
+
+__all__ = [
+    "AgentUnreachable",
+    "ApiProblem",
+    "ArchiveError",
+    "AsyncClient",
+    "AsyncJob",
+    "Client",
+    "ClientError",
+    "ClusterWarning",
+    "Conflict",
+    "DependencyFailed",
+    "Event",
+    "Executor",
+    "Future",
+    "Identity",
+    "InvalidArgument",
+    "InvalidRequest",
+    "Job",
+    "JobFailed",
+    "JobOptions",
+    "JobStatus",
+    "NoAgent",
+    "Node",
+    "NotFound",
+    "PermissionDenied",
+    "PythonMismatch",
+    "RemoteError",
+    "Resources",
+    "Results",
+    "Service",
+    "SubmissionUnknown",
+    "Task",
+    "Unavailable",
+    "Volume",
+    "WaitTimeout",
+    "WorkflowError",
+]
+_MODULES = ("errors", "results", "job_options", "archives", "workflows", "client", "functions.executor", "async_client")
+"""The modules that define the public names, the cheapest to import first."""
+
+if not TYPE_CHECKING:  # Type checkers would otherwise accept any attribute.
+
+    def __getattr__(name):
+        from importlib import import_module
+
+        for module in _MODULES if name in __all__ else ():
+            if (value := getattr(import_module(f"fofoca.{module}"), name, None)) is not None:
+                globals()[name] = value
+                return value
+        raise AttributeError(f"module 'fofoca' has no attribute {name!r}")
+
+    def __dir__():
+        return __all__

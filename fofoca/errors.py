@@ -10,8 +10,14 @@ ClientError
 │   ├── NotFound          404
 │   ├── Conflict          409
 │   └── Unavailable       429, 502, 503, 504, 507
+├── SubmissionUnknown     a submission may or may not have created a job
 ├── WaitTimeout           a job did not finish in time, and continues to run
+├── ArchiveError          local files cannot be packed or extracted (archives.py)
+├── WorkflowError         a workflow file is invalid (workflows.py)
+├── RemoteError           a function raised an exception that cannot be pickled
 └── JobFailed             a job finished without succeeding
+    ├── DependencyFailed  a call did not run, because a future among its arguments failed
+    └── PythonMismatch    the task's Python version differs from the client's
 """
 
 from __future__ import annotations
@@ -95,6 +101,17 @@ class Unavailable(ApiProblem):
     """The node is overloaded, or needs another node that is unreachable. The request may succeed later."""
 
 
+class SubmissionUnknown(ClientError):
+    """The node that received a submission did not confirm or reject it. It created either one job or none."""
+
+    def __init__(self, home: str, reason: str) -> None:
+        super().__init__(
+            f"Node {home} did not confirm the submission, so the job may or may not exist. {reason.rstrip('.')}. "
+            "List your jobs when that node is back, before you submit again."
+        )
+        self.home = home
+
+
 class WaitTimeout(ClientError, TimeoutError):
     """A job did not finish within the timeout. The job continues to run."""
 
@@ -106,6 +123,26 @@ class JobFailed(ClientError):
         super().__init__(f"Job {job_id} did not succeed (state: {state}). {reason}".rstrip())
         self.job_id = job_id
         self.state = state
+
+
+class DependencyFailed(JobFailed):
+    """A call did not run, because a future among its arguments did not succeed. `job_id` is that future's job."""
+
+
+class PythonMismatch(JobFailed):
+    """A call did not run, because the task's Python version differs from the client's."""
+
+
+class RemoteError(ClientError):
+    """A function raised an exception that cannot be pickled. `__cause__` has the traceback."""
+
+
+class RemoteTraceback(Exception):
+    """The traceback of an exception in a task, as text. It is the `__cause__` of the re-raised exception."""
+
+
+class ClusterWarning(UserWarning):
+    """A request succeeded with a caveat, such as a job that no node can run."""
 
 
 _PROBLEMS: dict[int, type[ApiProblem]] = {

@@ -86,6 +86,8 @@ def parse_address(text: str) -> AgentAddress:
 
 def _connect(address: AgentAddress, ca_file: str | None) -> socket.socket:
     if address.socket_path:
+        if not hasattr(socket, "AF_UNIX"):
+            raise OSError("this system has no Unix sockets")
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
             sock.settimeout(CONNECT_TIMEOUT_S)
@@ -141,6 +143,19 @@ class Agents:
     def with_token(self, token: str) -> Agents:
         """Return a client that uses the same addresses with another token."""
         return Agents(self.addresses, token, self._ca_file, self._advice)
+
+    def with_addresses(self, addresses: Iterable[AgentAddress]) -> Agents:
+        """Return a client that uses the same credentials with other addresses."""
+        return Agents(addresses, self._token, self._ca_file, self._advice)
+
+    @property
+    def authorization(self) -> dict[str, str]:
+        """The header that carries the token, if there is one."""
+        return {"Authorization": f"Bearer {self._token}"} if self._token else {}
+
+    def tls_context(self) -> ssl.SSLContext:
+        """Return the TLS context for HTTPS addresses. This call blocks while it reads the CA certificates."""
+        return _tls_context(self._ca_file)
 
     # `body` is sent as JSON. `query` holds the query parameters, of which those set to None are omitted.
 
@@ -226,8 +241,7 @@ class Agents:
         sock, address = self._open()
         sock.settimeout(read_timeout_s)
         connection = Connection(sock)
-        if self._token:
-            headers = {**headers, "Authorization": f"Bearer {self._token}"}
+        headers = {**headers, **self.authorization}
         if address.host:
             host = f"[{address.host}]" if ":" in address.host else address.host
             headers = {"Host": f"{host}:{address.port}", **headers}

@@ -20,6 +20,7 @@ from node.api.framework.server import ListenConfig
 from node.api.framework.services import RequestLimits, Services
 from node.backup.collector import BackupCollector
 from node.base.config.agent import AgentConfig
+from node.base.host.accounts import account_of
 from node.base.host.mounts.volumes import HOMES, read_roots
 from node.base.security.tokens import Claims
 from node.base.version import version
@@ -68,6 +69,7 @@ def services(
         peers=base.peers,
         address=address,
         host_network=config.host.network,
+        admin_account=account_of(config.host.admin_uid) if config.host.admin_uid else None,
         homes_by_owner=any(
             root.is_per_owner for name, root in read_roots(config.files.volumes).items() if name == HOMES
         ),

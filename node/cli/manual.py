@@ -11,6 +11,7 @@ from pathlib import Path
 
 import click
 
+from node.cli import python_options
 from node.cli.commands.submit import submit
 from node.cli.commands.update import update
 from node.cli.options.job import COMMON, JobCommand, groups
@@ -147,3 +148,4 @@ def _paragraphs(docstring: str) -> str:
 
 if __name__ == "__main__":
     PAGE.write_text(markdown())
+    python_options.MODULE.write_text(python_options.source())

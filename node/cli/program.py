@@ -69,6 +69,9 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "lab": ("lab", "Labs and simulation", "Run a multi-node test cluster on this machine."),
     "sim": ("sim", "Labs and simulation", "Simulate clusters in virtual time."),
     "slurm": ("slurm", "Jobs", "Install Slurm-compatible commands such as sbatch."),
+    "login": ("login", "Other", "Store the address and token of a cluster."),
+    "logout": ("login", "Other", "Remove a stored login."),
+    "whoami": ("login", "Other", "Show the selected cluster and your user."),
     "completion": ("shell", "Other", "Print a shell completion script."),
     "version": ("shell", "Other", "Print the version."),
 }

@@ -1,13 +1,15 @@
 """Select the cluster and the agents to connect to.
 
-The agent's address is the first of these that is available: --node-api URL, FOFOCA_API, the current user's lab, `api`
-in ~/.config/fofoca/config.toml, and the default addresses of an agent on this host.
+The agent's address is the first of these that is available: --node-api URL, FOFOCA_API, the stored login that
+FOFOCA_CONTEXT names, the current user's lab, the most recent `fofoca login`, `api` in ~/.config/fofoca/config.toml,
+and the default addresses of an agent on this host.
 
-The token is the first of these that is available: FOFOCA_TOKEN, the lab's token (only for an address of the lab), and
-`token` in the configuration file. Local users need no token when they connect through the agent's Unix socket.
+The token is the first of these that is available: FOFOCA_TOKEN, the token of the lab or of a stored login (only for
+their own addresses), and `token` in the configuration file. Local users need no token when they connect through the
+agent's Unix socket.
 
-CA certificates for HTTPS come from --ca-file, FOFOCA_CA_FILE or `ca_file` in the configuration file. The default is the
-host's trust store.
+CA certificates for HTTPS come from --ca-file, FOFOCA_CA_FILE, the stored login or `ca_file` in the configuration file.
+The default is the host's trust store.
 """
 
 from __future__ import annotations
@@ -15,32 +17,18 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from fofoca.transport.agents import AgentAddress, Agents, parse_address, url_of
-from node.command_support.exit_codes import CommandError
+from fofoca.discovery import CONTEXT, Preferences, Selection, read_preferences, select_agents, uses_lab
+from fofoca.discovery import IN_LAB as IN_LAB
+from fofoca.discovery import LAB_USERS as LAB_USERS
+from fofoca.local_lab import LabAccess, LabAddress
+from fofoca.transport.agents import Agents
 
 if TYPE_CHECKING:
     import click
 
-    from node.lab.state import Lab
-
-LOCAL_SOCKET = "unix:///var/lib/fofoca/run/api.sock"
-USERS_SOCKET = "unix:///run/fofoca/api.sock"
-LOCAL_URL = "http://127.0.0.1:8642"
-NO_CLUSTER_HINT = "Set FOFOCA_API to the address of a node, or start a local test cluster with `fofoca lab up`."
-IN_LAB = "FOFOCA_LAB_NODE"  # set by `lab exec`: the caller is inside the lab's network
-LAB_USERS = "FOFOCA_LAB_USERS"  # set by `lab exec`: the lab owner's UID and the socket for other users
-
 Function = TypeVar("Function", bound=Callable[..., Any])
-
-
-class Preferences(NamedTuple):
-    """The contents of ~/.config/fofoca/config.toml."""
-
-    api: str = ""
-    token: str = ""
-    ca_file: str = ""
 
 
 def connection_options(function: Function) -> Function:
@@ -80,36 +68,13 @@ def ca_file() -> str | None:
     return _option_value("--ca-file") or os.environ.get("FOFOCA_CA_FILE") or preferences().ca_file or None
 
 
+def _selection() -> Selection:
+    return Selection(tuple(filter(None, [_option_value("--node-api")])), ca_file=_option_value("--ca-file"))
+
+
 def agents() -> Agents:
     """Return a client for the selected cluster, with its agent addresses in order of preference."""
-    node_api = _option_value("--node-api")
-    explicit = node_api or os.environ.get("FOFOCA_API") or ""
-    token = os.environ.get("FOFOCA_TOKEN") or ""
-    lab = _lab()
-    owner, _, socket = os.environ.get(LAB_USERS, "").partition(":")
-    if socket and not node_api and owner != str(os.geteuid()):
-        return Agents([parse_address(socket)], None)
-    if explicit:
-        address = parse_address(explicit)
-        url = url_of(explicit)
-        node = next((node for node in lab.nodes if url in (node.api_url, node.outer_api_url)), None) if lab else None
-        if lab and node:
-            token = token or lab.token
-            inside = os.environ.get(IN_LAB)
-            address = parse_address(node.api_url) if inside else AgentAddress(label=url, socket_path=node.api_socket)
-        return Agents([address], token or preferences().token or None, ca_file() if address.tls else None)
-    if lab:
-        from node.lab.state import is_on
-
-        sockets = [AgentAddress(label=node.api_url, socket_path=node.api_socket) for node in lab.nodes if is_on(node)]
-        if not sockets:
-            raise CommandError("All nodes of the lab are stopped. Start one with `fofoca lab start NODE`.")
-        return Agents(sockets, token or lab.token)
-    user_config = preferences()
-    default_addresses = [LOCAL_SOCKET, USERS_SOCKET, LOCAL_URL]
-    addresses = [parse_address(address) for address in ([user_config.api] if user_config.api else default_addresses)]
-    trust = ca_file() if addresses[0].tls else None
-    return Agents(addresses, token or user_config.token or None, trust, "" if user_config.api else NO_CLUSTER_HINT)
+    return select_agents(_selection(), _lab(), preferences)
 
 
 def lab_image() -> str:
@@ -117,38 +82,31 @@ def lab_image() -> str:
 
     Return "" for any other cluster.
     """
-    explicit_address = _option_value("--node-api") or os.environ.get("FOFOCA_API")
-    lab = None if explicit_address else _lab()
+    lab = _lab() if uses_lab(_selection()) else None
     return "busybox" if lab is not None and lab.runtime == "lxc" else ""
 
 
-def _lab() -> Lab | None:
+def login_override() -> str:
+    """Return the setting that selects a cluster instead of the current login, or "" if there is none."""
+    variable = next((name for name in ("FOFOCA_API", CONTEXT) if os.environ.get(name)), "")
+    return variable or ("The running lab" if _lab() else "")
+
+
+def _lab() -> LabAccess | None:
     from node.lab import state
 
-    return state.load()
+    if (lab := state.load()) is None:
+        return None
+    nodes = (LabAddress(node.api_url, node.outer_api_url, node.api_socket, state.is_on(node)) for node in lab.nodes)
+    return LabAccess(lab.token, lab.runtime, tuple(nodes))
 
 
 def preferences() -> Preferences:
     """Read the user's configuration file. Return empty preferences if it does not exist."""
-    base = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
-    path = os.path.join(base, "fofoca", "config.toml")
-    if not os.path.lexists(path):
-        return Preferences()
-    from node.base.notation.toml_files import read_toml
-    from scheduler.text_encoding import BadText
+    return read_preferences(_read_toml)
 
-    try:
-        raw = read_toml(path)
-    except FileNotFoundError:
-        return Preferences()
-    except OSError as error:
-        raise CommandError(f"Cannot read {path}: {error.strerror}.") from None
-    except BadText as error:
-        raise CommandError(f"{path}: {error}") from None
-    unknown = sorted(set(raw) - {"api", "token", "ca_file"})
-    if unknown or not all(isinstance(value, str) for value in raw.values()):
-        raise CommandError(
-            f"{path}: {f'Unknown key {unknown[0]!r}' if unknown else 'A value is not a string'}. "
-            "The file may set api, token and ca_file, each to a string."
-        )
-    return Preferences(**raw)
+
+def _read_toml(path: str) -> dict[str, Any]:
+    from node.base.notation.toml_files import read_toml
+
+    return read_toml(path)

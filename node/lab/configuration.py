@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from node.base.host.accounts import NOBODY
 from node.lab import layout
 from node.lab.host_process import HOSTS
 from node.lab.state import LabNode
@@ -148,6 +149,7 @@ def write(
         layout.public_sockets_directory().mkdir(exist_ok=True)
         layout.public_sockets_directory().chmod(0o755)
         sections["host"] = {"socket": str(layout.users_socket(node.name)), "network": bool(node.netns)}
+        sections["host"]["admin_uid"] = NOBODY
         homes = layout.homes_directory()
         homes.mkdir(mode=0o700, parents=True, exist_ok=True)
         sections["files"] = {"own_volumes_bytes": OWN_VOLUMES_BYTES}

@@ -9,6 +9,7 @@ import os
 import re
 from pathlib import Path
 
+from fofoca.local_lab import LAB_NAME, LAB_NAME_EXPECTED, user_directory
 from node.base.errors import InvalidValue
 
 NODES_MAX = 200
@@ -19,8 +20,6 @@ MEMBER_PORT = 7947
 FABRIC_BRIDGE = "fab0"
 CONTAINERS_BRIDGE = "br0"
 NETNS_DIRECTORY = Path("/run/netns")
-LAB_NAME = re.compile(r"[a-z][a-z0-9]{0,11}", re.ASCII)
-SOCKET_PATH_BYTES_MAX = 107  # sun_path without its terminating NUL
 
 
 def is_root() -> bool:
@@ -31,7 +30,7 @@ def lab_name() -> str:
     """Return the lab's name from FOFOCA_LAB, or "" for the user's default lab. Tests set it to leave that lab alone."""
     name = os.environ.get("FOFOCA_LAB", "")
     if name and LAB_NAME.fullmatch(name) is None:
-        raise InvalidValue("FOFOCA_LAB", name, "Use up to 12 lowercase letters and digits, starting with a letter.")
+        raise InvalidValue("FOFOCA_LAB", name, LAB_NAME_EXPECTED)
     return name
 
 
@@ -42,7 +41,7 @@ def resource_name() -> str:
 
 def state_directory() -> Path:
     """Return the directory that contains lab.json. For root it disappears on reboot, as the namespaces do."""
-    return Path("/run") / resource_name() if is_root() else _user_directory()
+    return Path("/run") / resource_name() if is_root() else user_directory(resource_name())
 
 
 def key_path() -> Path:
@@ -52,7 +51,7 @@ def key_path() -> Path:
 
 def data_directory() -> Path:
     """Return the directory that contains each node's data directory."""
-    return Path("/var/lib") / resource_name() if is_root() else _user_directory() / "nodes"
+    return Path("/var/lib") / resource_name() if is_root() else user_directory(resource_name()) / "nodes"
 
 
 def homes_directory() -> Path:
@@ -77,18 +76,6 @@ def cgroup_root() -> str:
 def lock_path() -> Path:
     directory = state_directory()
     return directory.with_name(directory.name + ".lock")
-
-
-def _user_directory() -> Path:
-    base = Path(os.environ.get("XDG_CACHE_HOME") or Path("~/.cache").expanduser())
-    directory = base / resource_name()
-    longest = directory / "nodes" / f"n{NODES_MAX}" / "run" / "api.sock"
-    if len(os.fsencode(longest)) > SOCKET_PATH_BYTES_MAX:
-        # The path of a Unix socket is limited in length, and a home directory's path may be too long.
-        import tempfile  # imported lazily, because every command loads this module
-
-        return Path(tempfile.gettempdir()) / f"{resource_name()}-{os.geteuid()}"
-    return directory
 
 
 def node_name(number: int) -> str:

@@ -117,7 +117,7 @@ def test_links_to_headings_resolve() -> None:
 def test_architecture_page_lists_actual_packages() -> None:
     page = (ROOT / "docs/internals/architecture.md").read_text()
     tables = dict(re.findall(r"(?m)^\| `(\w+)/` \| Responsibility \|\n((?:\|.*\n)+)", page))
-    assert tables.keys() == {"scheduler", "node", "sim"}
+    assert tables.keys() == {"scheduler", "node", "sim", "fofoca"}
     for package, rows in tables.items():
         listed = set(re.findall(r"(?m)^\| `(\w+)/` \|", rows))
         assert listed == {path.parent.name for path in (ROOT / package).glob("*/__init__.py")}

@@ -42,7 +42,13 @@ PURE = ("scheduler", "cluster")
 IMPURE_NAMES = """asyncio fcntl http httpx logging multiprocessing os pathlib psutil secrets select selectors signal
 socket ssl subprocess sys tempfile threading time trio urllib"""
 IMPURE = frozenset(IMPURE_NAMES.split())
-ONLY_USERS = {"httpx": {"node/containers/images/registry/client.py", "node/ledger/etcd/connection.py"}}
+ONLY_USERS = {
+    "httpx": {
+        "node/containers/images/registry/client.py",
+        "node/ledger/etcd/connection.py",
+        "fofoca/transport/async_agents.py",
+    }
+}
 
 
 def modules(package: str) -> list[Path]:
@@ -142,7 +148,7 @@ def test_cli_startup_imports_nothing_heavy() -> None:
     heavy = {"rich", "trio", "httpx", "msgspec", "cryptography", "starlette", "psutil", "asyncio"}
     light = [
         ROOT / "fofoca" / "__init__.py",
-        *(ROOT / "fofoca" / "transport").glob("*.py"),
+        *(path for path in (ROOT / "fofoca" / "transport").glob("*.py") if path.name != "async_agents.py"),
         *(ROOT / "node" / "base" / "client").glob("*.py"),
         ROOT / "node" / "base" / "notation" / "quantities.py",
         ROOT / "node" / "base" / "errors.py",

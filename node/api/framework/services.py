@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from node.ledger.managed_etcd.high_availability import HighAvailability
     from node.peers.key_rotation import KeyRotation
     from node.peers.rpc import Peers
+from scheduler.model.spec.user import HostUser
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -126,6 +127,8 @@ class Services:
     address: str = ""
     host_network: bool = False
     """Whether jobs of this host's users may use the host network."""
+    admin_account: HostUser | None = None
+    """The account for administrators' commands on the host's file system (`host.admin_uid`)."""
     homes_by_owner: bool = False
     """Whether the volume for sites' home directories is partitioned by owner."""
     check_notify: Callable[[JobSpec, bool], None] = lambda spec, of_host: None

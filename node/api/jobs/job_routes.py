@@ -22,6 +22,7 @@ from node.api.jobs.held_tasks import at_home_with_task_details
 from node.api.jobs.home_directories import check_home_directories
 from node.api.jobs.job_list import read_states
 from node.api.jobs.plain_processes import ignored_image, image_warnings
+from node.api.jobs.submission_home import HOME, KEY, at_requested_home
 from node.api.jobs.warnings import WARNINGS_MAX, warnings_of
 from node.api.schema import render
 from node.api.schema.documents import (
@@ -54,6 +55,9 @@ TASKS_EXPLAINED_MAX = 100
     Parameter("test_only", YES, "report where and when the job would start, without submitting it"),
     Parameter("attached", YES, "a client reads all output, and the tasks block until it does"),
     STRICT,
+    HOME,
+    KEY,
+    at=at_requested_home,
     responses=(ResponseType((SubmittedDocument, SubmittedListDocument), 201), ResponseType(ForecastDocument)),
     body_type=(JobBody, list[JobBody]),
     status=201,
@@ -123,6 +127,8 @@ def complete_spec(context: RequestContext, spec: JobSpec) -> JobSpec:
     needs_host_user = spec.script is not None or HOST_IMAGE in (spec.image, spec.network)
     if needs_host_user and account is not None and account.uid != 0:
         spec = replace(spec, user=account)
+    elif spec.image == HOST_IMAGE and spec.script is None and context.principal.admin:
+        spec = replace(spec, user=context.services.admin_account)
     context.services.check_notify(spec, account is not None or context.principal.operator)
     if spec.network != AUTO_NETWORK:
         return spec
@@ -131,8 +137,8 @@ def complete_spec(context: RequestContext, spec: JobSpec) -> JobSpec:
 
 
 def idempotency_key(context: RequestContext) -> str:
-    """Return the request's Idempotency-Key header, or "" if there is none."""
-    key = context.request.headers.get("idempotency-key", "")
+    """Return the request's idempotency key, or "" if there is none."""
+    key = (context.declares("key") and context.text("key")) or context.request.headers.get("idempotency-key", "")
     if len(key) > KEY_LENGTH_MAX or not (key.isascii() and key.isprintable()):
         raise InvalidValue("Idempotency-Key", key, f"Use at most {KEY_LENGTH_MAX} printable ASCII characters.")
     return key

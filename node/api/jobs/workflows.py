@@ -15,6 +15,7 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
 from node.api.jobs.job_routes import KEY_LENGTH_MAX, apply_permissions, complete_spec, idempotency_key
 from node.api.jobs.plain_processes import image_warnings
+from node.api.jobs.submission_home import HOME, KEY, at_requested_home
 from node.api.jobs.warnings import WARNINGS_MAX, warnings_of
 from node.api.schema.job_schema import JOBS_PER_REQUEST_MAX, JobBody, body_field, job_spec
 from node.api.storage.files import require_uploads
@@ -54,7 +55,7 @@ class NamedJobsDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     warnings: list[str] = []
 
 
-@route("POST /v1/workflows", STRICT, status=201)
+@route("POST /v1/workflows", STRICT, HOME, KEY, at=at_requested_home, status=201)
 async def submit_workflow(context: RequestContext, body: WorkflowBody) -> NamedJobsDocument:
     """Submit a workflow. If a step does not succeed, the steps that depend on it are cancelled."""
     services, owner, workflow = context.services, context.principal.name, secrets.token_hex(8)

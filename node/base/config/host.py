@@ -38,6 +38,15 @@ class HostSection(
         "Whether jobs of local accounts can run on this host's file system (`--image host`), with the same read access "
         "as a login session.",
     )
+    admin_uid: int | None = setting(
+        None,
+        "The local account under which an administrator's commands run on the host's file system (`--image host`), if "
+        "they are submitted as root or with a token. A lab uses 65534 (nobody).",
+        unset="such jobs are rejected",
+        trade_off="Anyone with an administrator's token can read the files of that account.",
+        low=1,
+        high=2**32 - 2,
+    )
     network: bool = setting(
         False,
         "Whether jobs of local accounts can use this host's network (`--network host`), for example for MPI or "

@@ -74,7 +74,7 @@ class Accounts:
         return time.monotonic() - self._verified_at.get((user.name, user.uid), -CACHE_TTL_S) < CACHE_TTL_S
 
     def _look_up(self, uid: int) -> HostUser | None:
-        account = _account(uid) if not self._is_container(uid) else None
+        account = account_of(uid) if not self._is_container(uid) else None
         return account if account is not None and self._is_allowed(account) else None
 
     def _is_allowed(self, account: HostUser) -> bool:
@@ -86,7 +86,8 @@ class Accounts:
         return account.name in self._allowed or bool(groups & {account.gid, *account.groups})
 
 
-def _account(uid: int) -> HostUser | None:
+def account_of(uid: int) -> HostUser | None:
+    """Return the account with this uid, or None if there is none."""
     try:
         entry = pwd.getpwuid(uid)
     except KeyError:

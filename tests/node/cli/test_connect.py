@@ -7,10 +7,10 @@ from pathlib import Path
 import click
 import pytest
 
-from fofoca.errors import InvalidArgument
+from fofoca import discovery
+from fofoca.errors import ClientError, InvalidArgument
 from node.base.client.api_client import Agents
 from node.command_support import connect
-from node.command_support.exit_codes import CommandError
 from node.lab import state
 from node.lab.state import Lab, LabNode
 
@@ -83,14 +83,14 @@ def test_lab_token_is_never_sent_to_other_hosts() -> None:
 
 def test_config_file_overrides_only_local_defaults(tmp_path: Path) -> None:
     assert [place.label for place in connect.agents().addresses] == [
-        connect.LOCAL_SOCKET, connect.USERS_SOCKET, connect.LOCAL_URL,
+        discovery.LOCAL_SOCKET, discovery.USERS_SOCKET, discovery.LOCAL_URL,
     ]  # fmt: skip
     (tmp_path / "fofoca").mkdir()
     file = tmp_path / "fofoca" / "config.toml"
     file.write_text('api = "http://c:3"\ntoken = "t"\n')
     assert (connect.agents().addresses[0].host, token_of(connect.agents())) == ("c", "t")
     file.write_text('apu = "http://c:3"\n')
-    with pytest.raises(CommandError, match="apu"):
+    with pytest.raises(ClientError, match="apu"):
         connect.agents()
 
 
@@ -143,5 +143,5 @@ def test_ca_file_comes_from_environment_or_config_and_applies_only_to_https(
 
 def test_lab_without_running_node_is_reported(lab: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state, "is_on", lambda node: False)
-    with pytest.raises(CommandError, match=r"lab are stopped\. Start one with `fofoca lab start NODE`"):
+    with pytest.raises(ClientError, match=r"lab are stopped\. Start one with `fofoca lab start NODE`"):
         connect.agents()

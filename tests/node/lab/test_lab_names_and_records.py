@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from fofoca.local_lab import SOCKET_PATH_BYTES_MAX
 from node.base.errors import InvalidValue
 from node.lab import administrator, cleanup, configuration, host_process, layout, state, status
 from node.lab.configuration import NodeEndpoint, NodeShape
@@ -48,7 +49,7 @@ def test_invalid_lab_name_is_rejected(monkeypatch: pytest.MonkeyPatch, name: str
 def test_shorter_directory_is_used_if_socket_path_would_be_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", "/home/" + "x" * 100)
     longest = layout.data_directory() / "n200" / "run" / "api.sock"
-    assert len(os.fsencode(longest)) <= layout.SOCKET_PATH_BYTES_MAX
+    assert len(os.fsencode(longest)) <= SOCKET_PATH_BYTES_MAX
 
 
 def test_state_file_round_trips_and_is_private() -> None:

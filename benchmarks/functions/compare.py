@@ -1,0 +1,88 @@
+"""Compare the function calls per second of `fofoca.Executor`, Dask and Parsl.
+
+    python benchmarks/functions/compare.py [CALLS_FOR_PEERS]
+
+Requires "dask[distributed]", parsl, and a running lab from `fofoca lab up --runtime process`. Each system runs two
+workers on this machine. `Executor.map` batches the calls and stores its queue and results on disk. The peers send each
+call separately and store nothing.
+"""
+
+import os
+import resource
+import sys
+import tempfile
+import time
+
+import fofoca
+
+MAP_CALLS = 100_000
+SUBMIT_CALLS = 100
+UPLOAD_MIB = 256
+
+
+def increment(number):
+    return number + 1
+
+
+def seconds(run, calls):
+    """Return the time for this number of calls, after a warm-up."""
+    run(range(4))
+    start = time.perf_counter()
+    assert run(range(calls)) == list(range(1, calls + 1))
+    return time.perf_counter() - start
+
+
+def measure_upload():
+    client = fofoca.Client()
+    client.submit(["true"]).wait(check=True)
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    with tempfile.NamedTemporaryFile() as file:
+        file.truncate(UPLOAD_MIB << 20)
+        client.submit(["true"], upload=[file.name]).wait(check=True)
+    growth = (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) / 1024
+    print(f"Fofoca, upload of {UPLOAD_MIB} MiB: the client's peak memory grew by {growth:.0f} MiB", flush=True)
+
+
+def measure_fofoca():
+    with fofoca.Executor(cpu=1, parallelism=2) as pool:
+        rate = MAP_CALLS / seconds(lambda numbers: list(pool.map(increment, numbers)), MAP_CALLS)
+        print(f"Fofoca, map in batches: {rate:,.0f} calls/s", flush=True)
+        total = seconds(lambda ns: [each.result() for each in [pool.submit(increment, n) for n in ns]], SUBMIT_CALLS)
+        print(f"Fofoca, {SUBMIT_CALLS} separate calls of submit: {total:.1f} s (target: 5 s)", flush=True)
+    return rate
+
+
+def dask_rate(calls):
+    from distributed import Client, LocalCluster
+
+    options = {"n_workers": 2, "threads_per_worker": 1, "host": "127.0.0.1", "dashboard_address": None}
+    with LocalCluster(**options) as cluster, Client(cluster) as client:
+        return calls / seconds(lambda numbers: client.gather(client.map(increment, numbers, pure=False)), calls)
+
+
+def parsl_rate(calls):
+    import parsl
+    from parsl.executors import HighThroughputExecutor
+
+    executor = HighThroughputExecutor(address="127.0.0.1", max_workers_per_node=2)
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        parsl.load(parsl.Config([executor], run_dir=directory, initialize_logging=False, usage_tracking=0)),
+    ):
+        app = parsl.python_app(increment)
+        return calls / seconds(lambda numbers: [future.result() for future in [app(n) for n in numbers]], calls)
+
+
+def main():
+    calls = int(sys.argv[1]) if len(sys.argv) > 1 else 5_000
+    measure_upload()
+    ours, peers = measure_fofoca(), []
+    for name, measure in (("Dask", dask_rate), ("Parsl", parsl_rate)):
+        peers.append(measure(calls))
+        print(f"{name}: {peers[-1]:,.0f} calls/s", flush=True)
+    print(f"map is {ours / max(peers):.0f} times as fast as the faster peer (target: 10)")
+    print(f"{os.cpu_count()} cores, load average {os.getloadavg()[0]:.1f}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,218 @@
+"""The asynchronous client, for asyncio and trio."""
+
+from __future__ import annotations
+
+import codecs
+import os
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Self, SupportsInt, Unpack
+
+import anyio
+import anyio.to_thread
+
+from fofoca.client import connect
+from fofoca.errors import ClientError
+from fofoca.failover import RETRY_S
+from fofoca.job_body import Command
+from fofoca.job_options import JobOptions
+from fofoca.operations import LogPosition, Stream, event_position
+from fofoca.results import Event, Identity, JobStatus, Node, Service, Task, Volume
+from fofoca.steps import Operation, Result, Send, Sleep, Step
+from fofoca.transport.async_agents import AsyncAgents
+
+
+class AsyncClient:
+    """The asynchronous counterpart of `Client`, with the same arguments. Use it with `async with`.
+
+    Requests and waits can be cancelled. File transfers run in a thread, and a cancellation takes effect after the
+    current archive.
+    """
+
+    def __init__(
+        self,
+        url: str | Sequence[str] = "",
+        *,
+        token: str = "",
+        ca_file: str | os.PathLike[str] = "",
+        cluster: str = "",
+        retry_timeout: float = RETRY_S,
+    ) -> None:
+        self._operations = connect(url, token, ca_file, cluster, retry_timeout)
+        self._agents = AsyncAgents(self._operations.cluster.agents())
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_exception: object) -> None:
+        await self.aclose()
+
+    async def aclose(self) -> None:
+        """Close the connections. Jobs continue without the client."""
+        with anyio.CancelScope(shield=True):
+            await self._agents.aclose()
+
+    async def _run(self, operation: Operation[Result]) -> Result:
+        try:
+            step = next(operation)
+            while True:
+                try:
+                    outcome = await self._perform(step)
+                except ClientError as error:
+                    step = operation.throw(error)
+                else:
+                    step = operation.send(outcome)
+        except StopIteration as stop:
+            result: Result = stop.value
+            return result
+
+    async def _perform(self, step: Step) -> Any:
+        if isinstance(step, Send):
+            return await self._agents.request(step.address, *step.request)
+        if isinstance(step, Sleep):
+            return await anyio.sleep(step.seconds)
+        return await anyio.to_thread.run_sync(step.function)
+
+    @property
+    def urls(self) -> list[str]:
+        """The addresses of the nodes that the client knows, starting with the preferred one."""
+        return [address.label for address in self._operations.cluster.addresses]
+
+    async def whoami(self) -> Identity:
+        """See `Client.whoami`."""
+        return await self._run(self._operations.whoami())
+
+    async def submit(self, command: Command = (), **options: Unpack[JobOptions]) -> AsyncJob:
+        """See `Client.submit`."""
+        return AsyncJob(self, await self._run(self._operations.submit(command, options)))
+
+    async def submit_workflow(self, workflow: str | os.PathLike[str] | Mapping[str, Any]) -> dict[str, AsyncJob]:
+        """See `Client.submit_workflow`."""
+        ids = await self._run(self._operations.submit_workflow(workflow))
+        return {name: self.job(job_id) for name, job_id in ids.items()}
+
+    def job(self, job_id: SupportsInt) -> AsyncJob:
+        """Return a handle for an existing job. This sends no request."""
+        return AsyncJob(self, int(job_id))
+
+    async def jobs(
+        self, *, state: str | None = None, name: str | None = None, owner: str | None = None
+    ) -> list[JobStatus]:
+        """See `Client.jobs`."""
+        return await self._run(self._operations.jobs(state=state, name=name, owner=owner))
+
+    async def events(
+        self, *, job: int | None = None, kinds: Iterable[str] = (), since: float | None = None, follow: bool = False
+    ) -> AsyncIterator[Event]:
+        """See `Client.events`."""
+        position = event_position(job, kinds, since)
+        while (events := await self._run(self._operations.next_events(position, follow))) or follow:
+            for event in events:
+                yield event
+
+    async def nodes(self) -> list[Node]:
+        """See `Client.nodes`."""
+        return await self._run(self._operations.nodes())
+
+    async def deploy(
+        self, service: str, command: Command = (), *, replicas: int = 1, **options: Unpack[JobOptions]
+    ) -> Service:
+        """See `Client.deploy`."""
+        return await self._run(self._operations.deploy(service, command, replicas, options))
+
+    async def services(self) -> list[Service]:
+        """See `Client.services`."""
+        return await self._run(self._operations.services())
+
+    async def service(self, name: str) -> Service:
+        """See `Client.service`."""
+        return await self._run(self._operations.service(name))
+
+    async def wait_for_service(self, name: str, timeout: float | None = None) -> Service:
+        """See `Client.wait_for_service`."""
+        return await self._run(self._operations.wait_for_service(name, timeout))
+
+    async def scale(self, name: str, replicas: int) -> Service:
+        """See `Client.scale`."""
+        return await self._run(self._operations.scale(name, replicas))
+
+    async def remove_service(self, name: str) -> None:
+        """See `Client.remove_service`."""
+        await self._run(self._operations.remove_service(name))
+
+    async def volumes(self) -> list[Volume]:
+        """See `Client.volumes`."""
+        return await self._run(self._operations.volumes())
+
+    async def remove_volume(self, name: str) -> None:
+        """See `Client.remove_volume`."""
+        await self._run(self._operations.remove_volume(name))
+
+    async def request(self, method: str, path: str, body: Any = None) -> Any:
+        """See `Client.request`."""
+        return await self._run(self._operations.request(method, path, body))
+
+
+class AsyncJob:
+    """The asynchronous counterpart of `Job`. `id` is the job ID."""
+
+    def __init__(self, client: AsyncClient, job_id: int) -> None:
+        self.id = job_id
+        self._client = client
+        self._operations = client._operations
+        self._run = client._run
+
+    def __repr__(self) -> str:
+        return f"AsyncJob({self.id})"
+
+    def __int__(self) -> int:
+        return self.id
+
+    async def status(self) -> JobStatus:
+        """See `Job.status`."""
+        return await self._run(self._operations.status(self.id))
+
+    async def tasks(self) -> list[Task]:
+        """See `Job.tasks`."""
+        return (await self._run(self._operations.tasks(self.id)))[1]
+
+    async def wait(self, timeout: float | None = None, *, check: bool = False) -> JobStatus:
+        """See `Job.wait`."""
+        return await self._run(self._operations.wait(self.id, timeout, check))
+
+    async def logs(self, task: int = 0, *, stream: Stream = "both") -> str:
+        """See `Job.logs`."""
+        return await self._run(self._operations.logs(self.id, task, stream))
+
+    async def follow(self, task: int = 0, *, stream: Stream = "both") -> AsyncIterator[str]:
+        """See `Job.follow`."""
+        position, decoder = LogPosition(task, stream), codecs.getincrementaldecoder("utf-8")("replace")
+        while not position.is_complete:
+            data = await self._run(self._operations.next_output(self.id, position, True))
+            if text := decoder.decode(data, position.is_complete):
+                yield text
+
+    async def download(self, directory: str | os.PathLike[str] = ".") -> list[Path]:
+        """See `Job.download`."""
+        return await self._run(self._operations.download(self.id, directory))
+
+    async def rerun(self, *, failed: bool = False) -> dict[str, AsyncJob]:
+        """See `Job.rerun`."""
+        ids = await self._run(self._operations.rerun(self.id, failed))
+        return {name: self._client.job(job_id) for name, job_id in ids.items()}
+
+    async def explain(self) -> str:
+        """See `Job.explain`."""
+        return await self._run(self._operations.explain(self.id))
+
+    async def cancel(self) -> None:
+        """See `Job.cancel`."""
+        await self._run(self._operations.cancel(self.id))
+
+    async def hold(self) -> None:
+        """See `Job.hold`."""
+        await self._run(self._operations.control(self.id, "hold"))
+
+    async def release(self) -> None:
+        """See `Job.release`."""
+        await self._run(self._operations.control(self.id, "release"))

@@ -1,0 +1,243 @@
+"""The blocking client."""
+
+from __future__ import annotations
+
+import codecs
+import os
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Self, SupportsInt, Unpack
+
+from fofoca.discovery import Selection, select_agents, uses_lab
+from fofoca.errors import ClientError
+from fofoca.failover import RETRY_S, Failover
+from fofoca.job_body import Command
+from fofoca.job_options import JobOptions
+from fofoca.local_lab import read_lab
+from fofoca.operations import LogPosition, Operations, Stream, event_position
+from fofoca.results import Event, Identity, JobStatus, Node, Service, Task, Volume
+from fofoca.steps import Operation, Result, Send, Sleep, Step
+
+
+def connect(
+    url: str | Sequence[str], token: str, ca_file: str | os.PathLike[str], cluster: str, retry_timeout: float
+) -> Operations:
+    """Select a cluster and return its operations. Nothing is sent yet."""
+    urls = tuple(filter(None, [url] if isinstance(url, str) else url))
+    selection, lab = Selection(urls, token, os.fspath(ca_file), cluster), read_lab()
+    is_container_lab = lab is not None and lab.runtime == "lxc" and uses_lab(selection)
+    return Operations(Failover(select_agents(selection, lab), retry_timeout), "busybox" if is_container_lab else "")
+
+
+def run_blocking(cluster: Failover, operation: Operation[Result]) -> Result:
+    """Perform the steps of an operation in the calling thread, and return its result."""
+    try:
+        step = next(operation)
+        while True:
+            try:
+                outcome = _perform(cluster, step)
+            except ClientError as error:
+                step = operation.throw(error)
+            else:
+                step = operation.send(outcome)
+    except StopIteration as stop:
+        result: Result = stop.value
+        return result
+
+
+def _perform(cluster: Failover, step: Step) -> Any:
+    if isinstance(step, Send):
+        method, target, body, headers, timeout_s = step.request
+        return cluster.agents(step.address).request(method, target, body, headers=headers, read_timeout_s=timeout_s)
+    return time.sleep(step.seconds) if isinstance(step, Sleep) else step.function()
+
+
+class Client:
+    """A connection to a cluster through any of its nodes. Threads can share a client.
+
+    Without arguments, the client finds the cluster as the command line does. `url` is the address of one node or of
+    several. `cluster` is the name of a stored `fofoca login`. `retry_timeout` is the number of seconds for which a
+    request is retried while nodes are unreachable.
+
+    All methods raise subclasses of `ClientError`.
+    """
+
+    def __init__(
+        self,
+        url: str | Sequence[str] = "",
+        *,
+        token: str = "",
+        ca_file: str | os.PathLike[str] = "",
+        cluster: str = "",
+        retry_timeout: float = RETRY_S,
+    ) -> None:
+        self._operations = connect(url, token, ca_file, cluster, retry_timeout)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_exception: object) -> None:
+        """Do nothing. Each request has its own connection, and jobs continue without the client."""
+
+    def _run(self, operation: Operation[Result]) -> Result:
+        return run_blocking(self._operations.cluster, operation)
+
+    @property
+    def urls(self) -> list[str]:
+        """The addresses of the nodes that the client knows, starting with the preferred one."""
+        return [address.label for address in self._operations.cluster.addresses]
+
+    def whoami(self) -> Identity:
+        """Return the authenticated user and the node that responded."""
+        return self._run(self._operations.whoami())
+
+    def submit(self, command: Command = (), **options: Unpack[JobOptions]) -> Job:
+        """Submit a job, after uploading its files. A string is run with `sh -c`.
+
+        A lost response never causes a second job. Raises SubmissionUnknown if the node that received the request
+        stays unreachable.
+        """
+        return Job(self, self._run(self._operations.submit(command, options)))
+
+    def submit_workflow(self, workflow: str | os.PathLike[str] | Mapping[str, Any]) -> dict[str, Job]:
+        """Submit all steps of a workflow or none, and return their jobs by name.
+
+        `workflow` is the path of a TOML file, or a dictionary with the same structure.
+        """
+        ids = self._run(self._operations.submit_workflow(workflow))
+        return {name: self.job(job_id) for name, job_id in ids.items()}
+
+    def job(self, job_id: SupportsInt) -> Job:
+        """Return a handle for an existing job. This sends no request."""
+        return Job(self, int(job_id))
+
+    def jobs(self, *, state: str | None = None, name: str | None = None, owner: str | None = None) -> list[JobStatus]:
+        """List the jobs that the user may see. `state` is a comma-separated list, such as "pending,running"."""
+        return self._run(self._operations.jobs(state=state, name=name, owner=owner))
+
+    def events(
+        self, *, job: int | None = None, kinds: Iterable[str] = (), since: float | None = None, follow: bool = False
+    ) -> Iterator[Event]:
+        """Yield the latest 1,000 events, or all since a Unix time. With `follow`, then yield new events forever."""
+        position = event_position(job, kinds, since)
+        while (events := self._run(self._operations.next_events(position, follow))) or follow:
+            yield from events
+
+    def nodes(self) -> list[Node]:
+        """List the nodes and their resources."""
+        return self._run(self._operations.nodes())
+
+    def deploy(
+        self, service: str, command: Command = (), *, replicas: int = 1, **options: Unpack[JobOptions]
+    ) -> Service:
+        """Create or update a service, without waiting for the rollout."""
+        return self._run(self._operations.deploy(service, command, replicas, options))
+
+    def services(self) -> list[Service]:
+        """List the services that the user may see."""
+        return self._run(self._operations.services())
+
+    def service(self, name: str) -> Service:
+        """Return the current state of a service."""
+        return self._run(self._operations.service(name))
+
+    def wait_for_service(self, name: str, timeout: float | None = None) -> Service:
+        """Wait until a service is healthy or has failed. Raises WaitTimeout after `timeout` seconds."""
+        return self._run(self._operations.wait_for_service(name, timeout))
+
+    def scale(self, name: str, replicas: int) -> Service:
+        """Change the number of a service's instances."""
+        return self._run(self._operations.scale(name, replicas))
+
+    def remove_service(self, name: str) -> None:
+        """Stop a service's instances and remove it."""
+        self._run(self._operations.remove_service(name))
+
+    def volumes(self) -> list[Volume]:
+        """List the user volumes. A job creates a volume when it first mounts it."""
+        return self._run(self._operations.volumes())
+
+    def remove_volume(self, name: str) -> None:
+        """Delete a volume and its contents."""
+        self._run(self._operations.remove_volume(name))
+
+    def request(self, method: str, path: str, body: Any = None) -> Any:
+        """Send any request of the HTTP API, and return its JSON or bytes. Only GET and PUT are ever sent twice."""
+        return self._run(self._operations.request(method, path, body))
+
+
+class Job:
+    """A handle for a submitted job, array or gang. `id` is the job ID."""
+
+    def __init__(self, client: Client, job_id: int) -> None:
+        self.id = job_id
+        self._client = client
+        self._operations = client._operations
+        self._run = client._run
+
+    def __repr__(self) -> str:
+        return f"Job({self.id})"
+
+    def __int__(self) -> int:
+        return self.id
+
+    @property
+    def state(self) -> str:
+        """The current state: pending, running, succeeded, failed, cancelled or lost. This sends a request."""
+        return self.status().state
+
+    def status(self) -> JobStatus:
+        """Return the job's state and its number of tasks in each state."""
+        return self._run(self._operations.status(self.id))
+
+    def tasks(self) -> list[Task]:
+        """Return all tasks of the job."""
+        return self._run(self._operations.tasks(self.id))[1]
+
+    def wait(self, timeout: float | None = None, *, check: bool = False) -> JobStatus:
+        """Wait until the job has finished, and return its status.
+
+        Raises WaitTimeout after `timeout` seconds. With `check`, raises JobFailed unless the job succeeded.
+        """
+        return self._run(self._operations.wait(self.id, timeout, check))
+
+    def logs(self, task: int = 0, *, stream: Stream = "both") -> str:
+        """Return the output that a task has written so far. Bytes that are not UTF-8 are replaced."""
+        return self._run(self._operations.logs(self.id, task, stream))
+
+    def follow(self, task: int = 0, *, stream: Stream = "both") -> Iterator[str]:
+        """Yield pieces of a task's output as they are written, until the task has finished."""
+        position, decoder = LogPosition(task, stream), codecs.getincrementaldecoder("utf-8")("replace")
+        while not position.is_complete:
+            data = self._run(self._operations.next_output(self.id, position, True))
+            if text := decoder.decode(data, position.is_complete):
+                yield text
+
+    def download(self, directory: str | os.PathLike[str] = ".") -> list[Path]:
+        """Download the artifacts and return their paths. Each task of an array or gang gets a subdirectory."""
+        return self._run(self._operations.download(self.id, directory))
+
+    def rerun(self, *, failed: bool = False) -> dict[str, Job]:
+        """Submit this finished job or its workflow again, and return the new jobs by name.
+
+        With `failed`, only the tasks and steps that did not succeed are repeated, with the steps that depend on them.
+        """
+        ids = self._run(self._operations.rerun(self.id, failed))
+        return {name: self._client.job(job_id) for name, job_id in ids.items()}
+
+    def explain(self) -> str:
+        """Return the reason why the job is pending, or how it was placed."""
+        return self._run(self._operations.explain(self.id))
+
+    def cancel(self) -> None:
+        """Cancel the pending and running tasks. A finished job is unchanged."""
+        self._run(self._operations.cancel(self.id))
+
+    def hold(self) -> None:
+        """Prevent the pending tasks from starting."""
+        self._run(self._operations.control(self.id, "hold"))
+
+    def release(self) -> None:
+        """Release a hold."""
+        self._run(self._operations.control(self.id, "release"))

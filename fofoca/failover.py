@@ -1,0 +1,176 @@
+"""Send requests to any reachable node, and submit jobs exactly once.
+
+Only the node that received a submission can tell whether it created the job. If the response is lost, the client
+therefore repeats the request with the same idempotency key for the same home node. Any other node forwards it there,
+or in a highly available cluster to the failover node that has taken over that home node's ledger.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from fofoca.errors import AgentUnreachable, ApiProblem, InvalidRequest, NoAgent, SubmissionUnknown, Unavailable
+from fofoca.steps import Blocking, Operation, Request, Result, Send, Sleep
+from fofoca.transport.agents import AgentAddress, Agents, ApiResponse, parse_address, target
+
+RETRY_S = 120.0
+"""The default time to retry a request. It exceeds the time that a home node's failover takes."""
+PAUSE_S, PAUSE_S_MAX = 0.1, 2.0
+GREETING_TIMEOUT_S = 10.0
+SUBMIT_TIMEOUT_S = 30.0
+LEARNED_MAX = 16
+RELEARN_S = 300.0
+DISK_FULL = 507
+
+
+class Failover:
+    """The known addresses of a cluster in order of preference, and the retry rules. Threads can share an instance."""
+
+    def __init__(self, agents: Agents, retry_s: float = RETRY_S, clock: Callable[[], float] = time.monotonic) -> None:
+        self.clock = clock
+        self._agents = agents
+        self._retry_s = retry_s
+        self._lock = threading.Lock()
+        self.addresses = agents.addresses
+        self._names: dict[AgentAddress, str] = {}
+        """The name of the node at each address that has responded."""
+        self._learned_at: float | None = None
+
+    def agents(self, *addresses: AgentAddress) -> Agents:
+        """Return a blocking transport for these addresses, or by default for all known addresses."""
+        return self._agents.with_addresses(addresses or self.addresses)
+
+    def call(self, request: Request, *, repeatable: bool = True, until: float | None = None) -> Operation[ApiResponse]:
+        """Send a request. Unless it is `repeatable`, it is retried only if nothing was sent."""
+
+        def attempt(address: AgentAddress) -> Operation[ApiResponse]:
+            response: ApiResponse = yield Send(address, request)
+            return response
+
+        return self._retry(attempt, repeatable, until)
+
+    def transfer(self, function: Callable[[Agents], Result]) -> Operation[Result]:
+        """Call a blocking function that is safe to repeat, with a transport for one node at a time."""
+
+        def attempt(address: AgentAddress) -> Operation[Result]:
+            result: Result = yield Blocking(partial(function, self.agents(address)))
+            return result
+
+        return self._retry(attempt, True, None)
+
+    def submit(self, path: str, body: Any) -> Operation[ApiResponse]:
+        """Post a submission so that it takes effect at most once. Raises SubmissionUnknown if that stays undecided."""
+        key = os.urandom(16).hex()
+        home, is_in_doubt = "", False
+
+        def attempt(address: AgentAddress) -> Operation[ApiResponse]:
+            nonlocal home, is_in_doubt
+            home = home if is_in_doubt else self._names[address]
+            request = Request("POST", path, body, {"Idempotency-Key": key}, SUBMIT_TIMEOUT_S)
+            try:
+                return (yield from self._send_to_home(address, request, home, key))
+            except (AgentUnreachable, ApiProblem) as error:
+                is_in_doubt = is_in_doubt or _may_have_taken_effect(error)
+                raise
+
+        try:
+            return (yield from self._retry(attempt, True, None))
+        except (AgentUnreachable, ApiProblem) as error:
+            if is_in_doubt:
+                raise SubmissionUnknown(home, str(error)) from error
+            raise
+
+    def _send_to_home(self, address: AgentAddress, request: Request, home: str, key: str) -> Operation[ApiResponse]:
+        # The home node is always specified, because the address may belong to a load balancer.
+        pinned = request._replace(target=target(request.target, {"home": home, "key": key}))
+        response: ApiResponse
+        try:
+            response = yield Send(address, pinned)
+        except InvalidRequest as problem:
+            if problem.document.get("field") not in ("home", "key"):
+                raise
+            if self._names[address] != home:  # A released node cannot forward a submission.
+                raise NoAgent(address.label, f"it cannot forward the submission to {home}") from None
+            response = yield Send(address, request)
+        return response
+
+    def _retry(
+        self, attempt: Callable[[AgentAddress], Operation[Result]], repeatable: bool, until: float | None
+    ) -> Operation[Result]:
+        deadline: float | None = None
+        pause_s, failures = PAUSE_S, 0
+        while True:
+            address, is_sent = self.addresses[0], False
+            try:
+                yield from self._greet(address)
+                is_sent = True
+                return (yield from attempt(address))
+            except (AgentUnreachable, Unavailable) as error:
+                self._demote(address)
+                failures += 1
+                if is_sent and not repeatable and not isinstance(error, NoAgent):
+                    raise
+                deadline = self.clock() + self._retry_s if deadline is None else deadline
+                tried_all = failures >= len(self.addresses)
+                # A cluster that has never responded is probably misconfigured, so that waiting would not help.
+                is_hopeless = not self._names or (isinstance(error, ApiProblem) and error.status == DISK_FULL)
+                is_late = self.clock() >= (deadline if until is None else min(deadline, until))
+                if tried_all and (is_hopeless or is_late):
+                    raise
+            if tried_all:
+                yield Sleep(pause_s)
+                pause_s = min(PAUSE_S_MAX, pause_s * 2)
+
+    def _demote(self, address: AgentAddress) -> None:
+        with self._lock:
+            self.addresses = (*(each for each in self.addresses if each != address), address)
+
+    def _greet(self, address: AgentAddress) -> Operation[None]:
+        """Find out which node has this address, and periodically learn the addresses of the other nodes."""
+        if address not in self._names:
+            response = yield Send(address, Request("GET", "/v1/version", timeout_s=GREETING_TIMEOUT_S))
+            self._names[address] = response.json()["node"]
+        if address.host and (self._learned_at is None or self.clock() > self._learned_at + RELEARN_S):
+            response = yield Send(address, Request("GET", "/v1/nodes", timeout_s=GREETING_TIMEOUT_S))
+            resolved = yield Blocking(partial(_resolve, address.host))
+            learned = other_addresses(address, resolved, self._names[address], response.json())
+            with self._lock:
+                self._learned_at = self.clock()
+                known = {(each.host, each.port) for each in self.addresses}
+                self.addresses += tuple(each for each in learned if (each.host, each.port) not in known)
+
+
+def other_addresses(
+    address: AgentAddress, resolved: set[str], name: str, nodes: list[dict[str, Any]]
+) -> list[AgentAddress]:
+    """Return the API addresses of the other live nodes. `resolved` has the IP addresses of the node `name`.
+
+    The list is empty unless the client reached that node at its address in the cluster's network. Behind a tunnel or
+    a proxy, the other addresses may belong to unrelated hosts, which must not receive the token.
+    """
+    scheme = "https" if address.tls else "http"
+    live = (node for node in nodes if node["state"] == "alive" and node["address"])
+    addresses = {node["name"]: parse_address(f"{scheme}://{node['address']}") for node in live}
+    own = addresses.pop(name, None)
+    if own is None or own.host not in resolved or own.port != address.port:
+        return []
+    return list(addresses.values())[:LEARNED_MAX]
+
+
+def _resolve(host: str) -> set[str]:
+    try:
+        return {str(each[4][0]) for each in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}
+    except OSError:  # The client then continues with the addresses that it has.
+        return set()
+
+
+def _may_have_taken_effect(error: AgentUnreachable | ApiProblem) -> bool:
+    if isinstance(error, ApiProblem):
+        return error.status >= 500 and error.status != DISK_FULL
+    return error.is_unresponsive

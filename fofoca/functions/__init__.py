@@ -1,0 +1,1 @@
+"""Run Python functions as jobs. Start with `Executor` in `executor.py`."""

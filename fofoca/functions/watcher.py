@@ -1,0 +1,165 @@
+"""Follow the cluster's events, and deliver the outcome of each task when it finishes.
+
+One long poll serves any number of jobs. An event only triggers a look at the job's record, and all records are also
+read periodically, so an event that is lost with its node costs time but never a result.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Protocol
+
+from fofoca import files
+from fofoca.client import run_blocking
+from fofoca.errors import ClientError, DependencyFailed, JobFailed, PythonMismatch
+from fofoca.functions import worker
+from fofoca.functions.payload import Outcome, decode_result
+from fofoca.operations import EventPosition, Operations
+from fofoca.results import FINAL_STATES, JobStatus, Task
+from fofoca.steps import Operation
+
+KINDS = "task.started,task.ended,job.cancelled"
+READERS_MAX = 4
+RESYNC_S = 10.0
+RESYNC_JOBS_PER_S = 50
+RETRY_S = 1.0
+
+log = logging.getLogger("fofoca")
+
+
+class Receiver(Protocol):
+    """The recipient of one task's progress."""
+
+    def mark_started(self) -> None: ...
+
+    def deliver(self, outcome: Outcome | None) -> None:
+        """Accept the task's outcome, or None if the task was cancelled."""
+
+
+@dataclass
+class _State:
+    receivers: dict[int, list[dict[int, Receiver]]] = field(default_factory=dict)
+    """For each job ID and each call of `watch`, the receivers of the unfinished tasks by index."""
+    stale: dict[int, None] = field(default_factory=dict)
+    """The jobs whose record must be read, in order."""
+    reading: set[int] = field(default_factory=set)
+    readers: int = 0
+    is_following: bool = False
+
+
+class Watcher:
+    """Watches jobs in daemon threads, which exist only while there is something to watch."""
+
+    def __init__(self, operations: Operations) -> None:
+        self._operations = operations
+        self._lock = threading.Lock()
+        self._state = _State()
+
+    def watch(self, job_id: int, receivers: dict[int, Receiver]) -> None:
+        """Deliver the outcome of each task to the receiver with its index."""
+        with self._lock:
+            self._state.receivers.setdefault(job_id, []).append(dict(receivers))
+            if not self._state.is_following:
+                self._state.is_following = True
+                _start(self._follow)
+        self._mark_stale([job_id])
+
+    def _follow(self) -> None:
+        position = EventPosition({"kind": KINDS, "limit": 1})
+        resync_at = 0.0
+        while True:
+            try:
+                events = run_blocking(self._operations.cluster, self._operations.next_events(position, True))
+            except ClientError as error:  # Reading the records reports a persistent error to the futures.
+                log.debug("Cannot follow events: %s", error)
+                events, resync_at = [], 0.0
+                time.sleep(RETRY_S)
+            position.query["limit"] = None
+            with self._lock:
+                watched = dict(self._state.receivers)
+                self._state.is_following = bool(watched)
+            if not watched:
+                return
+            for event in events:
+                for receivers in watched.get(event.job or 0, ()) if event.kind == "task.started" else ():
+                    if receiver := receivers.get(0):
+                        receiver.mark_started()
+            self._mark_stale([event.job for event in events if event.job and event.kind != "task.started"])
+            if time.monotonic() >= resync_at:
+                self._mark_stale(list(watched))
+                resync_at = time.monotonic() + max(RESYNC_S, len(watched) / RESYNC_JOBS_PER_S)
+
+    def _mark_stale(self, job_ids: list[int]) -> None:
+        with self._lock:
+            state = self._state
+            state.stale |= dict.fromkeys(each for each in job_ids if each in state.receivers)
+            while state.readers < min(READERS_MAX, len(state.stale) + len(state.reading)):
+                state.readers += 1
+                _start(self._read_stale)
+
+    def _read_stale(self) -> None:
+        state = self._state
+        while True:
+            with self._lock:
+                job_id = next((each for each in state.stale if each not in state.reading), None)
+                if job_id is None:
+                    state.readers -= 1
+                    return
+                del state.stale[job_id]
+                state.reading.add(job_id)
+                watches = list(state.receivers.get(job_id, ()))
+            for receivers in watches:
+                try:
+                    self._read(job_id, receivers)
+                except Exception as error:  # noqa: BLE001 (the futures must not wait forever)
+                    while receivers:
+                        receivers.popitem()[1].deliver(Outcome([], error))
+            with self._lock:
+                state.reading.remove(job_id)
+                if remaining := [each for each in state.receivers.pop(job_id, ()) if each]:
+                    state.receivers[job_id] = remaining
+
+    def _read(self, job_id: int, receivers: dict[int, Receiver]) -> None:
+        status, tasks = run_blocking(self._operations.cluster, self._operations.tasks(job_id))
+        for task in tasks:
+            if task.index in receivers and task.state == "running":
+                receivers[task.index].mark_started()
+            elif task.index in receivers and task.state in FINAL_STATES:
+                outcome = run_blocking(self._operations.cluster, self._outcome(status, task))
+                receivers.pop(task.index).deliver(outcome)
+
+    def _outcome(self, job: JobStatus, task: Task) -> Operation[Outcome | None]:
+        if task.state == "cancelled":
+            for dependency in job.raw["asked"].get("after", ()):
+                needed = yield from self._operations.status(int(dependency.split(":")[1].partition("+")[0]))
+                if needed.is_finished and needed.state != "succeeded":
+                    return Outcome([], DependencyFailed(needed.id, needed.state, f"Job {job.id} needs its result."))
+            return None
+        if task.artifacts:
+            read = partial(files.read_artifacts, digest=task.artifacts)
+            if data := (yield from self._operations.cluster.transfer(read)).get(worker.RESULT):
+                return _decoded(data)
+        output = (task.raw.get("result") or {}).get("last_lines", "").strip()
+        if task.exit_code == worker.VERSION_MISMATCH:
+            advice = (
+                "Pickled functions run only on the same version. Pass a matching image= or python= to the Executor."
+            )
+            return Outcome([], PythonMismatch(job.id, task.state, f"{output} {advice}"))
+        reason = f"The call left no result ({task.reason or f'exit code {task.exit_code}'}). {output}"
+        return Outcome([], JobFailed(job.id, task.state, reason))
+
+
+def _decoded(data: bytes) -> Outcome:
+    try:
+        return decode_result(data)
+    except Exception as error:  # noqa: BLE001 (unpickling can raise anything, and only this task is affected)
+        return Outcome([], error)
+
+
+def _start(function: Callable[[], None]) -> None:
+    threading.Thread(target=function, name="fofoca-watcher", daemon=True).start()

@@ -1,0 +1,58 @@
+"""A joblib backend. Importing this module registers it under the name "fofoca".
+
+import fofoca.joblib
+
+with joblib.parallel_config(backend="fofoca", cpu=1, memory="1G"):
+    joblib.Parallel()(joblib.delayed(f)(n) for n in range(100))
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from joblib import register_parallel_backend
+from joblib.parallel import AutoBatchingMixin, ParallelBackendBase
+
+from fofoca.functions.executor import Executor, Future
+
+
+class FofocaBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
+    """Runs each of joblib's batches as a job. The keyword arguments are those of `Executor`."""
+
+    MIN_IDEAL_BATCH_DURATION, MAX_IDEAL_BATCH_DURATION = 5.0, 30.0  # seconds, well above the cost of a job
+    default_n_jobs = -1
+    supports_retrieve_callback = True
+
+    def __init__(self, nesting_level: int | None = None, **options: Any) -> None:
+        super().__init__(nesting_level=nesting_level)
+        self._executor = Executor(**options)
+        self._unfinished: set[Future[Any]] = set()
+
+    def effective_n_jobs(self, n_jobs: int | None) -> int:
+        if n_jobs == 0:
+            raise ValueError("n_jobs == 0 in Parallel has no meaning")
+        n_jobs = -1 if n_jobs is None else n_jobs
+        # With 1, joblib would run the calls in this process. Only an explicit n_jobs=1 requests that.
+        return n_jobs if n_jobs > 0 else max(2, self._executor.parallelism + 1 + n_jobs)
+
+    def submit(self, func: Callable[[], Any], callback: Callable[[Any], None] | None = None) -> Future[Any]:
+        future = self._executor.submit(func)
+        self._unfinished.add(future)
+        future.add_done_callback(self._unfinished.discard)
+        if callback is not None:
+            future.add_done_callback(callback)
+        return future
+
+    def retrieve_result_callback(self, future: Future[Any]) -> Any:
+        return future.result()
+
+    def abort_everything(self, ensure_ready: bool = True) -> None:
+        for future in list(self._unfinished):
+            future.cancel()
+
+    def terminate(self) -> None:
+        self.reset_batch_stats()
+
+
+register_parallel_backend("fofoca", FofocaBackend)

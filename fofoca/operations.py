@@ -1,0 +1,276 @@
+"""The operations of `Client` and `AsyncClient`, written once as generators of I/O steps (see `steps.py`)."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, Literal
+from urllib.parse import quote
+
+from fofoca import files
+from fofoca.errors import (
+    AgentUnreachable,
+    ClusterWarning,
+    Conflict,
+    InvalidArgument,
+    JobFailed,
+    Unavailable,
+    WaitTimeout,
+)
+from fofoca.failover import Failover
+from fofoca.job_body import Command, job_body, merged
+from fofoca.results import Event, Identity, JobStatus, Node, Resources, Service, Task, Volume
+from fofoca.steps import Blocking, Operation, Request
+from fofoca.transport.agents import ApiResponse, QueryValue, target
+from fofoca.workflows import WorkflowError, parse_workflow, read_workflow, workflow_body
+
+LONG_POLL_S = 10.0
+"""The time for which a node holds a request open. A silent node is abandoned after this time plus the margin."""
+MARGIN_S = 15.0
+TASKS_PER_PAGE = 10_000
+JOBS_PER_PAGE = 1_000
+
+LocalPath = str | os.PathLike[str]
+Stream = Literal["both", "stdout", "stderr"]
+
+
+@dataclass
+class LogPosition:
+    """The position of a reader in a task's output."""
+
+    task: int
+    stream: Stream
+    offset: str = "0"
+    attempt: int = 0
+    is_complete: bool = False
+
+
+@dataclass
+class EventPosition:
+    """The filter and the position of a reader of events. The cursor is valid on every node."""
+
+    query: dict[str, QueryValue]
+    cursor: str | None = None
+
+
+class Operations:
+    """The operations on one cluster. `default_image` applies to jobs that specify no image."""
+
+    def __init__(self, cluster: Failover, default_image: str = "") -> None:
+        self.cluster = cluster
+        self._default_image = default_image
+
+    def _get(self, path: str, until: float | None = None, **query: QueryValue) -> Operation[ApiResponse]:
+        request = Request("GET", target(path, query), timeout_s=LONG_POLL_S + MARGIN_S)
+        return self.cluster.call(request, until=until)
+
+    def _list(self, path: str, **query: QueryValue) -> Operation[ApiResponse]:
+        response = yield from self._get(path, None, **query)
+        if response.missing:
+            _warn(f"The list may be incomplete, because these nodes did not respond: {response.missing}.")
+        return response
+
+    def request(self, method: str, path: str, body: Any = None) -> Operation[Any]:
+        response = yield from self.cluster.call(Request(method, path, body), repeatable=method in ("GET", "PUT"))
+        return response.json() if "json" in response.headers.get("content-type", "") else response.body
+
+    def whoami(self) -> Operation[Identity]:
+        return Identity.from_json((yield from self._get("/v1/version")).json())
+
+    def nodes(self) -> Operation[list[Node]]:
+        return [
+            Node.from_json(
+                raw, **{name: Resources.from_json(raw[name]) for name in ("allocatable", "committed", "used")}
+            )
+            for raw in (yield from self._get("/v1/nodes")).json()
+        ]
+
+    # --- Jobs
+
+    def _body(self, command: Command, options: Mapping[str, Any]) -> dict[str, Any]:
+        body = job_body(command, options)
+        return {"image": self._default_image, **body} if self._default_image else body
+
+    def upload(self, body: Mapping[str, Any], base: LocalPath = ".") -> Operation[dict[str, Any]]:
+        """Upload the local paths in a job's body, and return the body with their digests instead."""
+        if not (paths := body.get("files", {}).get("uploads")):
+            return dict(body)
+        digests = yield from self.cluster.transfer(partial(files.upload, paths=paths, base=base))
+        return merged(body, {"files": {"uploads": digests}})
+
+    def submit(self, command: Command, options: Mapping[str, Any]) -> Operation[int]:
+        return (yield from self.submit_body((yield from self.upload(self._body(command, options)))))
+
+    def submit_body(self, body: Mapping[str, Any]) -> Operation[int]:
+        submitted = (yield from self.cluster.submit("/v1/jobs", body)).json()
+        for text in submitted.get("warnings", ()):
+            _warn(f"Job {submitted['id']}: {text}")
+        return int(submitted["id"])
+
+    def submit_workflow(self, workflow: LocalPath | Mapping[str, Any]) -> Operation[dict[str, int]]:
+        if isinstance(workflow, Mapping):
+            steps, base = parse_workflow(workflow), Path()
+        else:
+            steps, base = (yield Blocking(partial(read_workflow, workflow))), Path(workflow).parent
+        bodies = {}
+        for name, step in steps.items():
+            try:
+                options = {key.replace("-", "_"): value for key, value in step.options.items()}
+                bodies[name] = self._body(step.command, options)
+            except InvalidArgument as error:
+                raise WorkflowError(f"jobs.{name}: {error}") from None
+        for name, body in bodies.items():
+            bodies[name] = yield from self.upload(body, base)
+        submitted = (yield from self.cluster.submit("/v1/workflows", workflow_body(steps, bodies))).json()
+        for text in submitted.get("warnings", ()):
+            _warn(text)
+        return dict(submitted["jobs"])
+
+    def rerun(self, job_id: int, failed: bool) -> Operation[dict[str, int]]:
+        body = {"failed": failed, "key": os.urandom(16).hex()}
+        return dict((yield from self.cluster.call(Request("POST", f"/v1/jobs/{job_id}/rerun", body))).json()["jobs"])
+
+    def status(self, job_id: int) -> Operation[JobStatus]:
+        return JobStatus.from_json((yield from self._get(f"/v1/jobs/{job_id}", count=0)).json())
+
+    def tasks(self, job_id: int) -> Operation[tuple[JobStatus, list[Task]]]:
+        tasks: list[Task] = []
+        while True:
+            raw = (yield from self._get(f"/v1/jobs/{job_id}", first=len(tasks), count=TASKS_PER_PAGE)).json()
+            tasks += map(Task.from_json, raw["tasks"])
+            if len(raw["tasks"]) < TASKS_PER_PAGE:
+                return JobStatus.from_json(raw), tasks
+
+    def jobs(self, **query: QueryValue) -> Operation[list[JobStatus]]:
+        jobs: list[JobStatus] = []
+        after = None
+        while True:
+            response = yield from self._list("/v1/jobs", **query, limit=JOBS_PER_PAGE, after=after)
+            jobs += (JobStatus.from_json(raw, counts=raw["tasks"]) for raw in response.json())
+            if not (after := response.headers.get("x-next-after")):
+                return jobs
+
+    def wait(self, job_id: int, timeout: float | None, check: bool) -> Operation[JobStatus]:
+        until = None if timeout is None else self.cluster.clock() + timeout
+        while True:
+            try:
+                response = yield from self._get(f"/v1/jobs/{job_id}", until, count=0, wait_s=self._wait_s(until))
+            except (AgentUnreachable, Unavailable) as error:
+                if not self._is_past(until):
+                    raise
+                raise WaitTimeout(f"Job {job_id} was not seen to finish within {timeout:g} s. {error}") from error
+            status = JobStatus.from_json(response.json())
+            if status.is_finished:
+                if check and status.state != "succeeded":
+                    raise JobFailed(job_id, status.state, (status.raw.get("last_failure") or {}).get("reason", ""))
+                return status
+            if self._is_past(until):
+                raise WaitTimeout(f"Job {job_id} is still {status.state} after {timeout:g} s.")
+
+    def _wait_s(self, until: float | None) -> float:
+        return LONG_POLL_S if until is None else round(max(0.0, min(LONG_POLL_S, until - self.cluster.clock())), 3)
+
+    def _is_past(self, until: float | None) -> bool:
+        return until is not None and self.cluster.clock() >= until
+
+    def cancel(self, job_id: int) -> Operation[None]:
+        try:
+            yield from self.cluster.call(Request("DELETE", f"/v1/jobs/{job_id}"))
+        except Conflict:
+            if not (yield from self.status(job_id)).is_finished:
+                raise
+
+    def control(self, job_id: int, action: Literal["hold", "release"]) -> Operation[None]:
+        yield from self.cluster.call(Request("POST", f"/v1/jobs/{job_id}/{action}"))
+
+    def explain(self, job_id: int) -> Operation[str]:
+        return str((yield from self._get(f"/v1/jobs/{job_id}/explain")).json()["summary"])
+
+    def download(self, job_id: int, directory: LocalPath) -> Operation[list[Path]]:
+        return self.cluster.transfer(partial(files.download, job_id=job_id, directory=directory))
+
+    # --- Logs and events
+
+    def next_output(self, job_id: int, position: LogPosition, follow: bool) -> Operation[bytes]:
+        """Return the next piece of a task's output, and advance the position."""
+        response = yield from self._get(
+            f"/v1/jobs/{job_id}/logs",
+            task=position.task,
+            stream=position.stream,
+            offset=position.offset,
+            attempt=position.attempt or None,
+            wait_s=LONG_POLL_S if follow else None,
+        )
+        position.offset, position.attempt = response.headers["x-next-offset"], int(response.headers["x-attempt"])
+        position.is_complete = response.headers["x-ended"] == "1" or not (follow or response.body)
+        if gaps := response.headers.get("x-gaps"):
+            _warn(f"Part of the output of job {job_id} is missing: {gaps}")
+        return response.body
+
+    def logs(self, job_id: int, task: int, stream: Stream) -> Operation[str]:
+        position, pieces = LogPosition(task, stream), []
+        while not position.is_complete:
+            pieces.append((yield from self.next_output(job_id, position, False)))
+        return b"".join(pieces).decode("utf-8", "replace")
+
+    def next_events(self, position: EventPosition, follow: bool) -> Operation[list[Event]]:
+        """Return the events after the position, or the latest events at first, and advance the position."""
+        wait_s = LONG_POLL_S if follow and position.cursor is not None else None
+        response = yield from self._get("/v1/events", None, **position.query, after=position.cursor, wait_s=wait_s)
+        position.cursor = response.headers["x-next-after"]
+        return [Event.from_json(raw) for raw in response.json()]
+
+    # --- Services and volumes
+
+    def services(self) -> Operation[list[Service]]:
+        return [Service.from_json(raw) for raw in (yield from self._list("/v1/services")).json()]
+
+    def service(self, name: str) -> Operation[Service]:
+        return Service.from_json((yield from self._get(_service_path(name))).json())
+
+    def deploy(self, name: str, command: Command, replicas: int, options: Mapping[str, Any]) -> Operation[Service]:
+        body = self._body(command, {"name": name, **options})
+        response = yield from self.cluster.call(Request("PUT", _service_path(name), {**body, "replicas": replicas}))
+        return Service.from_json(response.json())
+
+    def scale(self, name: str, replicas: int) -> Operation[Service]:
+        response = yield from self.cluster.call(Request("POST", f"{_service_path(name)}/scale", {"replicas": replicas}))
+        return Service.from_json(response.json())
+
+    def wait_for_service(self, name: str, timeout: float | None) -> Operation[Service]:
+        until = None if timeout is None else self.cluster.clock() + timeout
+        service = yield from self.service(name)
+        while service.state not in ("healthy", "failed"):
+            if self._is_past(until):
+                raise WaitTimeout(f"Service {name} is still {service.state} after {timeout:g} s.")
+            revision, wait_s = service.raw["revision"], self._wait_s(until)
+            response = yield from self._get(_service_path(name), until, revision=revision, wait_s=wait_s)
+            service = Service.from_json(response.json())
+        return service
+
+    def remove_service(self, name: str) -> Operation[None]:
+        yield from self.request("DELETE", _service_path(name))
+
+    def volumes(self) -> Operation[list[Volume]]:
+        return [Volume.from_json(raw) for raw in (yield from self._list("/v1/volumes")).json()]
+
+    def remove_volume(self, name: str) -> Operation[None]:
+        yield from self.request("DELETE", f"/v1/volumes/{quote(name, safe='')}")
+
+
+def event_position(job: int | None, kinds: Iterable[str], since: float | None) -> EventPosition:
+    """Return the position of a new reader of events."""
+    kind = kinds if isinstance(kinds, str) else ",".join(kinds)
+    return EventPosition({"job": job, "kind": kind or None, "since": since})
+
+
+def _service_path(name: str) -> str:
+    return f"/v1/services/{quote(name, safe='')}"
+
+
+def _warn(text: str) -> None:
+    warnings.warn(text, ClusterWarning, stacklevel=2)

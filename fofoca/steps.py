@@ -1,0 +1,47 @@
+"""The I/O steps of the client's operations.
+
+An operation is a generator that yields steps and receives their results. It performs no I/O itself, so `Client` and
+`AsyncClient` share all request logic, and tests run it in virtual time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Mapping
+from typing import Any, NamedTuple, TypeVar
+
+from fofoca.transport.agents import READ_TIMEOUT_S, AgentAddress
+
+Result = TypeVar("Result")
+
+
+class Request(NamedTuple):
+    """An HTTP request. `body` is sent as JSON."""
+
+    method: str
+    target: str
+    body: Any = None
+    headers: Mapping[str, str] | None = None
+    timeout_s: float = READ_TIMEOUT_S
+
+
+class Send(NamedTuple):
+    """Send a request to one address. The result is an `ApiResponse`. Raises AgentUnreachable or ApiProblem."""
+
+    address: AgentAddress
+    request: Request
+
+
+class Sleep(NamedTuple):
+    """Pause the operation."""
+
+    seconds: float
+
+
+class Blocking(NamedTuple):
+    """Call a function that blocks, such as a file transfer. `AsyncClient` calls it in a thread."""
+
+    function: Callable[[], Any]
+
+
+Step = Send | Sleep | Blocking
+Operation = Generator[Step, Any, Result]

@@ -1,0 +1,63 @@
+"""The transport of `AsyncClient`. It uses httpx, and raises the same errors as the blocking transport."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import anyio.to_thread
+import httpx
+
+from fofoca.errors import AgentUnreachable, NoAgent
+from fofoca.transport.agents import CONNECT_TIMEOUT_S, JSON, AgentAddress, Agents, ApiResponse, problem_of
+from fofoca.transport.json_body import encode_body
+
+LIMITS = httpx.Limits(max_connections=None, keepalive_expiry=2.0)
+"""Each wait occupies a connection, so a limit would block other requests."""
+
+
+class AsyncAgents:
+    """One connection pool for each address. The credentials come from `agents`."""
+
+    def __init__(self, agents: Agents) -> None:
+        self._agents = agents
+        self._pools: dict[AgentAddress, httpx.AsyncClient] = {}
+
+    async def request(
+        self,
+        address: AgentAddress,
+        method: str,
+        target: str,
+        body: Any,
+        headers: Mapping[str, str] | None,
+        timeout_s: float,
+    ) -> ApiResponse:
+        """Send a request once. Raises AgentUnreachable or ApiProblem."""
+        pool = await self._pool(address)
+        content, content_type = (None, {}) if body is None else (encode_body(body), JSON)
+        fields = {**content_type, **(headers or {}), **self._agents.authorization}
+        timeout = httpx.Timeout(timeout_s, connect=CONNECT_TIMEOUT_S)
+        try:
+            response = await pool.request(method, target, content=content, headers=fields, timeout=timeout)
+        except (httpx.ConnectError, httpx.ConnectTimeout) as error:
+            raise NoAgent(address.label, str(error) or "the connection timed out") from error
+        except httpx.RequestError as error:
+            reason = str(error) or type(error).__name__
+            raise AgentUnreachable(address.label, f"the connection was lost ({reason})") from error
+        if response.status_code >= 400:
+            raise problem_of(response.status_code, response.content)
+        return ApiResponse(response.status_code, dict(response.headers), response.content)
+
+    async def _pool(self, address: AgentAddress) -> httpx.AsyncClient:
+        if address not in self._pools:
+            # Without TLS, `verify=False` only avoids loading the CA certificates.
+            verify = await anyio.to_thread.run_sync(self._agents.tls_context) if address.tls else False
+            transport = httpx.AsyncHTTPTransport(verify=verify, uds=address.socket_path or None, limits=LIMITS)
+            scheme = "https" if address.tls else "http"
+            url = httpx.URL(scheme=scheme, host=address.host or "agent", port=address.port or None)
+            self._pools.setdefault(address, httpx.AsyncClient(transport=transport, base_url=url, trust_env=False))
+        return self._pools[address]
+
+    async def aclose(self) -> None:
+        while self._pools:
+            await self._pools.popitem()[1].aclose()

@@ -1,0 +1,172 @@
+"""The Python client and the executor against one lab. The lab runs plain processes, so the tests need no root."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import json
+import os
+import re
+import stat
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import trio
+
+import fofoca as library
+from fofoca.functions import payload
+from tests.end_to_end.command_line import CommandLine, eventually
+
+pytestmark = pytest.mark.slow
+TIMEOUT_S = 120
+GUIDE = Path(__file__).parents[2] / "docs/guides/python.md"
+
+
+@pytest.fixture(scope="module")
+def client(fofoca: CommandLine) -> Iterator[library.Client]:
+    fofoca.ok("lab", "up", "--nodes", 2, "--runtime", "process", "--cpu", 1)
+    with pytest.MonkeyPatch.context() as patch:
+        for name in [name for name in os.environ if name.startswith("FOFOCA_")]:
+            patch.delenv(name)
+        patch.setenv("FOFOCA_LAB", fofoca.lab)
+        yield library.Client()
+
+
+@pytest.fixture
+def pool(client: library.Client) -> Iterator[library.Executor]:
+    executor = library.Executor(client, cpu=0.25, memory="128M", parallelism=2)
+    yield executor
+    executor.shutdown(wait=False, cancel_futures=True)
+
+
+@pytest.fixture(autouse=True)
+def in_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.filterwarnings("ignore::fofoca.errors.ClusterWarning")  # This lab ignores images.
+@pytest.mark.usefixtures("client")
+def test_first_examples_of_guide_run(capsys: pytest.CaptureFixture[str]) -> None:
+    Path("data.csv").write_text("a\nb\n")
+    for example in re.findall(r"```python\n(import fofoca\n.*?)```", GUIDE.read_text(), re.DOTALL)[:2]:
+        exec(example, {})
+    assert Path("results/out.txt").read_text().strip() == "2"
+    assert re.fullmatch(r"\d+ succeeded \n31\n", capsys.readouterr().out)
+
+
+def test_array_has_tasks_logs_and_events(client: library.Client) -> None:
+    job = client.submit("echo $WORD $FOFOCA_TASK_INDEX; exit $FOFOCA_TASK_INDEX", array=2, cpu=0.1, env={"WORD": "é"})
+    assert "".join(job.follow(1)) == "é 1\n"
+    with pytest.raises(library.JobFailed):
+        job.wait(TIMEOUT_S, check=True)
+    assert [(task.state, task.exit_code) for task in job.tasks()] == [("succeeded", 0), ("failed", 1)]
+    assert job.id in [each.id for each in client.jobs(state="failed")]
+    assert next(client.events(job=job.id, follow=True)).kind == "job.submitted"
+    with pytest.raises(library.NotFound):
+        client.job(999_001).status()
+
+
+def test_workflow_runs_and_reruns(client: library.Client) -> None:
+    steps = {"a": {"command": "seq 5 > n", "artifacts": ["n"]}, "b": {"needs": ["a"], "command": "wc -l < n; false"}}
+    jobs = client.submit_workflow({"defaults": {"cpu": 0.1}, "jobs": steps})
+    assert (jobs["b"].wait(TIMEOUT_S).state, jobs["b"].logs().strip()) == ("failed", "5")
+    assert list(jobs["b"].rerun(failed=True)) == ["b"]
+
+
+def test_submission_repeated_through_another_node_returns_same_job(client: library.Client) -> None:
+    agents = client._operations.cluster.agents()
+    first, second = (agents.with_addresses([address]) for address in agents.addresses)
+    home, body = first.get("/v1/version").json()["node"], {"argv": ["true"], "cpu_milli": 100}
+    submitted = first.request("POST", "/v1/jobs", body, headers={"Idempotency-Key": "k"}).json()
+    assert second.post("/v1/jobs", body, home=home, key="k").json()["id"] == submitted["id"]
+    with pytest.raises(library.InvalidRequest, match="`key` is missing"):
+        second.post("/v1/jobs", body, home=home)
+
+
+@pytest.mark.usefixtures("client")
+def test_async_client_works_under_asyncio_and_trio() -> None:
+    async def hello() -> str:
+        async with library.AsyncClient() as client:
+            job = await client.submit("echo hello", cpu=0.1, hold=True)
+            with pytest.raises(library.WaitTimeout):
+                await job.wait(0)
+            await job.release()
+            await job.wait(TIMEOUT_S, check=True)
+            return await job.logs()
+
+    assert asyncio.run(hello()) == trio.run(hello) == "hello\n"
+
+
+def test_remote_exception_has_traceback_and_fails_dependents(pool: library.Executor) -> None:
+    failing = pool.submit(lambda: {}["key"])
+    dependent = pool.submit(len, {"nested": [failing]})
+    assert isinstance(error := failing.exception(TIMEOUT_S), KeyError)
+    assert "in <lambda>" in str(error.__cause__)
+    assert isinstance(dependent.exception(TIMEOUT_S), library.DependencyFailed)
+
+
+def test_crash_and_unpicklable_result_are_errors(pool: library.Executor) -> None:
+    crash, lock = pool.submit(lambda: os._exit(3)), pool.submit(lambda: threading.Lock())
+    assert isinstance(crash.exception(TIMEOUT_S), library.JobFailed)
+    assert "cannot pickle" in str(lock.exception(TIMEOUT_S))
+
+
+def test_map_yields_values_before_exception(pool: library.Executor) -> None:
+    results = pool.map(divmod, [1, 1, 1, 1], [2, 3, 0, 5], chunksize=4, timeout=TIMEOUT_S)
+    assert [next(results), next(results)] == [(0, 1), (0, 1)]
+    with pytest.raises(ZeroDivisionError):
+        next(results)
+
+
+def test_running_call_can_be_cancelled(pool: library.Executor) -> None:
+    future = pool.submit(time.sleep, 1000)
+    eventually("the call runs", future.running)
+    assert future.cancel()
+    assert concurrent.futures.wait([future], TIMEOUT_S).done == {future}
+    assert future.job.wait(TIMEOUT_S).state == "cancelled"
+
+
+def test_new_executor_attaches_by_job_id(pool: library.Executor) -> None:
+    call, sweep = pool.submit(pow, 2, 5).job, pool.map(abs, [-1, -2]).job
+    with library.Executor() as other:
+        assert (other.attach(call.id).result(TIMEOUT_S), list(other.attach_map(sweep.id))) == (32, [1, 2])
+        with pytest.raises(library.InvalidArgument, match="attach_map"):
+            other.attach(sweep.id)
+
+
+def test_python_version_mismatch_is_reported(client: library.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(payload, "PYTHON_VERSION", "3.99")
+    with library.Executor(client, python=sys.executable, cpu=0.1) as pool:
+        error = pool.submit(abs, 1).exception(TIMEOUT_S)
+    assert isinstance(error, library.PythonMismatch)
+    assert "The client uses Python 3.99" in str(error)
+
+
+def test_executor_serves_asyncio_and_joblib(pool: library.Executor) -> None:
+    import joblib
+
+    import fofoca.joblib  # noqa: F401
+
+    async def power() -> int:
+        return await asyncio.get_running_loop().run_in_executor(pool, pow, 2, 3)
+
+    assert asyncio.run(power()) == 8
+    with joblib.parallel_config(backend="fofoca", cpu=0.25):
+        assert joblib.Parallel()(joblib.delayed(abs)(-n) for n in range(3)) == [0, 1, 2]
+
+
+def test_login_stores_private_token(client: library.Client, fofoca: CommandLine, tmp_path: Path) -> None:
+    url = "unix://" + client._operations.cluster.addresses[0].socket_path
+    token = fofoca.ok("token", "create", "ana").out
+    laptop = CommandLine("nolab", {"XDG_CONFIG_HOME": str(tmp_path)})
+    file = tmp_path / "fofoca" / "clusters.json"
+    assert (laptop("login", url, stdin="fof1.wrong\n").code, file.exists()) == (2, False)
+    assert laptop.ok("login", url, "--name", "work", stdin=token).out == "Logged in to work as ana (user).\n"
+    assert stat.S_IMODE(file.stat().st_mode) == 0o600
+    assert laptop.ok("whoami", "--json").json["user"] == "ana"
+    laptop.ok("logout")
+    assert json.loads(file.read_text()) == {"current": "", "clusters": {}}

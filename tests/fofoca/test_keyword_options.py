@@ -1,0 +1,72 @@
+"""The client's keyword arguments follow the option table and produce the same jobs as the command line."""
+
+from __future__ import annotations
+
+import json
+import pickle
+from typing import Any
+
+import pytest
+
+import fofoca
+from fofoca.job_body import job_body
+from node.api.schema.job_schema import read_submission
+from node.cli import python_options
+from node.cli.job_body import body_of
+
+
+def test_generated_options_are_up_to_date() -> None:
+    """`python -m node.cli.manual` regenerates the module."""
+    assert python_options.MODULE.read_text() == python_options.source()
+
+
+@pytest.mark.parametrize(
+    ("keywords", "typed"),
+    [
+        ({"cpu": 0.1 + 0.2, "memory": "64M", "time": 90}, {"cpu": "300m", "memory": "64M", "time": "90s"}),
+        ({"array": range(1, 10, 2), "image": None}, {"array": "1-9:2"}),
+        ({"array": 3, "reuse": True}, {"array": "0-2", "reuse": True}),
+        ({"nodes": 2, "tasks_per_node": 3}, {"nodes": 2, "tasks_per_node": 3}),
+        ({"env": {"A": "b"}, "extra": {"gpu": 2}}, {"env": ("A=b",), "extra": ("gpu:2",)}),
+        ({"constraint": "disk=ssd", "artifacts": ["a"]}, {"constraint": ("disk=ssd",), "artifact": ("a",)}),
+        ({"dependency": [1001, 2001]}, {"dependency": "afterok:1001:2001"}),
+        ({"publish": [80], "config": {"/a": "x"}}, {"publish": ("80",), "config": ("/a=text:x",)}),
+        ({"volume": {"name": "data", "target": "/data"}}, {"volume": ("data:/data",)}),
+        ({"fields": {"life": {"init": True}}, "restart": "never"}, {"init": True, "restart": "never"}),
+    ],
+)
+def test_keywords_match_command_line(keywords: dict[str, Any], typed: dict[str, Any]) -> None:
+    bodies = job_body(["true"], keywords), body_of(("true",), {"args": False, **typed})
+    ours, theirs = (read_submission(json.dumps(body).encode()) for body in bodies)
+    assert ours == theirs
+
+
+@pytest.mark.parametrize(
+    ("keywords", "message"),
+    [
+        ({"memroy": "1G"}, "Did you mean memory"),
+        ({"cpu": "many"}, "number of cores"),
+        ({"cpu": True}, "number of cores"),
+        ({"array": 0}, "number of tasks"),
+        ({"env": 3}, "dictionary"),
+        ({"secret": {"a": 1}}, "type of this option"),
+    ],
+)
+def test_invalid_keyword_is_rejected(keywords: dict[str, Any], message: str) -> None:
+    with pytest.raises(fofoca.InvalidArgument, match=message):
+        job_body("true", keywords)
+
+
+def test_public_names_exist_and_are_documented() -> None:
+    reference = (python_options.MODULE.parents[1] / "docs/reference/python-client.md").read_text()
+    for name in fofoca.__all__:
+        assert getattr(fofoca, name).__doc__
+        assert f"`{name}" in reference
+    methods = [{name for name in vars(each) if name[0] != "_"} for each in (fofoca.Client, fofoca.AsyncClient)]
+    assert methods[0] | {"aclose"} == methods[1]
+    assert not [name for name in {*methods[0], *vars(fofoca.Job)} if name[0] != "_" and f"`{name}" not in reference]
+
+
+def test_errors_can_be_pickled() -> None:
+    error = pickle.loads(pickle.dumps(fofoca.JobFailed(1001, "failed", "exit code 1")))
+    assert (error.job_id, str(error)) == (1001, "Job 1001 did not succeed (state: failed). exit code 1")
