@@ -3,10 +3,10 @@
 set -eu
 
 # The array's indices start at 1, and the first line of the file is the header.
-row=$(sed -n "$((FOFOCA_TASK_INDEX + 1))p" /sweep/parameters.csv)
+row=$(sed -n "$((FOFOCA_TASK_INDEX + 1))p" parameters.csv)
 
-# Each task writes its own file. A task that is retried overwrites the file, so no result appears twice.
+# Each task has its own work directory, so all tasks can use the same file name.
 echo "$row" | awk -F, '{
     for (debt = 150000; debt > 0; months++) debt += debt * $1 / 1200 - $2
     print $1 "," $2 "," months
-}' >"/results/$FOFOCA_TASK_INDEX.csv"
+}' >result.csv

@@ -1,4 +1,4 @@
 #!/bin/sh
 # Add up all sales.
 set -eu
-awk '{ sum += $2 } END { print sum }' /data/sales.txt >/data/total.txt
+awk '{ sum += $2 } END { print sum }' sales.txt >total.txt

@@ -139,7 +139,9 @@ class NodeContainers:
 
     def disk_watch(self, base: BaseParts) -> DiskWatch | None:
         low_bytes = self._config.resources.low_disk_bytes
-        return DiskWatch(base.runtime, self._directory.root, low_bytes) if low_bytes else None
+        return (
+            DiskWatch(base.runtime, self._directory.root, low_bytes, work=self._directory.work) if low_bytes else None
+        )
 
     @property
     def _uses_part_of_host(self) -> bool:

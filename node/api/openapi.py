@@ -32,6 +32,7 @@ PATH_PARAMETERS = {
         r"^[1-9][0-9]{0,18}([._][0-9,:%\[\]-]+)?$",
     ),
     "session": ("The session ID returned by `exec`.", ""),
+    "digest": ("The digest of an archive.", r"^sha256:[0-9a-f]{64}$"),
     "name": ("The name of the resource.", r"^[^/]+$"),
     "kind": ("The kind of setting.", r"^[a-z]+$"),
     "reference": ("An image: `NAME[:TAG]` or a digest.", r"^[^/]+(/[^/]+)*$"),

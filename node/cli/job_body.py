@@ -33,6 +33,8 @@ def submit_job(command: tuple[str, ...], options: dict[str, Any], **query: int) 
     body = build_submission(command, options)
     if options.get("upload"):
         upload_files(body, Path(), {})
+    if body.get("image") == "host" and not options["image"] and (runtime := connect.lab_runtime()):
+        script.adapt_to_lab(body, runtime, strict=options["strict"])
     with errors_with_option_names():
         try:
             return connect.agents().post("/v1/jobs", body, **query, strict=1 if options["strict"] else None).json()

@@ -82,8 +82,13 @@ def lab_image() -> str:
 
     Return "" for any other cluster.
     """
+    return "busybox" if lab_runtime() == "lxc" else ""
+
+
+def lab_runtime() -> str:
+    """Return the runtime of the current user's lab if that lab is the selected cluster, and otherwise ""."""
     lab = _lab() if uses_lab(_selection()) else None
-    return "busybox" if lab is not None and lab.runtime == "lxc" else ""
+    return "" if lab is None else lab.runtime
 
 
 def login_override() -> str:

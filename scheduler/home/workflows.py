@@ -45,9 +45,11 @@ def plan_rerun(jobs: JobTable, job: Job, *, failed_only: bool, new_workflow: str
     members = sorted((each for each in members if each.record.owner == owner), key=lambda each: each.id)
     names = {each.id: each.spec.name for each in members}
     current = {each.spec.name: each for each in members}
+    # An earlier partial rerun has lost dependencies and array indices, so a full rerun repeats the original jobs.
+    templates = current if failed_only else {each.spec.name: each for each in reversed(members)}
     needs = {
         name: [names[each.job] for each in step.spec.queueing.after if each.job in names]
-        for name, step in current.items()
+        for name, step in templates.items()
     }
     positions: dict[str, int] = {}
     steps: list[Step] = []
@@ -58,7 +60,7 @@ def plan_rerun(jobs: JobTable, job: Job, *, failed_only: bool, new_workflow: str
         if not step.finished:
             raise OperationNotAllowed(f"Cannot rerun job {step.id} ({name}), because it has not finished.")
         stale = {id_ for id_, other in names.items() if other in repeated}
-        spec = _repetition(jobs, step, stale, failed_only)
+        spec = _repetition(jobs, templates[name], stale, failed_only)
         if failed_only and not repeated:
             spec = _without_succeeded_tasks(spec, step)
         positions[name] = len(steps)

@@ -111,4 +111,5 @@ def can_use_ranges(spec: JobSpec) -> bool:
         and not monitored
         and not assigned_per_task
         and not spec.files.has_work_directory
+        and not (spec.is_batch_script and not spec.image and spec.user is None)  # a plain process needs a script file
     )

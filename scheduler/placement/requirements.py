@@ -132,6 +132,8 @@ def requirements(spec: JobSpec) -> tuple[Constraint, ...]:
         if requested
     )
     feature_constraints = (_has(label, name) for label, name in (*requested, *granted))
+    if spec.is_batch_script and not spec.image and spec.user is None:
+        feature_constraints = (_ANY_SCRIPTS if each == _SCRIPTS else each for each in feature_constraints)
     return (*spec.constraints, *_limit_constraints(spec.limits), *feature_constraints, *within, *affinity_rules)
 
 
@@ -145,6 +147,11 @@ def with_exclusive_cores(request: Resources, limits: Limits) -> Resources:
     return Resources(request.cpu_milli, request.memory_bytes, tuple(sorted(extra.items())))
 
 
+_SCRIPTS = Constraint(user.HOST, Operator.HAS, (user.SCRIPTS,))
+_ANY_SCRIPTS = Constraint(
+    user.HOST, Operator.HAS, (user.SCRIPTS,), others=(Constraint(user.HOST, Operator.HAS, (user.PLAIN_SCRIPTS,)),)
+)
+"""The requirement of a script that needs neither an image nor a host account."""
 _DEFAULT_SPEC = JobSpec("", (), Resources())
 _PLAIN = (Limits(), files.Files(), security.Security(), networking.Networking(), _DEFAULT_SPEC.life)
 _BY_OPTION = tuple(

@@ -59,6 +59,7 @@ LISTINGS = {
 BODIES: dict[str, Any] = {
     "PATCH /v1/jobs/{id}": {},
     "POST /v1/jobs/{id}/signal": {"signal": "CONT", "whom": "all"},
+    "POST /v1/jobs/{id}/rerun": {},
     "POST /v1/jobs/{id}/exec": {"argv": ["true"]},
     "PUT /v1/schedules/{name}": {**JOB, "every": "day"},
     "PUT /v1/services/{name}": JOB,

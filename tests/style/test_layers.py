@@ -31,7 +31,7 @@ ORDER = {
     "node/base": ". < terminal < notation < http < client < host < security < config",
     "node/peers": "joining | events",
     "node/ledger": "sqlite | etcd < managed_etcd",
-    "node/containers": "network < images < volumes < runtime < allocations",
+    "node/containers": "files | network < images < volumes < runtime < allocations",
     "node/gateway": "sites < proxy",
     "node/api": "schema < framework < console | storage | tasks < jobs < workloads < cluster",
 }

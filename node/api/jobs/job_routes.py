@@ -6,6 +6,7 @@ is indistinguishable from a missing one, so that IDs reveal nothing.
 
 from __future__ import annotations
 
+import os
 import time
 
 from msgspec.structs import replace
@@ -127,7 +128,12 @@ def complete_spec(context: RequestContext, spec: JobSpec) -> JobSpec:
     needs_host_user = spec.script is not None or HOST_IMAGE in (spec.image, spec.network)
     if needs_host_user and account is not None and account.uid != 0:
         spec = replace(spec, user=account)
-    elif spec.image == HOST_IMAGE and spec.script is None and context.principal.admin:
+    elif (
+        spec.image == HOST_IMAGE
+        and context.principal.admin
+        and (spec.script is None or spec.script.stdout == os.devnull)
+    ):
+        # That account cannot write a script's output file into the submitter's directory.
         spec = replace(spec, user=context.services.admin_account)
     context.services.check_notify(spec, account is not None or context.principal.operator)
     if spec.network != AUTO_NETWORK:

@@ -42,8 +42,8 @@ class DigestsDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 @route("GET /v1/files", OF_USER)
 async def list_files(context: RequestContext) -> list[FileDocument]:
     """List your uploads and artifacts on the reachable nodes, in order of expiry."""
-    found = await context.services.files.locate(context.owner_named(), None)
-    return sorted((_document(*each) for each in found.items()), key=lambda each: each.expires_unix_s)
+    located = await context.services.files.locate(context.owner_named(), None)
+    return sorted((_document(*each) for each in located.items()), key=lambda each: each.expires_unix_s)
 
 
 @route("POST /v1/files/missing")

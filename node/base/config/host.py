@@ -41,7 +41,8 @@ class HostSection(
     admin_uid: int | None = setting(
         None,
         "The local account under which an administrator's commands run on the host's file system (`--image host`), if "
-        "they are submitted as root or with a token. A lab uses 65534 (nobody).",
+        "they are submitted as root or with a token. A script must also set `--output /dev/null`. "
+        "A lab uses 65534 (nobody).",
         unset="such jobs are rejected",
         trade_off="Anyone with an administrator's token can read the files of that account.",
         low=1,

@@ -64,6 +64,28 @@ def script_body(
     return job_body(expand_host_files(options), submission, [expand_host_files(each.values) for each in others])
 
 
+def adapt_to_lab(body: dict[str, Any], runtime: str, *, strict: bool) -> None:
+    """Adapt a script's request for the owner of a lab, who has no account there.
+
+    Without containers, the script runs as a plain process. With containers, the owner is root, so the script runs as
+    `nobody`. In both cases its output is only in the job's logs.
+    """
+    fields = body["script"]
+    options = {"stdout": "--output", "stderr": "--error"}
+    ignored = [option for field, option in options.items() if fields.pop(field, "")]
+    if ignored and strict:
+        raise click.UsageError(f"{ignored[0]} is not supported for the owner of a lab. Remove it, or omit --strict.")
+    account = "runs as the user nobody, and " if runtime == "lxc" else ""
+    suffix = f", so {' and '.join(ignored)} {'is' if len(ignored) == 1 else 'are'} ignored" if ignored else ""
+    output.print_warnings(
+        {"warnings": [f"in this lab, the script {account}writes its output to `fofoca logs`{suffix}"]}
+    )
+    if runtime == "lxc":
+        fields["stdout"] = os.devnull
+    else:
+        del body["image"]
+
+
 def _warn(path: Path, directives: Mapping[str, str], overrides: Mapping[str, Any], strict: bool) -> None:
     """Print sbatch's warnings about a script. With `strict`, raise a usage error instead."""
     fields = {"output": "stdout", "error": "stderr", "chdir": "directory"}

@@ -106,9 +106,9 @@ class WorkDirectories:
         digest = problem = ""
         try:
             matches = {each: await trio.to_thread.run_sync(find_matches, directory, each) for each in patterns}
-            if names := [name for found in matches.values() for name in found]:
+            if names := [name for paths in matches.values() for name in paths]:
                 digest, _ = await self.files.add(allocation.owner, _in_thread(pack_matches(directory, names)))
-            missing = [each for each, found in matches.items() if not found and not is_pattern(each)]
+            missing = [each for each, paths in matches.items() if not paths and not is_pattern(each)]
             if missing and (allocation.spec.gang is None or allocation.id.index == 0):
                 problem = f"the command did not create the artifact {missing[0]} in its work directory"
         except (NodeError, ArchiveError, OSError) as error:

@@ -90,8 +90,8 @@ class FileExchange:
         """Return the copies of archives on all reachable nodes, and apply `action` (see `_Query`) to them."""
         query, copies = _Query(owner, None if digests is None else list(digests), action), Copies()
         responses = await call_all([self._peers.name, *self._alive()], lambda node: self._query(node, query))
-        for node, found in responses.items():
-            for digest, copy in found.items():
+        for node, located in responses.items():
+            for digest, copy in located.items():
                 copies.setdefault(digest, {})[node] = copy
         return copies
 
@@ -107,8 +107,8 @@ class FileExchange:
         """Return the digests that no reachable node has, and postpone the expiry of the others."""
         recent_unix_s = time.time() + self.store.keep_s - self._maintenance_interval_s
         stale = [each for each in dict.fromkeys(digests) if self.store.expires_unix_s(owner, each) < recent_unix_s]
-        found = await self.locate(owner, stale, "renew") if stale else {}
-        return [each for each in stale if each not in found]
+        located = await self.locate(owner, stale, "renew") if stale else {}
+        return [each for each in stale if each not in located]
 
     async def add(self, owner: str, chunks: AsyncIterator[bytes], expected: str = "") -> tuple[str, list[str]]:
         """Store an archive here and on a second node. Return its digest and the nodes. See `FileStore.add`."""
@@ -224,7 +224,7 @@ class FileExchange:
     async def run(self) -> None:
         """Delete expired archives and restore lost second copies, until cancelled."""
         await self.store.in_use.wait()
-        members, due_s = set(self._alive()), trio.current_time() + self._maintenance_interval_s
+        members, due_s = set[str](), trio.current_time() + self._maintenance_interval_s
         while True:
             await trio.sleep(MEMBERS_INTERVAL_S)
             previous, members = members, set(self._alive())
@@ -250,17 +250,17 @@ class FileExchange:
     # --- Calls from other nodes
 
     async def _on_query(self, _sender: str, payload: bytes) -> bytes:
-        query, store, found = msgspec.msgpack.decode(payload, type=_Query), self.store, {}
+        query, store, located = msgspec.msgpack.decode(payload, type=_Query), self.store, {}
         for digest in store.sizes(query.owner) if query.digests is None else query.digests:
             if (size_bytes := store.size(query.owner, digest)) is None:
                 continue
             if query.action == "renew":
                 store.renew(query.owner, digest)
-            found[digest] = StoredCopy(size_bytes, store.expires_unix_s(query.owner, digest))
+            located[digest] = StoredCopy(size_bytes, store.expires_unix_s(query.owner, digest))
             if query.action == "remove":
                 store.remove(query.owner, digest)
             await trio.lowlevel.checkpoint()
-        return _encode(found)
+        return _encode(located)
 
     async def _on_read(self, _sender: str, payload: bytes) -> bytes:
         position = _decode_position(payload)

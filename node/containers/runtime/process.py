@@ -39,16 +39,20 @@ class ProcessRuntime(Runtime):
 
     @property
     def features(self) -> frozenset[Feature]:
-        return frozenset()
+        return frozenset({"script"})
 
     async def _run_blocking(self, name: str, work: Callable[..., None], *arguments: object) -> None:
         await run_inline(work, *arguments)
 
     def _set_up(self, spec: ContainerSpec, directory: ContainerDirectory) -> None:
         directory.write_directives(_directives(spec))
+        if spec.script:
+            _script_path(directory).write_text(spec.script, encoding="utf-8")
+            _script_path(directory).chmod(0o700)
 
     def _command(self, spec: ContainerSpec, directory: ContainerDirectory) -> tuple[list[str], dict[str, str]]:
-        return list(spec.argv), _environment(spec)
+        program = str(_script_path(directory)) if spec.script and spec.argv[0] == launcher.SCRIPT else spec.argv[0]
+        return [program, *spec.argv[1:]], _environment(spec)
 
     def _clean(self, name: str) -> None:
         """Do nothing. The kernel kills a dead supervisor's command, and the command's descendants cannot be found."""
@@ -70,6 +74,10 @@ class _PlainWorkers(Workers):
     async def enter(self, spec: ContainerSpec) -> Directives:
         await trio.lowlevel.checkpoint()
         return _directives(spec)
+
+
+def _script_path(directory: ContainerDirectory) -> Path:
+    return directory.path.absolute() / Path(launcher.SCRIPT).name
 
 
 def _directives(spec: ContainerSpec) -> Directives:

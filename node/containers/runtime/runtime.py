@@ -23,6 +23,7 @@ from pathlib import Path
 import trio
 
 from node.base.host.cgroups import Demand
+from node.base.host.disk_usage import usage_by_directory
 from node.base.host.inventory import Pressure
 from node.containers.runtime import logs, supervisor
 from node.containers.runtime.directory import ContainerDirectory, all_directories, finish_removals, strip_removal_marker
@@ -508,12 +509,7 @@ class Runtime(ABC):
         Containers that are being removed are included. This call scans all their files and can be slow. Raises OSError
         on failure.
         """
-        unit = "--inodes" if files else "--block-size=1"
-        # Use a separate process, so that maliciously deep directory trees cannot harm the agent.
-        command = ["du", "--one-file-system", "--max-depth=1", unit, str(self._root)]
-        result = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
-        rows = (line.split("\t") for line in result.stdout.decode(errors="replace").splitlines())
-        amounts = {path.removeprefix(f"{self._root}/"): int(amount) for amount, path in rows}
+        amounts = await usage_by_directory(self._root, files=files)
         return {strip_removal_marker(name): amount for name, amount in amounts.items()}
 
     def demand(self) -> Mapping[str, Demand]:

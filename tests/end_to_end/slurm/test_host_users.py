@@ -153,6 +153,15 @@ def test_root_cannot_submit_host_script(ana: User) -> None:
     assert "as root or with a token cannot run on the host's file system" in refused.err
 
 
+def test_lab_owner_runs_host_script_as_nobody_with_uploads(ana: User, tmp_path: Path) -> None:
+    script = ana.write("owner.sh", "#!/bin/bash\necho $(id -u) $(cat data) > out\n")
+    (tmp_path / "data").write_text("input")
+    job = ana.fofoca.submit(*SMALL, "--upload", tmp_path / "data", "--artifact", "out", script)
+    ana.fofoca.ok("wait", job)
+    ana.fofoca.ok("download", job, tmp_path)
+    assert (tmp_path / "out").read_text() == "65534 input\n"
+
+
 def test_host_files_are_read_only_and_host_network_is_visible(ana: User) -> None:
     tries = "touch /usr/x /sys/x /x 2>/dev/null || echo no"
     script_text = f"hostname; stat -c '%U %a' /etc/passwd /usr/bin/env; ls /sys/class/net; {tries}"

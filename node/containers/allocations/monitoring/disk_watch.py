@@ -7,6 +7,7 @@ decides which task to stop.
 from __future__ import annotations
 
 import os
+from collections import Counter
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
@@ -14,6 +15,7 @@ import trio
 
 from node.base import logs
 from node.base.aligned_sleep import aligned_sleep
+from node.base.host.disk_usage import usage_by_directory
 from node.containers.runtime.runtime import Runtime
 from scheduler.model.events import DiskMeasured, Event
 from scheduler.model.task import AllocationId
@@ -40,7 +42,11 @@ class DiskWatch:
         directory: Path,
         low_bytes: int,
         statvfs: Callable[[Path], os.statvfs_result] = os.statvfs,
+        *,
+        work: Path | None = None,
     ) -> None:
+        """`work` holds the tasks' work directories, which count toward their usage."""
+        self._work = work
         self._runtime = runtime
         self._directory = directory
         self._low_bytes = low_bytes
@@ -72,12 +78,18 @@ class DiskWatch:
         )
         low_files = min(LOW_FILES, disk.f_files // THRESHOLD_DIVISOR)  # some file systems do not count inodes
         if free < low:
-            post(DiskMeasured(free, low, _by_id(await self._runtime.disk_usage())))
+            post(DiskMeasured(free, low, _by_id(await self._usage(files=False))))
         elif disk.f_favail < low_files:
-            written = _by_id(await self._runtime.disk_usage(files=True))
+            written = _by_id(await self._usage(files=True))
             post(DiskMeasured(disk.f_favail, low_files, written, counts_files=True))
         by_files = (disk.f_favail - low_files) / FASTEST_FILES if disk.f_files else IDLE_S
         return min(IDLE_S, max(0.0, min((free - low) / FASTEST_BYTES, by_files)))
+
+    async def _usage(self, *, files: bool) -> Mapping[str, int]:
+        amounts = Counter(await self._runtime.disk_usage(files=files))
+        if self._work is not None:
+            amounts.update(await usage_by_directory(self._work, files=files))
+        return amounts
 
 
 def _by_id(written: Mapping[str, int]) -> tuple[tuple[AllocationId, int], ...]:

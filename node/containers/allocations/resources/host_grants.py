@@ -24,7 +24,7 @@ from node.containers.runtime.launcher import AGENT_DIRECTORY
 from node.containers.runtime.spec import ContainerSpec, Feature, HostFolders, Session
 from scheduler.model.spec.networking import HOST_NETWORK
 from scheduler.model.spec.script import Script, expand_file_pattern
-from scheduler.model.spec.user import HOST, HOST_IMAGE
+from scheduler.model.spec.user import HOST, HOST_IMAGE, PLAIN_SCRIPTS, SCRIPTS
 from scheduler.model.task import Allocation
 
 UNLIMITED_S = 365 * 86_400
@@ -57,6 +57,8 @@ class HostGrants(msgspec.Struct, frozen=True):
         if user is None:
             if system:
                 raise NotAllowed("the image `host` requires a local account (submit on a node, without a token)")
+            if text and not allocation.spec.image:  # a plain process, which can use the submitter's directory
+                return replace(spec, script=text, workdir=script.directory or spec.workdir)
             return replace(spec, script=text) if text else spec
         if not self.accounts.is_recently_verified(user):
             await trio.to_thread.run_sync(self.accounts.verify, user)
@@ -125,7 +127,8 @@ class HostGrants(msgspec.Struct, frozen=True):
         supported = {
             "files": users and self.settings.files,
             "network": users and self.settings.network,
-            "scripts": "script" in features,
+            SCRIPTS: "script" in features and "rootfs" in features,
+            PLAIN_SCRIPTS: "script" in features and "rootfs" not in features,
             "users": users,
         }
         text = ",".join(name for name, offered in supported.items() if offered)

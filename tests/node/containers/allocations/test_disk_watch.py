@@ -61,3 +61,13 @@ async def test_container_disk_usage_is_measured_only_when_space_is_low(tmp_path:
         files = DiskMeasured(LOW_FILES - 1, LOW_FILES, tuple((id_, 3) for id_ in sizes), counts_files=True)
         assert sorted(measurements[-1].tasks) == sorted(files.tasks)
         nursery.cancel_scope.cancel()
+
+
+async def test_work_directory_counts_toward_its_task(tmp_path: Path, nursery: trio.Nursery) -> None:
+    runtime, disk = ProcessRuntime(tmp_path, (sys.executable,)), Disk()
+    (tmp_path / "work/1001.0.1").mkdir(parents=True)
+    (tmp_path / "work/1001.0.1/fill").write_bytes(b"x" * MIB)
+    disk.free_bytes = 0
+    send, receive = trio.open_memory_channel[DiskMeasured](1000)
+    nursery.start_soon(DiskWatch(runtime, tmp_path, 1 << 30, disk, work=tmp_path / "work").run, send.send_nowait)
+    assert dict((await receive.receive()).tasks)[AllocationId(1001, 0, 1)] >= MIB

@@ -1,0 +1,96 @@
+"""Archives are deterministic, and extraction stays inside its directory."""
+
+from __future__ import annotations
+
+import io
+import os
+import tarfile
+import tracemalloc
+from pathlib import Path
+
+import pytest
+
+from fofoca.archives import ArchiveError, extract, find_matches, pack_bytes, pack_matches, pack_path, read_files
+
+
+def tar_of(*entries: tuple[str, bytes, str]) -> list[bytes]:
+    """Return an archive of empty (name, type, link target) entries."""
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as archive:
+        for name, kind, link in entries:
+            entry = tarfile.TarInfo(name)
+            entry.type, entry.linkname = kind, link
+            archive.addfile(entry)
+    return [buffer.getvalue()]
+
+
+def test_directory_round_trips_and_digest_depends_only_on_content(tmp_path: Path) -> None:
+    source, name = tmp_path / "data", "ação " + "x" * 200
+    (source / "empty").mkdir(parents=True)
+    (source / name).write_text("one")
+    (source / name).chmod(0o700)
+    (source / "link").symlink_to(name)
+    archive = pack_path("data", tmp_path)
+    extract(archive.chunks(), tmp_path / "out", archive.digest)
+    copy = tmp_path / "out/data"
+    assert ((copy / "link").read_text(), (copy / "link").is_symlink(), (copy / "empty").is_dir()) == ("one", True, True)
+    assert os.access(copy / name, os.X_OK)
+    os.utime(source / name, (1, 1))
+    assert pack_path("data", tmp_path).digest == archive.digest
+    (source / name).write_text("two")
+    assert pack_path("data", tmp_path).digest != archive.digest
+
+
+@pytest.mark.parametrize(("path", "name"), [("b/f", "b/f"), ("./b/", "b/f"), (".", "b/f"), ("../a/b/f", "f")])
+def test_only_paths_below_the_base_keep_their_directories(tmp_path: Path, path: str, name: str) -> None:
+    (tmp_path / "a/b").mkdir(parents=True)
+    (tmp_path / "a/b/f").write_text("x")
+    assert read_files(pack_path(path, tmp_path / "a").chunks()) == {name: b"x"}
+
+
+def test_extraction_never_writes_outside_the_directory(tmp_path: Path) -> None:
+    outside = tmp_path / "outside"
+    outside.mkdir()
+    (outside / "file").write_text("intact")
+    for entries in (
+        [("../outside/file", tarfile.REGTYPE, "")],
+        [(f"{outside}/file", tarfile.REGTYPE, "")],
+        [("link", tarfile.SYMTYPE, str(outside)), ("link/file", tarfile.REGTYPE, "")],
+        [("hard", tarfile.LNKTYPE, f"{outside}/file")],
+        [("pipe", tarfile.FIFOTYPE, "")],
+    ):
+        with pytest.raises(ArchiveError):
+            extract(tar_of(*entries), tmp_path / "target")
+    extract(tar_of(("name", tarfile.SYMTYPE, f"{outside}/file"), ("name", tarfile.REGTYPE, "")), tmp_path / "target")
+    assert [each.read_text() for each in outside.iterdir()] == ["intact"]
+
+
+def test_artifacts_do_not_follow_links_out_of_the_work_directory(tmp_path: Path) -> None:
+    (tmp_path / "work").mkdir()
+    (tmp_path / "private").write_text("private")
+    (tmp_path / "work/up").symlink_to(tmp_path)
+    (tmp_path / "work/out").symlink_to(tmp_path / "private")
+    assert find_matches(tmp_path / "work", "up/private") == find_matches(tmp_path / "work", "*/*") == []
+    assert read_files(pack_matches(tmp_path / "work", find_matches(tmp_path / "work", "*"))) == {}
+
+
+def test_truncated_archive_is_rejected_and_leaves_the_existing_file(tmp_path: Path) -> None:
+    archive = pack_bytes({"f": bytes(5000)})
+    (tmp_path / "f").write_text("old")
+    with pytest.raises(ArchiveError):
+        extract([b"".join(archive.chunks())[:2000]], tmp_path, archive.digest)
+    assert [each.read_text() for each in tmp_path.iterdir()] == ["old"]
+    with pytest.raises(ArchiveError, match="does not match"):
+        read_files(pack_bytes({"g": b""}).chunks(), archive.digest)
+
+
+def test_memory_does_not_grow_with_file_size(tmp_path: Path) -> None:
+    with (tmp_path / "big").open("wb") as file:
+        file.truncate(48 << 20)
+    tracemalloc.start()
+    try:
+        archive = pack_path("big", tmp_path)
+        extract(archive.chunks(), tmp_path / "out", archive.digest)
+        assert tracemalloc.get_traced_memory()[1] < 16 << 20
+    finally:
+        tracemalloc.stop()
