@@ -33,6 +33,7 @@ PATH_PARAMETERS = {
     ),
     "session": ("The session ID returned by `exec`.", ""),
     "digest": ("The digest of an archive.", r"^sha256:[0-9a-f]{64}$"),
+    "transfer": ("The ID of a volume transfer.", r"^[0-9a-f]+$"),
     "name": ("The name of the resource.", r"^[^/]+$"),
     "kind": ("The kind of setting.", r"^[a-z]+$"),
     "reference": ("An image: `NAME[:TAG]` or a digest.", r"^[^/]+(/[^/]+)*$"),

@@ -76,7 +76,7 @@ class Transfer:
             offset, is_last = offset + len(chunk), len(chunk) < CHUNK_BYTES
             self._show(offset)
         if self.status["state"] == "running":
-            self.status = self._post("write", b"", offset=offset, last=1).json()
+            self.status = self._post("write", b"", offset=offset, ended=1).json()
         self.wait()
 
     def wait(self) -> None:

@@ -301,6 +301,9 @@ def test_container_keeps_its_files_through_stop_snapshot_and_move(lab: CommandLi
     assert "it is running" in gil("container", "rm", "box").err
     gil.ok("container", "rm", "--force", "box")
     assert volumes(gil) == {}
+    gil.ok("container", "create", "bad", "--image", "busybox", "--cpu", "100m", "--", "/absent")
+    assert "exited after its start" in gil("container", "start", "bad").err
+    gil.ok("container", "rm", "bad")
 
 
 def test_drain_names_volumes_and_moves_those_of_a_service_together(lab: CommandLine) -> None:

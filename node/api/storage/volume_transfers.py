@@ -103,13 +103,13 @@ def _transfers(context: RequestContext) -> VolumeTransfers:
 
 
 def _transfer(context: RequestContext) -> Transfer:
-    transfer = _transfers(context).get(context.path("id"))
+    transfer = _transfers(context).get(context.path("transfer"))
     if transfer.status.owner != context.principal.name and not context.principal.operator:
         raise NotFound("The transfer does not exist.")
     return transfer
 
 
-@route("GET /v1/nodes/{name}/transfers/{id}", Parameter("wait", YES, "wait up to 5 s for the result"), at=at_node)
+@route("GET /v1/nodes/{name}/transfers/{transfer}", Parameter("wait", YES, "wait up to 5 s for the result"), at=at_node)
 async def show(context: RequestContext) -> TransferDocument:
     """Show a volume transfer, and postpone its expiry."""
     transfer = _transfer(context)
@@ -118,7 +118,7 @@ async def show(context: RequestContext) -> TransferDocument:
     return transfer.status
 
 
-@route("DELETE /v1/nodes/{name}/transfers/{id}", at=at_node)
+@route("DELETE /v1/nodes/{name}/transfers/{transfer}", at=at_node)
 async def cancel(context: RequestContext) -> TransferDocument:
     """Cancel a volume transfer, and delete its incomplete files."""
     transfer = _transfer(context)
@@ -127,7 +127,7 @@ async def cancel(context: RequestContext) -> TransferDocument:
     return transfer.status
 
 
-@route("POST /v1/nodes/{name}/transfers/{id}/read", OFFSET, at=at_node, responses=(ResponseType(BYTES),))
+@route("POST /v1/nodes/{name}/transfers/{transfer}/read", OFFSET, at=at_node, responses=(ResponseType(BYTES),))
 async def read(context: RequestContext) -> Response:
     """Return the next part of an export, which can be empty. After the last part, the status is 204.
 
@@ -138,9 +138,9 @@ async def read(context: RequestContext) -> Response:
 
 
 @route(
-    "POST /v1/nodes/{name}/transfers/{id}/write",
+    "POST /v1/nodes/{name}/transfers/{transfer}/write",
     OFFSET,
-    Parameter("last", YES, "this part ends the archive"),
+    Parameter("ended", YES, "this part ends the archive"),
     body_type=BYTES,
     responses=STATUS,
 )
@@ -150,7 +150,7 @@ async def write(context: RequestContext) -> Any:
 
     async def write_here() -> TransferDocument:
         transfer = _transfer(context)
-        await transfer.write(context.integer("offset"), chunk, is_last=context.flag("last"))
+        await transfer.write(context.integer("offset"), chunk, is_last=context.flag("ended"))
         return transfer.status
 
     return await at_node(context, write_here)

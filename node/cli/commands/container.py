@@ -14,19 +14,21 @@ from urllib.parse import quote
 import click
 
 from node.base.errors import InvalidValue
+from node.base.plain_text import printable
 from node.cli import job_body, output, volume_transfer
 from node.cli.bulk import for_each
 from node.cli.commands import exec as exec_command
-from node.cli.commands import service, volume
+from node.cli.commands import volume
 from node.cli.names import NODE, SERVICE
 from node.cli.options import job
 from node.command_support import connect
-from node.command_support.exit_codes import CommandError
+from node.command_support.exit_codes import TASK_FAILED, CommandError
 from scheduler.model.formatting import did_you_mean
 from scheduler.model.system_container import root_volume_name, snapshot_volume_name
 
 INIT = "/sbin/init"
 STOP_GRACE_S = 60
+POLL_S = 1.0
 SNAPSHOT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
 NAME = "container_name"
 
@@ -260,11 +262,31 @@ def _snapshot_volume(listed: dict[str, Any], snapshot_name: str) -> str:
 
 
 def _scale(name: str, replicas: int) -> None:
-    agents = connect.agents()
+    """Start or stop a container and wait for it. Raises CommandError, and stops it again, if it exits at its start."""
+    agents, last_activity = connect.agents(), ""
+    earlier_jobs = {each["job"] for each in agents.get(_path(name)).json()["instances"]}
     status = agents.post(f"{_path(name)}/scale", {"replicas": replicas}).json()
     if replicas and not status["version"]:  # Its first start failed, so it has no version to run.
         status = agents.post(f"{_path(name)}/restart", {}).json()
-    service.wait_until_settled(agents, status)
+    while _state(status) != ("running" if replicas else "stopped"):
+        new_jobs = [each["job"] for each in status["instances"] if each["job"] not in earlier_jobs]
+        if replicas and (reason := _exit_reason(new_jobs) if status["version"] else status["failed_reason"]):
+            agents.post(f"{_path(name)}/scale", {"replicas": 0})
+            raise CommandError(f"The container {name} exited after its start: {printable(reason)}.", TASK_FAILED)
+        activity = next((each["reason"] for each in status["instances"]), "") if replicas else ""
+        if activity not in ("", last_activity):
+            last_activity = activity
+            print(f"fofoca: {name}: {printable(activity)}", file=sys.stderr, flush=True)
+        status = agents.get(_path(name), wait_s=POLL_S, revision=status["revision"]).json()
+
+
+def _exit_reason(jobs: list[int]) -> str:
+    """Return how an attempt of one of the jobs exited, or "" if none has."""
+    for job_id in jobs:
+        for attempt in connect.agents().get(f"/v1/jobs/{job_id}").json()["tasks"][0]["previous"]:
+            if (attempt["result"] or {}).get("exit_code") is not None:
+                return f"{attempt['reason']} (see `fofoca logs {job_id}`)"
+    return ""
 
 
 def _set_running(listed: dict[str, Any], running: bool) -> None:

@@ -490,13 +490,6 @@ def _wait_and_report(
         _report_result(_follow(agents, name, owner, status), status["version"], as_json=as_json)
 
 
-def wait_until_settled(agents: Agents, status: dict[str, Any]) -> None:
-    """Wait until a change to one of the caller's services is complete. Raises CommandError if it fails."""
-    final = _follow(agents, status["name"], None, status)
-    if final["version"] != status["version"]:
-        raise CommandError(_deployment_error(final, status["version"]), TASK_FAILED)
-
-
 def _report_result(status: dict[str, Any], target_version: int, *, as_json: bool = False) -> None:
     output.print_json(status) if as_json else print(printable(_summary(status)))
     if status["version"] != target_version:
