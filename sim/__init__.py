@@ -8,6 +8,7 @@ that it uses. Invalid arguments and unreadable files raise `SimulationError`.
   `replay_jobs`, `place` and `overcommit`.
 - `results` computes metrics and writes HTML reports. Start with `summarise`.
 - `planning` sizes clusters, sweeps parameters and forecasts the effect of changes. Start with `size` and `what_if`.
+- `purchase` finds the cheapest nodes to add to a cluster. Start with `plan_purchase`.
 - `agents` and `gossip` run the real state machines of `scheduler` and `cluster` on a simulated network.
 - `faults` injects crashes, partitions and message loss, and checks the system's guarantees.
 
@@ -24,10 +25,16 @@ if TYPE_CHECKING:
     from sim.planning.cluster import Cluster, NodeType, read_cluster, to_cluster
     from sim.planning.live_snapshot import Live, read_live, write_live
     from sim.planning.resample import resample_jobs, resample_visits
+    from sim.planning.scenario import Scenario
     from sim.planning.sizing import size
     from sim.planning.sweep import grid, sweep
     from sim.planning.targets import parse_target
     from sim.planning.what_if import Addition, Changes, Comparison, Future, what_if
+    from sim.purchase.offers import Offer, parse_offer
+    from sim.purchase.planner import plan_purchase
+    from sim.purchase.report import purchase_report
+    from sim.purchase.request import PurchaseRequest, parse_wait_target
+    from sim.purchase.result import PurchasePlan
     from sim.replay.jobs import Schedule, replay_jobs
     from sim.replay.nodes import Demand, NodeSpec
     from sim.replay.outages import Outage, by_rate, read_outages
@@ -37,6 +44,7 @@ if TYPE_CHECKING:
     from sim.replay.workload import Job, Workload, lublin, services
     from sim.results.measures import Summary, outcomes, summarise, timeline, write_csv
     from sim.results.report import batch_report, overcommit_report, placement_report
+    from sim.results.validation import validate
     from sim.traces.batch import read_batch
     from sim.traces.history import read_tasks
     from sim.traces.mapped import read_mapping
@@ -44,6 +52,13 @@ if TYPE_CHECKING:
     from sim.traces.swf import read_swf, write_swf
 
 _HOMES = {
+    "sim.planning.scenario": ("Scenario",),
+    "sim.purchase.offers": ("Offer", "parse_offer"),
+    "sim.purchase.planner": ("plan_purchase",),
+    "sim.purchase.report": ("purchase_report",),
+    "sim.purchase.request": ("PurchaseRequest", "parse_wait_target"),
+    "sim.purchase.result": ("PurchasePlan",),
+    "sim.results.validation": ("validate",),
     "sim.planning.cluster": ("Cluster", "NodeType", "read_cluster", "to_cluster"),
     "sim.errors": ("BadTrace", "BadValue", "SimulationError"),
     "sim.planning.live_snapshot": ("Live", "read_live", "write_live"),
@@ -71,12 +86,14 @@ _HOME_OF = {name: module for module, names in _HOMES.items() for name in names}
 
 __all__ = [
     "Addition", "BadTrace", "BadValue", "Changes", "Cluster", "Comparison", "Demand", "Future", "Job", "Landed",
-    "Live", "Model", "NodeSpec", "NodeType", "Outage", "Ratios", "Schedule", "Series", "SimulationError", "Step",
-    "Summary", "Visit", "Workload", "batch_report", "by_rate", "grid", "inflate", "lublin", "outcomes",
-    "overcommit", "overcommit_report", "parse_target", "place", "placement_report", "read_batch", "read_cluster",
-    "read_live", "read_mapping", "read_nodes", "read_outages", "read_pods", "read_series", "read_swf", "read_tasks",
-    "read_visits", "replay_jobs", "resample_jobs", "resample_visits", "services", "size", "summarise", "sweep",
-    "timeline", "to_cluster", "visit", "what_if", "write_csv", "write_live", "write_swf",
+    "Live", "Model", "NodeSpec", "NodeType", "Offer", "Outage", "PurchasePlan", "PurchaseRequest", "Ratios",
+    "Scenario", "Schedule", "Series", "SimulationError", "Step", "Summary", "Visit", "Workload", "batch_report",
+    "by_rate", "grid", "inflate", "lublin", "outcomes", "overcommit", "overcommit_report", "parse_offer",
+    "parse_target", "parse_wait_target", "place", "placement_report", "plan_purchase", "purchase_report",
+    "read_batch", "read_cluster", "read_live", "read_mapping", "read_nodes", "read_outages", "read_pods",
+    "read_series", "read_swf", "read_tasks", "read_visits", "replay_jobs", "resample_jobs", "resample_visits",
+    "services", "size", "summarise", "sweep", "timeline", "to_cluster", "validate", "visit", "what_if", "write_csv",
+    "write_live", "write_swf",
 ]  # fmt: skip
 
 

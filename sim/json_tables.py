@@ -19,9 +19,13 @@ from scheduler.text_encoding import check_json_depth
 
 MIB = 1 << 20
 JOBS = ("JobIDRaw", "User", "Account", "Partition", "Submit", "Start", "ElapsedRaw", "TimelimitRaw", "AllocCPUS",
-        "ReqCPUS", "AllocTRES")  # fmt: skip
+        "ReqCPUS", "AllocTRES", "Eligible")  # fmt: skip
 PODS = ("name", "cpu_milli", "memory_mib", "num_gpu", "gpu_milli", "creation_time", "deletion_time")
 NODES = ("sn", "cpu_milli", "memory_mib", "gpu", "model")
+UNSIMULATED = {
+    "Node": ("taints",),
+    "Pod": ("nodeSelector", "affinity", "topologySpreadConstraints", "priority", "resourceClaims"),
+}
 _SCALES = {"": 1.0, "m": 1e-3, "n": 1e-9, "u": 1e-6, **{unit: 1000.0 ** (1 + at) for at, unit in enumerate("kMGTPE")},
            **{f"{unit}i": 1024.0 ** (1 + at) for at, unit in enumerate("KMGTPE")}}  # fmt: skip
 _QUANTITY = re.compile(r"([+-]?[\d.]+(?:[eE][+-]?\d+)?)([a-zA-Z]{0,2})", re.ASCII)
@@ -29,8 +33,10 @@ _QUANTITY = re.compile(r"([+-]?[\d.]+(?:[eE][+-]?\d+)?)([a-zA-Z]{0,2})", re.ASCI
 Row = Iterable[object]
 
 
-def as_table(text: str) -> str | None:
+def as_table(text: str, assume: Callable[[str], None] = lambda _text: None) -> str | None:
     """Convert a JSON document to CSV text, or return None if it is not a list of Slurm jobs, pods or nodes.
+
+    `assume` receives a note for each field that affects scheduling but is not simulated.
 
     Raises ValueError if the text is not valid JSON or an item is malformed.
     """
@@ -46,8 +52,30 @@ def as_table(text: str) -> str | None:
     items = document.get("items", [document])
     for kind, names, row in (("Pod", PODS, _pod_row), ("Node", NODES, _node_row)):
         if isinstance(items, list) and items and all(_is_kind(kind, each) for each in items):
-            return _table(names, row, items)
+            table = _table(names, row, [each for each in items if kind == "Pod" or not _is_cordoned(each)])
+            for note in _notes(kind, items):
+                assume(note)
+            return table
     return None
+
+
+def _is_cordoned(node: Mapping[str, Any]) -> bool:
+    return isinstance(node.get("spec"), dict) and bool(node["spec"].get("unschedulable"))
+
+
+def _notes(kind: str, items: list[Any]) -> Iterable[str]:
+    """Describe the fields of Kubernetes objects that the table omits although they affect placement."""
+    specs = [each["spec"] for each in items if isinstance(each.get("spec"), dict)]
+    if kind == "Node" and (count := sum(map(_is_cordoned, items))):
+        yield f"{count} cordoned nodes are left out"
+    for field in UNSIMULATED[kind]:
+        if count := sum(bool(spec.get(field)) for spec in specs):
+            yield f"{field} of {count} {kind.lower()}s is ignored"
+    if kind == "Node" and any("pods" in each["status"]["allocatable"] for each in items):
+        yield "the maximum number of pods per node is ignored"
+    owners = (str((each.get("metadata") or {}).get("ownerReferences")) for each in items if kind == "Pod")
+    if count := sum("'DaemonSet'" in each for each in owners):
+        yield f"{count} DaemonSet pods are placed like other pods, although each added node would run its own"
 
 
 def _is_kind(kind: str, item: object) -> bool:
@@ -86,7 +114,8 @@ def _job_row(job: Mapping[str, Any]) -> Row:
     times = (_number(time.get(name)) for name in ("submission", "start", "elapsed", "limit"))
     names = (job.get(name) or "" for name in ("user", "account", "partition"))
     resources = ",".join(f"{name}={count}" for name, count in allocated.items())
-    return (_number(job["job_id"]), *names, *times, allocated.get("cpu", 0), requested_cpus or 0, resources)
+    eligible = _number(time.get("eligible"))
+    return (_number(job["job_id"]), *names, *times, allocated.get("cpu", 0), requested_cpus or 0, resources, eligible)
 
 
 def _number(value: object) -> object:
@@ -107,8 +136,13 @@ def _pod_row(pod: Mapping[str, Any]) -> Row:
     totals = {
         name: sum(_container_request(each, name) for each in spec["containers"]) for name in ("cpu", "memory", "gpu")
     }
-    for init_container in spec.get("initContainers") or ():
-        totals = {name: max(amount, _container_request(init_container, name)) for name, amount in totals.items()}
+    for name in totals:
+        sidecars = peak = 0.0
+        for container in spec.get("initContainers") or ():
+            request = _container_request(container, name)
+            peak = max(peak, sidecars + request)
+            sidecars += request if container.get("restartPolicy") == "Always" else 0
+        totals[name] = max(peak, totals[name] + sidecars) + _amount(spec.get("overhead") or {}, name)
     gpus = ceil(totals["gpu"])
     amounts = (ceil(totals["cpu"] * 1000), ceil(totals["memory"] / MIB), gpus, 1000 if gpus else 0)
     created = meta.get("creationTimestamp") or status.get("startTime") or ""

@@ -209,7 +209,7 @@ def _json_as_table(text: TextIO, findings: Findings) -> TextIO:
     if len(content) > JSON_CHARS_MAX:
         raise BadTrace(findings.path, "the JSON document is larger than 1 GiB; convert it to a table, such as CSV")
     try:
-        table = as_table(content)
+        table = as_table(content, findings.assume)
     except ValueError as error:
         raise BadTrace(findings.path, str(error)) from None
     if table is None:

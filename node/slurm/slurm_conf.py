@@ -10,18 +10,22 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from math import inf
 from typing import Any, NamedTuple
 
 from node.base.errors import InvalidValue
 from node.base.notation.host_lists import expand_hosts
+from node.slurm.conf_keys import is_accounted_for
 from node.slurm.syntax import parse_time
+from scheduler.model.settings import TIER_MAX
 
 DAY_S = 86_400.0
 _PAIR = re.compile(r'([A-Za-z][\w/]*)\s*=\s*("[^"]*"|\S*)')
-_GPUS = re.compile(r"(?:^|,)(?:gres/)?gpu(?::[\w.-]+)?[:=](\d{1,4})", re.IGNORECASE)
 _CPUS = re.compile(r"(?:^|,)cpu=(\d{1,9})", re.IGNORECASE)
 _MEMORY = re.compile(r"(?:^|,)mem=(\d{1,15}(?:\.\d+)?)([KMGTP]?)", re.IGNORECASE)
 INCLUDED_MAX = 1000
+UNAVAILABLE = ("DOWN", "DRAIN", "FAIL", "FAILING", "FUTURE")
+_GRES_GPU = re.compile(r"gpu(?::([a-z0-9][\w.-]*?))??(?::no_consume)?(?::(\d{1,4}))?", re.IGNORECASE)
 NOT_IMPORTED = {
     "nodename": {"weight": "node ordering", "corespeccount": "cores reserved for the system",
                  "memspeclimit": "memory reserved for the system"},
@@ -49,6 +53,7 @@ class SlurmNodes(NamedTuple):
     memory_mib: int
     gpus: int
     features: tuple[str, ...]
+    gpu_model: str = ""
 
 
 @dataclass
@@ -75,6 +80,7 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
     partitions: list[dict[str, str]] = []
     rules: dict[str, str] = {}
     sets: dict[str, dict[str, str]] = {}
+    down: list[str] = []
     for pairs in map(_pairs, _with_included(text, included)):
         kind = next(iter(pairs), "")
         if kind in defaults:
@@ -82,23 +88,31 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
                 defaults[kind] |= pairs
                 continue
             pairs = defaults[kind] | pairs
-            _note(site, f"{kind[:-4]} {pairs[kind]}", NOT_IMPORTED[kind], pairs)
+            if not pairs[kind]:
+                raise InvalidValue(f"{kind[:-4].title()}Name", "", "Add a name after the equals sign.")
+            _note(site, f"{kind[:-4]} {pairs[kind]}", kind, pairs)
             partitions.append(pairs) if kind == "partitionname" else site.nodes.append(_nodes(pairs))
+            if kind == "nodename" and pairs.get("state", "").upper() in UNAVAILABLE:
+                down += site.nodes[-1].names
+        elif kind == "downnodes":
+            down += expand_hosts(pairs[kind], "DownNodes") if pairs.get("state", "DOWN").upper() in UNAVAILABLE else ()
         elif kind == "nodeset":
             sets[pairs[kind]] = pairs
         elif kind == "include":
-            _note(site, "", NOT_IMPORTED[""], pairs)
+            _note(site, "", "", pairs)
         else:
             rules |= pairs
     if not site.nodes:
         skipped = f" Not imported: {'; '.join(site.not_taken)}." if site.not_taken else ""
         raise InvalidValue("slurm.conf", "", f"The file must contain at least one NodeName= line.{skipped}")
-    site.nodes = _merge_identical(site.nodes)
+    defined = {name for each in site.nodes for name in each.names}
+    site.nodes = _merge_identical(_available(site, down))
     site.name = rules.get("clustername", "")
     site.counts_memory = "memory" in rules.get("selecttypeparameters", "").lower()
-    _note(site, "", NOT_IMPORTED[""], rules)
+    _note(site, "", "", rules)
+    _note_algorithms(site, rules)
     members = {name: _members(pairs, site.nodes) for name, pairs in sets.items()}
-    site.settings += [_partition(each, members) for each in partitions]
+    site.settings += _rank_tiers([_partition(site, each, members, defined) for each in partitions])
     allowed = dict.fromkeys(account for each in site.settings for account in each.get("accounts", ()))
     site.settings += [{"kind": "account", "name": name} for name in allowed]
     site.settings += _preemption(site, rules)
@@ -144,10 +158,17 @@ def _not_imported(row: Mapping[str, str], *, again: bool) -> Iterator[str]:
 
 
 def _lines(text: str) -> Iterator[str]:
-    """Yield the lines without comments. A trailing backslash continues a line."""
-    for line in re.sub(r"\\\r?\n", " ", text).splitlines():
-        if content := re.split(r"(?<!\\)#", line)[0].strip():
-            yield content
+    """Yield the lines without comments. A trailing backslash continues a line without adding a space."""
+    joined = ""
+    for line in text.splitlines():
+        content = re.split(r"(?<!\\)#", line)[0].rstrip()
+        joined += content.removesuffix("\\")
+        if not content.endswith("\\"):
+            if joined.strip():
+                yield joined.strip()
+            joined = ""
+    if joined.strip():
+        yield joined.strip()
 
 
 def _with_included(text: str, included: Callable[[str], str | None]) -> Iterator[str]:
@@ -170,21 +191,54 @@ def _pairs(line: str) -> dict[str, str]:
     return {name.lower(): value.strip('"') for name, value in _PAIR.findall(line)}
 
 
-def _note(site: SlurmSite, where: str, meanings: Mapping[str, str], pairs: Mapping[str, str]) -> None:
-    for name, meaning in meanings.items():
+def _note(site: SlurmSite, where: str, kind: str, pairs: Mapping[str, str]) -> None:
+    """Report the keys of a line that are neither imported nor irrelevant, unless their values have no effect."""
+    others = [name for name in pairs if name not in NOT_IMPORTED[kind] and not is_accounted_for(kind, name)]
+    for name, meaning in (NOT_IMPORTED[kind] | dict.fromkeys(others, "not simulated")).items():
         value = pairs.get(name, "")
         if value and value.lower() not in ("none", "no", "all", "preempt/none", "0", "1", "unlimited"):
             site.not_taken.append(f"{f'{where}: ' if where else ''}{name}={value} ({meaning})")
 
 
+def _note_algorithms(site: SlurmSite, rules: Mapping[str, str]) -> None:
+    for name, value, meaning in (
+        ("selecttype", "select/linear", "allocation of whole nodes"),
+        ("schedulertype", "sched/builtin", "scheduling without backfill"),
+    ):
+        if rules.get(name, "").lower() == value:
+            site.not_taken.append(f"{name}={value} ({meaning})")
+
+
+def _available(site: SlurmSite, down: Iterable[str]) -> list[SlurmNodes]:
+    """Return the nodes that can run jobs, and report the others. Raises InvalidValue if none remains."""
+    names = set(down)
+    if names:
+        site.not_taken.append(f"{len(names)} nodes such as {min(names)} (their state is down, drained or future)")
+    groups = (each._replace(names=tuple(name for name in each.names if name not in names)) for each in site.nodes)
+    if not (available := [each for each in groups if each.names]):
+        raise InvalidValue("slurm.conf", "", "At least one node must not be down, drained or future.")
+    return available
+
+
+def _rank_tiers(partitions: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Replace the tiers with their ranks if one exceeds Fofoca's maximum. Only their order matters."""
+    tiers = sorted({each.get("tier", 0) for each in partitions})
+    if tiers and tiers[-1] > TIER_MAX:
+        return [each | {"tier": tiers.index(each.get("tier", 0))} for each in partitions]
+    return partitions
+
+
 def _nodes(pairs: Mapping[str, str]) -> SlurmNodes:
     names = tuple(expand_hosts(pairs["nodename"], "NodeName"))
-    sockets = _number(pairs, "sockets", 1) * _number(pairs, "boards", 1)
+    sockets = _number(pairs, "sockets", 0) or _number(pairs, "socketsperboard", 1) * _number(pairs, "boards", 1)
     cores = sockets * _number(pairs, "corespersocket", 1) * _number(pairs, "threadspercore", 1)
     processors = _number(pairs, "cpus", 0) or _number(pairs, "procs", 0) or cores
-    gpus = sum(int(count) for count in _GPUS.findall(pairs.get("gres", "")))
+    entries = re.sub(r"\([^)]*\)", "", pairs.get("gres", "")).split(",")
+    matches = [match for each in entries if (match := _GRES_GPU.fullmatch(each))]
+    gpus, models = sum(int(each[2] or 1) for each in matches), {(each[1] or "").lower() for each in matches}
     features = re.split(r"[,\s]+", pairs.get("feature", "") or pairs.get("features", ""))
-    return SlurmNodes(names, processors, _number(pairs, "realmemory", 1), gpus, tuple(filter(None, features)))
+    model = models.pop() if len(models) == 1 else ""
+    return SlurmNodes(names, processors, _number(pairs, "realmemory", 1), gpus, tuple(filter(None, features)), model)
 
 
 def _merge_identical(nodes: Iterable[SlurmNodes]) -> list[SlurmNodes]:
@@ -204,21 +258,29 @@ def _number(pairs: Mapping[str, str], name: str, default: int) -> int:
     return int(text)
 
 
-def _partition(pairs: Mapping[str, str], sets: Mapping[str, list[str]]) -> dict[str, Any]:
+def _partition(
+    site: SlurmSite, pairs: Mapping[str, str], sets: Mapping[str, list[str]], defined: set[str]
+) -> dict[str, Any]:
     partition: dict[str, Any] = {"kind": "partition", "name": pairs["partitionname"]}
     nodes = pairs.get("nodes", "")
     if nodes and nodes.upper() != "ALL":
         names = dict.fromkeys(name for each in expand_hosts(nodes, "Nodes") for name in sets.get(each) or (each,))
         partition["constraints"] = [f"node in ({', '.join(names)})"]
+        if unknown := [name for name in names if name not in defined]:
+            site.not_taken.append(f"partition {partition['name']}: {len(unknown)} undefined nodes such as {unknown[0]}")
+    elif "nodes" in pairs and not nodes:
+        partition["constraints"] = ["node in (no-nodes)"]
     for field_name, name in (("time_limit_max_s", "maxtime"), ("time_limit_default_s", "defaulttime")):
         if name in pairs and (limit_s := parse_time(pairs[name], name)):
             partition[field_name] = limit_s
+    if partition.get("time_limit_default_s", 0) > partition.get("time_limit_max_s", inf):
+        partition["time_limit_default_s"] = partition["time_limit_max_s"]
     accounts = pairs.get("allowaccounts", "ALL")
     if accounts.upper() != "ALL":
         partition["accounts"] = accounts.split(",")
     partition["default"] = pairs.get("default", "NO").upper() == "YES"
     partition["open"] = pairs.get("state", "UP").upper() == "UP"
-    if tier := _number(pairs, "prioritytier", 1) - 1:
+    if tier := _number(pairs, "prioritytier", _number(pairs, "priority", 1)) - 1:
         partition["tier"] = max(0, tier)
     return partition
 

@@ -9,7 +9,7 @@ A cluster file is TOML:
     memory = "256G"         # Units are powers of 1024.
     gpus = 4
     model = "A100"
-    price = 3.2             # Per hour, in any currency.
+    price = 3.2             # Per node. A purchase price or an hourly price, in any currency.
     labels = {rack = "r1"}
     names = ["n1", "n2"]    # Explicit names for the first nodes.
 
@@ -33,6 +33,7 @@ from scheduler.model.resources import Resources
 from scheduler.text_encoding import describe_field_error, parse_toml
 from sim.errors import BadTrace, BadValue
 from sim.planning.live_snapshot import SNAPSHOT_BYTES_MAX, Live, parse_live
+from sim.replay.job_shapes import GPU
 from sim.replay.nodes import NodeSpec
 from sim.text_files import Findings, read_text
 
@@ -60,6 +61,8 @@ class NodeType(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     price: Annotated[float, msgspec.Meta(ge=0)] = 0.0
     labels: dict[str, str] = {}
     names: Annotated[tuple[str, ...], msgspec.Meta(max_length=NODES_MAX)] = ()
+    speed: Annotated[float, msgspec.Meta(ge=0.01, le=100)] = 1.0
+    """The factor by which batch jobs run faster on these nodes than in the trace."""
 
     @property
     def cpu_milli(self) -> int:
@@ -106,7 +109,7 @@ class Cluster(NamedTuple):
 
     @property
     def price(self) -> float:
-        """The total price of all nodes per hour."""
+        """The total price of all nodes."""
         return sum(each.price * each.count for each in self.types)
 
     def scaled(self, share: float) -> Cluster:
@@ -163,6 +166,7 @@ def to_cluster(live: Live) -> Cluster:
                 cpu=f"{allocatable.cpu_milli}m",
                 memory=allocatable.memory_bytes // MIB * MIB,
                 count=len(names),
+                gpus=dict(allocatable.extra).get(GPU, 0),
                 labels=dict(labels),
                 names=tuple(names),
             )
@@ -218,7 +222,7 @@ def parse_node_type(text: str) -> NodeType:
         if not equals:
             raise ValueError(f"{pair!r} is not valid. Use KEY=VALUE.")
         if key not in NodeType.__struct_fields__:
-            raise ValueError(f"Unknown key {key!r}. Use cpu, memory, gpus, model or price.")
+            raise ValueError(f"Unknown key {key!r}. Use cpu, memory, gpus, model, speed or price.")
         fields[key] = value
     if missing := [key for key in ("cpu", "memory") if key not in fields]:
         raise ValueError(f"Specify {' and '.join(missing)}, as in {name}:cpu=16,memory=64G.")
@@ -272,6 +276,8 @@ def _entry(kind: NodeType) -> str:
     lines.append(f"memory = {kind.memory_bytes}")
     if kind.gpus:
         lines.append(f"gpus = {kind.gpus}")
+    if kind.model:
+        lines.append(f"model = {_text(kind.model)}")
     lines.append(f"labels = {{{pairs}}}")
     if kind.names:
         lines.append(f"names = [{', '.join(map(_text, kind.names))}]")

@@ -21,11 +21,12 @@ BLOCKS_MIN = 14
 
 def resample_jobs(workload: Workload, seed: int) -> Workload:
     """Return a resampled workload with the same time span and about the same number of jobs."""
-    drawn = Workload(f"{workload.name}, resample {seed}")
-    jobs = list(workload)
-    for start, end, shift_s in _blocks(workload.submit_s, seed):
-        for job in jobs[start:end]:
-            drawn.append(job._replace(submit_s=job.submit_s + shift_s))
+    blocks = _blocks(workload.submit_s, seed)
+    jobs = [(job, shift_s) for start, end, shift_s in blocks for job in range(start, end)]
+    drawn = workload.select([job for job, _ in jobs])
+    drawn.name = f"{workload.name}, resample {seed}"
+    drawn.submit_s = [workload.submit_s[job] + shift_s for job, shift_s in jobs]
+    drawn.recorded_waits_s = []
     return drawn
 
 

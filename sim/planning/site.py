@@ -12,17 +12,15 @@ from typing import NamedTuple
 
 import msgspec
 
-from scheduler.model.job import Operator
-from scheduler.model.settings import EVERYONE, AnySetting, Partition, Preemption, PreemptMode, User
-from scheduler.settings.job_policy import NODE
-from sim.planning.cluster import Cluster, NodeType
+from scheduler.model.settings import EVERYONE, Partition, Preemption, PreemptMode, User
+from sim.planning.cluster import Cluster
+from sim.planning.scenario import Scenario, Settings
 from sim.planning.sweep import Parameters, sweep
-from sim.replay.agents_queue import AgentsQueue, Rules
-from sim.replay.job_shapes import Host
-from sim.replay.jobs import AGENTS, Schedule, Watch, replay_jobs
+from sim.replay.jobs import Schedule, Watch
 from sim.replay.outages import Outage
 from sim.results.report import batch_report
-from sim.results.waits import Groups, describe_change, details_of, waits_table
+from sim.results.validation import validate
+from sim.results.waits import Groups, describe_change, waits_table
 from sim.traces.batch_trace import BatchTrace
 
 MORE_TYPES_MAX = 3
@@ -32,49 +30,43 @@ TUESDAY = 1
 BASELINE = "as it is"
 
 
-Settings = Sequence[tuple[str, AnySetting]]
-
-
-class Scenario(NamedTuple):
-    """A scenario to simulate. `question` describes it in the report, and is "" for the unchanged site."""
+class Alternative(NamedTuple):
+    """A named scenario. `question` describes it in the report, and is "" for the unchanged site."""
 
     name: str
     question: str
-    cluster: Cluster
-    settings: Settings
-    queue_policy: str = "easy"
-    outages: Sequence[Outage] = ()
+    scenario: Scenario
 
 
-def build_scenarios(source: BatchTrace, cluster: Cluster, settings: Settings) -> Iterator[Scenario]:
+def build_alternatives(source: BatchTrace, cluster: Cluster, settings: Settings) -> Iterator[Alternative]:
     """Yield the unchanged site, followed by the alternative scenarios."""
-    now = Scenario(BASELINE, "", cluster, settings)
-    yield now
+    now = Scenario(source, cluster, settings)
+    yield Alternative(BASELINE, "", now)
     largest = sorted(cluster.types, key=lambda each: -each.cpu_milli * each.count)[:MORE_TYPES_MAX]
     for kind in largest:
         types = tuple(each.with_count(each.count + 1) if each is kind else each for each in cluster.types)
         question = f"What if there were one more node like {kind.name}?"
-        yield Scenario(f"1 more {kind.name}", question, Cluster(types), with_added_nodes(settings, Cluster(types)))
+        yield Alternative(f"1 more {kind.name}", question, now.with_size(Cluster(types)))
     yield from _outage_scenario(source, now)
     yield from _user_limit_scenario(source, now)
     yield from _preemption_scenario(now)
     question = "What if the first 20 jobs in the queue had reservations, instead of only the first?"
-    yield now._replace(name="conservative", question=question, queue_policy="conservative")
+    yield Alternative("conservative", question, now._replace(queue_policy="conservative"))
 
 
-def _outage_scenario(source: BatchTrace, now: Scenario) -> Iterator[Scenario]:
+def _outage_scenario(source: BatchTrace, now: Scenario) -> Iterator[Alternative]:
     """Yield a scenario in which a third of the nodes is down on the first Tuesday, or else on the second day."""
     begin_s = source.begin_unix_s
     first, last = int(begin_s // DAY_S), int((begin_s + source.workload.submit_s[-1]) // DAY_S)
     days = range(first + 1, last + 1) or range(first, first + 1)
     day = next((each for each in days if _weekday(each) == TUESDAY), days[0])
     down_s = max(0.0, day * DAY_S - begin_s)
-    nodes = range(0, len(hosts_of(now.cluster, source)), 3)
+    nodes = range(0, len(now.hosts), 3)
     outages = [Outage(node, down_s, (day + 1) * DAY_S - begin_s) for node in nodes]
     date = datetime.fromtimestamp(day * DAY_S, UTC)
     when = f"on {date:%A}, {date.day} {date:%B}" if begin_s else f"on day {day + 1}"
     question = f"What if a third of the nodes were down {when}?"
-    yield now._replace(name="a third down", question=question, outages=outages)
+    yield Alternative("a third down", question, now._replace(outages=outages))
 
 
 def _weekday(day: int) -> int:
@@ -82,11 +74,11 @@ def _weekday(day: int) -> int:
     return (day + 3) % 7
 
 
-def _user_limit_scenario(source: BatchTrace, now: Scenario) -> Iterator[Scenario]:
+def _user_limit_scenario(source: BatchTrace, now: Scenario) -> Iterator[Alternative]:
     """Yield a scenario that limits each user to a quarter of the processors, or more if the largest job needs it."""
     largest = max(source.workload.needs)
-    limit = max(now.cluster.processors // 4, largest + largest // 4 + 8)
-    if limit >= now.cluster.processors:
+    limit = max(now.processors // 4, largest + largest // 4 + 8)
+    if limit >= now.processors:
         return
     limits = dict(now.settings)
     for name, value in {f"user/{EVERYONE}": User(), **limits}.items():
@@ -94,89 +86,41 @@ def _user_limit_scenario(source: BatchTrace, now: Scenario) -> Iterator[Scenario
             cores = min(value.cpu_milli_max or inf, limit * 1000)
             limits[name] = msgspec.structs.replace(value, cpu_milli_max=int(cores))
     question = f"What if each user were limited to {limit:,} processors at a time?"
-    yield now._replace(name=f"{limit} a user", question=question, settings=list(limits.items()))
+    yield Alternative(f"{limit} a user", question, now._replace(settings=list(limits.items())))
 
 
-def _preemption_scenario(now: Scenario) -> Iterator[Scenario]:
+def _preemption_scenario(now: Scenario) -> Iterator[Alternative]:
     """If the site has several partition tiers, yield a scenario that toggles preemption."""
     tiers = {value.tier: name.partition("/")[2] for name, value in now.settings if isinstance(value, Partition)}
     if len(tiers) < 2:
         return
     others = [(name, value) for name, value in now.settings if not isinstance(value, Preemption)]
     if any(isinstance(value, Preemption) and value.mode is not PreemptMode.OFF for _, value in now.settings):
-        yield now._replace(name="no preemption", question="What if preemption were disabled?", settings=others)
+        yield Alternative("no preemption", "What if preemption were disabled?", now._replace(settings=others))
         return
     question = f"What if jobs in partition {tiers[max(tiers)]} preempted jobs in lower tiers?"
     rule = ("preemption/default", Preemption(mode=PreemptMode.REQUEUE))
-    yield now._replace(name="preemption", question=question, settings=[*others, rule])
+    yield Alternative("preemption", question, now._replace(settings=[*others, rule]))
 
 
-def with_added_nodes(settings: Settings, cluster: Cluster) -> Settings:
-    """Return settings in which a partition that lists nodes of a type also includes the added nodes of that type."""
-    for kind in cluster.types:
-        if added := [each.name for each in kind.specs()[len(kind.names) :]]:
-            settings = [(name, _with_nodes(each, kind, added)) for name, each in settings]
-    return settings
+def replay_site(change: Alternative, watch: Watch | None = None) -> Schedule:
+    return change.scenario.replay(watch)._replace(policy=change.name)
 
 
-def _with_nodes(setting: AnySetting, kind: NodeType, added: Sequence[str]) -> AnySetting:
-    if not isinstance(setting, Partition):
-        return setting
-    constraints = tuple(
-        msgspec.structs.replace(each, values=(*each.values, *added))
-        if (each.label, each.operator) == (NODE, Operator.IN) and set(kind.names) & set(each.values)
-        else each
-        for each in setting.constraints
-    )
-    return msgspec.structs.replace(setting, constraints=constraints)
+def replay_all(changes: Sequence[Alternative]) -> Iterator[Schedule]:
+    """Replay all alternatives in parallel and yield their schedules.
 
-
-def hosts_of(cluster: Cluster | None, source: BatchTrace) -> list[Host]:
-    """Return the cluster's hosts, or one host per processor if there is no cluster.
-
-    Hosts have memory only if the trace records the memory of its jobs.
-    """
-    if cluster is None:
-        return [Host(f"n{number}", 1) for number in range(1, source.processors + 1)]
-    return [
-        Host(
-            spec.name,
-            spec.cpu_milli // 1000,
-            tuple(sorted(kind.labels.items())),
-            max(1, spec.memory_mib) if source.knows_memory else 0,  # 0 would mean unknown, and thus unlimited.
-            spec.gpus,
-        )
-        for kind in cluster.types
-        for spec in kind.specs()
-        if spec.cpu_milli >= 1000
-    ]
-
-
-def queue_of(source: BatchTrace, change: Scenario) -> AgentsQueue:
-    rules = Rules(details_of(source), change.settings, change.queue_policy, source.begin_unix_s, change.outages)
-    return AgentsQueue(hosts_of(change.cluster, source), rules)
-
-
-def replay_site(source: BatchTrace, change: Scenario, watch: Watch | None = None) -> Schedule:
-    queue = queue_of(source, change)
-    schedule = replay_jobs(source.workload, change.cluster.processors, AGENTS, watch=watch, planner=queue)
-    return schedule._replace(policy=change.name)
-
-
-def replay_all(source: BatchTrace, changes: Sequence[Scenario]) -> Iterator[Schedule]:
-    """Replay all scenarios in parallel and yield their schedules.
-
-    The last scenario is the slowest, so it starts first.
+    The last alternative is the slowest, so it starts first.
     """
 
     def play(run: Parameters) -> dict[str, Schedule]:
-        return {"schedule": replay_site(source, changes[run["change"]])}
+        return {"schedule": replay_site(changes[run["change"]])}
 
     for _, played in sweep(({"change": index} for index in reversed(range(len(changes)))), play):
-        yield played["schedule"]._replace(workload=source.workload)
+        yield played["schedule"]
 
 
-def answers_of(changes: Sequence[Scenario], columns: Mapping[str, Groups]) -> list[tuple[str, str]]:
+def answers_of(changes: Sequence[Alternative], columns: Mapping[str, Groups]) -> list[tuple[str, str]]:
     """Return a (question, answer) pair for each alternative scenario."""
     return [
         (each.question, describe_change(columns[BASELINE], columns[each.name])) for each in changes if each.question
@@ -184,11 +128,11 @@ def answers_of(changes: Sequence[Scenario], columns: Mapping[str, Groups]) -> li
 
 
 def site_report(
-    name: str, source: BatchTrace, changes: Sequence[Scenario], schedules: Sequence[Schedule],
+    name: str, source: BatchTrace, changes: Sequence[Alternative], schedules: Sequence[Schedule],
     columns: Mapping[str, Groups], notes: Sequence[str],
 ) -> str:  # fmt: skip
     """Return an HTML report that compares each scenario with the baseline cluster, including wait times."""
     waits = [waits_table(columns, columns[BASELINE])]
-    return batch_report(
-        schedules, name or source.workload.name, notes, waits, source.begin_unix_s, answers_of(changes, columns)
-    )
+    trust = ("How far can these answers be trusted?", validate(schedules[0]).describe())
+    answers = [trust, *answers_of(changes, columns)]
+    return batch_report(schedules, name or source.workload.name, notes, waits, source.begin_unix_s, answers)

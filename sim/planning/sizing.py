@@ -10,26 +10,28 @@ they are checked on its result.
 
 With several priced node types, the search looks for the cheapest mix. It finds the cheapest fleet of a single type,
 replaces parts of it with each other type, and adds as few nodes of that type as suffice. This heuristic finds
-combinations of two types, but the result is not guaranteed to be optimal.
+combinations of two types, but the result is not guaranteed to be optimal. If some type cannot run the
+workload alone, the mix comes from `fleet_search.py` instead.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from math import inf
 from typing import NamedTuple
 
 from sim.errors import BadValue, TargetsNotMet
 from sim.planning.cluster import NodeType
+from sim.planning.fleet_search import Fleet, FleetSearch, Score
 from sim.planning.targets import Target
 
 NODES_MAX = 1_000_000
+MIX_TRIALS_MAX = 40
 SHARES_TRIED = (0.25, 0.5, 0.75)
 LARGER = (0.0, 0.05, 0.1)
 """The relative increases (at least one node) at which a sufficient size is checked again."""
 
 Figures = Mapping[str, float]
-Fleet = tuple[int, ...]
 Judge = Callable[[Fleet], Sequence[Figures] | None]
 """Returns the metrics of every input for the given node counts, or None if the largest task does not fit."""
 
@@ -48,7 +50,7 @@ class Trial(NamedTuple):
 class Sizing(NamedTuple):
     """The result of a sizing search.
 
-    `price` is the hourly price of `best`. `trials` lists all trials in order, and `missed` lists larger sizes that
+    `price` is the total price of `best`. `trials` lists all trials in order, and `missed` lists larger sizes that
     failed the targets.
     """
 
@@ -60,30 +62,36 @@ class Sizing(NamedTuple):
 
 def size(
     judge: Judge, types: Sequence[NodeType], targets: Sequence[Target], confidence: float, start: int,
-    tell: Callable[[Trial], object] = lambda trial: None,
+    tell: Callable[[Trial], object] = lambda trial: None, unfit: Collection[int] = (),
 ) -> Sizing:  # fmt: skip
     """Find the fewest or cheapest nodes that meet the targets, starting the search at `start` nodes.
 
-    `tell` is called with each completed trial. Raises BadValue if no size meets the targets.
+    `tell` is called with each completed trial. `unfit` has the indexes of the types that cannot run the workload
+    alone, which are tried only in mixes. Raises BadValue if no size meets the targets.
     """
     if not 0 < confidence <= 1:
         raise BadValue("confidence", confidence, "The value must be greater than 0 and at most 1.")
     search = _Search(judge, types, targets, confidence, tell)
-    singles = [search.find_smallest(type_index, start) for type_index in range(len(types))]
+    singles = [search.find_smallest(index, start) for index in range(len(types)) if index not in unfit]
+    if len(types) > 1 and (unfit or not any(singles)):
+        singles.append(search.cheapest_mix(start))
     large_enough = [fleet for fleet in singles if fleet is not None]
     needs = " and ".join(each.text for each in targets if not each.limits_size)
     needs = f"runs the workload and meets {needs}" if needs else "runs the workload"
     if not large_enough:
         raise TargetsNotMet(f"No cluster of up to a million nodes {needs}. Relax the targets or use larger nodes.")
-    if len(types) > 1 and any(each.price for each in types):
+    if len(types) > 1 and not unfit and any(each.price for each in types):
         large_enough += search.mixes(min(large_enough, key=search.cost))
     sufficient = list(filter(search.meets_targets, large_enough)) or [
         larger for fleet in large_enough for larger in _larger(fleet) if search.meets_targets(larger)
     ]
     if not sufficient:
         limits = " and ".join(each.text for each in targets if each.limits_size)
+        smallest = search.trial(min(large_enough, key=search.cost))
+        values = ", ".join(f"{each.figure} {smallest.figures[each.figure]:.3g}" for each in targets if each.limits_size)
         raise TargetsNotMet(
             f"No size was found that meets all targets. The smallest cluster that {needs} is too large for {limits}. "
+            f"It has {sum(smallest.counts)} nodes, and {values} on the trace. "
             "Relax a target or use smaller nodes."
         )
     best = min(sufficient, key=search.cost)
@@ -167,6 +175,18 @@ class _Search:
                 break
             low, high = (low, middle) if self.is_large_enough(fleet(middle)) else (middle, high)
         return fleet(high)
+
+    def cheapest_mix(self, start: int) -> Fleet | None:
+        """Return the cheapest fleet of any types that is large enough, or None if there is none."""
+
+        def score(fleet: Fleet) -> Score:
+            # Metrics differ between kinds of trace, so an insufficient fleet is always worth enlarging.
+            met = self.is_large_enough(fleet)
+            return Score(int(not met), 0.0, 0.0, met)
+
+        costs = [each.price or 1.0 for each in self._types]
+        search = FleetSearch(costs, lambda fleets: [score(each) for each in fleets], MIX_TRIALS_MAX)
+        return search.cheapest((max(1, start),) * len(costs))
 
     def mixes(self, best: Fleet) -> list[Fleet]:
         """Replace parts of the best single-type fleet with each other type, and return the resulting fleets."""

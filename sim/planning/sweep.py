@@ -13,13 +13,15 @@ import signal
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import product
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, TypeVar
 
 from scheduler.text_encoding import BadText, parse_json
 from sim.errors import BadTrace, BadValue
 
 RUNS_MAX = 100_000
 
+Item = TypeVar("Item")
+Result = TypeVar("Result")
 Parameters = dict[str, Any]
 Work = Callable[[Parameters], Mapping[str, Any]]
 
@@ -103,6 +105,13 @@ def sweep(runs: Iterable[Parameters], work: Work, processes: int = 0) -> Iterato
     context = multiprocessing.get_context("fork")
     with context.Pool(count, initializer=_init_worker_signals) as pool:
         yield from pool.imap_unordered(_run, todo)
+
+
+def parallel_map(work: Callable[[Item], Result], items: Sequence[Item], processes: int = 0) -> list[Result]:
+    """Apply `work` to the items in parallel, and return the results in order. Only the results are pickled."""
+    runs = [{"index": index} for index in range(len(items))]
+    done = sweep(runs, lambda run: {"result": work(items[run["index"]])}, processes)
+    return [each["result"] for _, each in sorted(done, key=lambda pair: pair[0]["index"])]
 
 
 def _init_worker_signals() -> None:

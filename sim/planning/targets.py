@@ -13,11 +13,11 @@ from typing import NamedTuple
 
 from sim.errors import BadValue
 
-_TARGET = re.compile(r"\s*([a-z0-9_]+)\s*(<=|>=|<|>)\s*(\d+(?:\.\d+)?)\s*(ms|s|m|h|d|%)?\s*")
+_TARGET = re.compile(r"\s*([a-z0-9_]+)\s*(<=|>=|<|>)\s*(\d+(?:\.\d+)?)\s*([a-z]+|%)?\s*")
 _OPERATORS: dict[str, Callable[[float, float], bool]] = {
     "<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge,
 }  # fmt: skip
-_UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0, "%": 0.01}
+_UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86_400.0, "%": 0.01}
 _RISE_WITH_SIZE = ("processors", "jobs", "fairness", "nodes_used")
 """The metrics that tend to rise as nodes are added. All others fall or stay constant."""
 EXPECTED = "Use a metric name, one of < <= > >=, and a number, such as p95_wait<10m or utilisation>60%."
@@ -44,6 +44,9 @@ def parse_target(text: str, figures: Collection[str]) -> Target:
     if match is None:
         raise BadValue("target", repr(text), EXPECTED)
     name, relation, number, unit = match.groups()
+    if unit and unit not in _UNITS:
+        raise BadValue("target", repr(text), f"There is no unit {unit!r}. Use one of {', '.join(_UNITS)}.")
+    name = name.replace("utilization", "utilisation")
     figure = name if name in figures else f"{name}_s"
     if figure not in figures:
         known = ", ".join(sorted(each.removesuffix("_s") for each in figures))

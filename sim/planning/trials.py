@@ -5,21 +5,19 @@ Batch traces and task traces have the same interface here: a replay takes parame
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from sim.planning.cluster import Cluster
 from sim.planning.resample import resample_jobs, resample_visits
-from sim.planning.site import Settings, hosts_of, with_added_nodes
-from sim.replay.agents_queue import AgentsQueue, Rules
-from sim.replay.job_shapes import Host
-from sim.replay.jobs import AGENTS, replay_jobs
+from sim.planning.scenario import Scenario, Settings
+from sim.replay.agents_queue import AgentsQueue
 from sim.replay.nodes import NodeSpec
 from sim.replay.overcommit import NO_OVERCOMMIT, Ratios, overcommit
 from sim.replay.tasks import PlacementOutcome, Visit, visit
 from sim.replay.usage import Usage
 from sim.replay.workload import Workload
 from sim.results.measures import Summary, summarise
-from sim.results.waits import details_of
 from sim.traces.batch_trace import BatchTrace
 
 BATCH_FIGURES = tuple(name for name in Summary._fields if name not in ("policy", "clairvoyant"))
@@ -59,19 +57,15 @@ class BatchInputs:
 
         Rejected jobs count as unfinished.
         """
-        processors = machine if isinstance(machine, int) else machine.processors
-        queue = self.queue(number, machine) if policy == AGENTS else None
-        summary = summarise(replay_jobs(self.get(number), processors, policy, clairvoyant, planner=queue))
+        summary = summarise(self.scenario(number, machine)._replace(policy=policy, clairvoyant=clairvoyant).replay())
         return {name: getattr(summary, name) for name in BATCH_FIGURES}
+
+    def scenario(self, number: int, machine: int | Cluster) -> Scenario:
+        return Scenario(self._source, settings=self._settings).with_workload(self.get(number)).with_size(machine)
 
     def queue(self, number: int, machine: int | Cluster) -> AgentsQueue:
         """Create the agents' queue for an input."""
-        source = self._source._replace(workload=self.get(number))
-        rules = Rules(details_of(source), self._settings, begin_unix_s=source.begin_unix_s)
-        if isinstance(machine, int):
-            return AgentsQueue([Host("machine", machine)], rules, pool=True)
-        settings = with_added_nodes(self._settings, machine)
-        return AgentsQueue(hosts_of(machine, source), rules._replace(settings=settings))
+        return self.scenario(number, machine).queue()
 
 
 class NodeInputs:
@@ -85,6 +79,11 @@ class NodeInputs:
         if number not in self._inputs:
             self._inputs[number] = resample_visits(self.visits, number)
         return self._inputs[number]
+
+    def never_placed(self, specs: Sequence[NodeSpec], policy: str) -> int:
+        """Count the tasks that fit on none of the nodes, even if the nodes are empty."""
+        demands = Counter(each.demand for each in self.visits)
+        return sum(count for demand, count in demands.items() if visit(specs, [Visit(0, 1, demand)], policy).refused)
 
     def run(
         self,

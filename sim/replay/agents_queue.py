@@ -26,7 +26,7 @@ from scheduler.model.job_id import make_job_id, split_job_id
 from scheduler.model.messages import Draws, PendingJob, QuotaUsage
 from scheduler.model.report import Report
 from scheduler.model.resources import WHOLE, Resources
-from scheduler.model.settings import AnySetting, Reservation, SettingEntry
+from scheduler.model.settings import AnySetting, Partition, Reservation, SettingEntry
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.node import Membership
 from scheduler.placement.requirements import requirements
@@ -67,6 +67,8 @@ class Rules(NamedTuple):
     """The time at which the trace begins."""
     outages: Sequence[Outage] = ()
     """Node outages. Nodes are identified by their index in the host list."""
+    on_start: Callable[[int, tuple[str, ...]], None] | None = None
+    """Called with a job's index and its nodes whenever the job starts."""
 
 
 class _ResolvedJob(NamedTuple):
@@ -102,7 +104,7 @@ class AgentsQueue:
         self._policy = _policy_of(rules, self._config)
         settings = self._policy.settings
         self._has_reservations = any(isinstance(each, Reservation) for _, each in rules.settings)
-        self._shapes = JobShapes(hosts, settings)
+        self.shapes = JobShapes(hosts, settings)
         self._view = _view_of(hosts, self._config)
         self._charges = Charges(settings.ranking.half_life_s, rules.begin_unix_s)
         self._usage_reported_s = -inf
@@ -150,6 +152,12 @@ class AgentsQueue:
         """Count the jobs that would be rejected at submission, by reason, without running the replay."""
         jobs = zip(work.needs, work.estimate_s, map(self._rules.details, range(len(work))), strict=True)
         return Counter(reason for each in jobs if isinstance(reason := self._resolve_cached(0.0, *each), str))
+
+    def request_of(self, work: Workload, job: int) -> tuple[Resources, int]:
+        """Return the resources per node and the node count of a job that is not rejected."""
+        resolved = self._resolve_cached(0.0, work.needs[job], work.estimate_s[job], self._rules.details(job))
+        assert not isinstance(resolved, str)
+        return resolved.spec.request, resolved.nodes
 
     # --- Planner events
 
@@ -200,9 +208,10 @@ class AgentsQueue:
         return known
 
     def _resolve(self, now_s: float, need: int, estimate_s: float, details: Details) -> _ResolvedJob | str:
-        spec, owner, settings = self._shapes.job(need, estimate_s, details), details.user, self._policy.settings
+        spec, owner, settings = self.shapes.job(need, estimate_s, details), details.user, self._policy.settings
         if spec is None:
-            return f"{EXCEEDS_CAPACITY} of partition {details.partition}" if details.partition else TOO_LARGE
+            in_partition = details.partition and settings.get(Partition, details.partition)
+            return f"{EXCEEDS_CAPACITY} of partition {details.partition}" if in_partition else TOO_LARGE
         try:
             spec = self._policy.apply(owner, spec, self._policy.wall.unix_s(now_s))
         except InvalidSpec as error:
@@ -288,7 +297,10 @@ class AgentsQueue:
         for job in self._preemption.take_victims():
             self.preempted[job] += 1
             self._stop(fx.now, job)
-            self._enqueue(fx.now, job)
+            if self._rules.details(job).requeued:  # The trace submits the next run itself.
+                del self._waiting[job], self._jobs[job]
+            else:
+                self._enqueue(fx.now, job)
             more = True
         return more
 
@@ -297,6 +309,8 @@ class AgentsQueue:
         self._running[job] = RunningJob(number, now_s, nodes, resolved.spec.request, resolved.tier)
         self._draw(resolved.draws, 1)
         self._preemption.started(now_s)
+        if self._rules.on_start is not None:
+            self._rules.on_start(job, nodes)
 
     def _release(self, now_s: float, job: int) -> None:
         resolved, _ = self._jobs[job]

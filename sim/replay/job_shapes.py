@@ -37,11 +37,17 @@ class Host(NamedTuple):
     labels: tuple[tuple[str, str], ...] = ()
     memory_mib: int = 0
     gpus: int = 0
+    gpu_models: tuple[str, ...] = ()
+    """The GPU models that jobs can request from this node, in sorted order."""
 
     @property
     def capacity(self) -> Resources:
-        extra = ((GPU, self.gpus),) if self.gpus else ()
+        extra = _gpu_resources(self.gpus, self.gpu_models)
         return Resources(self.processors * 1000, (self.memory_mib or self.processors) * MIB, extra)
+
+
+def _gpu_resources(count: int, models: Sequence[str]) -> tuple[tuple[str, int], ...]:
+    return ((GPU, count), *((f"{GPU}:{model}", count) for model in models)) if count else ()
 
 
 class JobShapes:
@@ -51,8 +57,10 @@ class JobShapes:
         self._hosts = hosts
         self._settings = settings
         self._has_memory_data = all(host.memory_mib for host in hosts)
+        self._models = {model for host in hosts if host.gpus for model in host.gpu_models}
         self._partitions = dict(settings.of_kind(Partition))
         self._default = next((name for name, each in self._partitions.items() if each.default), "")
+        self._members: dict[str, list[Host]] = {}
         self._capacities: dict[str, Counter[Resources]] = {}
 
     def job(self, need: int, estimate_s: float, details: Details) -> JobSpec | None:
@@ -84,25 +92,35 @@ class JobShapes:
     def _share(self, need: int, details: Details, capacities: Counter[Resources]) -> tuple[int, Resources]:
         """Return the job's node count and its resources per node. The count is 0 if too few nodes are large enough."""
         largest = max((capacity.cpu_milli for capacity in capacities), default=1) // 1000
+        models = [details.gpu_model] if details.gpu_model in self._models else []
         nodes_max = 1 if details.nodes == 1 else capacities.total()
         for nodes in range(max(1, details.nodes, ceil(need / largest)), nodes_max + 1):
             cores = ceil(need / nodes)
             memory_mib = max(1, ceil(details.memory_mib / nodes)) if self._has_memory_data else cores
-            extra = ((GPU, ceil(details.gpus / nodes)),) if details.gpus else ()
+            extra = _gpu_resources(ceil(details.gpus / nodes), models)
             share = Resources(cores * 1000, memory_mib * MIB, extra)
+            if details.cpu_milli and nodes == 1:
+                memory_bytes = share.memory_bytes if self._has_memory_data else details.cpu_milli * MIB // 1000
+                share = Resources(details.cpu_milli, memory_bytes, extra)
             if sum(count for capacity, count in capacities.items() if fits(share, capacity)) >= nodes:
                 return nodes, share
         return 0, Resources()
 
-    def _partition_capacities(self, partition: str) -> Counter[Resources]:
-        """Count the nodes of a partition by capacity. An unknown partition is treated as containing all nodes."""
-        capacities = self._capacities.get(partition)
-        if capacities is None:
-            value = self._partitions.get(partition)
+    def hosts_in(self, partition: str) -> list[Host]:
+        """Return the nodes of a partition, or of the default partition for "". An unknown partition has all nodes."""
+        if partition not in self._members:
+            value = self._partitions.get(partition or self._default)
             constraints = value.constraints if value is not None else ()
-            capacities = self._capacities[partition] = Counter(
-                host.capacity
+            self._members[partition] = [
+                host
                 for host in self._hosts
                 if first_unmet(constraints, {"node": host.name, **dict(host.labels)}) is None
-            )
+            ]
+        return self._members[partition]
+
+    def _partition_capacities(self, partition: str) -> Counter[Resources]:
+        """Count the nodes of a partition by capacity."""
+        capacities = self._capacities.get(partition)
+        if capacities is None:
+            capacities = self._capacities[partition] = Counter(host.capacity for host in self.hosts_in(partition))
         return capacities

@@ -66,7 +66,8 @@ def replay_jobs(
 
     Raises BadValue if the policy is unknown or a job does not fit in the pool.
     """
-    check_workload(workload, processors, policy)
+    if not isinstance(planner, AgentsQueue):  # The agents' queue rejects individual jobs instead.
+        check_workload(workload, processors, policy)
     starts: list[float | None] = [None] * len(workload)
     planner = planner or (agents_queue(workload, processors) if policy == AGENTS else PLANNERS[policy](processors))
     now_s, events, complete = _play(workload, planner, clairvoyant, starts, watch or (lambda _done, _now: True))

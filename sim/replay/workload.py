@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 import random
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -47,12 +47,17 @@ class Details(NamedTuple):
     gpus: int = 0
     nodes: int = 0
     licences: tuple[tuple[str, int], ...] = ()
+    gpu_model: str = ""
+    cpu_milli: int = 0
+    """The exact CPU request, if it is not a whole number of cores."""
+    requeued: bool = False
+    """Whether this run was interrupted, and the trace has another row for the job's next run."""
 
 
 class Workload:
     """Batch jobs in submission order, stored in columns to avoid one object per job."""
 
-    __slots__ = ("estimate_s", "ids", "name", "needs", "run_s", "submit_s", "users")
+    __slots__ = ("details", "estimate_s", "ids", "name", "needs", "recorded_waits_s", "run_s", "submit_s", "users")
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -62,6 +67,10 @@ class Workload:
         self.estimate_s: list[float] = []
         self.needs: list[int] = []
         self.users: list[int] = []
+        self.details: list[Details] = []
+        """The details of each job. The list is empty if the trace has none."""
+        self.recorded_waits_s: list[float | None] = []
+        """The wait that the trace records for each job. The list is empty if the trace has none."""
 
     def __len__(self) -> int:
         return len(self.ids)
@@ -84,9 +93,27 @@ class Workload:
         if times == sorted(times):
             return
         order = sorted(range(len(times)), key=times.__getitem__)
-        for column in ("ids", "submit_s", "run_s", "estimate_s", "needs", "users"):
-            values = getattr(self, column)
-            setattr(self, column, [values[index] for index in order])
+        self._fill(self, order)
+
+    def select(self, jobs: Sequence[int]) -> Workload:
+        """Return a workload with copies of the jobs at the given indexes, in that order."""
+        selected = Workload(self.name)
+        selected._fill(self, jobs)
+        return selected
+
+    def _fill(self, source: Workload, jobs: Sequence[int]) -> None:
+        for column in self.__slots__:
+            if column != "name" and (values := getattr(source, column)):
+                setattr(self, column, [values[index] for index in jobs])
+
+    def details_of(self, job: int) -> Details:
+        """Return the details of the job at an index. Without details, users are named after their numbers."""
+        return self.details[job] if self.details else Details(f"u{self.users[job]}")
+
+    def recorded_runs(self) -> list[tuple[float, float, int]]:
+        """Return (start, end, processors) for each job that has a recorded start."""
+        jobs = zip(self.submit_s, self.recorded_waits_s, self.run_s, self.needs, strict=False)
+        return [(at + wait, at + wait + run, need) for at, wait, run, need in jobs if wait is not None]
 
 
 def peak_processors(ran: Iterable[tuple[float, float, int]]) -> int:

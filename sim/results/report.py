@@ -41,8 +41,8 @@ ROWS: Rows = {
     "p99_wait_s": ("wait, p99", "seconds", "min"),
     "max_wait_s": ("wait, maximum", "seconds", "min"),
     "mean_turnaround_s": ("turnaround, mean", "seconds", "min"),
-    "utilisation": ("utilisation", "share", "max"),
-    "makespan_s": ("makespan", "seconds", "min"),
+    "utilisation": ("utilisation", "share", ""),
+    "makespan_s": ("makespan", "seconds", ""),
     "mean_queue": ("jobs waiting, mean", "number", "min"),
     "fairness": ("fairness between users (1 = equal)", "number", "max"),
 }
@@ -78,7 +78,8 @@ def batch_report(
     summaries = [summarise(each) for each in schedules]
     about = f"{len(schedules[0].workload):,} jobs on {processors:,} processors; {', '.join(names)}"
     timelines = [timeline(each) for each in schedules]
-    busy = [[(step.time_s, step.busy / processors) for step in steps] for steps in timelines]
+    busy = [[(step.time_s, step.busy / each.processors) for step in steps]
+            for each, steps in zip(schedules, timelines, strict=True)]  # fmt: skip
     queue = [[(step.time_s, step.waiting) for step in steps] for steps in timelines]
     ended = [list(outcomes(each)) for each in schedules]
     waited = [_quantiles([job.wait_s for job in jobs]) for jobs in ended]

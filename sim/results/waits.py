@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from math import inf
 from typing import Any, NamedTuple
 
 from sim.replay.jobs import Schedule
 from sim.replay.workload import DAY_S, Details
 from sim.results.measures import format_wait, mean, outcomes, percentile
 from sim.text_files import Findings
-from sim.traces.batch_trace import BatchTrace
 
 GROUPS_SHOWN = 8
 """The maximum number of partitions, and of users, in a table."""
@@ -30,21 +30,24 @@ Groups = Mapping[str, Waits]
 """Statistics by group name: `all`, `partition NAME` or `user NAME`."""
 
 
-def details_of(source: BatchTrace) -> Callable[[int], Details]:
-    """Return a function that looks up a job's details by its index in the workload."""
-    work = source.workload
-    return lambda job: source.details.get(work.ids[job]) or Details(f"u{work.users[job]}")
+def waits_of(schedule: Schedule) -> Groups:
+    work = schedule.workload
+    return _grouped((work.details_of(job), start_s - work.submit_s[job]) for job, start_s in _finished(schedule))
 
 
-def waits_of(source: BatchTrace, schedule: Schedule) -> Groups:
-    known = source.details
-    return _grouped((known.get(each.id) or Details(f"u{each.user}"), each.wait_s) for each in outcomes(schedule))
+def _finished(schedule: Schedule) -> Iterable[tuple[int, float]]:
+    """Return the index and the start time of each finished job."""
+    run_s, until_s = schedule.workload.run_s, inf if schedule.complete else schedule.until_s
+    return ((job, at) for job, at in enumerate(schedule.starts_s) if at is not None and at + run_s[job] <= until_s)
 
 
-def waits_columns(source: BatchTrace, schedules: Sequence[Schedule]) -> dict[str, Groups]:
-    """Return the wait statistics of each schedule, preceded by the trace's actual waits if it records them."""
-    actual = {"in fact": _grouped(source.waits)} if source.waits else {}
-    return {**actual, **{each.policy: waits_of(source, each) for each in schedules}}
+def waits_columns(schedules: Sequence[Schedule]) -> dict[str, Groups]:
+    """Return the wait statistics of each schedule, preceded by the recorded waits of the first schedule's jobs."""
+    work = schedules[0].workload
+    jobs = _finished(schedules[0]) if work.recorded_waits_s else ()
+    recorded = [(work.details_of(job), wait_s) for job, _ in jobs if (wait_s := work.recorded_waits_s[job]) is not None]
+    actual = {"in fact": _grouped(recorded)} if recorded else {}
+    return {**actual, **{each.policy: waits_of(each) for each in schedules}}
 
 
 def _grouped(waits: Iterable[tuple[Details, float]]) -> Groups:

@@ -86,7 +86,9 @@ class _Reader:
         nodes = len({each.partition("/")[0] for each in pairs.get("exec_host", "").split("+") if each})
         owner = pairs.get("user", ""), pairs.get("account", "").strip('"'), pairs.get("queue", "")
         details = Details(*owner, _pbs_memory_mib(pairs, need), _pbs_gpus(pairs), nodes)
-        return self._row(job, details, (submit_s, int(pairs["start"]), int(pairs["end"])), need, limit_s)
+        start_s = int(pairs["start"])
+        row = self._row(job, details, (submit_s, start_s, int(pairs["end"])), need, limit_s)
+        return row and row._replace(held_s=max(0, min(start_s, int(pairs.get("etime") or 0)) - submit_s))
 
     def _lsf(self, fields: list[str]) -> TraceRow | None:
         number: Callable[[int], int] = lambda index: int(fields[index])  # noqa: E731

@@ -8,13 +8,16 @@ from pathlib import Path
 from typing import NamedTuple
 from unicodedata import normalize
 
-from sim.replay.workload import Details, Job, Workload, peak_processors
+from sim.replay.workload import DAY_S, Details, Job, Workload, peak_processors
 from sim.text_files import Findings
 from sim.values import DIGITS_MAX
 
 _NUMBER = re.compile(rf"\d{{1,{DIGITS_MAX}}}")
 SECONDS_SINCE_1970 = 1e8
 """Smaller timestamps are relative to the start of the trace."""
+SPARSE_LEAD = 0.2
+"""The highest submission rate, relative to the rest of a trace, of a lead-in that precedes the exported period."""
+WINDOW_JOBS_MIN = 20
 DUPLICATE = "duplicate rows"
 ActualRun = tuple[float, float, int]
 """The actual start time, end time and processor count of a job."""
@@ -29,21 +32,24 @@ class BatchTrace(NamedTuple):
     """The bad lines and assumptions."""
     left_out: dict[str, int]
     """The number of skipped jobs, by reason."""
-    details: Mapping[int, Details] = {}
-    """The owner and other details of each job, by job ID, if known."""
     begin_unix_s: float = 0.0
     """The time of the first submission, or 0 if the trace has relative times."""
-    waits: Sequence[tuple[Details, float]] = ()
-    """The actual wait times of the jobs that have a recorded start."""
+
+    @property
+    def details(self) -> Mapping[int, Details]:
+        """The details by job ID. Array elements can share an ID, so simulations use `workload.details` instead."""
+        return dict(zip(self.workload.ids, self.workload.details, strict=False))
 
     @property
     def knows_memory(self) -> bool:
         """Whether the trace records the memory of its jobs."""
-        return any(each.memory_mib for each in self.details.values())
+        return any(each.memory_mib for each in self.workload.details)
 
     def without_memory(self) -> BatchTrace:
         """Return a copy of the trace without memory data."""
-        return self._replace(details={job: each._replace(memory_mib=0) for job, each in self.details.items()})
+        work = self.workload.select(range(len(self.workload)))
+        work.details = [each._replace(memory_mib=0) for each in work.details]
+        return self._replace(workload=work)
 
 
 class TraceRow(NamedTuple):
@@ -57,6 +63,8 @@ class TraceRow(NamedTuple):
     start_s: float | None
     estimated: bool
     details: Details | None = None
+    held_s: float = 0.0
+    """The time from the submission until the job became eligible to start."""
 
 
 class RowBuilder:
@@ -67,8 +75,9 @@ class RowBuilder:
         self._count = 0
 
     def make(
-        self, job: str, details: Details, submit_s: int, start_s: int | None, run_s: int, limit_s: int, need: int
-    ) -> TraceRow:
+        self, job: str, details: Details, submit_s: int, start_s: int | None, run_s: int, limit_s: int, need: int,
+        eligible_s: int | None = None,
+    ) -> TraceRow:  # fmt: skip
         """Build the row of a job that ran.
 
         The estimate is `limit_s` (0 if there is no limit) or the run time, whichever is longer.
@@ -77,14 +86,13 @@ class RowBuilder:
         number = _NUMBER.match(job)
         owner = self._users.setdefault(details.user, len(self._users) + 1)
         parsed_job = Job(int(number[0]) if number else self._count, submit_s, run_s, max(limit_s, run_s), need, owner)
-        return TraceRow(parsed_job, (job, submit_s, start_s), start_s, limit_s > 0, details)
+        held_s = max(0, min(eligible_s, start_s or eligible_s) - submit_s) if eligible_s else 0
+        return TraceRow(parsed_job, (job, submit_s, start_s), start_s, limit_s > 0, details, held_s)
 
 
 def trace_of_rows(findings: Findings, rows: Iterable[TraceRow], processors: int) -> BatchTrace:
     """Deduplicate the rows and build a trace from them with `batch_trace`."""
-    unique = deduplicate(findings, rows)
-    trace = batch_trace(findings, [row.job for row in unique], processors, [] if processors else actual_runs(unique))
-    return with_details(trace, unique)
+    return batch_trace(findings, deduplicate(findings, rows), processors)
 
 
 def deduplicate(findings: Findings, rows: Iterable[TraceRow]) -> list[TraceRow]:
@@ -104,11 +112,40 @@ def deduplicate(findings: Findings, rows: Iterable[TraceRow]) -> list[TraceRow]:
     return list(longest.values())
 
 
-def with_details(trace: BatchTrace, rows: Sequence[TraceRow]) -> BatchTrace:
-    """Return the trace with the details and actual wait times of its jobs."""
-    known = [(_normalize_names(row.details), row) for row in rows if row.details is not None]
-    waits = [(details, row.start_s - row.job.submit_s) for details, row in known if row.start_s is not None]
-    return trace._replace(details={row.job.id: details for details, row in known}, waits=waits)
+def _from_eligible_times(findings: Findings, rows: Sequence[TraceRow]) -> Sequence[TraceRow]:
+    """Submit each job when it became eligible, because more nodes do not shorten a dependency or a hold."""
+    held = sum(row.held_s > 0 for row in rows)
+    if not held:
+        return rows
+    findings.assume(f"{held} jobs became eligible after their submission, so their waits count from the eligible time")
+    return [row._replace(job=row.job._replace(submit_s=row.job.submit_s + row.held_s)) for row in rows]
+
+
+def _from_window_start(findings: Findings, rows: Sequence[TraceRow]) -> Sequence[TraceRow]:
+    """Start a trace that was exported for a period at the beginning of that period, with a warm queue.
+
+    Such an export includes the older jobs that were still running or pending, and no job in it ends before the period.
+    Those jobs are submitted at the first recorded end with their remaining run times, running jobs first.
+    """
+    start_s = min((end_s for _, end_s, _ in actual_runs(rows)), default=0.0) - 1
+    early = [row for row in rows if row.job.submit_s < start_s]
+    later = [row for row in rows if row.job.submit_s >= start_s]
+    if not early or len(later) < WINDOW_JOBS_MIN or any(row.start_s is None for row in early):
+        return rows
+    lead_s = start_s - min(row.job.submit_s for row in early)
+    span_s = max(row.job.submit_s for row in later) - start_s
+    if lead_s < DAY_S or len(early) * span_s > SPARSE_LEAD * len(later) * lead_s:
+        return rows
+    findings.assume(
+        f"the first {lead_s / DAY_S:.1f} days precede the exported period, so the replay starts after them, with "
+        f"{len(early)} jobs already running or pending"
+    )
+    carried = []
+    for row in sorted(early, key=lambda row: row.start_s or 0):
+        done_s = max(0, start_s - (row.start_s or 0))
+        job = row.job._replace(submit_s=start_s, run_s=row.job.run_s - done_s, estimate_s=row.job.estimate_s - done_s)
+        carried.append(row._replace(job=job, start_s=max(start_s, row.start_s or 0)))
+    return [*carried, *later]
 
 
 def _normalize_names(details: Details) -> Details:
@@ -132,29 +169,38 @@ def warn_about_missing_estimates(findings: Findings, count: int, jobs: int) -> N
         findings.assume(f"{which} jobs have no estimate or time limit, so planners use their true run times")
 
 
-def batch_trace(findings: Findings, jobs: Sequence[Job], processors: int, ran: Sequence[ActualRun] = ()) -> BatchTrace:
+def batch_trace(findings: Findings, rows: Sequence[TraceRow], processors: int) -> BatchTrace:
     """Build a trace whose times are relative to the first submission.
 
     If `processors` is 0, the size is the peak number of processors in use, or else the size of the largest job. Raises
     BadTrace if no job can run.
     """
+    rows = _from_window_start(findings, _from_eligible_times(findings, rows))
+    jobs = [row.job for row in rows]
     findings.hear_last(max((job.submit_s for job in jobs), default=0.0))
     if jobs and not processors:
+        ran = actual_runs(rows)
         processors = max(peak_processors(ran), max(job.need for job in jobs))
         basis = "the peak number in use" if ran else "the size of the largest job"
         findings.assume(
             f"the trace does not specify the cluster size, so {processors} processors are used ({basis}); set "
             "--processors to override"
         )
-    runnable = [job for job in jobs if job.need <= processors]
+    runnable = [row for row in rows if row.job.need <= processors]
     if len(runnable) < len(jobs):
         findings.leave_out("request exceeds the cluster's processors", len(jobs) - len(runnable))
     if not runnable:
         findings.refuse("no job that ran was found")
-    first_s = min(job.submit_s for job in runnable)
+    first_s = min(row.job.submit_s for row in runnable)
     workload = Workload(Path(findings.path).name)
-    for job in runnable:
-        workload.append(job._replace(submit_s=job.submit_s - first_s))
+    for row in runnable:
+        workload.append(row.job._replace(submit_s=row.job.submit_s - first_s))
+    if any(row.details is not None for row in runnable):
+        workload.details = [_normalize_names(row.details or Details(f"u{row.job.user}")) for row in runnable]
+    if any(row.start_s is not None for row in runnable):
+        workload.recorded_waits_s = [
+            None if row.start_s is None else max(0, row.start_s - row.job.submit_s) for row in runnable
+        ]
     workload.sort()
     return BatchTrace(
         workload, processors, findings, findings.left_out, begin_unix_s=first_s if first_s > SECONDS_SINCE_1970 else 0.0

@@ -67,7 +67,8 @@ def mapping_of(head: Sequence[str], base: Mapping) -> Mapping:
     if base is TASKS:
         return replace(base, gpus=TraceColumn("gpus"))
     memory, gpus = TraceColumn("job_memory_bytes", unit="bytes"), TraceColumn("job_gpus")
-    return replace(base, partition=TraceColumn("partition"), nodes=TraceColumn("nodes"), memory=memory, gpus=gpus)
+    cpu, partition = TraceColumn("cpu_milli", unit="millicores"), TraceColumn("partition")
+    return replace(base, partition=partition, nodes=TraceColumn("nodes"), memory=memory, gpus=gpus, cpu=cpu)
 
 
 def write_history(out: IO[str], tasks: Iterable[EndedTask]) -> None:

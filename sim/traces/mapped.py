@@ -573,16 +573,19 @@ class _JobParser:
         self._count += 1
         job = Job(self._count, submit_s, run_s, max(estimate_s, run_s) if estimated else run_s, need, user)
         began_s = start_s if isfinite(start_s) else None
-        return JobRow(job, self._key(row, submit_s, start_s), began_s, estimated, self._details(row))
+        return JobRow(job, self._key(row, submit_s, start_s), began_s, estimated, self._details(row, need))
 
-    def _details(self, row: Row) -> Details | None:
+    def _details(self, row: Row, need: int) -> Details | None:
         values = self._values
-        if values.user is None:
+        if values.user is None and not (values.memory or values.gpus or values.nodes or values.partition >= 0):
             return None
         account, partition = (row[index].strip() if index >= 0 else "" for index in (values.account, values.partition))
         amounts = (0.0 if read is None else read(row) for read in (values.memory, values.gpus, values.nodes))
         memory_mib, gpus, nodes = (ceil(amount) if 0 < amount <= AMOUNT_MAX else 0 for amount in amounts)
-        return Details(row[values.user].strip(), account, partition, memory_mib, gpus, nodes)
+        cpu_milli = values.cpu(row) if values.cpu and nodes <= 1 else 0
+        exact = ceil(cpu_milli) if need * 1000 - 1000 < cpu_milli < need * 1000 else 0
+        user = "user" if values.user is None else row[values.user].strip()
+        return Details(user, account, partition, memory_mib, gpus, nodes, cpu_milli=exact)
 
     def _duration_s(self, row: Row, start_s: float) -> float:
         assert self._values.end is not None

@@ -32,7 +32,7 @@ from sim.replay.workload import Details, Job
 from sim.tables import Row as Cells
 from sim.tables import Table, normalize_name, open_table, read_with_format_detection
 from sim.text_files import Findings
-from sim.traces.batch_trace import BatchTrace, RowBuilder, TraceRow, actual_runs, batch_trace, deduplicate, with_details
+from sim.traces.batch_trace import BatchTrace, RowBuilder, TraceRow, batch_trace, deduplicate
 from sim.values import DIGITS_MAX, MISSING_TIMES, NO_ZONE, QUOTED_CHARS_MAX, parse_duration_s
 
 HOUR_S = 3600
@@ -47,13 +47,16 @@ COLUMNS = {
     "limit": ("timelimitraw", "timelimit"),
     "user": ("user", "uid", "account"),
     "start": ("start",),
+    "eligible": ("eligible",),
+    "requested": ("reqtres", "alloctres"),
     "account": ("account",),
     "partition": ("partition",),
     "resources": ("alloctres", "reqtres"),
     "memory": ("reqmem",),
     "nodes": ("allocnodes", "nnodes"),
 }
-OPTIONAL = ("limit", "user", "start", "account", "partition", "resources", "memory", "nodes")
+OPTIONAL = ("limit", "user", "start", "account", "partition", "resources", "memory", "nodes", "eligible", "requested")
+UNSIMULATED = frozenset(("constraints", "reservation", "reservationid", "priority", "suspended"))
 ALLOCATED = COLUMNS["need"][:3]
 SIGNATURE_COLUMNS = frozenset(chain(("jobname", "partition", "state", "exitcode"), *COLUMNS.values())) - set(
     COLUMNS["job"]
@@ -90,6 +93,7 @@ def read_sacct(path: str | Path, processors: int = 0, strict: bool = False) -> B
 
     def read(decimal_ids: bool = False) -> list[TraceRow]:
         with open_table(findings, COLUMNS, OPTIONAL, advice=ADVICE) as table:
+            _report_unused_columns(findings, table.names)
             reader = _Reader(findings, table, decimal_ids)
             rows = table.read(reader.parse_row)
         if reader.steps and not rows and reader.steps == reader.decimals:
@@ -102,10 +106,34 @@ def read_sacct(path: str | Path, processors: int = 0, strict: bool = False) -> B
         return rows
 
     rows = deduplicate(findings, read_with_format_detection(findings, read))
-    jobs, ran = [row.job for row in rows], [] if processors else actual_runs(rows)
     if NO_ZONE in findings.assumed:
-        jobs = list(_correct_for_dst(jobs, findings))
-    return with_details(batch_trace(findings, jobs, processors, ran), rows)
+        jobs = _correct_for_dst([row.job for row in rows], findings)
+        rows = [_shifted(row, job) for row, job in zip(rows, jobs, strict=True)]
+    return batch_trace(findings, _mark_requeued(rows), processors)
+
+
+def _shifted(row: TraceRow, job: Job) -> TraceRow:
+    """Return the row with a corrected submission time and the same wait."""
+    if job is row.job:
+        return row
+    return row._replace(job=job, start_s=row.start_s and row.start_s + job.submit_s - row.job.submit_s)
+
+
+def _mark_requeued(rows: list[TraceRow]) -> list[TraceRow]:
+    """Mark each run that is followed by another run of the same job."""
+    latest: dict[object, int] = {}
+    for index, row in sorted(enumerate(rows), key=lambda pair: pair[1].start_s or 0):
+        assert isinstance(row.key, tuple)
+        earlier, latest[row.key[0]] = latest.get(row.key[0], index), index
+        before = rows[earlier]
+        if earlier != index and before.details is not None and before.start_s and before.job.user == row.job.user:
+            rows[earlier] = before._replace(details=before.details._replace(requeued=True))
+    return rows
+
+
+def _report_unused_columns(findings: Findings, names: Sequence[str]) -> None:
+    if unused := [name for name in names if normalize_name(name) in UNSIMULATED]:
+        findings.assume(f"these columns affect scheduling but are not simulated: {', '.join(unused)}")
 
 
 class _Reader:
@@ -144,9 +172,10 @@ class _Reader:
             return None
         limit_s = self._limit_s(row[columns["limit"]].strip()) if columns["limit"] >= 0 else 0
         submit_s = self._time_s(row[columns["submit"]].strip())
-        start_s = self._start_s(row)
+        start_s, eligible_s = self._optional_time_s(row, "start"), self._optional_time_s(row, "eligible")
         details = self._details(row, need)
-        return self._rows.make(row[columns["job"]].strip(), details, submit_s, start_s, run_s, limit_s, need)
+        job = row[columns["job"]].strip()
+        return self._rows.make(job, details, submit_s, start_s, run_s, limit_s, need, eligible_s)
 
     def _details(self, row: Cells, need: int) -> Details:
         """Return the job's owner, account, partition and resources other than processors."""
@@ -163,7 +192,10 @@ class _Reader:
         memory_match = _MEMORY.search(resources) or _REQUESTED_MEMORY.fullmatch(memory)
         memory_mib = _memory_mib(memory_match, need, count) if memory_match else 0
         licences = tuple((name, int(number)) for name, number in _LICENCES.findall(resources))
-        return Details(user, account, partitions.partition(",")[0], memory_mib, gpu_count, count, licences)
+        requested = row[self._columns["requested"]] if gpu_count else ""
+        models = [kind.lower() for kind, _ in _GPUS.findall(requested) if kind]
+        model = models[0] if len(models) == 1 else ""
+        return Details(user, account, partitions.partition(",")[0], memory_mib, gpu_count, count, licences, model)
 
     def _check_width(self, row: Cells) -> None:
         width = len(self._names)
@@ -181,9 +213,9 @@ class _Reader:
             return 0
         return self._time_s(text) - self._time_s(start)
 
-    def _start_s(self, row: Cells) -> int | None:
-        start = row[self._columns["start"]].strip() if self._columns["start"] >= 0 else ""
-        return None if start.casefold() in MISSING_TIMES else self._time_s(start)
+    def _optional_time_s(self, row: Cells, field: str) -> int | None:
+        text = row[self._columns[field]].strip() if self._columns[field] >= 0 else ""
+        return None if text.casefold() in MISSING_TIMES else self._time_s(text)
 
     def _count_of(self, text: str) -> int:
         count = self._findings.whole(text)

@@ -69,6 +69,7 @@ class _Reader:
         self.has_pipes = False
         self.ran: list[tuple[float, float, int]] = []
         self.unestimated = 0
+        self.waits: dict[Job, float] = {}
 
     def read(self, lines: Iterable[str]) -> None:
         """Parse all lines. This is the hot loop, so unusual lines are handled by `_parse_slow`."""
@@ -84,6 +85,8 @@ class _Reader:
                     int(fields[0]), int(fields[1]), int(fields[3]), int(fields[4]),
                     int(fields[7]), int(fields[8]), int(fields[11]), len(fields),
                 )  # fmt: skip
+                if job is not None:
+                    self.waits[job] = int(fields[2]) if fields[2].isdecimal() else _wait_s(fields[2])
             except (ValueError, IndexError):
                 job = self._parse_slow(number, line, fields)
             if job is not None:
@@ -107,7 +110,7 @@ class _Reader:
     def result(self) -> BatchTrace:
         if not self.workload:
             hint = (
-                "if this is sacct output, run sacct without --noheader"
+                "if this is sacct output, run sacct without --noheader and with the column JobIDRaw"
                 if self.has_pipes
                 else "if this is CSV and not SWF, add --mapping"
             )
@@ -122,6 +125,9 @@ class _Reader:
             )
             self.processors = in_use
         self.workload.sort()
+        if any(wait_s >= 0 for wait_s in self.waits.values()):
+            waits = (self.waits.get(job, -1) for job in self.workload)
+            self.workload.recorded_waits_s = [wait_s if wait_s >= 0 else None for wait_s in waits]
         self.bad.hear_last(self.workload.submit_s[-1])
         return BatchTrace(self.workload, self.processors, self.bad, self.bad.left_out)
 
@@ -156,7 +162,10 @@ class _Reader:
         if self.is_fofoca_history:
             start_s = submit_s + _number(fields[2])
             self.ran.append((start_s, start_s + run_s, allocated))
-        return self.take(job, submit_s, run_s, allocated, requested, requested_s, user, FIELDS)
+        parsed = self.take(job, submit_s, run_s, allocated, requested, requested_s, user, FIELDS)
+        if parsed is not None:
+            self.waits[parsed] = _wait_s(fields[2])
+        return parsed
 
     def _header(self, line: str) -> None:
         self.is_fofoca_history = self.is_fofoca_history or (line.split() == FOFOCA_HEADER and not self.processors)
@@ -231,6 +240,14 @@ def _number(text: str) -> float:
         if not isfinite(value):
             raise ValueError(f"{text[:QUOTED_CHARS_MAX]!r} is not a finite number of seconds") from None
         return value
+
+
+def _wait_s(text: str) -> float:
+    """Parse a recorded wait. The replay does not need it, so an invalid value counts as unknown (-1)."""
+    try:
+        return _number(text)
+    except ValueError:
+        return -1
 
 
 def _parse_localized(text: str) -> float:

@@ -45,7 +45,7 @@ def history(output: str | None, owner: str | None, first: str | None, last: str 
     nodes = agents.get("/v1/nodes").json()
     names = [node["name"] for node in nodes]
     tasks = [
-        each for each in _fetch_finished_tasks(agents, names, owner, missing) if days[0] <= each.ended_unix_s < days[1]
+        each for each in fetch_finished_tasks(agents, names, owner, missing) if days[0] <= each.ended_unix_s < days[1]
     ]
     _write(tasks, output, _processors(nodes))
     if missing:
@@ -68,7 +68,7 @@ def _processors(nodes: list[dict[str, Any]]) -> int:
     return sum(node["allocatable"]["cpu_milli"] // 1000 for node in nodes if node["state"] == "alive")
 
 
-def _fetch_finished_tasks(
+def fetch_finished_tasks(
     agents: Agents, nodes: list[str], owner: str | None, missing: list[str]
 ) -> Iterator[EndedTask]:
     import msgspec

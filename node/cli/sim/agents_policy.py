@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import sys
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -13,14 +14,13 @@ from scheduler.text_encoding import BadText, parse_json
 
 if TYPE_CHECKING:
     from scheduler.model.settings import AnySetting
-    from sim.planning.cluster import Cluster
+    from sim.planning.cluster import NodeType
+    from sim.planning.scenario import Scenario
     from sim.replay.agents_queue import AgentsQueue
-    from sim.replay.jobs import Schedule, Watch
-    from sim.replay.outages import Outage
+    from sim.results.validation import Validation
     from sim.text_files import Findings
     from sim.traces.batch_trace import BatchTrace
 
-Play = Callable[..., "Schedule"]
 EXPECTED = "The file must contain a JSON list, as printed by `fofoca settings show --json`."
 NO_MEMORY_DATA = "the trace has no memory data, so node memory is ignored"
 Settings = Sequence[tuple[str, "AnySetting"]]
@@ -78,45 +78,35 @@ def to_settings(entries: object, path: str) -> Settings:
     return read
 
 
-def cluster_options(source: BatchTrace, cluster: Cluster | None, settings: Settings) -> dict[str, Any]:
+def cluster_options(scenario: Scenario) -> dict[str, Any]:
     """Return the `ManyHomesConfig` fields that describe a cluster, or an empty dictionary if there is no cluster."""
-    from sim.planning.site import hosts_of
-    from sim.results.waits import details_of
-
-    if cluster is None:
+    if scenario.cluster is None:
         return {}
-    return {"cluster": tuple(hosts_of(cluster, source)), "settings": settings, "details": details_of(source)}
+    details = scenario.source.workload.details_of
+    return {"cluster": tuple(scenario.hosts), "settings": scenario.effective_settings, "details": details}
 
 
-def make_queue_replay(
-    source: BatchTrace, cluster: Cluster | None, settings: Settings, outages: Sequence[Outage], findings: Findings,
-    clairvoyant: bool,
-) -> Play:  # fmt: skip
-    """Return a function that replays the trace with the agents' queue.
+def print_validation(validation: Validation) -> None:
+    for line in validation.lines():
+        print(line, file=sys.stderr)
 
-    Assumptions and rejected jobs go to `findings`.
+
+def validate_recorded_cluster(scenario: Scenario) -> Validation:
+    """Print and return the validation for a command that varies the cluster's size.
+
+    Without a cluster, the pool has the peak number of processors that the trace records as being in use.
     """
-    from sim.planning.site import hosts_of
-    from sim.replay.agents_queue import AgentsQueue, Rules
-    from sim.replay.job_shapes import Host
-    from sim.replay.jobs import AGENTS, replay_jobs
-    from sim.results.waits import details_of
+    from sim.replay.workload import peak_processors
+    from sim.results.validation import compare_waits, validate
 
-    settings = applicable_settings(source, settings, findings, on_nodes=cluster is not None)
-    rules = Rules(details_of(source), settings, begin_unix_s=source.begin_unix_s, outages=outages)
-    # Failures need individual named nodes, so a pool is used only without them.
-    pool = cluster is None and not outages
-    if cluster is None and outages:  # Each processor is a node here, so the trace's one-node jobs must be split.
-        details = rules.details
-        rules = rules._replace(details=lambda job: details(job)._replace(nodes=0))
-    hosts = [Host("machine", source.processors)] if pool else hosts_of(cluster, source)
-
-    def replay(policy: str, watch: Watch) -> Schedule:
-        queue = AgentsQueue(hosts, rules, pool=pool)
-        record_rejected_jobs(queue, source, findings)
-        return replay_jobs(source.workload, source.processors, AGENTS, clairvoyant, watch, queue)
-
-    return replay
+    work = scenario.source.workload
+    if not work.recorded_waits_s:
+        return compare_waits(work, ())
+    if scenario.cluster is None or scenario.processors < max(work.needs):
+        scenario = scenario.with_size(max(peak_processors(work.recorded_runs()), *work.needs))
+    validation = validate(scenario.replay())
+    print_validation(validation)
+    return validation
 
 
 def record_rejected_jobs(queue: AgentsQueue, source: BatchTrace, findings: Findings) -> None:
@@ -133,7 +123,7 @@ def note_ignored_requests(source: BatchTrace, policies: Sequence[str], nodes_opt
     """
     from sim.replay.jobs import AGENTS
 
-    jobs = source.details.values()
+    jobs = source.workload.details
     recorded = {"memory": source.knows_memory, "GPUs": any(each.gpus for each in jobs)}
     ignored = " and ".join(name for name, known in recorded.items() if known)
     pooled = [policy for policy in policies if policy != AGENTS or not on_nodes]
@@ -144,8 +134,18 @@ def note_ignored_requests(source: BatchTrace, policies: Sequence[str], nodes_opt
         )
     if on_nodes and not source.knows_memory:
         source.bad.assume(NO_MEMORY_DATA)
-    if on_nodes and ignored and AGENTS in policies and not any(each.nodes for each in jobs):
-        source.bad.assume("the trace has no node counts, so a job that is too large for one node is split over several")
+
+
+def note_split_jobs(source: BatchTrace, types: Sequence[NodeType]) -> None:
+    """Record how many jobs without a node count fit on no single node."""
+    from sim.planning.node_fit import oversized_jobs
+
+    work = source.workload
+    if split := sum(not work.details[job].nodes for job in oversized_jobs(source, types) if work.details):
+        source.bad.assume(
+            f"{split} jobs fit on no single node and have no node count, so they are split over several nodes; if "
+            'they cannot be split, add a column of node counts, and nodes = {column = "NAME"} to a mapping'
+        )
 
 
 def _refers_to_nodes(value: AnySetting) -> bool:
@@ -187,7 +187,7 @@ def applicable_settings(source: BatchTrace, settings: Settings, findings: Findin
     if not source.begin_unix_s and any(isinstance(value, Reservation) for _, value in settings):
         findings.assume("reservations are ignored, because the trace has no absolute start time")
         settings = [(name, value) for name, value in settings if not isinstance(value, Reservation)]
-    if settings and not source.details:
+    if settings and not source.workload.details:
         findings.assume("the trace has no user names, so users are named u1, u2, ... by their numbers")
     if on_nodes and not source.knows_memory:
         findings.assume(NO_MEMORY_DATA)

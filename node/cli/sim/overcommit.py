@@ -17,6 +17,7 @@ from node.cli.sim.progress import check_writable, open_result, watching
 from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
+    from sim.planning.scenario import Scenario
     from sim.replay.nodes import NodeSpec
     from sim.replay.outages import Outage
     from sim.replay.overcommit import OvercommitResult, Ratios
@@ -195,6 +196,23 @@ def read_failures(
     outages = read_outages(text, names, findings)
     print_findings(findings)
     return outages, [findings]
+
+
+def read_scenario_failures(scenario: Scenario, text: str | None, seed: int) -> tuple[list[Outage], list[Findings]]:
+    """Read or generate the outages of a scenario's hosts. Dates are converted to the trace's relative time."""
+    from sim.traces.batch_trace import SECONDS_SINCE_1970
+
+    if text is None:
+        return [], []
+    submit_s, begin_s = scenario.source.workload.submit_s, scenario.source.begin_unix_s
+    outages, findings = read_failures(text, [host.name for host in scenario.hosts], submit_s[0], submit_s[-1], seed)
+    relative = [
+        each._replace(down_s=max(0.0, each.down_s - begin_s), up_s=each.up_s - begin_s)
+        if each.down_s > SECONDS_SINCE_1970
+        else each
+        for each in outages
+    ]
+    return [each for each in relative if each.up_s > 0], findings
 
 
 def _print(results: Sequence[OvercommitResult], as_json: bool, *files: Findings) -> None:

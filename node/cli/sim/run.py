@@ -9,14 +9,21 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from node.cli.output import print_json, print_table
-from node.cli.sim.agents_policy import cluster_options, make_queue_replay, read_settings
+from node.cli.sim.agents_policy import (
+    applicable_settings,
+    cluster_options,
+    note_ignored_requests,
+    print_validation,
+    read_settings,
+    record_rejected_jobs,
+)
 from node.cli.sim.inputs import filter_option, findings_document, format_findings, print_findings, strict_option
+from node.cli.sim.overcommit import read_scenario_failures
 from node.cli.sim.progress import check_writable, open_result, watching
 from node.command_support import exit_codes as failures
 from node.command_support.exit_codes import CommandError
@@ -24,7 +31,6 @@ from scheduler.model.job_id import NODE_NUMBER_MAX
 
 if TYPE_CHECKING:
     from sim.planning.cluster import Cluster
-    from sim.replay.job_shapes import Host
     from sim.replay.jobs import Schedule
     from sim.replay.outages import Outage
     from sim.text_files import Findings
@@ -45,7 +51,8 @@ SHARED_OPTIONS = ("seed", "failures")
 @click.option("--processors", type=int, metavar="N", help="Number of processors.  [default: from the trace]")
 @click.option("--policy", "policies", multiple=True, metavar="NAME",
               help="Scheduling policy. Repeat to compare several. For TRACE: easy (default), fcfs, sjbf, conservative, "
-                   "or fofoca (the agents' queue). For --nodes: best-fit (default), spread, dot-product, packing, "
+                   "or fofoca (the agents' queue, and the default if --cluster is given and TRACE has memory or "
+                   "GPUs). For --nodes: best-fit (default), spread, dot-product, packing, "
                    "clustering, fragmentation, first-fit, random.")  # fmt: skip
 @click.option("--clairvoyant", is_flag=True, help="Plan with the true run times instead of the users' estimates.")
 @filter_option
@@ -80,12 +87,13 @@ SHARED_OPTIONS = ("seed", "failures")
 @click.option("--days", type=click.IntRange(1, 366), default=10, show_default=True,
     help="With --usage DIR and no --pods: number of days to keep the nodes full of recorded machines.")  # fmt: skip
 @click.option("--failures", metavar="FILE.csv|every=30d,repair=2h",
-    help="With TRACE or --arrivals trace: node failures, from a file or a rate. "
+    help="With TRACE or --arrivals trace: node failures, from a file or a rate per node. "
          "Without --cluster, each processor of TRACE is a node named n1, n2, ...")  # fmt: skip
 @click.option(
     "--seed", type=int, default=0, show_default=True, help="Random seed for arrival order, message loss and failures."
 )
-@click.option("--seeds", type=int, default=1, show_default=True, metavar="N", help="Run N seeds and show the means.")
+@click.option("--seeds", type=int, default=1, show_default=True, metavar="N",
+              help="With --pods: run N seeds and show the means. For TRACE, repeat with another --seed.")  # fmt: skip
 @strict_option
 @click.option("--json", "as_json", is_flag=True, help="Print the results as one JSON document.")
 @click.option("--schedule", metavar="OUT.swf", help="Write every job with its wait, as SWF.")
@@ -135,7 +143,7 @@ def _run(context: click.Context, trace: str | None, policies: tuple[str, ...], o
         raise CommandError("--seed can only be used with --nodes and --pods, with --homes, or with --failures.")
     policies = tuple(dict.fromkeys(policies))
     if not node_wise:
-        return _batch(trace, policies or ("easy",), cluster, **options)
+        return _batch(trace, policies, cluster, **options)
     if trace is not None or (nodes is None) == (cluster is None):
         raise CommandError("--pods requires exactly one of --nodes and --cluster, and cannot be combined with TRACE.")
     usage = options["usage"]
@@ -159,9 +167,9 @@ def _batch(
     as_json: bool, mapping: str | None, homes: int | None, gossip: str, loss: float, faster: float, seed: int = 0,
     failures: str | None = None, settings: str | None = None, **files: str | None,
 ) -> bool:  # fmt: skip
-    from sim.replay.failing import replay_failing
-    from sim.replay.jobs import AGENTS, check_policy, replay_jobs
-    from sim.replay.outages import to_processor_outages
+    from sim.planning.scenario import Scenario, default_policy
+    from sim.replay.jobs import AGENTS, check_policy
+    from sim.results.validation import validate
     from sim.results.waits import warn_about_long_tail
     from sim.text_files import Findings
     from sim.traces.batch import read_batch
@@ -175,31 +183,39 @@ def _batch(
     for name, path in files.items():
         check_writable(f"--{name}", path)
     shape, processors = _machine(cluster, processors)
+    policies = policies or ([AGENTS] if settings is not None and homes is None else [])
     rules = read_settings(settings, policies, through_agents=homes is not None and shape is not None)
     source = read_batch(trace, processors, strong == "strong", strict, mapping)
+    policies = policies or [default_policy(source, on_nodes=shape is not None and homes is None)]
+    if shape is not None and homes is None:
+        note_ignored_requests(source, [each for each in policies if each != AGENTS], "--cluster", on_nodes=False)
     print_findings(source.bad, rows="jobs")
-    hosts, outages, failure_findings = _failures(source, shape, failures, seed)
+    scenario = Scenario(source, shape, rules, clairvoyant=clairvoyant)
+    outages, failure_findings = read_scenario_failures(scenario, failures, seed)
+    scenario = scenario._replace(outages=outages)
     queue_findings = Findings(settings or trace)
-    play: Callable[..., Schedule] = partial(replay_jobs, source.workload, source.processors, clairvoyant=clairvoyant)
+    if AGENTS in policies and homes is None:
+        scenario = scenario._replace(
+            settings=applicable_settings(source, rules, queue_findings, on_nodes=shape is not None)
+        )
+        record_rejected_jobs(scenario.queue(), source, queue_findings)
+    play: Callable[..., Schedule] = lambda policy, watch: scenario._replace(policy=policy).replay(watch)  # noqa: E731
     if homes is not None:
         agent_options: dict[str, Any] = {"real_gossip": True} if gossip == "real" else {"gossip_s": _gossip_s(gossip)}
-        agent_options |= cluster_options(source, shape, rules)
+        agent_options |= cluster_options(scenario)
         play = _through_agents(source, outages, homes=homes, loss=loss, seed=seed, faster=faster, **agent_options)
-    elif failures is not None:
-        processor_outages = to_processor_outages(outages, [host.processors for host in hosts])
-        play = partial(replay_failing, source.workload, source.processors, processor_outages, clairvoyant=clairvoyant)
-    play_agents_queue = play
-    if AGENTS in policies and homes is None:
-        play_agents_queue = make_queue_replay(source, shape, rules, outages, queue_findings, clairvoyant)
+        if outages:
+            queue_findings.assume("the agents are not highly available, so jobs wait while their home node is down")
     findings = [source.bad, *failure_findings, queue_findings]
     schedules: list[Schedule] = []
     for policy in policies:
         with watching(policy, len(source.workload)) as watch:
-            schedules.append((play_agents_queue if policy == AGENTS else play)(policy=policy, watch=watch))
+            schedules.append(play(policy=policy, watch=watch))
         if not schedules[-1].complete:
             break
     warn_about_long_tail(schedules[0], queue_findings)
     print_findings(queue_findings, rows="jobs")
+    print_validation(validate(schedules[0]))
     _write_files(schedules, source, findings, files)
     _print(schedules, source, findings, as_json, strong)
     return schedules[-1].complete
@@ -227,23 +243,6 @@ def _gossip_s(text: str) -> float:
     if not 0 <= seconds <= GOSSIP_S_MAX:
         raise CommandError(f"--gossip: {text!r} is not valid. Use 0 to {GOSSIP_S_MAX:g} seconds, or 'real'.")
     return seconds
-
-
-def _failures(
-    source: BatchTrace, cluster: Cluster | None, text: str | None, seed: int
-) -> tuple[Sequence[Host], list[Outage], list[Findings]]:
-    """Return the hosts, their outages and the findings.
-
-    Without a cluster, each processor is a host named n1, n2, ...
-    """
-    from node.cli.sim.overcommit import read_failures
-    from sim.planning.site import hosts_of
-
-    if text is None:
-        return (), [], []
-    hosts = hosts_of(cluster, source)
-    submit_s = source.workload.submit_s
-    return hosts, *read_failures(text, [host.name for host in hosts], submit_s[0], submit_s[-1], seed)
 
 
 def _through_agents(
@@ -276,10 +275,12 @@ def _write_files(
                 write_csv(out, each)
     if files["report"]:
         from sim.results.report import batch_report
+        from sim.results.validation import validate
         from sim.results.waits import waits_columns, waits_table
 
         with open_result(files["report"]) as out:
-            columns, note_lines = waits_columns(source, schedules), format_findings(*findings, rows="jobs")
+            columns, note_lines = waits_columns(schedules), format_findings(*findings, rows="jobs")
+            note_lines = [*validate(schedules[0]).lines(), *note_lines]
             waits = [waits_table(columns, columns[schedules[0].policy])]
             out.write(batch_report(schedules, source.workload.name, note_lines, waits, source.begin_unix_s))
 
@@ -288,6 +289,7 @@ def _print(
     schedules: list[Schedule], source: BatchTrace, findings: Sequence[Findings], as_json: bool, strong: str
 ) -> None:
     from sim.results.measures import Summary, summarise
+    from sim.results.validation import validate
 
     summaries = [summarise(each) for each in schedules]
     if as_json:
@@ -295,6 +297,7 @@ def _print(
             "trace": source.workload.name,
             "filter": strong,
             "complete": schedules[-1].complete,
+            "validation": validate(schedules[0]).document(),
             **findings_document(*findings),
         }
         runs = [each._asdict() for each in summaries]

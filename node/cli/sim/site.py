@@ -14,7 +14,7 @@ import click
 
 from node.base.errors import InvalidValue
 from node.cli.output import print_json, print_table
-from node.cli.sim.agents_policy import record_rejected_jobs, to_settings
+from node.cli.sim.agents_policy import print_validation, record_rejected_jobs, to_settings
 from node.cli.sim.inputs import findings_document, format_findings, print_findings, strict_option
 from node.cli.sim.progress import check_writable, open_result, progress_counter, watching
 from node.command_support import exit_codes as failures
@@ -23,7 +23,7 @@ from node.command_support.exit_codes import CommandError
 if TYPE_CHECKING:
     from node.slurm.slurm_conf import SlurmSite
     from sim.planning.cluster import Cluster
-    from sim.planning.site import Scenario
+    from sim.planning.site import Alternative
     from sim.replay.jobs import Schedule
     from sim.results.waits import Groups
     from sim.traces.batch_trace import BatchTrace
@@ -53,23 +53,24 @@ def site(
 
     \b
     sacct --allusers --parsable2 --duplicates --starttime 2026-11-01 --endtime now \\
-          --format=JobIDRaw,User,Account,Partition,Submit,Start,ElapsedRaw,TimelimitRaw,AllocCPUS,AllocTRES >DUMP
+          --format=JobIDRaw,User,Account,Partition,Submit,Eligible,Start,ElapsedRaw,TimelimitRaw,AllocCPUS,AllocTRES
+          >DUMP
     fofoca sim site /etc/slurm/slurm.conf --sacct DUMP --report weeks.html
     """
     if report is not None and dump is None:
         raise CommandError("--report can only be used with --sacct.")
     check_writable("--report", report)
-    read = _read(conf, assoc)
+    read = read_site(conf, assoc)
     for each in read.not_taken:
         print(f"not imported: {each}", file=sys.stderr)
     settings = to_settings(read.settings, conf)
-    cluster = _cluster(read)
+    cluster = cluster_of(read)
     _write(Path(output), cluster, read.settings)
     if dump is not None and not _replay(read, cluster, settings, dump, strict, as_json=as_json, report=report):
         raise CommandError("The replay was interrupted, so the results are partial.", failures.INTERRUPTED)
 
 
-def _read(conf: str, assoc: str | None) -> SlurmSite:
+def read_site(conf: str, assoc: str | None) -> SlurmSite:
     from node.slurm.slurm_conf import add_associations, read_slurm_conf
     from sim.text_files import read_text
 
@@ -111,7 +112,7 @@ def _included(directory: Path, name: str) -> str | None:
     return next((read_text(each) for each in candidates if each.is_file()), None)
 
 
-def _cluster(read: SlurmSite) -> Cluster:
+def cluster_of(read: SlurmSite) -> Cluster:
     from sim.planning.cluster import Cluster, NodeType
 
     return Cluster(
@@ -122,6 +123,7 @@ def _cluster(read: SlurmSite) -> Cluster:
                 memory=f"{each.memory_mib}M",
                 count=len(each.names),
                 gpus=each.gpus,
+                model=each.gpu_model,
                 labels=dict.fromkeys(each.features, ""),
                 names=each.names,
             )
@@ -136,23 +138,33 @@ def _write(directory: Path, cluster: Cluster, settings: list[dict[str, Any]]) ->
 
     try:
         directory.mkdir(parents=True, exist_ok=True)
-        (directory / "cluster.toml").write_text(format_types(cluster.types), encoding="utf-8")
-        (directory / "settings.json").write_text(json.dumps(settings, indent=2) + "\n", encoding="utf-8")
+        cluster_path = _write_new(directory / "cluster.toml", format_types(cluster.types))
+        settings_path = _write_new(directory / "settings.json", json.dumps(settings, indent=2) + "\n")
     except OSError as error:
         raise CommandError(f"--output: Cannot write to {directory}: {error.strerror}.") from None
     if len(settings) > ENTRIES_MAX:
         limit_text = f"a live cluster accepts at most {ENTRIES_MAX:,}"
         print(f"settings.json has {len(settings):,} settings, but {limit_text}", file=sys.stderr)
     counts = f"{cluster.processors} processors on {sum(each.count for each in cluster.types)} nodes"
-    print(
-        f"{directory / 'cluster.toml'}, {directory / 'settings.json'}: {counts}, {len(settings)} settings",
-        file=sys.stderr,
-    )
+    print(f"{cluster_path}, {settings_path}: {counts}, {len(settings)} settings", file=sys.stderr)
+
+
+def _write_new(path: Path, text: str) -> Path:
+    """Write a file and return its path. If the file exists with other contents, use a numbered name instead."""
+    target, number = path, 1
+    while target.exists() and target.read_bytes() != text.encode():
+        number += 1
+        target = path.with_stem(f"{path.stem}-{number}")
+    if target != path:
+        print(f"{path} differs from this import and was not overwritten", file=sys.stderr)
+    target.write_bytes(text.encode())
+    return target
 
 
 def _replay(read: SlurmSite, cluster: Cluster, settings: Any, dump: str, strict: bool, **out: Any) -> bool:
     """Replay the jobs unchanged and in each scenario. Return False if the replay was interrupted."""
-    from sim.planning.site import build_scenarios, queue_of, replay_site
+    from sim.planning.site import build_alternatives, replay_site
+    from sim.results.validation import validate
     from sim.results.waits import waits_columns, warn_about_long_tail
     from sim.traces.batch import read_batch
 
@@ -161,51 +173,54 @@ def _replay(read: SlurmSite, cluster: Cluster, settings: Any, dump: str, strict:
         source = source.without_memory()
     elif not source.knows_memory:
         source.bad.assume("the dump has no AllocTRES column, so memory and GPUs are ignored")
-    now, *others = build_scenarios(source, cluster, settings)
-    record_rejected_jobs(queue_of(source, now), source, source.bad)
+    now, *others = build_alternatives(source, cluster, settings)
+    record_rejected_jobs(now.scenario.queue(), source, source.bad)
     source.bad.assume("the nodes are empty before the first job, and no user has any past fair-share usage")
     with watching(now.name, len(source.workload)) as watch:
-        first = replay_site(source, now, watch)
+        first = replay_site(now, watch)
     warn_about_long_tail(first, source.bad)
     print_findings(source.bad, rows="jobs")
-    played = {now.name: first, **(_what_ifs(source, others) if first.complete else {})}
+    print_validation(validate(first))
+    played = {now.name: first, **(_what_ifs(others) if first.complete else {})}
     changes = [each for each in (now, *others) if each.name in played]
     schedules = [played[each.name] for each in changes]
-    columns = waits_columns(source, schedules)
-    _print_results(read, source, changes, schedules, columns, **out)
+    columns = waits_columns(schedules)
+    _print_results(read, source, changes, schedules, columns, len(others) + 1, **out)
     return len(changes) > len(others)
 
 
-def _what_ifs(source: BatchTrace, changes: Sequence[Scenario]) -> dict[str, Schedule]:
+def _what_ifs(changes: Sequence[Alternative]) -> dict[str, Schedule]:
     """Return the schedule of each scenario by name. After Ctrl-C, return only the completed scenarios."""
     from sim.planning.site import replay_all
 
     played: dict[str, Schedule] = {}
     with suppress(KeyboardInterrupt):
         advance = progress_counter(len(changes))
-        for schedule in replay_all(source, changes):
+        for schedule in replay_all(changes):
             played[schedule.policy] = schedule
             advance()
     return played
 
 
 def _print_results(
-    read: SlurmSite, source: BatchTrace, changes: Sequence[Scenario], schedules: Sequence[Schedule],
-    columns: Mapping[str, Groups], as_json: bool, report: str | None,
+    read: SlurmSite, source: BatchTrace, changes: Sequence[Alternative], schedules: Sequence[Schedule],
+    columns: Mapping[str, Groups], planned: int, as_json: bool, report: str | None,
 ) -> None:  # fmt: skip
     from sim.planning.site import BASELINE, answers_of, site_report
+    from sim.results.validation import validate
     from sim.results.waits import rows_of
 
     note_lines = [f"not imported: {each}" for each in read.not_taken] + format_findings(source.bad, rows="jobs")
+    if not schedules[0].complete or len(changes) < planned:
+        note_lines.insert(0, "The replay was interrupted, so some scenarios are missing.")
     if report is not None:
         with open_result(report) as out:
             out.write(site_report(read.name, source, changes, schedules, columns, note_lines))
     answers = answers_of(changes, columns)
     if as_json:
         waits = {name: {key: each._asdict() for key, each in groups.items()} for name, groups in columns.items()}
-        print_json(
-            {"waits": waits, "answers": dict(answers), "not_taken": read.not_taken, **findings_document(source.bad)}
-        )
+        about = {"validation": validate(schedules[0]).document(), **findings_document(source.bad)}
+        print_json({"waits": waits, "answers": dict(answers), "not_taken": read.not_taken, **about})
         return
     print_table(["mean wait", "jobs", *columns], rows_of(columns, columns[BASELINE]))
     for question, answer in answers:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import sys
+from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -14,9 +15,11 @@ from node.cli.sim.agents_policy import (
     Settings,
     applicable_settings,
     note_ignored_requests,
+    note_split_jobs,
     read_settings,
     record_rejected_jobs,
     settings_option,
+    validate_recorded_cluster,
     without_nodes,
 )
 from node.cli.sim.inputs import filter_option, findings_document, print_findings, strict_option
@@ -27,6 +30,7 @@ if TYPE_CHECKING:
     from sim.planning.cluster import NodeType
     from sim.planning.sizing import Judge, Sizing, Trial
     from sim.planning.targets import Target
+    from sim.planning.trials import BatchInputs
     from sim.text_files import Findings
     from sim.traces.batch_trace import BatchTrace
 
@@ -40,14 +44,18 @@ PROCESSOR = "processor"
 @click.option("--target", "target_texts", multiple=True, required=True, metavar="METRIC<VALUE",
               help="Target to meet, such as 'p95_wait<10m' or 'refused<0.1%'. Can be repeated.")  # fmt: skip
 @click.option("--node-type", "type_texts", multiple=True, metavar="NAME:KEY=VALUE,...",
-              help="Available node type, such as big:cpu=64,memory=256G,price=3.2. Other keys are gpus and model. "
+              help="Available node type, such as big:cpu=64,memory=256G,price=3.2. "
+                   "The price is per node, either hourly "
+                   "or for the purchase. Other keys are gpus, model and speed. "
                    "Can be repeated.  [default: single-processor nodes]")  # fmt: skip
 @click.option(
     "--policy",
     default=None,
     metavar="NAME",
-    help="Scheduling policy. See `fofoca sim run`. For TRACE, only the policy fofoca counts memory and GPUs.  "
-    "[default: easy for TRACE, best-fit for --pods]",
+    help="Scheduling policy. See `fofoca sim run`. For TRACE, only the policy fofoca with --node-type counts memory "
+    "and "
+    "GPUs.  "
+    "[default: fofoca with --node-type if TRACE has memory or GPUs, otherwise easy; best-fit for --pods]",
 )
 @settings_option
 @click.option("--pods", metavar="PODS.csv", help="Tasks with arrival and departure times, instead of a batch trace.")
@@ -93,19 +101,23 @@ def size(
     targets = [parse_target(text, figures) for text in target_texts]
     types, type_findings = _types(type_texts, pods is not None)
     inputs = range(resamples + 1)
-    rules = read_settings(settings, [policy or ""])
+    extra: dict[str, Any] = {}
+    rules = read_settings(settings, [policy or "fofoca"])
     if trace is not None:
+        from sim.planning.scenario import Scenario, default_policy
         from sim.traces.batch import read_batch
 
         # Ignore the cluster size in the trace, because the search determines the size.
         source = read_batch(trace, 1 << 30, strong == "strong", strict, mapping)
-        judge, start = _batch(source, policy or "easy", rules, types, inputs, on_nodes=bool(type_texts))
+        policy = policy or ("fofoca" if rules else default_policy(source, on_nodes=bool(type_texts)))
+        judge, start, unfit = _batch(source, policy, rules, types, inputs, on_nodes=bool(type_texts))
         findings = source.bad
+        extra["validation"] = validate_recorded_cluster(Scenario(source, policy="easy")).document()
     else:
         assert pods is not None
         if strong == "strong":
             raise CommandError("--filter can only be used with TRACE.")
-        judge, start, findings = _nodes(pods, mapping, policy or "best-fit", types, inputs, strict)
+        judge, start, unfit, findings = _nodes(pods, mapping, policy or "best-fit", types, inputs, strict)
     tried: list[Trial] = []
     try:
         with progress_line() as show:
@@ -115,7 +127,7 @@ def size(
                     show(f"trying {_format_fleet(types, fleet)}")  # A search can take minutes.
                 return judge(fleet)
 
-            sizing = search(evaluate, types, targets, confidence, start, tried.append)
+            sizing = search(evaluate, types, targets, confidence, start, tried.append, unfit)
     except TargetsNotMet as error:
         _print_trials(tried, types, as_json, resamples)
         raise CommandError(str(error)) from None
@@ -124,7 +136,7 @@ def size(
         raise CommandError(
             "The search was interrupted. The sizes tried so far are listed above.", exit_codes.INTERRUPTED
         ) from None
-    _print(sizing, types, figures, targets, as_json, resamples, findings, type_findings)
+    _print(sizing, types, figures, targets, as_json, resamples, extra, findings, type_findings)
 
 
 def _types(texts: Sequence[str], needed: bool) -> tuple[list[NodeType], Findings]:
@@ -159,13 +171,15 @@ def _types(texts: Sequence[str], needed: bool) -> tuple[list[NodeType], Findings
 def _batch(
     source: BatchTrace, policy: str, settings: Settings, types: Sequence[NodeType], inputs: Sequence[int], *,
     on_nodes: bool,
-) -> tuple[Judge, int]:  # fmt: skip
-    """Return the evaluation function for a batch trace and the size at which to start the search.
+) -> tuple[Judge, int, list[int]]:  # fmt: skip
+    """Return the evaluation function for a batch trace, the first size to try, and the types that are unfit alone.
 
     With `on_nodes`, the agents' queue places jobs on individual nodes instead of a processor pool.
     """
     from sim.errors import BadValue
     from sim.planning.cluster import Cluster
+    from sim.planning.node_fit import describe_oversized
+    from sim.planning.sweep import parallel_map
     from sim.planning.trials import BatchInputs
     from sim.replay.agents_queue import EXCEEDS_CAPACITY
     from sim.replay.jobs import AGENTS, check_policy
@@ -181,7 +195,7 @@ def _batch(
         settings = applicable_settings(source, without_nodes(settings, source.bad), source.bad, on_nodes=on_nodes)
     note_ignored_requests(source, [policy], "--node-type", on_nodes=on_nodes)
     trials = BatchInputs(source, settings)
-    widest = max((each.nodes for each in source.details.values()), default=0)
+    widest = max((each.nodes for each in source.workload.details), default=0)
     ample = [max(AMPLE, widest, -(-trials.largest // each)) for each in cores]
 
     def machine(fleet: Sequence[int]) -> int | Cluster:
@@ -199,9 +213,11 @@ def _batch(
         if too_large and on_nodes:
             raise CommandError(
                 f"{too_large} of {len(source.workload)} jobs need more cores, memory or GPUs per node than any "
-                "--node-type has. Add a larger node type, or remove these jobs from the trace."
+                f"--node-type has. {describe_oversized(source, types)} Add a larger node type, or remove these jobs "
+                "from the trace."
             )
         record_rejected_jobs(queue, source, source.bad)
+    unfit = _unfit_types(source, trials, types, ample, refused.total()) if uses_agents_queue and on_nodes else []
     print_findings(source.bad, rows="jobs")
 
     def judge(fleet: tuple[int, ...]) -> list[Mapping[str, float]] | None:
@@ -211,14 +227,33 @@ def _batch(
         unlimited = tuple(most if count else 0 for count, most in zip(fleet, ample, strict=True))
         if uses_agents_queue and (rejects_more(unlimited) or rejects_more(fleet)):
             return None
-        return _replay_inputs(inputs, lambda number: trials.run(number, machine(fleet), policy))
+        return parallel_map(lambda number: trials.run(number, machine(fleet), policy), inputs)
 
-    return judge, max(trials.largest, round(trials.mean_load)) // max(cores)
+    return judge, max(trials.largest, round(trials.mean_load)) // max(cores), unfit
+
+
+def _unfit_types(
+    source: BatchTrace, trials: BatchInputs, types: Sequence[NodeType], ample: Sequence[int], always_rejected: int
+) -> list[int]:
+    """Print and return the indexes of the types on which some jobs cannot run, however many nodes there are."""
+    from sim.planning.cluster import Cluster
+    from sim.planning.node_fit import describe_oversized
+
+    note_split_jobs(source, types)
+    unfit = []
+    for index, each in enumerate(types):
+        alone = trials.queue(0, Cluster((each.with_count(ample[index]),))).refusals(source.workload)
+        if (count := alone.total() - always_rejected) > 0:
+            unfit.append(index)
+            example = describe_oversized(source, [each])
+            print(f"Node type {each.name} alone cannot run {count} jobs. {example}".strip(), file=sys.stderr)
+    return unfit
 
 
 def _nodes(
     pods: str, mapping: str | None, policy: str, types: Sequence[NodeType], inputs: Sequence[int], strict: bool
-) -> tuple[Judge, int, Findings]:
+) -> tuple[Judge, int, list[int], Findings]:
+    from sim.planning.sweep import parallel_map
     from sim.planning.trials import NodeInputs
     from sim.replay.policies import check_policy
     from sim.traces.history import read_tasks
@@ -227,20 +262,17 @@ def _nodes(
     visits, findings = read_tasks(pods, mapping, strict)
     print_findings(findings)
     trials = NodeInputs(visits)
+    unplaced = [trials.never_placed(each.specs(1), policy) for each in types]
+    hopeless = trials.never_placed([each.specs(1)[0] for each in types], policy)
+    unfit = [index for index, count in enumerate(unplaced) if count > hopeless]
+    for index in unfit:
+        print(f"Node type {types[index].name} alone cannot run {unplaced[index]} tasks.", file=sys.stderr)
 
     def judge(fleet: tuple[int, ...]) -> list[Mapping[str, float]] | None:
         specs = [spec for each, count in zip(types, fleet, strict=True) for spec in each.specs(count)]
-        return _replay_inputs(inputs, lambda number: trials.run(number, specs, policy))
+        return parallel_map(lambda number: trials.run(number, specs, policy), inputs)
 
-    return judge, 1, findings
-
-
-def _replay_inputs(inputs: Sequence[int], play: Callable[[int], Mapping[str, float]]) -> list[Mapping[str, float]]:
-    """Replay all inputs in parallel, and return their metrics in input order."""
-    from sim.planning.sweep import sweep
-
-    ended = sweep([{"input": each} for each in inputs], lambda run: play(run["input"]))
-    return [figures for _, figures in sorted(ended, key=lambda pair: pair[0]["input"])]
+    return judge, 1, unfit, findings
 
 
 def _format_fleet(types: Sequence[NodeType], fleet: Sequence[int]) -> str:
@@ -251,7 +283,7 @@ def _format_fleet(types: Sequence[NodeType], fleet: Sequence[int]) -> str:
 
 def _print(
     sizing: Sizing, types: Sequence[NodeType], figures: Sequence[str], targets: Sequence[Target], as_json: bool,
-    resamples: int, *files: Findings,
+    resamples: int, extra: Mapping[str, Any], *files: Findings,
 ) -> None:  # fmt: skip
     if as_json:
         output.print_json(
@@ -263,25 +295,31 @@ def _print(
                 "figures": dict(sizing.best.figures),
                 "trials": _trials(sizing.trials),
                 "missed": _trials(sizing.missed),
+                **extra,
                 **findings_document(*files),
             }
         )
         return
     priced = any(each.price for each in types)
     _print_trials(sizing.trials, types, as_json, resamples)
-    price = f", {sizing.price:g} per hour" if priced else ""
+    price = f", {sizing.price:.12g} in total" if priced else ""
     fleet, share = _format_fleet(types, sizing.best.counts), f"{sizing.best.share:.0%}"
     print(f"\n{fleet}{price}: meets the targets for {share} of the inputs. Results on the trace:")
     output.print_table(
-        [output.heading("METRIC", "FIGURE"), "VALUE"], [[name, f"{sizing.best.figures[name]:.6g}"] for name in figures]
+        [output.heading("METRIC", "FIGURE"), "VALUE"],
+        [[name, _format_metric(sizing.best.figures[name])] for name in figures],
     )
     for each in sizing.missed:
-        values = ", ".join(f"{target.figure} {each.figures[target.figure]:.6g}" for target in targets)
+        values = ", ".join(f"{target.figure} {_format_metric(each.figures[target.figure])}" for target in targets)
         print(
             f"\nA larger size misses the targets: {_format_fleet(types, each.counts)} meets them for {each.share:.0%} "
             "of the "
             f"inputs. On the trace: {values}"
         )
+
+
+def _format_metric(value: float) -> str:
+    return f"{value:.0f}" if value >= 1e5 else f"{value:.6g}"
 
 
 def _trials(trials: Sequence[Trial]) -> list[dict[str, Any]]:
@@ -295,6 +333,7 @@ def _print_trials(trials: Sequence[Trial], types: Sequence[NodeType], as_json: b
     rows = [
         [_format_fleet(types, trial.counts), f"{trial.share:.0%}"]
         for trial in sorted(trials, key=lambda each: each.counts)
+        if trial.figures or len(types) == 1  # Mixes that cannot run every job were not replayed.
     ]
     passed = output.heading(f"INPUTS PASSED (OF {resamples + 1})", f"MEET THE TARGETS, OF {resamples + 1} INPUTS")
     output.print_table(["NODES", passed], rows)

@@ -15,6 +15,7 @@ from node.cli.sim.agents_policy import (
     read_settings,
     record_rejected_jobs,
     settings_option,
+    validate_recorded_cluster,
 )
 from node.cli.sim.inputs import filter_option, fingerprint, print_findings, strict_option
 from node.cli.sim.overcommit import parse_ratios, read_usage
@@ -149,9 +150,7 @@ def _plan(
             )
         machines = _ClusterSizes(processors, cluster, shares, settings)
         clairvoyant_values = {"no": [False], "yes": [True], "both": [False, True]}[clairvoyant]
-        return _batch(
-            trace, mapping, _split_list(policies or "easy"), machines, clairvoyant_values, inputs, strong, strict
-        )
+        return _batch(trace, mapping, _split_list(policies or ""), machines, clairvoyant_values, inputs, strong, strict)
     if strong == "strong" or settings is not None:
         raise CommandError(f"{'--settings' if settings else '--filter'} can only be used with TRACE.")
     if cluster is None:
@@ -176,6 +175,7 @@ def _batch(
     inputs: list[int], strong: str, strict: bool,
 ) -> tuple[str, list[Parameters], Work, list[str]]:  # fmt: skip
     from sim.planning.cluster import read_cluster
+    from sim.planning.scenario import Scenario, default_policy
     from sim.planning.sweep import grid
     from sim.planning.trials import BatchInputs
     from sim.replay.jobs import AGENTS, check_policy
@@ -184,6 +184,7 @@ def _batch(
 
     for policy in policies:
         check_policy(policy)
+    policies = policies or ([AGENTS] if on.settings is not None else [])
     settings = read_settings(on.settings, policies)
     sizes = [_integer("--processors", text) for text in _split_list(on.processors)] if on.processors else []
     clusters: dict[int, Cluster] = {}
@@ -192,8 +193,14 @@ def _batch(
         full_cluster = read_cluster(on.cluster, cluster_findings)
         clusters = {each.processors: each for each in (_scale(full_cluster, share) for share in on.shares)}
         sizes = list(clusters)
+        for each in clusters.values():
+            if lost := [
+                new.name for old, new in zip(full_cluster.types, each.types, strict=True) if old.count and not new.count
+            ]:
+                cluster_findings.assume(f"at {each.node_count} nodes, the count of {', '.join(lost)} is rounded to 0")
     source = read_batch(trace, max(sizes, default=0), strong == "strong", strict, mapping)
     sizes = sizes or [source.processors]
+    policies = policies or [default_policy(source, on_nodes=bool(clusters))]
     if AGENTS in policies:
         settings = applicable_settings(source, settings, source.bad, on_nodes=bool(clusters))
     note_ignored_requests(source, policies, "--cluster", on_nodes=bool(clusters))
@@ -209,6 +216,8 @@ def _batch(
     if min(sizes) < trials.largest:
         option = f"--nodes: a cluster of {min(sizes)} processors is" if clusters else f"--processors: {min(sizes)} is"
         raise CommandError(f"{option} not valid. The largest job requests {trials.largest}.")
+
+    validate_recorded_cluster(Scenario(source, full_cluster if clusters else None, settings, policies[0]))
 
     def work(run: Parameters) -> Mapping[str, Any]:
         size: int = run["processors"]

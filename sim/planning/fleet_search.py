@@ -1,0 +1,236 @@
+"""Search for the cheapest number of nodes of each type that meets a target, or for the best use of a budget.
+
+The search assumes that an additional node never makes the result worse. It proceeds from coarse to fine, so it has a
+useful answer whenever its limit of replays is reached:
+
+1. Double all counts until the targets are met, and then bisect each count.
+2. Exchange nodes of one type for cheaper numbers of another type, in decreasing steps.
+3. Try each cheaper fleet that an insufficient fleet does not rule out. If this step finishes, the result is optimal.
+
+This module has no knowledge of jobs. It passes fleets to the caller in batches that can be replayed in parallel.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import compress, islice, permutations
+from math import ceil, floor
+from operator import le, mul
+from typing import NamedTuple
+
+BATCH = 2
+"""The number of fleets per batch. It is fixed so that the result does not depend on the machine."""
+DOUBLINGS_MAX = 14
+CANDIDATES_MAX = 20_000
+PROGRESS = 0.99
+"""A result counts as better only if it is below this fraction of the previous result."""
+BUDGET_STEPS = 5
+ROUNDING = 1e-9
+
+Fleet = tuple[int, ...]
+
+
+class Score(NamedTuple):
+    """The result of a fleet. Scores are ordered from best to worst."""
+
+    unrunnable: int
+    """The number of jobs that fit on no node."""
+    excess: float
+    """The highest ratio of a metric to its target."""
+    mean_wait_s: float
+    met: bool
+
+    def improves_on(self, other: Score) -> bool:
+        if self.unrunnable != other.unrunnable:
+            return self.unrunnable < other.unrunnable
+        if self.excess < other.excess * PROGRESS:
+            return True
+        return self.excess <= other.excess and self.mean_wait_s < other.mean_wait_s * PROGRESS
+
+
+class FleetSearch:
+    """One search over node counts. `costs` has the positive cost of one node of each type.
+
+    `surcharges` has a fixed cost for each type, which applies if the fleet contains that type.
+    `scores` holds every fleet that was tried. `exhaustive` is true if no untried fleet can be better than the result.
+    """
+
+    def __init__(
+        self, costs: Sequence[float], evaluate: Callable[[Sequence[Fleet]], Sequence[Score]], replays_max: int,
+        surcharges: Sequence[float] = (),
+    ) -> None:  # fmt: skip
+        self.scores: dict[Fleet, Score] = {}
+        self.exhaustive = False
+        self._costs = costs
+        self._surcharges = surcharges or [0.0] * len(costs)
+        self._evaluate = evaluate
+        self._replays_max = replays_max
+        self._nothing = (0,) * len(costs)
+
+    def cost(self, fleet: Fleet) -> float:
+        return float(sum(map(mul, self._costs, fleet)) + sum(compress(self._surcharges, fleet)))
+
+    def score(self, fleet: Fleet) -> Score:
+        self._try([fleet])
+        return self.scores[fleet]
+
+    def cheapest(self, first_guess: Fleet) -> Fleet | None:
+        """Return the cheapest fleet that was found to meet the targets, or None if more nodes stop helping."""
+        if self.score(self._nothing).met:
+            self.exhaustive = True
+            return self._nothing
+        ample = self._grow(first_guess)
+        if ample is None:
+            return None
+        self._shrink(ample)
+        self._exchange()
+        self._finish()
+        return self._best()
+
+    def best_within(self, budget: float) -> Fleet:
+        """Return the best fleet that was found within the budget, without the nodes that make no difference."""
+        fleet = self._nothing
+        self._try([fleet])
+        while steps := list(self._purchases(fleet, budget)):
+            self._try(steps)
+            fleet = max(steps, key=lambda step, now=fleet: self._gain(now, step))  # type: ignore[misc]
+        candidates = list(islice(self._maximal(self._nothing, budget + ROUNDING), CANDIDATES_MAX))
+        while (untried := [each for each in candidates if each not in self.scores]) and self._may_continue():
+            best = self._affordable(budget)
+            self._try(sorted(untried, key=lambda each: self._distance(each, best))[:BATCH])
+        self.exhaustive = not untried and len(candidates) < CANDIDATES_MAX
+        best = self._affordable(budget)
+        goal = self.scores[best]
+        return self._shrink(best, lambda score: not goal.improves_on(score))
+
+    # --- Steps
+
+    def _grow(self, fleet: Fleet) -> Fleet | None:
+        best, stalled = self.scores[self._nothing], 0
+        for _ in range(DOUBLINGS_MAX):
+            score = self.score(fleet)
+            if score.met:
+                return fleet
+            helped = score.unrunnable or score.improves_on(best) or score.mean_wait_s < best.mean_wait_s * PROGRESS
+            best, stalled = (score, 0) if helped else (best, stalled + 1)
+            if stalled == 3:
+                break
+            fleet = tuple(count * 2 for count in fleet)
+        return None
+
+    def _shrink(self, fleet: Fleet, accept: Callable[[Score], bool] = lambda score: score.met) -> Fleet:
+        """Reduce the count of each type as far as possible, starting with the type that costs the most in total."""
+        for kind in sorted(range(len(fleet)), key=lambda kind: -self._costs[kind] * fleet[kind]):
+            fleet = _with(fleet, kind, self._fewest(fleet, kind, accept))
+        return fleet
+
+    def _fewest(self, fleet: Fleet, kind: int, accept: Callable[[Score], bool]) -> int:
+        """Return the lowest acceptable count of one type. `fleet` itself must be acceptable."""
+        high = fleet[kind]
+        failed = (each for each, score in self.scores.items() if not accept(score))
+        low = max(
+            (each[kind] for each in failed if each[kind] < high and _covers(each, _with(fleet, kind, 0))), default=-1
+        )
+        while high - low > 1:
+            counts = {low + max(1, (high - low) * step // (BATCH + 1)) for step in range(1, BATCH + 1)}
+            probes = sorted({0, high // 2} if low < 0 else counts)
+            self._try(_with(fleet, kind, count) for count in probes)
+            high = next((count for count in probes if accept(self.scores[_with(fleet, kind, count)])), high)
+            low = max([low, *(count for count in probes if count < high)])
+        return high
+
+    def _exchange(self) -> None:
+        divisor = 1
+        while self._may_continue() and divisor <= 2 * max(best := self._best()):
+            swaps = [each for each in self._swaps(best, divisor) if self._is_open(each)]
+            self._try(swaps[:BATCH])
+            if self._best() != best:
+                self._shrink(self._best())
+            elif len(swaps) <= BATCH:
+                divisor *= 2
+
+    def _swaps(self, best: Fleet, divisor: int) -> Iterator[Fleet]:
+        """Yield fleets in which a share of one type is replaced by as many nodes of another type as cost less."""
+        for fewer, more in permutations(range(len(best)), 2):
+            removed = ceil(best[fewer] / divisor)
+            added = ceil(removed * self._costs[fewer] / self._costs[more] - ROUNDING) - 1
+            if added > 0:
+                yield _with(_with(best, fewer, best[fewer] - removed), more, best[more] + added)
+
+    def _finish(self) -> None:
+        """Find a lower bound for each count, and then try all cheaper fleets that are not ruled out."""
+        best = self._best()
+        ample = tuple(max(count, floor(self.cost(best) / cost)) for count, cost in zip(best, self._costs, strict=True))
+        lowest = self._nothing
+        for kind, count in enumerate(best):
+            if count and self._may_continue():
+                lowest = _with(lowest, kind, self._fewest(_with(ample, kind, count), kind, lambda score: score.met))
+        while self._may_continue():
+            best = self._best()
+            cheaper = list(islice(self._maximal(lowest, self.cost(best) * (1 - ROUNDING)), CANDIDATES_MAX))
+            candidates = sorted(filter(self._is_open, cheaper), key=lambda each: self._distance(each, best))
+            if not candidates:
+                self.exhaustive = len(cheaper) < CANDIDATES_MAX
+                return
+            self._try(candidates[:BATCH])
+            if self._best() != best:
+                self._shrink(self._best())
+
+    def _purchases(self, fleet: Fleet, budget: float) -> Iterator[Fleet]:
+        """Yield the fleets that spend the next part of the budget on one type."""
+        for kind, cost in enumerate(self._costs):
+            if count := min(self._affordable_count(fleet, kind, budget + ROUNDING), ceil(budget / BUDGET_STEPS / cost)):
+                yield _with(fleet, kind, fleet[kind] + count)
+
+    def _affordable_count(self, fleet: Fleet, kind: int, limit: float) -> int:
+        """Return how many more nodes of a type keep the fleet's cost within the limit."""
+        surcharge = 0.0 if fleet[kind] else self._surcharges[kind]
+        return max(0, floor((limit - self.cost(fleet) - surcharge) / self._costs[kind]))
+
+    def _gain(self, now: Fleet, then: Fleet) -> list[float]:
+        spent = self.cost(then) - self.cost(now)
+        return [(old - new) / spent for old, new in zip(self.scores[now][:3], self.scores[then][:3], strict=True)]
+
+    # --- Bookkeeping
+
+    def _try(self, fleets: Iterable[Fleet]) -> None:
+        if new := [each for each in dict.fromkeys(fleets) if each not in self.scores]:
+            self.scores.update(zip(new, self._evaluate(new), strict=True))
+
+    def _may_continue(self) -> bool:
+        return len(self.scores) < self._replays_max
+
+    def _best(self) -> Fleet:
+        sufficient = (each for each, score in self.scores.items() if score.met)
+        return min(sufficient, key=lambda each: (self.cost(each), self.scores[each]))
+
+    def _affordable(self, budget: float) -> Fleet:
+        affordable = (each for each in self.scores if self.cost(each) <= budget + ROUNDING)
+        return min(affordable, key=lambda each: (self.scores[each], self.cost(each)))
+
+    def _is_open(self, fleet: Fleet) -> bool:
+        """Return whether the fleet is untried, and is not contained in a fleet that missed the targets."""
+        failed = (each for each, score in self.scores.items() if not score.met)
+        return fleet not in self.scores and not any(_covers(each, fleet) for each in failed)
+
+    def _distance(self, one: Fleet, other: Fleet) -> float:
+        return sum(abs(a - b) * cost for a, b, cost in zip(one, other, self._costs, strict=True))
+
+    def _maximal(self, lowest: Fleet, limit: float, kind: int = 0) -> Iterator[Fleet]:
+        """Yield the fleets from `lowest` upward that cost at most `limit` and cannot afford another node."""
+        count = self._affordable_count(lowest, kind, limit)
+        if kind < len(lowest) - 1:
+            for added in range(count + 1):
+                yield from self._maximal(_with(lowest, kind, lowest[kind] + added), limit, kind + 1)
+            return
+        fleet = _with(lowest, kind, lowest[kind] + count)
+        if self.cost(fleet) <= limit and not any(self._affordable_count(fleet, each, limit) for each in range(kind)):
+            yield fleet
+
+
+def _with(fleet: Fleet, kind: int, count: int) -> Fleet:
+    return (*fleet[:kind], count, *fleet[kind + 1 :])
+
+
+def _covers(larger: Fleet, smaller: Fleet) -> bool:
+    return all(map(le, smaller, larger))

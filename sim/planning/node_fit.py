@@ -1,0 +1,38 @@
+"""Find and explain the jobs that are too large for a single node of the given types."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from sim.planning.cluster import MIB, NodeType
+from sim.traces.batch_trace import BatchTrace
+
+
+def _shortages(source: BatchTrace, job: int, sizes: Sequence[tuple[int, int, int]]) -> list[str]:
+    """Describe the job's requests per node that the closest of the (cores, MiB, GPUs) sizes cannot satisfy."""
+    details = source.workload.details_of(job)
+    nodes = max(1, details.nodes)
+    cores, mib, gpus = (-(-each // nodes) for each in (source.workload.needs[job], details.memory_mib, details.gpus))
+    lacking = [[index for index, need in enumerate((cores, mib, gpus)) if need > size[index]] for size in sizes]
+    texts = f"{cores} cores", f"{mib / 1024:.4g}G of memory", f"{gpus} GPU{'s'[: gpus != 1]}"
+    return [texts[index] for index in min(lacking, key=len)]
+
+
+def _sizes(types: Sequence[NodeType]) -> list[tuple[int, int, int]]:
+    return [(each.cpu_milli // 1000, each.memory_bytes // MIB, each.gpus) for each in types]
+
+
+def oversized_jobs(source: BatchTrace, types: Sequence[NodeType]) -> list[int]:
+    """Return the indexes of the jobs whose share per recorded node fits on none of the types."""
+    sizes = _sizes(types)
+    return [job for job in range(len(source.workload)) if _shortages(source, job, sizes)]
+
+
+def describe_oversized(source: BatchTrace, types: Sequence[NodeType]) -> str:
+    """Return a sentence that names one oversized job and the resource that it lacks, or "" if there is none."""
+    work, gpus = source.workload, any(each.gpus for each in types)
+    for job in oversized_jobs(source, types):
+        details = work.details_of(job)
+        if details.nodes == 1 or (details.gpus and not gpus):  # Other jobs can be split.
+            return f"For example, job {work.ids[job]} needs {' and '.join(_shortages(source, job, _sizes(types)))}."
+    return ""

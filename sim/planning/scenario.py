@@ -1,0 +1,159 @@
+"""The description of a batch simulation that `sim run`, `size`, `sweep`, `site` and `plan` share.
+
+A scenario consists of a workload, a cluster, its settings, node failures and a policy. This module is the only place
+that converts these inputs to a planner, so the commands cannot disagree about them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from scheduler.model.job import Operator
+from scheduler.model.settings import AnySetting, Partition
+from scheduler.settings.job_policy import NODE
+from sim.planning.cluster import Cluster, NodeType
+from sim.replay.agents_queue import AgentsQueue, Rules
+from sim.replay.failing import replay_failing
+from sim.replay.job_shapes import Host
+from sim.replay.jobs import AGENTS, Schedule, Watch, replay_jobs
+from sim.replay.outages import Outage, to_processor_outages
+from sim.replay.workload import Details, Workload
+from sim.traces.batch_trace import BatchTrace
+
+Settings = Sequence[tuple[str, AnySetting]]
+OnStart = Callable[[int, tuple[str, ...]], None]
+
+
+class Scenario(NamedTuple):
+    """All inputs of one replay of batch jobs."""
+
+    source: BatchTrace
+    cluster: Cluster | None = None
+    """The nodes, or None for a pool of `source.processors` processors."""
+    settings: Settings = ()
+    policy: str = AGENTS
+    outages: Sequence[Outage] = ()
+    """Node outages, in the trace's relative time. Nodes are identified by their index in `hosts`."""
+    queue_policy: str = "easy"
+    """The backfilling policy of the agents' queue."""
+    clairvoyant: bool = False
+
+    @property
+    def processors(self) -> int:
+        return self.source.processors if self.cluster is None else self.cluster.processors
+
+    @property
+    def hosts(self) -> list[Host]:
+        """The cluster's hosts, or one host per processor if there is no cluster."""
+        if self.cluster is None:
+            return [Host(f"n{number}", 1) for number in range(1, self.processors + 1)]
+        return hosts_of(self.cluster, self.source)
+
+    @property
+    def effective_settings(self) -> Settings:
+        """The settings, with unnamed nodes added to the partitions of their type."""
+        return self.settings if self.cluster is None else with_added_nodes(self.settings, self.cluster)
+
+    def with_workload(self, workload: Workload) -> Scenario:
+        return self._replace(source=self.source._replace(workload=workload))
+
+    def with_size(self, size: int | Cluster) -> Scenario:
+        """Return the scenario on another cluster, or on a pool of `size` processors."""
+        if isinstance(size, int):
+            return self._replace(source=self.source._replace(processors=size), cluster=None)
+        return self._replace(cluster=size)
+
+    def queue(self, on_start: OnStart | None = None) -> AgentsQueue:
+        """Create the agents' queue. Without a cluster, only the processors of the jobs count."""
+        details: Callable[[int], Details] = self.source.workload.details_of
+        if self.cluster is None:
+            details = _processors_only(details)
+        begin_unix_s = self.source.begin_unix_s
+        rules = Rules(details, self.effective_settings, self.queue_policy, begin_unix_s, self.outages, on_start)
+        if self.cluster is None and not self.outages:  # Only failures need individual nodes.
+            return AgentsQueue([Host("machine", self.processors)], rules, pool=True)
+        return AgentsQueue(self.hosts, rules)
+
+    def replay(self, watch: Watch | None = None, on_start: OnStart | None = None) -> Schedule:
+        """Replay the workload. The agents' queue calls `on_start` with each job that starts and its nodes.
+
+        Raises BadValue if the policy is unknown or a job does not fit in a pool.
+        """
+        work = self.source.workload
+        if self.policy != AGENTS and self.outages:
+            down = to_processor_outages(self.outages, [host.processors for host in self.hosts])
+            return replay_failing(work, self.processors, down, self.policy, self.clairvoyant, watch)
+        if self.policy != AGENTS:
+            return replay_jobs(work, self.processors, self.policy, self.clairvoyant, watch)
+        types = self.cluster.types if self.cluster is not None else ()
+        if any(each.speed != 1 for each in types):
+            speeds = {spec.name: each.speed for each in types for spec in each.specs()}
+            work, on_start = _with_speeds(work, speeds, on_start)
+        return replay_jobs(work, self.processors, AGENTS, self.clairvoyant, watch, self.queue(on_start))
+
+
+def _with_speeds(work: Workload, speeds: dict[str, float], then: OnStart | None) -> tuple[Workload, OnStart]:
+    """Return a copy of the workload, and a callback that sets a job's run time in it from its slowest node."""
+    copy = work.select(range(len(work)))
+
+    def on_start(job: int, nodes: tuple[str, ...]) -> None:
+        copy.run_s[job] = work.run_s[job] / min(speeds[name] for name in nodes)
+        if then is not None:
+            then(job, nodes)
+
+    return copy, on_start
+
+
+def _processors_only(details: Callable[[int], Details]) -> Callable[[int], Details]:
+    return lambda job: details(job)._replace(nodes=0, gpus=0, gpu_model="")
+
+
+def default_policy(source: BatchTrace, *, on_nodes: bool) -> str:
+    """Return the fastest policy that counts every resource that both the trace and the nodes describe."""
+    detailed = any(each.memory_mib or each.gpus or each.cpu_milli for each in source.workload.details)
+    return AGENTS if on_nodes and detailed else "easy"
+
+
+def hosts_of(cluster: Cluster, source: BatchTrace) -> list[Host]:
+    """Return the cluster's hosts.
+
+    Hosts have memory only if the trace records the memory of its jobs. GPUs without a model can run jobs for any model.
+    """
+    knows_memory = source.knows_memory
+    models = tuple(sorted({each.model.lower() for each in cluster.types if each.model}))
+    return [
+        Host(
+            spec.name,
+            spec.cpu_milli // 1000,
+            tuple(sorted(kind.labels.items())),
+            max(1, spec.memory_mib) if knows_memory else 0,  # 0 would mean unknown, and thus unlimited.
+            spec.gpus,
+            (kind.model.lower(),) if kind.model else models,
+        )
+        for kind in cluster.types
+        for spec in kind.specs()
+        if spec.cpu_milli >= 1000
+    ]
+
+
+def with_added_nodes(settings: Settings, cluster: Cluster) -> Settings:
+    """Return settings in which a partition that lists nodes of a type also includes the added nodes of that type."""
+    for kind in cluster.types:
+        if kind.names and (added := [each.name for each in kind.specs()[len(kind.names) :]]):
+            settings = [(name, _with_nodes(each, kind, added)) for name, each in settings]
+    return settings
+
+
+def _with_nodes(setting: AnySetting, kind: NodeType, added: Sequence[str]) -> AnySetting:
+    if not isinstance(setting, Partition):
+        return setting
+    constraints = tuple(
+        replace(each, values=(*each.values, *added))
+        if (each.label, each.operator) == (NODE, Operator.IN) and set(kind.names) & set(each.values)
+        else each
+        for each in setting.constraints
+    )
+    return replace(setting, constraints=constraints)

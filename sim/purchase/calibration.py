@@ -1,0 +1,189 @@
+"""Fit a replay to the waits that a trace records.
+
+Real clusters have rules, holds and downtime that a trace lacks, so a plain replay usually underestimates waits. Two
+corrections are fitted on the first half of a trace, and judged on the second half:
+
+- A *delay* is the time for which a job could have started, judging by the idle resources, just before it did start.
+  Each replayed job is delayed by a random draw from its user's delays. A job's own start time is never copied.
+- The *capacity factor* is the share of the cluster that is effectively usable. The replay multiplies the arrival times
+  by this factor and divides the waits by it. This equals longer run times, but no job exceeds a time limit.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from math import inf, sqrt
+from random import Random
+from typing import NamedTuple
+
+from sim.planning.scenario import Scenario
+from sim.planning.sweep import parallel_map
+from sim.replay.job_shapes import Host
+from sim.replay.workload import Workload
+from sim.results.validation import NEGLIGIBLE_S, Validation, compare_waits
+
+PLAIN, CAPACITY, CALIBRATED = "plain", "capacity", "calibrated"
+DELAY_MIN_S = 300.0
+"""Shorter delays are the normal latency of a scheduler."""
+USER_JOBS_MIN = 30
+"""A user with fewer jobs in the first half draws from the delays of all users."""
+JOBS_MIN = 200
+FACTOR_MIN, FACTOR_MAX, FACTOR_STEP = 0.4, 1.6, 1.12
+BISECTIONS = 4
+CLOSE_ENOUGH = 1.1
+
+
+class WaitModel(NamedTuple):
+    """Corrections to a replay. The default corrects nothing."""
+
+    name: str = PLAIN
+    capacity: float = 1.0
+    delays_by_user: Mapping[int, Sequence[float]] = {}
+    delays_s: Sequence[float] = ()
+    """The delays of all users."""
+
+    def starts(self, scenario: Scenario) -> list[float | None]:
+        """Replay a scenario with the corrections, and return the start time of each job."""
+        if self.capacity == 1 and not self.delays_s:
+            return scenario.replay().starts_s
+        work, rng, factor = scenario.source.workload, Random("delays"), self.capacity
+        ready_s = work.submit_s
+        if self.delays_s:
+            pools = (self.delays_by_user.get(user, self.delays_s) for user in work.users)
+            ready_s = [at_s + rng.choice(pool) for at_s, pool in zip(ready_s, pools, strict=True)]
+        order = sorted(range(len(work)), key=ready_s.__getitem__)
+        adjusted = work.select(order)
+        adjusted.submit_s = [ready_s[job] * factor for job in order]
+        outages = [each._replace(down_s=each.down_s * factor, up_s=each.up_s * factor) for each in scenario.outages]
+        schedule = scenario.with_workload(adjusted)._replace(outages=outages).replay()
+        starts: list[float | None] = [None] * len(work)
+        for job, start_s in zip(order, schedule.starts_s, strict=True):
+            starts[job] = None if start_s is None else max(ready_s[job], start_s / factor)
+        return starts
+
+
+class Calibration(NamedTuple):
+    """The fitted models, and how well each of them predicts the second half of the trace."""
+
+    models: list[WaitModel]
+    held_out: dict[str, Validation]
+    delay_share: float
+    """The share of the recorded waiting during which the job's resources were idle."""
+
+
+def calibrate(
+    scenario: Scenario, plain_starts: Sequence[float | None], progress: Callable[[str], None] = lambda _text: None
+) -> Calibration | None:
+    """Fit the corrections, given the starts of a plain replay. Return None if too few waits are recorded."""
+    work = scenario.source.workload
+    half = bisect_left(work.submit_s, (work.submit_s[0] + work.submit_s[-1]) / 2)
+    known = [job for job, wait_s in enumerate(work.recorded_waits_s[:half]) if wait_s is not None]
+    total_s = sum(filter(None, work.recorded_waits_s))
+    if min(len(known), len(work) - half) < JOBS_MIN // 2 or total_s < NEGLIGIBLE_S * len(work):
+        return None
+    delays_s = recorded_delays(scenario)
+    by_user: dict[int, list[float]] = {}
+    for job in known:
+        by_user.setdefault(work.users[job], []).append(delays_s[job])
+    frequent = {user: delays for user, delays in by_user.items() if len(delays) >= USER_JOBS_MIN}
+    first_half = scenario.with_workload(work.select(range(half)))
+    second_half = work.select(range(half, len(work)))
+
+    def fit_and_judge(model: WaitModel) -> tuple[float, Validation]:
+        capacity = _fit_capacity(model, first_half)
+        return capacity, compare_waits(second_half, model._replace(capacity=capacity).starts(scenario)[half:])
+
+    progress("calibrating on the first half of the trace")
+    unfitted = [WaitModel(CAPACITY), WaitModel(CALIBRATED, 1.0, frequent, [delays_s[job] for job in known])]
+    models, held_out = [WaitModel()], {PLAIN: compare_waits(second_half, plain_starts[half:])}
+    for model, (capacity, validation) in zip(unfitted, parallel_map(fit_and_judge, unfitted), strict=True):
+        models.append(model._replace(capacity=capacity))
+        held_out[model.name] = validation
+    return Calibration(models, held_out, sum(delays_s) / total_s)
+
+
+def _fit_capacity(model: WaitModel, scenario: Scenario) -> float:
+    """Return the factor that best reproduces the mean wait.
+
+    The search steps outward from 1 before it bisects, because replays of a heavily overloaded cluster are slow.
+    """
+    errors: dict[float, float] = {}
+    low, high, factor, bisections = 0.0, inf, 1.0, 0
+    while FACTOR_MIN <= factor <= FACTOR_MAX and bisections <= BISECTIONS:
+        result = compare_waits(scenario.source.workload, model._replace(capacity=factor).starts(scenario))
+        errors[factor] = result.error
+        if result.error <= CLOSE_ENOUGH:
+            break
+        low, high = (factor, high) if result.ratio > 1 else (low, factor)
+        bisections += 0 < low < high < inf
+        factor = sqrt(low * high) if bisections else low * FACTOR_STEP if low else high / FACTOR_STEP
+    return min(errors, key=errors.__getitem__)
+
+
+def recorded_delays(scenario: Scenario) -> list[float]:
+    """Return, for each job, how long its partition had enough idle resources just before its recorded start."""
+    work = scenario.source.workload
+    delays_s = [0.0] * len(work)
+    for jobs, hosts in _independent_groups(scenario):
+        starts = {
+            job: work.submit_s[job] + wait_s for job in jobs if (wait_s := work.recorded_waits_s[job]) is not None
+        }
+        free_since = {job: work.submit_s[job] for job in starts}
+        resources = [(work.needs, sum(each.processors for each in hosts))]
+        if work.details:
+            resources.append(([each.memory_mib for each in work.details], sum(each.memory_mib for each in hosts)))
+            resources.append(([each.gpus for each in work.details], sum(each.gpus for each in hosts)))
+        for amounts, capacity in resources:
+            for job, full_s in _last_shortages(work, starts, amounts, capacity) if capacity else ():
+                free_since[job] = max(free_since[job], full_s)
+        for job, start_s in starts.items():
+            delays_s[job] = start_s - free_since[job] if start_s - free_since[job] > DELAY_MIN_S else 0.0
+    return delays_s
+
+
+def _independent_groups(scenario: Scenario) -> list[tuple[list[int], set[Host]]]:
+    """Group the jobs, with their hosts, so that different groups share no host."""
+    work = scenario.source.workload
+    if scenario.cluster is None or not work.details:
+        return [(list(range(len(work))), {Host("pool", scenario.processors)})]
+    shapes = scenario.queue().shapes
+    by_partition: dict[str, list[int]] = {}
+    for job, details in enumerate(work.details):
+        by_partition.setdefault(details.partition, []).append(job)
+    groups: list[tuple[list[int], set[Host]]] = []
+    for partition, jobs in by_partition.items():
+        hosts = set(shapes.hosts_in(partition))
+        for overlapping in [each for each in groups if each[1] & hosts]:
+            groups.remove(overlapping)
+            jobs.extend(overlapping[0])
+            hosts |= overlapping[1]
+        groups.append((jobs, hosts))
+    return groups
+
+
+def _last_shortages(
+    work: Workload, starts: Mapping[int, float], amounts: Sequence[int], capacity: int
+) -> Iterable[tuple[int, float]]:
+    """Yield each job with the last time, up to its start, at which too little of a resource was idle."""
+    changes: dict[float, int] = {}
+    starting: dict[float, list[int]] = {}
+    for job, start_s in starts.items():
+        if amounts[job]:
+            end_s = start_s + work.run_s[job]
+            changes[start_s] = changes.get(start_s, 0) + amounts[job]
+            changes[end_s] = changes.get(end_s, 0) - amounts[job]
+            starting.setdefault(start_s, []).append(job)
+    # A stack of idle amounts in ascending order, each with the time at which it last applied.
+    idles: list[int] = []
+    until_s: list[float] = []
+    idle = capacity
+    for time_s in sorted(changes):
+        while idles and idles[-1] >= idle:
+            del idles[-1], until_s[-1]
+        idles.append(idle)
+        until_s.append(time_s)
+        for job in starting.get(time_s, ()):
+            if index := bisect_left(idles, amounts[job]):
+                yield job, until_s[index - 1]
+        idle -= changes[time_s]

@@ -1,0 +1,45 @@
+"""Scale the load of a workload by adding or removing jobs."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from random import Random
+
+from sim.replay.workload import DAY_S, Workload
+
+EVERY_ACCOUNT = ""
+GOLDEN_RATIO = 0.6180339887498949
+
+
+def grow(work: Workload, growth: Mapping[str, float], share: float = 1.0) -> Workload:
+    """Return the workload after growth, such as 0.3 for 30% more jobs, by account. The key "" applies to all others.
+
+    `share` is the part of the growth period that has passed, and growth compounds. An added job is a copy of a real
+    job on another day at the same time of day. Jobs are chosen evenly from small to large, so that the demand grows by
+    the same factor as the number of jobs. A higher growth includes all jobs that a lower growth adds.
+    """
+    if not share or not any(growth.values()):
+        return work
+    first_s = work.submit_s[0]
+    span_s = work.submit_s[-1] - first_s
+    days = int(span_s // DAY_S) + 1
+    ranks: Counter[str] = Counter()
+    jobs: list[tuple[float, int]] = []
+    for job in sorted(range(len(work)), key=lambda job: -work.needs[job] * work.run_s[job]):
+        account = work.details[job].account if work.details else EVERY_ACCOUNT
+        account = account if account in growth else EVERY_ACCOUNT
+        factor = (1 + growth.get(account, 0.0)) ** share
+        copies = int(factor + (0.5 + ranks[account] * GOLDEN_RATIO) % 1)
+        ranks[account] += 1
+        offset_s = work.submit_s[job] - first_s
+        jobs += [(work.submit_s[job], job)] * min(1, copies)
+        for copy in range(1, copies):
+            rng = Random(copy * len(work) + job)
+            moved_s = offset_s % DAY_S + rng.randrange(days) * DAY_S
+            moved_s -= DAY_S * (moved_s > span_s)
+            jobs.append((first_s + (moved_s if days > 1 else rng.uniform(0, span_s)), job))
+    jobs.sort()
+    grown = work.select([job for _, job in jobs])
+    grown.submit_s, grown.recorded_waits_s = [at_s for at_s, _ in jobs], []
+    return grown

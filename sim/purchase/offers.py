@@ -1,0 +1,116 @@
+"""Node types that are for sale, and the scenario that results from buying some of them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import isfinite, log
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from scheduler.model.job import Constraint, Operator
+from scheduler.model.settings import Partition
+from scheduler.placement.fit import first_unmet
+from scheduler.settings.job_policy import NODE
+from sim.errors import BadValue
+from sim.planning.cluster import Cluster, NodeType, parse_node_type
+from sim.planning.scenario import Scenario
+
+EXAMPLE = "cpu:cpu=64,memory=256G,price=9000"
+
+
+class Offer(NamedTuple):
+    """A node type that can be bought for `node.price`."""
+
+    node: NodeType
+    running: float = 0.0
+    """The running cost of one node per year."""
+    partitions: tuple[str, ...] = ()
+    """The partitions that the nodes join. By default, they are those of the most similar existing nodes."""
+
+    def cost(self, years: float) -> float:
+        return self.node.price + self.running * years
+
+
+def parse_offer(text: str) -> Offer:
+    """Parse `NAME:cpu=64,memory=256G,price=9000,running=800,speed=1.2,partitions=batch+long`. Raises BadValue."""
+    name, _, rest = text.partition(":")
+    pairs = [pair.partition("=") for pair in rest.split(",")]
+    own = {key: value for key, _, value in pairs if key in ("running", "partitions")}
+    try:
+        node = parse_node_type(f"{name}:{','.join(''.join(pair) for pair in pairs if pair[0] not in own)}")
+    except ValueError as error:
+        extra = " A plan also accepts running and partitions." if str(error).startswith("Unknown key") else ""
+        raise BadValue("node-type", repr(text), f"{error}{extra}") from None
+    if any(key == "count" for key, _, _ in pairs):
+        raise BadValue("node-type", repr(text), "Remove count, because the plan determines the number of nodes.")
+    running = own.get("running", "0")
+    if not running.replace(".", "", 1).isdecimal():
+        raise BadValue("node-type", repr(text), "running must be the cost of one node per year, such as 800.")
+    offer = Offer(node, float(running), tuple(filter(None, own.get("partitions", "").split("+"))))
+    if not (isfinite(offer.cost(1)) and offer.cost(1) > 0) or node.cpu_milli < 1000:
+        raise BadValue("node-type", repr(text), f"A node needs a price and at least one core, as in {EXAMPLE}.")
+    return offer
+
+
+def partition_members(scenario: Scenario) -> dict[str, list[str]]:
+    """Return the names of the nodes in each partition."""
+    labels = [{NODE: host.name, **dict(host.labels)} for host in scenario.hosts]
+    return {
+        name.partition("/")[2]: [each[NODE] for each in labels if first_unmet(value.constraints, each) is None]
+        for name, value in scenario.effective_settings
+        if isinstance(value, Partition)
+    }
+
+
+class Expansion:
+    """Adds offered nodes to a scenario. `offers` has the partitions of every offer filled in.
+
+    Raises BadValue if an offer names an unknown partition.
+    """
+
+    def __init__(self, scenario: Scenario, offers: Sequence[Offer]) -> None:
+        assert scenario.cluster is not None
+        self._types = scenario.cluster.types
+        self._members = partition_members(scenario)
+        self.offers = [each._replace(partitions=self._partitions_of(each)) for each in offers]
+
+    def apply(self, scenario: Scenario, counts: Sequence[int]) -> Scenario:
+        """Return the scenario with the given number of nodes of each offer, after the existing nodes."""
+        if not any(counts):
+            return scenario
+        added = [
+            replace(each.node, name=f"new.{each.node.name}", count=count)
+            for each, count in zip(self.offers, counts, strict=True)
+        ]
+        members = {name: list(nodes) for name, nodes in self._members.items()}
+        for offer, kind in zip(self.offers, added, strict=True):
+            for partition in offer.partitions:
+                members[partition] += [each.name for each in kind.specs()]
+        settings = [
+            (name, replace(value, constraints=(Constraint(NODE, Operator.IN, tuple(members[name.partition("/")[2]])),)))
+            if isinstance(value, Partition)
+            else (name, value)
+            for name, value in scenario.settings
+        ]
+        return scenario._replace(cluster=Cluster((*self._types, *added)), settings=settings)
+
+    def _partitions_of(self, offer: Offer) -> tuple[str, ...]:
+        if unknown := [name for name in offer.partitions if name not in self._members]:
+            known = f"Use one of {', '.join(self._members)}." if self._members else "The cluster has no partitions."
+            raise BadValue("node-type", f"the partition {unknown[0]!r} of {offer.node.name}", known)
+        if offer.partitions:
+            return offer.partitions
+        in_use = {name for nodes in self._members.values() for name in nodes}
+        types = [each for each in self._types if in_use.intersection(spec.name for spec in each.specs())]
+        if not types:
+            return tuple(self._members)
+        nearest = min(_difference(offer.node, each) for each in types)
+        alike = {spec.name for each in types if _difference(offer.node, each) == nearest for spec in each.specs()}
+        return tuple(name for name, nodes in self._members.items() if name == offer.node.name or alike & set(nodes))
+
+
+def _difference(new: NodeType, old: NodeType) -> tuple[bool, bool, float]:
+    """Return a key by which the most similar existing type comes first."""
+    size = abs(log(new.memory_bytes / max(1, old.memory_bytes))) + abs(log(new.cpu_milli / max(1, old.cpu_milli)))
+    return bool(new.gpus) != bool(old.gpus), bool(new.model) and new.model.lower() != old.model.lower(), size

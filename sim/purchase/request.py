@@ -1,0 +1,106 @@
+"""The question that a purchase plan answers: the offers, the expected growth, and the targets or the budget."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from math import inf
+from typing import NamedTuple
+
+from sim.errors import BadValue
+from sim.planning.targets import Target, parse_target
+from sim.purchase.calibration import CALIBRATED, CAPACITY, PLAIN
+from sim.purchase.offers import EXAMPLE, Offer
+from sim.replay.workload import Workload
+from sim.results.measures import format_wait, mean, percentile
+
+METRICS = {
+    "mean_wait_s": "mean wait", "p50_wait_s": "median wait", "p95_wait_s": "95th percentile wait",
+    "p99_wait_s": "99th percentile wait", "max_wait_s": "longest wait",
+}  # fmt: skip
+AUTO = "auto"
+MODELS = (AUTO, PLAIN, CAPACITY, CALIBRATED)
+GROWTH_MAX = 10.0
+
+
+class WaitTarget(NamedTuple):
+    """An upper bound on a statistic of the waits, for one partition or, with "", for all jobs."""
+
+    partition: str
+    target: Target
+
+    @property
+    def text(self) -> str:
+        return f"{self.partition}:{self.target.text}" if self.partition else self.target.text
+
+    @property
+    def label(self) -> str:
+        return METRICS[self.target.figure] + (f" in partition {self.partition}" if self.partition else "")
+
+    def describe(self) -> str:
+        return f"{self.label} below {format_wait(self.target.bound)}"
+
+    def measure(self, work: Workload, waits_s: Mapping[int, float]) -> float:
+        """Return the statistic in seconds, given the wait of each job by its index."""
+        values = [
+            wait_s
+            for job, wait_s in waits_s.items()
+            if not self.partition or work.details[job].partition == self.partition
+        ]
+        name = self.target.figure.partition("_")[0]
+        return mean(values) if name == "mean" else percentile(sorted(values), 100 if name == "max" else int(name[1:]))
+
+
+def parse_wait_target(text: str) -> WaitTarget:
+    """Parse `p95_wait<2h` or `PARTITION:p95_wait<2h`. Raises BadValue."""
+    partition, _, rest = text.rpartition(":")
+    target = parse_target(rest, METRICS)
+    if target.limits_size or "%" in rest or (target.relation, target.bound) == ("<", 0):
+        raise BadValue("target", repr(text), "Use an upper bound on a wait, such as p95_wait<2h or gpu:mean_wait<30m.")
+    return WaitTarget(partition.strip(), target)
+
+
+class PurchaseRequest(NamedTuple):
+    """The options of a purchase plan. It needs targets, a budget or both."""
+
+    offers: Sequence[Offer]
+    targets: Sequence[WaitTarget] = ()
+    budget: float | None = None
+    growth: Mapping[str, float] = {}
+    """The growth in the number of jobs, such as 0.3, by account. The key "" applies to all other accounts."""
+    months: int = 12
+    """The time in which the load grows by `growth`."""
+    years: float = 5.0
+    """The time for which running costs count."""
+    spare: int = 0
+    """The number of spare nodes for each type that is bought."""
+    model: str = AUTO
+    replays: int = 0
+    """The number of replays after which the search stops refining. With 0, it depends on the number of jobs."""
+
+    def check(self, work: Workload) -> None:
+        """Raise BadValue if the request is incomplete, or names a partition or account that has no jobs."""
+        names = [each.node.name for each in self.offers]
+        if not names or len(set(names)) < len(names):
+            raise BadValue("node-type", names, f"Give one or more types with different names, such as {EXAMPLE}.")
+        if not self.targets and self.budget is None:
+            raise BadValue("target", "an empty list", "Give a target, a budget or both.")
+        if self.budget is not None and not 0 <= self.budget < inf:
+            raise BadValue("budget", self.budget, "Use a number of at least 0, in the currency of the prices.")
+        if self.model not in MODELS:
+            raise BadValue("model", repr(self.model), f"Use one of {', '.join(MODELS)}.")
+        if not 0 < self.years <= 100:
+            raise BadValue("years", self.years, "Use a number greater than 0 and at most 100.")
+        for growth in self.growth.values():
+            if not -1 < growth <= GROWTH_MAX:
+                raise BadValue("growth", f"{growth:.0%}", f"Use more than -100% and at most {GROWTH_MAX:.0%}.")
+        _check_names("growth", "account", list(self.growth), {each.account for each in work.details})
+        partitions = {each.partition for each in work.details}
+        _check_names("target", "partition", [each.partition for each in self.targets], partitions)
+
+
+def _check_names(option: str, kind: str, names: Sequence[str], known: set[str]) -> None:
+    for name in names:
+        if name and name not in known:
+            choices = ", ".join(sorted(filter(None, known))[:20])
+            hint = f"Use one of {choices}." if choices else f"The trace records no {kind}s."
+            raise BadValue(option, f"the {kind} {name!r}", f"No job in the trace belongs to it. {hint}")

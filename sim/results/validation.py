@@ -1,0 +1,98 @@
+"""Compare replayed waits with the waits that a trace records, and state how far the replay can be trusted."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from sim.replay.jobs import Schedule
+from sim.replay.workload import Workload
+from sim.results.measures import format_wait, mean, percentile
+
+GOOD, ROUGH, UNRELIABLE, UNKNOWN = "good", "rough", "unreliable", "unknown"
+GOOD_FACTOR, ROUGH_FACTOR = 1.5, 3.0
+NEGLIGIBLE_S = 60.0
+"""Shorter mean waits count as equal, because they consist mostly of the delays of a real scheduler's cycle."""
+PARTITIONS_SHOWN = 8
+MEANINGS = {
+    GOOD: "The replay reproduces the recorded waits.",
+    ROUGH: "Use the results to compare alternatives, but not as a forecast of waits.",
+    UNRELIABLE: "Do not base a purchase on these waits alone.",
+    UNKNOWN: "The trace records no start times, so the replay could not be checked.",
+}
+
+
+class Validation(NamedTuple):
+    """The recorded and replayed waits of the same jobs, in seconds."""
+
+    jobs: int
+    recorded_mean_wait_s: float
+    replayed_mean_wait_s: float
+    recorded_p95_wait_s: float
+    replayed_p95_wait_s: float
+    partitions: tuple[tuple[str, Validation], ...] = ()
+    """The same comparison for each partition, starting with the partition that has the most jobs."""
+
+    @property
+    def ratio(self) -> float:
+        """The replayed mean wait divided by the recorded mean wait."""
+        return max(self.replayed_mean_wait_s, NEGLIGIBLE_S) / max(self.recorded_mean_wait_s, NEGLIGIBLE_S)
+
+    @property
+    def error(self) -> float:
+        """The factor, at least 1, by which the two means differ."""
+        return max(self.ratio, 1 / self.ratio)
+
+    @property
+    def verdict(self) -> str:
+        if not self.jobs:
+            return UNKNOWN
+        return GOOD if self.error <= GOOD_FACTOR else ROUGH if self.error <= ROUGH_FACTOR else UNRELIABLE
+
+    def document(self) -> dict[str, Any]:
+        """Return the comparison as a JSON-compatible dictionary. Waits are null if none were recorded."""
+        waits = {name: getattr(self, name) if self.jobs else None for name in self._fields if name.endswith("_s")}
+        partitions = {name: each.document() for name, each in self.partitions}
+        return {"jobs": self.jobs, **waits, "verdict": self.verdict, "partitions": partitions}
+
+    def describe(self) -> str:
+        """Describe the overall result and its consequence in complete sentences."""
+        if not self.jobs:
+            return MEANINGS[UNKNOWN]
+        recorded, replayed = format_wait(self.recorded_mean_wait_s), format_wait(self.replayed_mean_wait_s)
+        bias = (
+            "" if self.verdict == GOOD else f" The replay is too {'optimistic' if self.ratio < 1 else 'pessimistic'}."
+        )
+        return f"The recorded mean wait is {recorded}, and the replay gives {replayed}.{bias} {MEANINGS[self.verdict]}"
+
+    def lines(self) -> list[str]:
+        """Return the verdict and one line per partition, or nothing if the trace records no waits."""
+        partitions = [
+            f"validation: partition {name}: {each.verdict} (recorded {format_wait(each.recorded_mean_wait_s)}, "
+            f"replayed {format_wait(each.replayed_mean_wait_s)})"
+            for name, each in self.partitions[:PARTITIONS_SHOWN]
+            if len(self.partitions) > 1
+        ]
+        return [f"validation: {self.verdict}. {self.describe()}", *partitions] if self.jobs else []
+
+
+def validate(schedule: Schedule) -> Validation:
+    """Compare the waits of the jobs that have both a recorded and a replayed start."""
+    return compare_waits(schedule.workload, schedule.starts_s)
+
+
+def compare_waits(work: Workload, starts_s: Sequence[float | None]) -> Validation:
+    """Compare the recorded waits with the waits that result from `starts_s`. Jobs without a start are ignored."""
+    groups: dict[str, list[tuple[float, float]]] = {}
+    for job, (recorded_s, start_s) in enumerate(zip(work.recorded_waits_s, starts_s, strict=False)):
+        if recorded_s is not None and start_s is not None:
+            partition = work.details[job].partition if work.details else ""
+            groups.setdefault(partition, []).append((recorded_s, start_s - work.submit_s[job]))
+    names = sorted(filter(None, groups), key=lambda name: -len(groups[name]))
+    overall = _summarise([pair for pairs in groups.values() for pair in pairs])
+    return overall._replace(partitions=tuple((name, _summarise(groups[name])) for name in names))
+
+
+def _summarise(pairs: list[tuple[float, float]]) -> Validation:
+    recorded, replayed = sorted(pair[0] for pair in pairs), sorted(pair[1] for pair in pairs)
+    return Validation(len(pairs), mean(recorded), mean(replayed), percentile(recorded, 95), percentile(replayed, 95))
