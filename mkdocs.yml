@@ -58,6 +58,7 @@ nav:
       - guides/system-containers.md
       - guides/sites.md
       - guides/capacity-planning.md
+      - guides/purchase-planning.md
       - guides/python.md
   - Operations:
       - operations/install.md

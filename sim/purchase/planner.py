@@ -12,7 +12,7 @@ from sim.planning.node_fit import describe_oversized
 from sim.planning.resample import resample_jobs
 from sim.planning.scenario import Scenario
 from sim.planning.sweep import parallel_map
-from sim.purchase.calibration import CALIBRATED, PLAIN, Calibration, WaitModel, calibrate
+from sim.purchase.calibration import PLAIN, Calibration, WaitModel, calibrate
 from sim.purchase.causes import free_changes, waiting_causes
 from sim.purchase.growth import grow
 from sim.purchase.offers import Expansion
@@ -21,7 +21,7 @@ from sim.purchase.result import Forecast, ModelRange, Purchase, PurchasePlan
 from sim.replay.jobs import AGENTS
 from sim.replay.outages import by_rate
 from sim.results.measures import mean
-from sim.results.validation import GOOD, UNRELIABLE, compare_waits
+from sim.results.validation import GOOD, compare_waits
 
 JOB_REPLAYS = 1_500_000
 """The default effort of a search, as the number of jobs times the number of replays."""
@@ -184,12 +184,11 @@ class _Planner:
     # --- Search
 
     def _choose(self, models: Sequence[WaitModel], calibration: Calibration | None) -> WaitModel:
-        """Return the requested model, or the calibrated model if it predicts the second half better."""
+        """Return the requested model, or the model that predicts the second half of the trace best."""
         name = self._request.model
         if name == AUTO:
             checks = calibration.held_out if calibration else {}
-            better = checks and checks[CALIBRATED].error < checks[PLAIN].error
-            name = CALIBRATED if better and checks[CALIBRATED].verdict != UNRELIABLE else PLAIN
+            name = min(checks, key=lambda each: checks[each].error, default=PLAIN)
         for each in models:
             if each.name == name:
                 return each

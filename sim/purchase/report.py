@@ -75,6 +75,9 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
     if request.targets:
         goals = " and a ".join(each.describe() for each in request.targets)
         lines.append(f"This {'meets' if plan.meets_targets else 'misses'} the target of a {goals}.")
+    low, high = plan.cost_range
+    if low < high and plan.meets_targets:
+        lines.append(f"Depending on the model of waiting, meeting the targets costs {_money(low)} to {_money(high)}.")
     if request.budget is not None and not (request.targets and plan.meets_targets):
         lines.append(f"It is the best result that was found within the budget of {_money(request.budget)}.")
     elif not plan.meets_targets:
@@ -85,9 +88,6 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
 
 def _uncertainty(plan: PurchasePlan) -> list[str]:
     lines = []
-    low, high = plan.cost_range
-    if low < high:
-        lines.append(f"Depending on the model of waiting, meeting the targets costs {_money(low)} to {_money(high)}.")
     if len(plan.models) > 1:
         values = sorted(each.forecast.waits_s[0] for each in plan.models.values())
         lines.append(
@@ -102,7 +102,10 @@ def _uncertainty(plan: PurchasePlan) -> list[str]:
             "The recommendation therefore uses "
             "a model that was fitted to the first half of the history."
         )
-        lines.append(f"Its accuracy on the second half is {check.verdict}. {check.describe()}")
+        lines.append(
+            f"For the second half, this model predicts {format_wait(check.replayed_mean_wait_s)}, against a recorded "
+            f"{format_wait(check.recorded_mean_wait_s)}. Its accuracy is {check.verdict}."
+        )
     else:
         lines.append(f"The accuracy on past jobs is {plan.validation.verdict}. {plan.validation.describe()}")
     met, tried = plan.variations

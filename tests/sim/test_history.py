@@ -15,6 +15,7 @@ from scheduler.model.resources import Resources
 from scheduler.model.task import Result, TaskRecord
 from sim.errors import BadTrace
 from sim.replay.nodes import Demand
+from sim.replay.workload import Details
 from sim.replay.workload import Job as BatchJob
 from sim.traces.batch import read_batch
 from sim.traces.history import read_tasks, to_workload, write_history
@@ -65,7 +66,7 @@ def test_job_sums_memory_and_gpus_of_all_ranks(tmp_path: Path) -> None:
     path = tmp_path / "history.csv"
     with path.open("w") as out:
         write_history(out, [task(3, gang=4, nodes=2, gpus=1, partition="fast", index=rank) for rank in range(4)])
-    assert list(read_batch(path).details.values()) == [("ann", "", "fast", 4096, 4, 2, ())]
+    assert list(read_batch(path).details.values()) == [Details("ann", "", "fast", 4096, 4, 2)]
     assert [each.demand.gpus for each in read_tasks(path)[0]] == [1] * 4
 
 

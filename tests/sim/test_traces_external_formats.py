@@ -128,7 +128,8 @@ def slurm_json_with_resources() -> str:
 )
 def test_every_accounting_format_provides_memory_gpus_and_nodes(text: str, tmp_path: Path) -> None:
     (tmp_path / "accounting").write_text(text)
-    assert read_batch(tmp_path / "accounting").details == {72: Details("u72", "p", "normal", 48 * 1024, 4, 2)}
+    details = read_batch(tmp_path / "accounting").details[72]
+    assert details._replace(gpu_model="") == Details("u72", "p", "normal", 48 * 1024, 4, 2)
 
 
 def test_lsf_configuration_defaults_are_reported_as_assumptions(tmp_path: Path) -> None:

@@ -39,7 +39,7 @@ def test_float_ids_from_pandas_are_read_and_names_are_normalized(tmp_path: Path)
     )
     trace = read_sacct(path, 16)
     assert trace.workload.ids == [100, 101]
-    assert trace.details == {100: Details("Zo\u00eb", "", "", 12_800, 2, 2), 101: Details("Zo\u00eb")}
+    assert trace.details == {100: Details("Zo\u00eb", "", "", 12_800, 2, 2, (), "a100"), 101: Details("Zo\u00eb")}
     assert "all job IDs end in .0" in trace.bad.assumed[0]
 
 

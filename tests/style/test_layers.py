@@ -25,7 +25,7 @@ ORDER = {
     "scheduler": """model < core < overcommit < placement < settings < queue | home | executor < sites < services
         < schedules < .""",
     "cluster": ".",
-    "sim": ". < gossip < replay < traces < results < faults < agents < planning",
+    "sim": ". < gossip < replay < traces < results < faults < agents < planning < purchase",
     "node": """base < peers < ledger | containers < driver < backup | gateway < api < agent < lab < command_support
         < slurm < cli""",
     "node/base": ". < terminal < notation < http < client < host < security < config",

@@ -26,11 +26,11 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_ignored_memory_is_reported(fofoca: Fofoca) -> None:
-    pooled, placed = fofoca(*SIZE, *STANDARD, "--json"), fofoca(*SIZE, *STANDARD, *ON_NODES, "--json")
+    pooled, placed = fofoca(*SIZE, *STANDARD, "--policy", "easy", "--json"), fofoca(*SIZE, *STANDARD, "--json")
     assert [json.loads(each.out)["nodes"]["std"] for each in (pooled, placed)] == [3, 12]
     assert "ignores the jobs' memory" in pooled.err
     assert "ignores the jobs' memory" not in placed.err
-    assert "ignores the jobs' memory" in fofoca(*SWEEP, "--cluster", "c.toml").err
+    assert "ignores the jobs' memory" in fofoca(*SWEEP, "--policy", "easy", "--cluster", "c.toml").err
 
 
 def test_size_is_found_between_wait_and_utilisation_targets(fofoca: Fofoca) -> None:

@@ -49,7 +49,7 @@ def test_simulated_waits_are_compared_with_sacct_dump_and_larger_cluster(tmp_pat
     report = json.loads(done.stdout)
     waits = report["waits"]
     assert list(waits) == ["in fact", "as it is", "1 more n1", "1 more gpu1", "a third down", "conservative"]
-    assert waits["in fact"]["partition gpu"] == {"jobs": 4, "mean_s": 600, "p95_s": 600}
+    assert waits["in fact"]["partition gpu"] == {"jobs": 3, "mean_s": 600, "p95_s": 600}
     batch = {name: groups["partition batch"]["mean_s"] for name, groups in waits.items()}
     assert batch["a third down"] > batch["as it is"] == batch["1 more gpu1"] > batch["1 more n1"] == 0
     assert waits["as it is"]["partition gpu"]["jobs"] == 3
@@ -72,6 +72,7 @@ def test_report_starts_with_scenarios_and_ends_with_assumptions(tmp_path: Path) 
     data = json.loads(page.read_text().split('id="data">')[1].split("</script>")[0])
     answers, waits, *_ = data["parts"]
     assert [question for question, _ in answers["pairs"]] == [
+        "How far can these answers be trusted?",
         "What if there were one more node like n1?",
         "What if there were one more node like gpu1?",
         "What if a third of the nodes were down on Monday, 2 November?",

@@ -1,0 +1,206 @@
+"""`fofoca sim plan` recommends the cheapest addition, and the simulator's commands agree about their inputs."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from itertools import product
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+import sim
+from node.slurm.slurm_conf import read_slurm_conf
+
+Fofoca = Callable[..., Any]
+CONF = """\
+SelectTypeParameters=CR_Core_Memory
+NodeName=c[1-2] CPUs=16 RealMemory=65536
+NodeName=g1 CPUs=16 RealMemory=131072 Gres=gpu:a100:2
+PartitionName=batch Nodes=c[1-2] Default=YES
+PartitionName=gpu Nodes=g1
+"""
+HEADER = "JobID|User|Account|Partition|Submit|Eligible|Start|ElapsedRaw|TimelimitRaw|AllocTRES\n"
+BEGIN = 1_793_000_000
+CPU, GPU = "cpu:cpu=16,memory=64G,price=9", "gpu:cpu=16,memory=128G,gpus=2,price=60"
+PLAN = ("sim", "plan", "dump", "--slurm-conf", "slurm.conf", "--node-type", CPU, "--node-type", GPU)
+TARGET = ("--target", "max_wait<1m")
+
+
+def write_dump(*jobs: tuple[str, str], eligible_s: int = 0, wait_s: int = 0) -> None:
+    """Write elements of one array that run for an hour. Each is given as (partition, resources)."""
+    rows = (
+        f"7_{index}|ana|lab|{partition}|{BEGIN}|{BEGIN + index * eligible_s}|{BEGIN + index * eligible_s + wait_s}|"
+        f"3600|60|{resources},node=1\n"
+        for index, (partition, resources) in enumerate(jobs)
+    )
+    Path("dump").write_text(HEADER + "".join(rows))
+
+
+WHOLE, ON_GPU = ("batch", "cpu=16,mem=8G"), ("gpu", "cpu=2,mem=8G,gres/gpu:a100=2")
+
+
+@pytest.fixture(autouse=True)
+def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("slurm.conf").write_text(CONF)
+    write_dump(*[WHOLE] * 6, *[ON_GPU] * 2)
+
+
+def planned(fofoca: Fofoca, *words: str) -> Any:
+    done = fofoca(*PLAN, *words, "--json")
+    assert done.out, done.err
+    return json.loads(done.out)
+
+
+def test_plan_adds_each_type_to_its_partition_and_writes_a_report(fofoca: Fofoca) -> None:
+    plan = planned(fofoca, *TARGET, "--report", "plan.html")
+    assert (plan["recommendation"]["add"], plan["recommendation"]["cost"]) == ({"cpu": 4, "gpu": 1}, 96)
+    validation = plan["validation"]
+    assert (validation["recorded_mean_wait_s"], validation["replayed_mean_wait_s"]) == (0, 3150)
+    assert validation["verdict"] == "unreliable"
+    assert plan["causes"]["gpus"] == pytest.approx(1 / 7, abs=0.01)
+    page = json.loads(Path("plan.html").read_text().split('id="data">')[1].split("</script>")[0])
+    assert page["parts"][0]["title"] == "Buy 4 cpu nodes and 1 gpu node for 96."
+
+
+@pytest.mark.parametrize(
+    ("words", "add"),
+    [
+        (("--target", "gpu:max_wait<1m"), {"gpu": 1}),
+        ((*TARGET, "--growth", "lab=100%"), {"cpu": 10, "gpu": 3}),
+        ((*TARGET, "--spare", "1"), {"cpu": 5, "gpu": 2}),
+        (("--budget", "20"), {"cpu": 2}),
+        (("--target", "max_wait<3h"), {}),
+        ((*TARGET, "--node-type", "hot:cpu=16,memory=64G,price=5,running=1"), {"cpu": 4, "gpu": 1}),
+        ((*TARGET, "--node-type", "hot:cpu=16,memory=64G,price=5,running=1", "--years", "2"), {"hot": 4, "gpu": 1}),
+        (("--target", "batch:max_wait<31m", "--node-type", "fast:cpu=16,memory=64G,price=10,speed=8"), {"fast": 1}),
+    ],
+)
+def test_plan_options_change_the_recommendation(fofoca: Fofoca, words: tuple[str, ...], add: dict[str, int]) -> None:
+    assert planned(fofoca, *words)["recommendation"]["add"] == add
+
+
+def test_plan_finds_the_month_of_the_first_miss(fofoca: Fofoca) -> None:
+    write_dump(WHOLE)
+    assert planned(fofoca, *TARGET, "--growth", "300%")["first_miss_month"] == 8  # 4 ** (8 / 12) rounds to 3 jobs.
+
+
+def test_plan_blames_limits_that_no_purchase_overcomes(fofoca: Fofoca) -> None:
+    write_dump(*[("batch", "cpu=1,mem=1G")] * 4)
+    Path("limit.json").write_text('[{"kind": "user", "name": "*", "cpu_milli_max": 1000}]')
+    done = fofoca(*PLAN, *TARGET, "--settings", "limit.json")
+    assert done.code == 2
+    assert "100%: limits on users" in done.out
+    assert "Remove the limits on users, accounts and licences. Then the longest wait is 0 s" in done.out
+
+
+def test_plan_attributes_waiting_to_memory_and_suggests_overcommit(fofoca: Fofoca) -> None:
+    write_dump(*[("batch", "cpu=1,mem=40G")] * 4)
+    plan = planned(fofoca, *TARGET, "--node-type", "tiny:cpu=16,memory=8G,price=1")
+    assert plan["causes"]["memory"] == 1
+    assert any(
+        each["change"].startswith("Overcommit memory") and each["meets_targets"] for each in plan["alternatives"]
+    )
+    assert "tiny can run no job" in plan["warnings"][-1]
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ((), "Add --target"),
+        (("--target", "gup:p95_wait<1h"), "Use one of batch, gpu."),
+        (("--target", "p95_wait<1hour"), "There is no unit 'hour'"),
+        ((*TARGET, "--growth", "30"), "Use a percentage"),
+        ((*TARGET, "--growth", "lba=5%"), "Use one of lab."),
+        ((*TARGET, "--node-type", "x:cpu=4,memory=4G"), "needs a price"),
+        ((*TARGET, "--node-type", "x:cpu=4,memory=4G,price=1,partitions=no"), "Use one of batch, gpu."),
+        ((*TARGET, "--model", "calibrated"), "Calibration needs"),
+        (("--budget", "nan"), "at least 0"),
+    ],
+)
+def test_invalid_plan_is_explained(fofoca: Fofoca, words: tuple[str, ...], message: str) -> None:
+    done = fofoca(*PLAN, *words)
+    assert done.code == 2
+    assert message in done.err
+
+
+def test_plan_matches_exhaustive_search_on_a_mixed_site() -> None:
+    rng, shapes = Random(1), ["cpu=8,mem=16G", "cpu=2,mem=60G", "cpu=16,mem=32G", "cpu=4,mem=16G,gres/gpu=1"]
+    rows = (f"{job}|u{job % 5}|||{BEGIN + job * 300}|||{rng.randint(600, 7000)}|120|{rng.choice(shapes)},node=1\n"
+            for job in range(80))  # fmt: skip
+    Path("dump").write_text(HEADER + "".join(rows))
+    offers = [sim.parse_offer(each) for each in (CPU, "fat:cpu=16,memory=256G,price=14", GPU.replace("60", "20"))]
+    today = sim.Scenario(sim.read_batch("dump", 1000), sim.Cluster((sim.NodeType("old", 16, "64G", 2),)))
+    plan = sim.plan_purchase(today, sim.PurchaseRequest(offers, [sim.parse_wait_target("p95_wait<20m")]))
+
+    def meets(counts: tuple[int, ...]) -> bool:
+        added = (each.node.with_count(count) for each, count in zip(offers, counts, strict=True))
+        result = sim.summarise(today.with_size(sim.Cluster((sim.NodeType("old", 16, "64G", 2), *added))).replay())
+        return result.jobs == 80 and result.p95_wait_s < 1200
+
+    fleets = sorted((9 * a + 14 * b + 20 * c, (a, b, c)) for a, b, c in product(range(12), range(8), range(1, 6)))
+    assert plan.recommendation.cost == next(cost for cost, counts in fleets if meets(counts))
+
+
+# --- Inputs that all commands share
+
+
+def test_run_uses_edited_node_counts_that_site_does_not_overwrite(fofoca: Fofoca) -> None:
+    fofoca("sim", "site", "slurm.conf")
+    Path("cluster.toml").write_text(Path("cluster.toml").read_text().replace("count = 2", "count = 6"))
+    assert "cluster-2.toml" in fofoca("sim", "site", "slurm.conf").err
+    done = fofoca("sim", "run", "dump", "--cluster", "cluster.toml", "--settings", "settings.json", "--json")
+    assert json.loads(done.out)["validation"]["partitions"]["batch"]["replayed_mean_wait_s"] == 0
+    assert "validation: partition gpu: unreliable (recorded 0 s, replayed 30 min)" in done.err
+
+
+def test_waits_count_from_the_eligible_time(fofoca: Fofoca) -> None:
+    write_dump(*[WHOLE] * 6, eligible_s=3600, wait_s=5)
+    validation = planned(fofoca, *TARGET)["validation"]
+    assert (validation["recorded_mean_wait_s"], validation["replayed_mean_wait_s"]) == (5, 0)
+
+
+def test_jobs_keep_their_gpu_model(fofoca: Fofoca) -> None:
+    cheap = "t4:cpu=16,memory=128G,gpus=2,model=T4,price=1"
+    assert planned(fofoca, "--target", "gpu:max_wait<1m", "--node-type", cheap)["recommendation"]["add"] == {"gpu": 1}
+
+
+def test_dump_of_a_period_starts_warm() -> None:
+    old = f"1|ana|||{BEGIN - 900_000}||{BEGIN - 900_000}|{900_000 + 7200}||cpu=4\n"
+    rows = (f"{job}|ana|||{BEGIN + job * 100}||{BEGIN + job * 100}|50||cpu=1\n" for job in range(2, 40))
+    Path("dump").write_text(HEADER + old + "".join(rows))
+    work = sim.read_batch("dump").workload
+    assert work.submit_s[-1] < 4000
+    assert work.run_s[work.ids.index(1)] == pytest.approx(7000, abs=100)
+
+
+def test_size_mixes_types_that_are_each_insufficient(fofoca: Fofoca) -> None:
+    write_dump(("", "cpu=8,mem=100G"), ON_GPU)
+    types = ("--node-type", "g:cpu=16,memory=64G,gpus=2,price=9", "--node-type", "c:cpu=32,memory=128G,price=6")
+    done = fofoca("sim", "size", "dump", "--target", "max_wait<1min", "--resamples", "0", *types)
+    assert "1 g + 1 c, 15 in total" in done.out
+    assert "Node type c alone cannot run 1 jobs. For example, job 7 needs 2 GPUs." in done.err
+
+
+def test_mapping_without_user_keeps_memory_and_fractional_cores(fofoca: Fofoca) -> None:
+    Path("jobs.csv").write_text("at,run,cores,gb\n" + "0,60,0.25,2\n" * 8)
+    columns = {"submit": "at", "run": "run", "processors": "cores", "cpu": "cores"}
+    keys = "".join(f'{key} = {{column = "{column}"}}\n' for key, column in columns.items())
+    Path("map.toml").write_text(keys + 'memory = {column = "gb", unit = "GiB"}\n')
+    words = ("jobs.csv", "--mapping", "map.toml", *TARGET, "--resamples", "0", "--node-type", "n:cpu=2,memory=8G")
+    assert json.loads(fofoca("sim", "size", *words, "--json").out)["nodes"] == {"n": 2}
+
+
+def test_slurm_conf_follows_slurm_syntax_and_reports_other_keys() -> None:
+    site = read_slurm_conf(
+        "NodeName=a[1-2] Gres=gpu\nNodeName=b1 State=FUTURE\nNodeName=c1\nDownNodes=c1\nSlurmdPort=6818\n"
+        "PartitionName=p PriorityTier=2000 DefaultTime=60 MaxTime=30 PreemptMode=OFF Nodes=a1,\\\na2\n"
+    )
+    assert [(each.names, each.gpus) for each in site.nodes] == [(("a1", "a2"), 1)]
+    partition = site.settings[0]
+    assert (partition["constraints"], partition["time_limit_default_s"]) == (["node in (a1, a2)"], 1800)
+    assert partition["tier"] == 0
+    assert [each.split(" (")[0] for each in site.not_taken] == ["partition p: preemptmode=OFF", "2 nodes such as b1"]
