@@ -27,6 +27,7 @@ from scheduler.model.errors import InvalidSpec
 from scheduler.model.events import Event, MemberDown, MemberFailed, MemberUp, SubmitJob
 from scheduler.model.job import JobSpec
 from scheduler.model.job_id import NODE_NUMBER_MAX
+from scheduler.model.resources import Resources
 from scheduler.model.settings import AnySetting, SettingEntry
 from scheduler.model.task import AllocationId, Result
 from scheduler.settings.store import ClusterSettings
@@ -46,6 +47,7 @@ TRACE_START_S = 10.0
 FASTER_MAX = 1_000_000
 ONE_USER = Details("user")
 POLICIES = ("easy", "fcfs", "conservative")
+HA_HOSTS_MIN = 3
 LEADERS = 3
 """The number of lowest-numbered live nodes that receive gossip: the queue leader and its successors."""
 
@@ -74,6 +76,9 @@ class ManyHomesConfig(Links):
     queue_policy: str = "easy"
     outages: tuple[Outage, ...] = ()
     """Host outages, in trace time."""
+    failover_s: float = 3.0
+    """The time until another host takes over a failed home's jobs. Clusters of fewer than three hosts have no
+    failover."""
     real_gossip: bool = False
     """Whether all nodes run real gossip, in which case `gossip_s` and `notice_s` do not affect membership."""
     cluster: tuple[Node, ...] = ()
@@ -104,10 +109,13 @@ class ManyHomes(Machines):
         self._install_settings()
         self._real_gossip = AgentGossip(self) if setting.real_gossip else None
         self._homes = [self.hosts[name] for name in homes]
+        self._used_homes = set(homes)
         self._tasks: dict[int, int] = {}
         self._waits_for: dict[int, int] = {}
         self._numbers: dict[int, int] = {}
         self.refused: set[int] = set()
+        self._failed: dict[str, Resources] = {}
+        """The capacity of each host that is down."""
 
     def _install_settings(self) -> None:
         """Write the cluster's settings to every host's disk before the agents start."""
@@ -132,7 +140,7 @@ class ManyHomes(Machines):
             down_s, up_s = (TRACE_START_S + each / self.setting.faster for each in outage[1:])
             self.kernel.at(down_s, self._fail, nodes[outage.node])
             if up_s < inf:
-                self.kernel.at(up_s, self._restart, nodes[outage.node])
+                self.kernel.at(up_s, self._repair, nodes[outage.node])
         end_s = TRACE_START_S + self.workload.submit_s[-1] / self.setting.faster
         self.kernel.run_until(end_s)
         left = 0
@@ -174,6 +182,7 @@ class ManyHomes(Machines):
             self.kernel.after(self.setting.notice_s, self._submit_one, job)
             return
         self._subscribe(home)
+        self._used_homes.add(home.name)
         details = self.setting.details(job)
         spec = self._shapes.job(work.needs[job], work.estimate_s[job] / faster, details)
         if spec is None:
@@ -214,6 +223,22 @@ class ManyHomes(Machines):
         if self._real_gossip is not None:
             self._real_gossip.lost(host)
         self._announce(host, MemberFailed(host.name))
+        self._failed.setdefault(host.name, host.capacity)
+        if len(self.hosts) >= HA_HOSTS_MIN and host.name in self._used_homes:
+            self.kernel.after(self.setting.notice_s + self.setting.failover_s, self._fail_over, host)
+
+    def _fail_over(self, host: Host) -> None:
+        """Start an agent with a failed home's name and records, but without capacity, if a majority is up."""
+        if host.name in self._failed and host.agent is None and 2 * len(self._failed) < len(self.hosts):
+            host.capacity = Resources()
+            self._restart(host)
+
+    def _repair(self, host: Host) -> None:
+        if host.name in self._failed:
+            if host.agent is not None:  # The failover agent hands the records back.
+                self.stop_agent(host)
+            host.capacity = self._failed.pop(host.name)
+        self._restart(host)
 
     def _restart(self, host: Host) -> None:
         if host.agent is not None:

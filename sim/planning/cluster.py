@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import json
 import re
-from collections import Counter
 from collections.abc import Iterable, Mapping
 from fractions import Fraction
 from pathlib import Path
@@ -30,6 +29,7 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 
 from scheduler.model.resources import Resources
+from scheduler.settings.job_policy import NODE
 from scheduler.text_encoding import describe_field_error, parse_toml
 from sim.errors import BadTrace, BadValue
 from sim.planning.live_snapshot import SNAPSHOT_BYTES_MAX, Live, parse_live
@@ -156,7 +156,7 @@ def to_cluster(live: Live) -> Cluster:
     kinds: dict[tuple[Resources, tuple[tuple[str, str], ...]], list[str]] = {}
     for node in live.nodes:
         if live.states.get(node.node) == "alive" and node.report is not None:
-            kinds.setdefault((node.report.allocatable, node.report.labels), []).append(node.node)
+            kinds.setdefault((node.report.allocatable, _shared_labels(node.report.labels)), []).append(node.node)
     if not kinds:
         raise BadValue("snapshot", "a cluster without live nodes", "At least one node must be alive.")
     return Cluster(
@@ -173,6 +173,11 @@ def to_cluster(live: Live) -> Cluster:
             for (allocatable, labels), names in kinds.items()
         )
     )
+
+
+def _shared_labels(labels: Iterable[tuple[str, str]]) -> tuple[tuple[str, str], ...]:
+    """Return a node's labels without its own name, which would make every node a separate type."""
+    return tuple(sorted(pair for pair in labels if pair[0] != NODE))
 
 
 def _node_type(entry: dict[str, object], taken: set[str]) -> NodeType:
@@ -241,26 +246,24 @@ def format_snapshot(nodes: Iterable[Mapping[str, Any]]) -> tuple[str, list[str]]
     Return the TOML text for the nodes that are alive, and the names of the other nodes. Each node's CPU and memory are
     its `allocatable` resources. Raises BadValue if no node is alive or there are too many node types.
     """
-    counts: Counter[Kind] = Counter()
-    firsts: dict[Kind, str] = {}
+    groups: dict[Kind, list[str]] = {}
     left_out: list[str] = []
     for node in nodes:
         if node["state"] != "alive":
             left_out.append(node["name"])
             continue
         allocatable = node["allocatable"]
-        kind = (allocatable["cpu_milli"], allocatable["memory_bytes"], tuple(sorted(node["labels"].items())))
-        firsts.setdefault(kind, node["name"])
-        counts[kind] += 1
-    if not 1 <= len(counts) <= TYPES_MAX:
+        kind = (allocatable["cpu_milli"], allocatable["memory_bytes"], _shared_labels(node["labels"].items()))
+        groups.setdefault(kind, []).append(node["name"])
+    if not 1 <= len(groups) <= TYPES_MAX:
         raise BadValue(
             "nodes",
-            f"a cluster with {len(counts)} types of live nodes",
+            f"a cluster with {len(groups)} types of live nodes",
             f"A cluster file must have 1 to {TYPES_MAX} node types.",
         )
     types = [
-        NodeType(name=firsts[kind], cpu=f"{kind[0]}m", memory=kind[1], count=count, labels=dict(kind[2]))
-        for kind, count in counts.items()
+        NodeType(names[0], f"{kind[0]}m", kind[1], count=len(names), labels=dict(kind[2]), names=tuple(names))
+        for kind, names in groups.items()
     ]
     return format_types(types), left_out
 

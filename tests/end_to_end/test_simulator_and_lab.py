@@ -38,6 +38,8 @@ def test_lab_history_is_replayed(lab: CommandLine, tmp_path: Path) -> None:
         assert starts == sorted(starts)
     assert report[table]["makespan_s"] == pytest.approx(report[trace]["makespan_s"], abs=0.01)
     assert report[table]["mean_turnaround_s"] >= min(RUNS_S)
+    plan = lab.ok("sim", "plan", "--budget", 0, "--node-type", "n:cpu=1,memory=1G,price=1", "--json").json
+    assert (plan["recommendation"]["add"], plan["validation"]["jobs"]) == ({}, len(ran))
 
 
 def test_what_if_predicts_effect_of_more_nodes_and_changes_nothing(lab: CommandLine) -> None:

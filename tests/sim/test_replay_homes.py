@@ -148,3 +148,11 @@ def test_agent_replay_options_are_validated_and_require_homes_option(
     trace.write_text("; MaxProcs: 2\n1 0 -1 50 1 -1 -1 1 60 -1 1 1 1 1 1 1 -1 -1\n")
     refused = CliRunner().invoke(run, [str(trace), *words])
     assert message in str(refused.exception)
+
+
+def test_jobs_of_a_failed_home_start_before_it_is_repaired() -> None:
+    work = Workload("queue")
+    for number in range(6):
+        work.append(Job(number, 0, 100, 100, 1, 1))
+    config = ManyHomesConfig(homes=1, home_first=3, outages=(Outage(2, 50, 50_000),))
+    assert all(start_s is not None and start_s < 1000 for start_s in replay_homes(work, 3, config).starts_s)

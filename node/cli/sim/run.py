@@ -204,8 +204,8 @@ def _batch(
         agent_options: dict[str, Any] = {"real_gossip": True} if gossip == "real" else {"gossip_s": _gossip_s(gossip)}
         agent_options |= cluster_options(scenario)
         play = _through_agents(source, outages, homes=homes, loss=loss, seed=seed, faster=faster, **agent_options)
-        if outages:
-            queue_findings.assume("the agents are not highly available, so jobs wait while their home node is down")
+        if outages and len(scenario.hosts) < 3:
+            queue_findings.assume("fewer than three hosts have no failover, so jobs wait while their home node is down")
     findings = [source.bad, *failure_findings, queue_findings]
     schedules: list[Schedule] = []
     for policy in policies:

@@ -19,7 +19,7 @@ from sim.planning.cluster import format_snapshot, read_cluster
 
 def node(name: str, cpu_milli: int = 1500, state: str = "alive", **labels: str) -> dict[str, Any]:
     amounts = {"cpu_milli": cpu_milli, "memory_bytes": 3 << 30}
-    return {"name": name, "state": state, "allocatable": amounts, "labels": labels}
+    return {"name": name, "state": state, "allocatable": amounts, "labels": {"node": name, **labels}}
 
 
 RACK = 'a "quoted" rack'
