@@ -13,6 +13,7 @@ from sim.results.measures import format_wait
 from sim.results.report import Part, page
 
 MONTH_S = 365.25 * 86_400 / 12
+SAFE_SHARE = 0.8
 NOTABLE_SHARE = 0.05
 CAUSE_LABELS = {
     CPU: "too few free cores",
@@ -110,7 +111,9 @@ def _uncertainty(plan: PurchasePlan) -> list[str]:
         lines.append(f"The accuracy on past jobs is {plan.validation.verdict}. {plan.validation.describe()}")
     met, tried = plan.variations
     if tried and plan.meets_targets:
-        lines.append(f"The targets are also met in {met} of {tried} random mixes of the history's busy and quiet days.")
+        lines.append(f"The targets are met in {met} of {tried} random mixes of the history's busy and quiet days.")
+        if met < SAFE_SHARE * tried:
+            lines[-1] += " The margin is small, so a busier period than the history can miss them."
     if plan.recommendation.add and not plan.exhaustive:
         lines.append("The search stopped at its limit of replays, so a slightly better purchase may exist.")
     return [*lines, *plan.warnings]

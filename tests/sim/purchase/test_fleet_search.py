@@ -23,10 +23,10 @@ def test_cheapest_fleet_matches_exhaustive_search(seed: int) -> None:
         return Score(0, lack, lack, not lack)
 
     search = FleetSearch(costs, lambda fleets: list(map(score, fleets)), 400, [seed % 2 * each for each in costs])
-    found = search.cheapest((1, 1, 1))
-    assert found is not None
+    cheapest = search.cheapest((1, 1, 1))
+    assert cheapest is not None
     assert search.exhaustive
-    assert search.cost(found) == min(search.cost(each) for each in product(range(16), repeat=3) if score(each).met)
+    assert search.cost(cheapest) == min(search.cost(each) for each in product(range(16), repeat=3) if score(each).met)
 
 
 def test_search_gives_up_when_nodes_do_not_help() -> None:
