@@ -23,8 +23,9 @@ OWNER = click.option("--owner", metavar="USER", help="Act on this user's files (
 @click.command()
 @click.argument("job", type=JOB_TASKS, metavar="ID[.TASKS]")
 @click.argument("directory", default=".", type=click.Path(file_okay=False))
+@click.option("--json", "as_json", is_flag=True, help="Print the paths as a JSON list.")
 @connect.connection_options
-def download(job: JobTasks, directory: str) -> None:
+def download(job: JobTasks, directory: str, as_json: bool) -> None:
     """Download a job's artifacts into DIRECTORY, by default the current one, and print their paths.
 
     Each task of an array or a multi-node job gets a subdirectory that is named after its index. Existing files with the
@@ -34,8 +35,11 @@ def download(job: JobTasks, directory: str) -> None:
     counts = agents.get(job.path, count=0).json()["counts"]
     with transfer_progress("downloading") as progress:
         paths = transfers.download(agents, selection, directory, progress)
-    for path in paths:
-        print(printable(str(path)))
+    if as_json:
+        output.print_json([str(path) for path in paths])
+    else:
+        for path in paths:
+            print(printable(str(path)))
     others = ", ".join(f"{count} {state}" for state, count in counts.items() if count and state != "succeeded")
     if others and not job.tasks:
         output.print_warnings({"warnings": [f"the artifacts may be incomplete, because of these tasks: {others}"]})

@@ -11,7 +11,7 @@ import os
 import shutil
 import time
 from collections import Counter
-from collections.abc import AsyncIterable, Callable
+from collections.abc import AsyncIterable, AsyncIterator, Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
@@ -19,7 +19,7 @@ from urllib.parse import quote, unquote
 
 import trio
 
-from fofoca.archives import DIGEST_PREFIX
+from fofoca.archives import CHUNK_BYTES, DIGEST_PREFIX
 from node.base.errors import DiskFull, InvalidValue, TooLarge
 from node.base.host.durable_file import sync_directory
 from scheduler.model.formatting import format_size
@@ -110,7 +110,7 @@ class FileStore:
         temporary, checksum, size_bytes = self._incoming / os.urandom(12).hex(), hashlib.sha256(), 0
         try:
             with temporary.open("xb") as file:
-                async for chunk in chunks:
+                async for chunk in _joined(chunks):
                     size_bytes += len(chunk)
                     self._charged[owner] += len(chunk)
                     self._check_quota(owner)
@@ -143,6 +143,18 @@ class FileStore:
             self._sizes.setdefault(owner, {})[digest] = size_bytes
             self._charged[owner] += max(size_bytes, BLOCK_BYTES)
             self.in_use.set()
+
+
+async def _joined(chunks: AsyncIterable[bytes]) -> AsyncIterator[bytes]:
+    """Join the small reads of a socket, because each write costs a switch to a thread."""
+    buffer = bytearray()
+    async for chunk in chunks:
+        buffer += chunk
+        if len(buffer) >= CHUNK_BYTES:
+            yield bytes(buffer)
+            buffer.clear()
+    if buffer:
+        yield bytes(buffer)
 
 
 def _append(file: BinaryIO, add_to_checksum: Callable[[bytes], None], chunk: bytes) -> None:

@@ -104,7 +104,7 @@ def test_help_is_short_and_help_all_has_the_other_options(fofoca, command):
 
 WITHOUT_JSON = """
 run logs exec cp top history lab.exec lab.console lab.log lab.demo image.export completion version
-cancel hold release requeue freeze thaw schedule.pause schedule.resume schedule.run schedule.rm
+files.rm cancel hold release requeue freeze thaw schedule.pause schedule.resume schedule.run schedule.rm
 service.rm site.rm site.sleep site.wake image.rm cordon uncordon drain reserve
 settings.set settings.load settings.remove registry.allow registry.login registry.rm token.create token.revoke
 keys.create keys.add keys.use keys.remove agent app.check node.restore node.repair node.shutdown slurm.install
