@@ -238,7 +238,26 @@ class Agents:
     def _send(
         self, method: str, path: str, body: Any, read_timeout_s: float, headers: dict[str, str]
     ) -> tuple[Connection, Response, str]:
-        sock, address = self._open()
+        """Send a request. If the agent is still starting, try the following addresses before reporting that."""
+        sock, address = self._open(self.addresses)
+        while True:
+            connection, response, label = self._send_to(sock, address, (method, path, body), read_timeout_s, headers)
+            if "fofoca-starting" not in response.fields or not (body is None or isinstance(body, bytes)):
+                return connection, response, label
+            try:
+                sock, address = self._open(self.addresses[len(self.addresses) - self.addresses[::-1].index(address) :])
+            except NoAgent:
+                return connection, response, label
+            connection.close()
+
+    def _send_to(
+        self,
+        sock: socket.socket,
+        address: AgentAddress,
+        request: tuple[str, str, Any],
+        read_timeout_s: float,
+        headers: dict[str, str],
+    ) -> tuple[Connection, Response, str]:
         sock.settimeout(read_timeout_s)
         connection = Connection(sock)
         headers = {**headers, **self.authorization}
@@ -246,7 +265,7 @@ class Agents:
             host = f"[{address.host}]" if ":" in address.host else address.host
             headers = {"Host": f"{host}:{address.port}", **headers}
         try:
-            connection.request(method, path, body, headers)
+            connection.request(*request, headers)
             return connection, connection.read_response(), address.label
         except TimeoutError as error:
             connection.close()
@@ -258,9 +277,9 @@ class Agents:
             connection.close()
             raise
 
-    def _open(self) -> tuple[socket.socket, AgentAddress]:
+    def _open(self, addresses: Iterable[AgentAddress]) -> tuple[socket.socket, AgentAddress]:
         failure: OSError | None = None
-        for address in self.addresses:
+        for address in addresses:
             try:
                 return _connect(address, self._ca_file), address
             except OSError as error:

@@ -2,7 +2,8 @@
 
 The start-up order is: data directory, ledger (whose lock excludes a second agent), container runtime, gossip, node
 number, scheduler state from the ledger, running containers, and finally the API. The API starts last so that every
-response comes from a fully initialized node.
+response comes from a fully initialized node. While the managed etcd has no quorum, node/agent/etcd_wait.py responds
+instead.
 
 On SIGTERM or SIGINT the agent stops the API, announces its departure by gossip, and closes the ledger. Containers keep
 running. A signal during start-up, or a second signal, stops the agent immediately. That is safe because the ledger's
@@ -27,12 +28,14 @@ import trio
 from node.agent import api_setup
 from node.agent.assembly import Assembly
 from node.agent.data_directory import DataDirectory
+from node.agent.etcd_wait import EtcdWait
 from node.agent.failover import FailoverManager
 from node.agent.garbage_collection import collect_garbage_periodically, tune_garbage_collector, use_single_malloc_arena
 from node.agent.home_identity import HomeIdentity, NodeNumber, check_name, previous_name_in_use
 from node.agent.network import join_cluster
 from node.agent.parts import BaseParts, SchedulerParts
 from node.agent.systemd import ServiceManager
+from node.api.framework.auth import Authenticator
 from node.api.framework.rpc import serve_calls
 from node.api.framework.server import serve
 from node.base import logs
@@ -45,6 +48,7 @@ from node.base.host.process_tree import child_pids, reap
 from node.containers.network.bridges import NetworkError
 from node.containers.runtime.errors import ContainerError
 from node.driver.driver import SchedulerDriver
+from node.driver.home_registry import HomeRegistry
 from node.driver.members import Members
 from node.ledger.factory import ConfiguredLocator, RecordOwner, open_ledger
 from node.ledger.home_record import HomeRecord, RecordLocator
@@ -236,6 +240,8 @@ class Agent:
         self._directory.prepare()
         if self._managed_etcd is not None:
             await trio.to_thread.run_sync(self._managed_etcd.start)
+            if not await self._wait_for_etcd(self._managed_etcd):
+                return
         reserve = SpaceReserve(self._directory.ledger_spare)
         owner = RecordOwner(cluster=self._config.cluster.name, home=self._name, node=self._name)
         used = self._directory.was_used
@@ -252,6 +258,21 @@ class Agent:
                     nursery.cancel_scope.cancel()
         if not self.retained_name:
             log.info("agent stopped; containers keep running")
+
+    async def _wait_for_etcd(self, local: LocalMember) -> bool:
+        """Wait until the managed etcd has a quorum, if the ledger is there. Return False if a signal arrives first."""
+        if self._location is not local.place or local.place.etcd is None:
+            return True
+        gossip = GossipService(self._assembly.gossip_settings())
+        homes, authenticator = HomeRegistry(self._directory.homes), Authenticator(gossip.key_ring)
+        wait = EtcdWait(local, gossip, homes, authenticator, self._manager.notify)
+        with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals, trio.CancelScope() as interrupted:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._handle_signals, signals, interrupted)
+                nursery.start_soon(self._manager.keep_alive)
+                await wait.run(api_setup.listening(self._config, self._assembly.containers, self._assembly.tls))
+                nursery.cancel_scope.cancel()
+        return not interrupted.cancel_called
 
     async def run_failover(self) -> None:
         """Manage a failed home node's jobs on another node until the home node returns.

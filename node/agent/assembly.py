@@ -130,7 +130,7 @@ class Assembly:
         runtime = await self.containers.runtime(policy, devices.instances)
         network = await open_configured(self._config, runtime, self._directory.root)
         inventory = self.containers.inventory(runtime, devices.instances)
-        gossip = GossipService(self._gossip_settings())
+        gossip = GossipService(self.gossip_settings())
         peers = Peers(self._name, body_cipher(self._name, gossip.key_ring))
         members = Members(self._name, gossip, peers, self.api_address, HomeRegistry(self._directory.homes))
         events = await self._events(peers, members)
@@ -170,7 +170,7 @@ class Assembly:
             grants=self._grants(gossip.key_ring, volumes),
             new_work=self._new_work_check(record, reserve),
             backups=self._backups(record),
-            protection=HighAvailability(local_etcd, gossip, peers) if local_etcd is not None else None,
+            protection=HighAvailability(local_etcd, gossip, peers, events.local.emit) if local_etcd else None,
         )
 
     async def _events(self, peers: Peers, members: Members) -> ClusterEvents:
@@ -185,7 +185,7 @@ class Assembly:
         backups = LedgerBackups(record.copy, self._directory.ledger_copy, self._name, self._config.cluster.name)
         return lambda: None if record.in_etcd else backups
 
-    def _gossip_settings(self) -> GossipSettings:
+    def gossip_settings(self) -> GossipSettings:
         settings = self._config.gossip
         return GossipSettings(
             name=self._name,

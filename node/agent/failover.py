@@ -8,22 +8,22 @@ tasks.
 To the rest of the cluster, the home node has simply restarted at another address. Attempts, results and queue positions
 are therefore handled as after any restart.
 
-etcd's lock decides which node gets the ledger. Nodes try one after another only to avoid useless attempts. When the
-home node returns, it requests its ledger, and the failover agent stops.
+When the home node returns, it requests its ledger, and the failover agent stops.
 
-This module decides when a failover agent runs, and with which configuration. The caller supplies the function that runs
-it.
+cluster/replication/failover.py decides when a failover agent runs. This module supplies its input and the agent's
+configuration. The caller supplies the function that runs the agent.
 """
 
 from __future__ import annotations
 
-import hashlib
+import random
 import socket
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 
 import trio
 
+from cluster.replication.failover import FailoverPlanner
 from node.base import logs
 from node.base.config.addresses import join_address
 from node.base.config.agent import AgentConfig
@@ -32,12 +32,14 @@ from node.base.config.limits import LimitsSection
 from node.base.config.sections import NetworkSection, ResourcesSection
 from node.base.errors import NodeError, first_leaf
 from node.ledger.home_record import RecordLocator
-from node.ledger.protocol import LedgerElsewhere, LedgerLocked
+from node.ledger.protocol import LedgerElsewhere, LedgerError, LedgerLocked
+from node.ledger.unowned import UnownedLedgers
+from scheduler.model.errors import SchedulerError
 from scheduler.placement.requirements import FAILOVER_LABEL
 
 POLL_INTERVAL_S = 1.0
-STAGGER_S = 3.0
-FAILED = "failed"
+SEARCH_INTERVAL_S = 5.0
+"""The average interval between two searches for unowned ledgers in the whole cluster."""
 
 Members = Callable[[], Sequence[Mapping[str, object]]]
 
@@ -61,44 +63,46 @@ class FailoverManager:
         self._gossip_address = gossip_address
         self._run_agent = run_agent
         self._location = location
-        self._failed_since_s: dict[str, float] = {}
-        self._taken_over: set[str] = set()
-        self._not_replicated: set[str] = set()
-        """Failed home nodes whose ledger exists only on their own host."""
+        self._planner = FailoverPlanner(config.node_name, config.ledger.failover_after_s)
+        self._unowned: set[str] = set()
 
     async def run(self) -> None:
         """Take over failed home nodes whenever ledgers are stored in etcd, until cancelled."""
         if not self._config.ledger.stand_in:
             return
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._search_ledgers)
             while True:
                 await self._location.wait_for_move(None)
                 for home in self.due_homes(trio.current_time()):
-                    self._taken_over.add(home)
+                    self._planner.on_started(home)
                     nursery.start_soon(self._take_over, home)
                 await trio.sleep(POLL_INTERVAL_S)
 
     def due_homes(self, now_s: float) -> list[str]:
         """Return the home nodes that have been failed for long enough that this node should try to take over."""
-        states = {str(member["name"]): member["state"] for member in self._members()}
-        failed = {name for name, state in states.items() if state == FAILED and name != self._node_name}
-        self._not_replicated &= failed
-        self._failed_since_s = {name: self._failed_since_s.get(name, now_s) for name in failed - self._not_replicated}
-        alive = [
-            self._node_name,
-            *(name for name, state in states.items() if state == "alive" and name != self._node_name),
-        ]
-        return [
-            name
-            for name, since_s in sorted(self._failed_since_s.items())
-            if name not in self._taken_over
-            and now_s
-            >= since_s
-            + self._config.ledger.failover_after_s
-            + STAGGER_S * _takeover_position(name, self._node_name, alive)
-        ]
+        return self._planner.due_homes(now_s, self._states(), self._unowned)
+
+    def _states(self) -> dict[str, str]:
+        return {str(member["name"]): str(member["state"]) for member in self._members()}
+
+    async def _search_ledgers(self) -> None:
+        """Search etcd for ledgers that gossip cannot report, until cancelled."""
+        ledgers, is_urgent = UnownedLedgers(self._config, self._location), False
+        while True:
+            await self._location.wait_for_move(None)
+            interval_s = SEARCH_INTERVAL_S * (1 if is_urgent else len(self._states()))
+            await trio.sleep(random.uniform(0.5, 1.0) * interval_s)
+            if self._location.etcd is None:
+                continue
+            try:
+                self._unowned, is_urgent = await ledgers.search(self._states().keys())
+                is_urgent = is_urgent or bool(self._unowned)
+            except (LedgerError, SchedulerError) as error:
+                log.info("cannot search etcd for ledgers without an owner", why=str(error))
 
     async def _take_over(self, home: str) -> None:
+        is_replicated = True
         try:
             config = failover_config(self._config, home, self._gossip_address())
             log.info("taking over for a failed home node", home=home)
@@ -106,17 +110,11 @@ class FailoverManager:
             log.info("failover finished: the home node has returned or was removed", home=home)
         except Exception as error:  # noqa: BLE001 (a failed failover agent must not stop this node)
             leaf = first_leaf(error)
-            if isinstance(leaf, LedgerElsewhere):
-                self._not_replicated.add(home)
+            is_replicated = not isinstance(leaf, LedgerElsewhere)
             _log_failure(home, leaf)
         finally:
-            self._taken_over.discard(home)
-            self._failed_since_s.pop(home, None)
-
-
-def _takeover_position(home: str, node_name: str, alive: Sequence[str]) -> int:
-    """Return how many live nodes try to take over `home` before this node. The order differs for each home node."""
-    return sorted(alive, key=lambda name: hashlib.blake2b(f"{home} {name}".encode()).digest()).index(node_name)
+            self._unowned.discard(home)
+            self._planner.on_finished(home, is_replicated=is_replicated)
 
 
 def failover_config(config: AgentConfig, home: str, gossip_address: tuple[str, int]) -> AgentConfig:

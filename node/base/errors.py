@@ -186,6 +186,10 @@ class LedgerUnreachable(NodeError):
     """This node cannot reach its ledger. Nothing was changed, unless the message states otherwise."""
 
 
+class Starting(NodeError):
+    """This node cannot serve requests yet. Nothing was changed."""
+
+
 class DiskFull(NodeError):
     """This node's disk is full. Nothing was changed, unless the message states otherwise."""
 

@@ -85,6 +85,10 @@ class HomeRegistry:
         """Return the node numbers that nodes other than `me` have or had, the least recently seen first."""
         return [each.number for each in sorted(self._homes.values(), key=lambda each: each.unix_s) if each.name != me]
 
+    def names(self) -> list[str]:
+        """Return the names of the home nodes, the most recently seen first."""
+        return [each.name for each in sorted(self._homes.values(), key=lambda each: -each.unix_s)]
+
     def holder(self, number: int, except_timeline: str = "-") -> str:
         """Return a home node that has issued job IDs with the node number `number`, or "".
 

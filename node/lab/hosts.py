@@ -67,9 +67,9 @@ def _runtime(plan: LabPlan, isolated: bool) -> str:
 
 def has_etcd() -> bool:
     """Return whether the agents will find etcd on this machine."""
-    from node.ledger.managed_etcd.etcd_process import EtcdProcess
+    from node.ledger.managed_etcd.etcd_program import find_program
 
-    return EtcdProcess.program() is not None
+    return find_program() is not None
 
 
 def can_isolate() -> bool:

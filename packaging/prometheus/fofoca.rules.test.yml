@@ -10,6 +10,7 @@ tests:
       - {series: 'fofoca_members{state="failed", instance="n1"}', values: "0x60"}
       - {series: 'fofoca_protected{instance="n1"}', values: "1x60"}
       - {series: 'fofoca_hosts_that_may_be_lost{instance="n1"}', values: "1x60"}
+      - {series: 'fofoca_etcd_member_broken{instance="n1", member="n2"}', values: "0x60"}
       - {series: 'fofoca_node_unfit{instance="n1"}', values: "0x60"}
       - {series: 'fofoca_queue_leader{instance="n1"}', values: "1x60"}
       - {series: 'fofoca_queue_leader{instance="n2"}', values: "0x60"}
@@ -27,6 +28,7 @@ tests:
     alert_rule_test:
       - {eval_time: 60m, alertname: FofocaNodeLost, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaNoHostToLose, exp_alerts: []}
+      - {eval_time: 60m, alertname: FofocaEtcdMemberBroken, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaAgentDown, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaNodeUnfit, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaClusterSplit, exp_alerts: []}
@@ -45,6 +47,7 @@ tests:
       - {series: 'fofoca_members{state="failed", instance="n1"}', values: "1x60"}
       - {series: 'fofoca_protected{instance="n1"}', values: "1x60"}
       - {series: 'fofoca_hosts_that_may_be_lost{instance="n1"}', values: "0x60"}
+      - {series: 'fofoca_etcd_member_broken{instance="n1", member="n2"}', values: "1x60"}
       - {series: 'fofoca_node_unfit{instance="n1"}', values: "1x60"}
       - {series: 'fofoca_queue_leader{instance="n1"}', values: "1x60"}
       - {series: 'fofoca_queue_leader{instance="n2"}', values: "1x60"}
@@ -68,6 +71,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="FofocaAgentDown"}', value: 1}
           - {labels: '{alertname="FofocaClusterSplit"}', value: 1}
+          - {labels: '{alertname="FofocaEtcdMemberBroken"}', value: 1}
           - {labels: '{alertname="FofocaLedgerSlow"}', value: 1}
           - {labels: '{alertname="FofocaMemoryPressure"}', value: 1}
           - {labels: '{alertname="FofocaNodeLost"}', value: 1}

@@ -18,6 +18,13 @@ groups:
         annotations:
           summary: "The ledger has too few healthy replicas to tolerate another host failure. If one more host fails, jobs may stall or be lost."
           runbook: docs/operations/troubleshooting.md#fofocanohosttolose
+      - alert: FofocaEtcdMemberBroken
+        expr: max by (member) (fofoca_etcd_member_broken) == 1
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The etcd member on {{ $labels.member }} cannot run, and has not been rebuilt or replaced. Run `fofoca cluster` to see the reason."
+          runbook: docs/operations/troubleshooting.md#fofocaetcdmemberbroken
       - alert: FofocaAgentDown
         expr: up{job="fofoca"} == 0
         for: 2m

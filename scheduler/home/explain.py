@@ -291,7 +291,11 @@ def _describe_placement(job: Job, view: ClusterView, describe_unavailable: Calla
         return "all tasks have finished"
     unavailable = [f"{node} {reason}" for node in nodes if (reason := describe_unavailable(node))]
     requested = sorted({job.tasks[index].node for index in live if phase_of(job.tasks[index]) is Phase.REQUESTED})
-    silent = [f"{node} has not responded yet{_fault_suffix(view, node)}" for node in requested if view.alive(node)]
+    silent = [
+        f"{node} has not responded yet{_fault_suffix(view, node)}"
+        for node in requested
+        if view.alive(node) and not describe_unavailable(node)
+    ]
     return "; ".join([f"all tasks are placed on {', '.join(nodes)}{_describe_frozen(job)}", *unavailable, *silent])
 
 

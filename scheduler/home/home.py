@@ -435,6 +435,12 @@ class Home(Component):
         Return "" if it is available.
         """
         status = UNAVAILABLE_REASONS.get(self._view.membership(node))
+        if job.spec.on_lost is OnLost.SINGLE and (expiry_s := self._lease_expiry_s(job, node)) is not None:
+            wait = f" in {max(0.0, expiry_s - now):.0f} s" if now < inf else ""
+            return (
+                f"{status or 'has lost the task'}; the next attempt starts when the previous attempt's lease expires"
+                f"{wait} (--on-lost single)"
+            )
         if status is None:
             return ""
         due_s = self._timers.due_s(("node_grace", node))
@@ -442,6 +448,12 @@ class Home(Component):
             return status
         consequence = "will be marked as lost" if job.spec.on_lost is OnLost.FAIL else "will be rescheduled"
         return f"{status}; its tasks {consequence}{f' in {max(0.0, due_s - now):.0f} s' if now < inf else ''}"
+
+    def _lease_expiry_s(self, job: Job, node: str) -> float | None:
+        """Return the time when the last revoked lease of a job's attempts on `node` expires, or None."""
+        records = ((index, job.tasks[index]) for index in job.live)
+        ids = (AllocationId(job.id, index, record.attempt) for index, record in records if record.node == node)
+        return max(filter(None, (self._timers.due_s(("lease_expiry", id_)) for id_ in ids)), default=None)
 
     def on_lease_expired(self, fx: Effects, id_: AllocationId) -> None:
         """Retry a task from a failed node, or mark it as lost, now that its lease has expired.

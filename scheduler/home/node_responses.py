@@ -19,6 +19,7 @@ from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.home.task_ranges import HomeRanges
 from scheduler.model.condition import NO_CONDITION, Condition
 from scheduler.model.messages import (
+    ANSWERED_BEFORE,
     MAY_HAVE_RUN,
     NODE_RESTARTED,
     OLDER_LEADER,
@@ -185,6 +186,8 @@ class NodeResponses(HomeComponent):
 
 
 def _describe_refusal(node: str, response: Refused) -> str:
+    if response.cause == ANSWERED_BEFORE:
+        return f"{node} no longer has this attempt"
     has_amounts = (response.need or response.free) and response.cause != OLDER_LEADER
     amounts = f": requested {response.need}, free {response.free}" if has_amounts else ""
     return f"{node} refused: {response.cause}{amounts}"

@@ -11,13 +11,15 @@ import pytest
 import trio
 
 from cluster import Member, Status
+from cluster.replication.model import EtcdMembership, Fault, HaNodeStatus, LedgerLocation
 from node.base.config.agent import from_tables
 from node.ledger.etcd.client import EtcdClient, EtcdError, put, transact
-from node.ledger.managed_etcd import etcd_process
+from node.ledger.etcd.homes import list_homes
+from node.ledger.managed_etcd import etcd_program, member_calls
 from node.ledger.managed_etcd.certificates import write_certificates
-from node.ledger.managed_etcd.etcd_process import EtcdMembership, EtcdProcess
-from node.ledger.managed_etcd.ha_status import HaNodeStatus, HaStatusTable
-from node.ledger.managed_etcd.ledger_location import LedgerLocation, ManagedLocator
+from node.ledger.managed_etcd.etcd_process import EtcdProcess
+from node.ledger.managed_etcd.ha_status import HaStatusTable
+from node.ledger.managed_etcd.ledger_location import ManagedLocator
 from node.ledger.managed_etcd.local_member import LocalMember
 from node.ledger.managed_etcd.membership_manager import MembershipManager
 
@@ -53,8 +55,8 @@ def free_port_pair() -> int:
 
 @pytest.fixture
 def member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[EtcdProcess]:
-    small = [word if "quota" not in word else "--quota-backend-bytes=16777216" for word in etcd_process.OPTIONS]
-    monkeypatch.setattr(etcd_process, "OPTIONS", small)
+    small = [word if "quota" not in word else "--quota-backend-bytes=16777216" for word in etcd_program.OPTIONS]
+    monkeypatch.setattr(etcd_program, "OPTIONS", small)
     write_certificates(tmp_path, [b"k" * 32], HOST)
     process = EtcdProcess(tmp_path, "n1", HOST, HOST, free_port_pair())
     process.join(EtcdMembership("e1", 1, {"n1": process.peer_url}))
@@ -76,15 +78,37 @@ async def test_full_etcd_is_compacted_and_accepts_writes_again(member: EtcdProce
     with pytest.raises(EtcdError, match="space"):
         await fill(etcd)
     statuses = HaStatusTable(OneNode())
-    statuses.publish(HaNodeStatus(location.now, member_of="e1", port=1))
+    statuses.publish(HaNodeStatus(location.now, member_of="e1", port=int(member.client_url.rpartition(":")[2])))
 
     async def begin(host: str, membership: EtcdMembership) -> None:
         raise AssertionError("there is no other host")
 
-    manager = MembershipManager(location, statuses, begin, lambda host: member.peer_url, 60.0)
-    await manager.reconcile(etcd, await etcd.call("/v3/maintenance/status", {}))
+    manager = MembershipManager(location, statuses, begin, lambda notices: None, 60.0)
+    await manager.reconcile(etcd, await member_calls.probe(location, member.client_url))
     assert (await transact(etcd, [], [put(b"row", b"x" * (1 << 20))]))[0]
     await etcd.close()
+
+
+async def test_homes_are_listed_and_a_damaged_log_is_diagnosed(member: EtcdProcess, tmp_path: Path) -> None:
+    location = ManagedLocator(tmp_path)
+    await location.adopt(LedgerLocation().successor("e1", {"n1": member.client_url}))
+    await location.wait_until_serving(member.client_url)
+    etcd, names = location.client(), ["n1", "n1-a", "n10", "n2"]
+    await transact(etcd, [], [put(f"/f/main/homes/{name}/{key}".encode(), b"") for name in names for key in "ab"])
+    await transact(etcd, [], [put(b"/f/main2/homes/other/a", b"")])
+    assert sorted(await list_homes(etcd, "/f", "main")) == names
+    assert sorted(await list_homes(etcd, "/f", "main", skip=["n1", "n2", "n3"])) == ["n1-a", "n10"]
+    await etcd.close()
+    assert not member.has_moved()
+    member.stop()
+    with next(tmp_path.glob("data/member/wal/*.wal")).open("r+b") as file:
+        file.seek(16)
+        file.write(b"\xff" * 200)
+    member.ensure_running()
+    with trio.fail_after(120):
+        while (exited := member.take_exit()) is None:
+            await trio.sleep(0.05)
+    assert exited[0] is Fault.DAMAGED
 
 
 @pytest.mark.parametrize("content", [b"{damaged", None])

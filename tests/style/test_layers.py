@@ -24,7 +24,7 @@ ONLY_HERE_SIM = "node/cli/"
 ORDER = {
     "scheduler": """model < core < overcommit < placement < settings < queue | home | executor < sites < services
         < schedules < .""",
-    "cluster": ".",
+    "cluster": ". < replication",
     "sim": ". < gossip < replay < traces < results < faults < agents < planning < purchase",
     "node": """base < peers < ledger | containers < driver < backup | gateway < api < agent < lab < command_support
         < slurm < cli""",

@@ -33,6 +33,8 @@ class ClusterDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `moving`: the home nodes whose records are being migrated.
     - `own_etcd`: the home nodes whose records are in an external etcd from their configuration.
     - `away`: the hosts that have failed or whose agent is stopped.
+    - `joining`: the hosts that are becoming etcd members, while there are fewer than three.
+    - `ineligible`: the reasons why reachable hosts cannot become etcd members.
     """
 
     name: str
@@ -44,6 +46,8 @@ class ClusterDocument(msgspec.Struct, frozen=True, kw_only=True):
     moving: tuple[str, ...]
     own_etcd: tuple[str, ...]
     away: tuple[str, ...]
+    joining: tuple[str, ...]
+    ineligible: dict[str, str]
 
 
 @route("GET /v1/cluster")

@@ -96,6 +96,9 @@ class NodeCollector:
         help_text = "Number of additional hosts that can fail without losing a job."
         yield _gauge("hosts_that_may_be_lost", help_text, status.hosts_that_may_be_lost)
         yield _gauge("protected", "Whether the cluster is configured to be highly available.", int(status.protected))
+        broken = {self._services.node: 0} | {member.node: int(bool(member.problem)) for member in status.members}
+        help_text = "Whether a host is reachable, but its member of the managed etcd cannot run."
+        yield _labelled_gauge("member", "etcd_member_broken", help_text, broken)
 
     def _queue(self) -> Iterator[Metric]:
         """Yield the queue metrics. Nodes other than the queue leader report only `queue_leader`."""

@@ -18,6 +18,7 @@ from node.api.framework.routes import ResponseType, route
 from node.api.framework.services import Services
 from node.api.schema.documents import MemberDocument, NodeDocument, NodeOrderDocument, VersionDocument
 from node.base.errors import Conflict, InvalidValue, NotFound, shorten
+from scheduler import Scheduler
 from scheduler.home.history import TASKS_PER_PAGE_MAX, EndedPage
 from scheduler.job_list import JobFilter
 from scheduler.model.events import Drain, SetAccepting
@@ -76,7 +77,7 @@ async def show(context: RequestContext) -> NodeDocument:
 async def remove(context: RequestContext) -> Any:
     """Remove a node whose host is permanently gone. All nodes drop it within ten minutes.
 
-    The request is rejected while the host responds, or while a failover node has unfinished jobs of it.
+    The request is rejected while the host responds, or while its ledger in etcd has unfinished jobs.
     """
     name, services = context.path("name"), context.services
     state = node_documents.state_of(services, name)
@@ -89,6 +90,13 @@ async def remove(context: RequestContext) -> Any:
         raise Conflict(
             f"Cannot remove {name}: it is {state}, and its containers may still be running. "
             "Run `fofoca node shutdown --for-good` on that host."
+        )
+    recorded = await services.recorded.jobs_of(name) if services.recorded else None
+    if recorded is not None and (ids := _unfinished_jobs(recorded.machine)):
+        raise Conflict(
+            f"Cannot remove {name}: it has unfinished jobs, such as {ids}. "
+            "Wait until another node has taken them over, "
+            "and then let them finish or cancel them."
         )
     services.remove_member(name)
     return MemberDocument(name=name, state=node_documents.state_of(services, name))
@@ -104,12 +112,17 @@ def require_no_volumes(services: Services, name: str) -> None:
         )
 
 
+def _unfinished_jobs(machine: Scheduler) -> str:
+    """Return the IDs of the first few unfinished jobs, separated by commas."""
+    unfinished = JobFilter(states=frozenset(state for state in State if not state.final), limit=NAMED_MAX)
+    return ", ".join(str(job.id) for job in machine.jobs(unfinished))
+
+
 async def _stop_failover(services: Services) -> MemberDocument:
     """Make this failover agent leave the cluster. Fails if it is not a failover agent or still has unfinished jobs."""
     if services.stop_failover is None:
         raise Conflict(f"Cannot remove {services.node}: it has rejoined the cluster.")
-    unfinished = JobFilter(states=frozenset(state for state in State if not state.final), limit=NAMED_MAX)
-    if ids := ", ".join(str(job.id) for job in services.jobs.machine.jobs(unfinished)):
+    if ids := _unfinished_jobs(services.jobs.machine):
         raise Conflict(
             f"Cannot remove {services.node}: a failover node is still managing its jobs, such as {ids}. Wait for them "
             "to finish, cancel them, or move service instances to other home nodes with `fofoca service restart`."

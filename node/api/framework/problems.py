@@ -30,6 +30,7 @@ from node.base.errors import (
     NotPermitted,
     PeerRefused,
     PeerUnreachable,
+    Starting,
     TooLarge,
     UnknownImage,
     UserSuspended,
@@ -89,6 +90,7 @@ _PROBLEM_TYPES: list[tuple[type[Exception], int, str, str]] = [
     (PeerUnreachable, 503, "node-unreachable", "Node unreachable"),
     (Busy, 503, "busy", "Node overloaded"),
     (LedgerUnreachable, 503, "ledger-away", "Ledger unavailable"),
+    (Starting, 503, "starting", "Node starting"),
     (DiskFull, 507, "disk-full", "Disk full"),
     (ImageInUse, 409, "image-in-use", "Image in use"),
     (FetchInterrupted, 503, "node-unreachable", "Node unreachable"),
@@ -165,6 +167,8 @@ def _members(error: Exception) -> dict[str, Any]:
 def _add_headers(error: Exception, response: Response) -> None:
     if isinstance(error, BadToken):
         response.headers["www-authenticate"] = 'Bearer realm="fofoca"'
+    elif isinstance(error, Starting):
+        response.headers.update({"retry-after": "1", "fofoca-starting": "1"})
     elif isinstance(error, Busy | LedgerUnreachable | Overloaded | PeerUnreachable):
         response.headers["retry-after"] = "1"
     elif isinstance(error, MethodNotAllowed):

@@ -64,13 +64,19 @@ def check(as_json: bool, everything: bool, config: Path | None) -> None:
 @click.option(
     "--for-good", is_flag=True, help="Also remove everything that the node created outside its data directory."
 )
-def shutdown(config: Path | None, for_good: bool) -> None:
+@click.option("--force", is_flag=True, help="With --for-good, do not hand over this host's etcd membership.")
+def shutdown(config: Path | None, for_good: bool, force: bool) -> None:
     """Stop all containers on this host before it shuts down. Stop the agent first.
 
     Each container gets its own grace period. Unfinished tasks count as lost and run again according to their job's
     policy. The systemd unit fofoca-containers.service runs this command. To empty a node that stays up, use `fofoca
     drain`.
+
+    In a highly available cluster, --for-good first hands over this host's etcd membership. It refuses if the other
+    nodes would lose their quorum or their job records.
     """
+    if force and not for_good:
+        raise click.UsageError("--force requires --for-good.", click.get_current_context())
     import trio
 
     from node.agent.data_directory import DataDirectory
@@ -89,6 +95,10 @@ def shutdown(config: Path | None, for_good: bool) -> None:
             f"Cannot access these containers from here: {', '.join(hidden)}. "
             "Run this command as root where the agent runs."
         )
+    if for_good:
+        from node.ledger.managed_etcd.retirement import hand_over
+
+        trio.run(hand_over, settings, click.echo, force)
     click.echo(f"Stopping {len(containers)} container{'' if len(containers) == 1 else 's'}")
     trio.run(runtime.stop_all, containers)
     if for_good:

@@ -50,7 +50,8 @@ def protect(hosts: tuple[str, ...], off: bool) -> Any:
     "config",
     metavar="CONFIG",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="Recover from this host's records, using the agent configuration CONFIG. Use this if no agent can start.",
+    help="Recover from this host's records, using the agent configuration CONFIG. "
+    "Use this if the agents are waiting for etcd.",
 )
 @output.json_option(lambda status: click.echo(summary(status)))
 @connect.connection_options
@@ -151,6 +152,8 @@ def _are(names: Sized) -> str:
 def describe_fault_tolerance(status: Any) -> str:
     """Describe how many more host failures a highly available cluster tolerates."""
     count = status["hosts_that_may_be_lost"]
+    if not count and not status.get("unprotected"):
+        return "the failure of one more etcd member would pause the cluster"
     return f"{count or 'no'} more host{'s' * (count != 1)} can fail without losing a job"
 
 
@@ -164,6 +167,7 @@ def _ha_summary(status: Any) -> list[str]:
         return [
             f"Cluster {status['name']}: etcd has no quorum. Running tasks continue, but no new tasks start.",
             f"Job records are stored on {member_names}. Unreachable: {unreachable or 'none'}.",
+            *_member_problems(status),
             "The cluster resumes automatically when these hosts return.",
             "If they are permanently gone, run: fofoca cluster recover",
         ]
@@ -191,6 +195,11 @@ def _ha_summary(status: Any) -> list[str]:
         )
         if not spare:
             lines[1] = "High availability is degraded. Jobs continue, but the job records have no spare replica."
+    if joining := status.get("joining"):  # older nodes omit this field
+        lines[3] = f"{', '.join(joining)} {_are(joining)} being added to them."
+    lines[3:3] = _member_problems(status)
+    if len(members) < HOSTS_MIN or unhealthy:
+        lines += [f"{name} cannot store job records: it {why}." for name, why in status.get("ineligible", {}).items()]
     if status["unprotected"]:
         lines.append(
             f"Jobs submitted through {', '.join(status['unprotected'])} are not replicated and would be lost with "
@@ -198,6 +207,14 @@ def _ha_summary(status: Any) -> list[str]:
             "host."
         )
     return lines
+
+
+def _member_problems(status: Any) -> list[str]:
+    return [
+        f"{member['node']} {member['problem']}. See etcd/log in its data directory."
+        for member in status["members"]
+        if member.get("problem")  # older nodes omit this field
+    ]
 
 
 def _non_ha_summary(status: Any) -> list[str]:

@@ -7,10 +7,10 @@ import time
 from collections.abc import AsyncIterator
 from urllib.parse import urlsplit
 
+from cluster.replication.model import VERSION_MIN
 from node.base.host.preflight.checks import Finding, Severity, finding
 from node.ledger.etcd.client import EtcdClient, EtcdError, text
 
-VERSION_MIN = (3, 4, 17)
 MEMBERS_MIN = 3
 SPACE_BYTES = 1 << 30
 REVISIONS_MAX = 50_000

@@ -73,6 +73,7 @@ class EtcdClient:
         self._token: str | None = None
         """The session token, or "" if etcd requires none."""
 
+        self.timeout_s = REQUEST_TIMEOUT_S
         self._tls = _tls(access), _tls(access)
         self._connections = EtcdConnectionPool(self._tls[0])
         self._grpc: GrpcConnections | None = None
@@ -145,7 +146,7 @@ class EtcdClient:
     async def _call_member(self, url: str, path: str, body: Body) -> dict[str, Any]:
         fields = {"authorization": self._token} if self._token else {}
         try:
-            with trio.fail_after(REQUEST_TIMEOUT_S):
+            with trio.fail_after(self.timeout_s):
                 if self._grpc is not None and path == TRANSACTION:
                     return await self._grpc.transact(url, body)
                 status, response = await self._connections.post(url, path, _encode(body), fields)

@@ -88,7 +88,9 @@ async def scan(etcd: EtcdClient, home: str, directory: str, last: str = "") -> l
         pairs += [(name.removeprefix(prefix), value) for name, value in page]
         if not response.get("more", False):
             return pairs
-        revision, key = response["header"]["revision"], page[-1][0] + b"\0"
+        if revision == "0":  # A later page's header has the newest revision, not the one that was read.
+            revision = response["header"]["revision"]
+        key = page[-1][0] + b"\0"
         size_bytes = sum(len(value) for _, value in page)
         rows = min(PAGE_ROWS_MAX, rows * 2) if size_bytes < PAGE_BYTES // 2 else max(1, rows // 2)
 

@@ -1,5 +1,6 @@
 """Run the etcd cluster that stores the ledgers of a highly available cluster.
 
-Start reading at `HighAvailability` in `high_availability.py`. `LocalMember` runs this host's etcd member.
-`MembershipManager` adds and removes members, as decided by `member_planner.py`.
+The state machines in `cluster/replication` make the decisions, and this package performs their I/O. Start reading at
+`HighAvailability` in `high_availability.py`. `LocalMember` runs this host's etcd member, and `MembershipManager` adds
+and removes members.
 """

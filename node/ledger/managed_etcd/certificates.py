@@ -33,23 +33,30 @@ def write_certificates(directory: Path, keys: Sequence[bytes], address: str) -> 
     """Update this node's certificate and trusted authorities, and return whether anything changed.
 
     `keys` are the cluster keys with the primary first, and `address` is where other nodes reach this one. The node's
-    certificate is reused while its authority exists, because other nodes may not trust a newer authority yet. This call
-    blocks and may raise OSError.
+    certificate keeps its authority while that exists, because other nodes may not trust a newer authority yet. It is
+    reissued if the address has changed. This call blocks and may raise OSError.
     """
     authorities = [_authority(key) for key in keys]
     names = {_name(each) for each in authorities}
     node_certificates = _read(directory / NODE_CERTIFICATE)
-    if {each.subject for each in _read(directory / AUTHORITIES)} == names and node_certificates:
+    issuer = next((each for each in authorities if any(_name(each) == own.issuer for own in node_certificates)), None)
+    is_valid = issuer is not None and _covers(node_certificates[0], address)
+    if is_valid and {each.subject for each in _read(directory / AUTHORITIES)} == names:
         return False
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    if not any(each.issuer in names for each in node_certificates):
+    if not is_valid:
         key = ec.generate_private_key(CURVE)
-        certificate = _certificate(key, authorities[0], address).public_bytes(PEM)
+        certificate = _certificate(key, issuer or authorities[0], address).public_bytes(PEM)
         secret = key.private_bytes(PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
         write_durably(directory / NODE_CERTIFICATE, certificate + secret, mode=0o600)
     trusted = b"".join(_certificate(each, each, None).public_bytes(PEM) for each in authorities)
     write_durably(directory / AUTHORITIES, trusted, mode=0o600)
     return True
+
+
+def _covers(certificate: x509.Certificate, address: str) -> bool:
+    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    return ipaddress.ip_address(address) in names.get_values_for_type(x509.IPAddress)
 
 
 def _read(path: Path) -> list[x509.Certificate]:

@@ -7,7 +7,6 @@ its command line. The member has its own ports, so any other etcd on the host is
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 import subprocess
 import threading
@@ -17,55 +16,24 @@ from pathlib import Path
 
 import msgspec
 
+from cluster.replication.model import UNKNOWN_ID, EtcdMembership, Fault, LedgerLocation
 from node.base import logs
 from node.base.config.addresses import join_address
 from node.base.errors import NodeError
 from node.base.host.durable_file import write_durably
 from node.base.host.process_tree import find_by_command_prefix
 from node.base.host.set_aside import set_aside
-from node.ledger.managed_etcd.ledger_location import AUTHORITIES, NODE_CERTIFICATE, LedgerLocation
+from node.ledger.managed_etcd import etcd_program
+from node.ledger.managed_etcd.ledger_location import AUTHORITIES, NODE_CERTIFICATE
 
 STOP_S = 10.0
 POLL_S = 0.05
 LOG_BYTES_MAX = 4 << 20
-SPACE_BYTES = 8 << 30
-"""The maximum database size that etcd is designed for."""
-OPTIONS = (
-    "--client-cert-auth",
-    "--peer-client-cert-auth",
-    # A node's source address does not matter, because its certificate proves that it has the cluster key.
-    "--experimental-peer-skip-client-san-verification",
-    # The strict check rejects a new member while another is down, which prevents replacing a failed member.
-    # member_planner.py protects the quorum instead.
-    "--strict-reconfig-check=false",
-    "--pre-vote",
-    # Hosts are busy with tasks, so a member that is briefly starved must not count as failed.
-    "--heartbeat-interval=200",
-    "--election-timeout=2000",
-    "--auto-compaction-mode=periodic",
-    "--auto-compaction-retention=10m",
-    f"--quota-backend-bytes={SPACE_BYTES}",
-    "--logger=zap",
-    "--log-level=error",  # etcd logs a warning for each gateway write
-    "--log-outputs=stderr",
-)
-UNKNOWN_ID = "unknown"
-"""The id in a rebuilt membership. It is not empty, so the member can never bootstrap a new cluster."""
+OUTPUT_BYTES_MAX = 64 << 10
+FREE_BYTES_MIN = 128 << 20
+"""The space for two of the log segments that etcd preallocates."""
 
 log = logs.get("protection")
-
-
-class EtcdMembership(msgspec.Struct, frozen=True):
-    """The parameters that a member is started with."""
-
-    etcd: str
-    """The ID of the etcd cluster."""
-    version: int
-    """The version of the ledger location that the member serves."""
-    members: dict[str, str]
-    """The peer URLs of all members, by host."""
-    id: str = ""
-    """The member's ID in etcd, or "" for a founding member."""
 
 
 class EtcdProcess:
@@ -81,13 +49,40 @@ class EtcdProcess:
         self._listen, self._port = listen, port
         self._lock = threading.RLock()
         self._process: subprocess.Popen[bytes] | None = None
+        self._log_start = 0
+        self._exit: tuple[Fault, str] | None = None
         self.client_url, self.peer_url = (f"https://{join_address(address, each)}" for each in (port, port + 1))
 
-    @staticmethod
-    def program() -> str | None:
-        """Return the path of the etcd executable, or None if it is not installed."""
-        path = shutil.which("etcd", path=f"{os.environ.get('PATH', os.defpath)}:/usr/local/bin:/usr/bin")
-        return os.path.realpath(path) if path else None
+    @property
+    def has_data(self) -> bool:
+        """Whether the member's write-ahead log exists."""
+        return any(self._data.glob("member/wal/*.wal"))
+
+    def take_exit(self) -> tuple[Fault, str] | None:
+        """Return the probable cause and the output of an exit or a failed start since the last call, or None."""
+        with self._lock:
+            self._collect_exit()
+            result, self._exit = self._exit, None
+            return result
+
+    def _collect_exit(self) -> None:
+        if self._process is None or (code := self._process.poll()) is None:
+            return
+        self._process, output = None, ""
+        with suppress(FileNotFoundError), self._log.open("rb") as file:
+            file.seek(max(self._log_start, file.seek(0, os.SEEK_END) - OUTPUT_BYTES_MAX))
+            output = file.read().decode(errors="replace")
+        space = os.statvfs(self._directory)
+        # etcd cannot log the reason to a full disk.
+        is_full = space.f_bavail * space.f_frsize < FREE_BYTES_MIN
+        self._exit = Fault.DISK_FULL if is_full else etcd_program.diagnose(code, output), output
+
+    def record_id(self, member_id: str) -> None:
+        """Store the ID that the running member has reported. Raises OSError."""
+        with self._lock:
+            if (membership := self.membership()) is not None:
+                started = msgspec.structs.replace(membership, started_as=member_id)
+                write_durably(self._membership_file, msgspec.json.encode(started), 0o600)
 
     def membership(self) -> EtcdMembership | None:
         """Return the stored membership, or None if the file is missing or damaged. See `repair` for those cases."""
@@ -106,7 +101,7 @@ class EtcdProcess:
             if self.membership() is not None or not (self._membership_file.exists() or self._data.exists()):
                 return
             set_aside(self._membership_file, "the etcd membership file is damaged")
-            if place.etcd and self._node in dict(place.members) and any(self._data.glob("member/wal/*.wal")):
+            if place.etcd and self._node in dict(place.members) and self.has_data:
                 rebuilt = EtcdMembership(place.etcd, place.version, {self._node: self.peer_url}, UNKNOWN_ID)
                 write_durably(self._membership_file, msgspec.json.encode(rebuilt), 0o600)
                 log.warning("rebuilt the damaged or missing etcd membership file", path=str(self._membership_file))
@@ -126,9 +121,22 @@ class EtcdProcess:
         """Start the process if this host is a member and it is not running. May raise OSError or NodeError."""
         with self._lock:
             membership = self.membership()
-            if membership is not None and not self._pids():
+            if membership is None or self._pids() or (membership.started_as and not self.has_data):
+                return
+            self._collect_exit()
+            try:
                 self._trim_log()
                 self._start(membership)
+            except (OSError, NodeError) as error:
+                self._exit = etcd_program.diagnose(-1, str(error).lower()), str(error)
+                raise
+
+    def has_moved(self) -> bool:
+        """Return whether the running process listens at an earlier address or port."""
+        program, membership = etcd_program.find_program(), self.membership()
+        if program is None or membership is None or not self._pids():
+            return False
+        return not any(find_by_command_prefix([program, *self._arguments(membership)[:4]]))
 
     def restart(self) -> None:
         """Restart etcd, which reads its trusted authorities only at startup. Raises OSError or NodeError."""
@@ -146,18 +154,20 @@ class EtcdProcess:
             self._start(membership, "--force-new-cluster")
 
     def _start(self, membership: EtcdMembership, *extra_arguments: str) -> None:
-        program = self.program()
+        program = etcd_program.find_program()
         if program is None:
             raise NodeError("etcd is no longer installed on this host. On Debian, run `apt-get install etcd-server`.")
+        options = etcd_program.options(etcd_program.installed_version())
         with self._log.open("ab") as output:
+            self._log_start = output.tell()
             self._process = subprocess.Popen(
-                [program, *self._arguments(membership), *extra_arguments],
+                [program, *self._arguments(membership), *options, *extra_arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
                 cwd="/",
                 start_new_session=True,
-                env={"ETCD_UNSUPPORTED_ARCH": "arm64"},  # etcd 3.4 requires this on arm64
+                env=etcd_program.ENVIRONMENT,
             )
 
     def remove(self) -> None:
@@ -165,6 +175,7 @@ class EtcdProcess:
         with self._lock:
             self._membership_file.unlink(missing_ok=True)
             self.stop()
+            self._exit = None
             set_aside(self._data, "this host is no longer a member of that etcd cluster")
 
     def _trim_log(self) -> None:
@@ -186,9 +197,8 @@ class EtcdProcess:
             f"--initial-advertise-peer-urls={self.peer_url}",
             f"--initial-cluster={','.join(f'{name}={url}' for name, url in membership.members.items())}",
             f"--initial-cluster-token={membership.etcd}",
-            f"--initial-cluster-state={'existing' if membership.id else 'new'}",
+            f"--initial-cluster-state={'existing' if membership.id or membership.started_as else 'new'}",
             *certificates,
-            *OPTIONS,
         ]
 
     @property
@@ -198,7 +208,7 @@ class EtcdProcess:
     def _pids(self) -> list[int]:
         if self._process is not None and self._process.poll() is None:
             return [self._process.pid]
-        program = self.program()  # a previous agent may have started it
+        program = etcd_program.find_program()  # a previous agent may have started it
         return [] if program is None else list(find_by_command_prefix([program, self._data_dir_argument]))
 
     def stop(self) -> None:
@@ -212,3 +222,4 @@ class EtcdProcess:
             time.sleep(POLL_S)
             if time.monotonic() > deadline:
                 signal_number = signal.SIGKILL
+        self._process = None

@@ -8,36 +8,26 @@ from __future__ import annotations
 import msgspec
 
 from cluster import InvalidState, Status
+from cluster.replication.model import (
+    EXTERNAL_ETCD,
+    OLDER_VERSION,
+    HaNodeStatus,
+    HostView,
+    LedgerLocation,
+    describe_fault,
+    version_conflict,
+)
+from cluster.replication.planner import MEMBERS, failure_tolerance
 from node.base import logs
-from node.ledger.managed_etcd.ledger_location import LedgerLocation
-from node.ledger.managed_etcd.member_planner import CandidateHost, failure_tolerance
+from node.base.config.addresses import join_address
 from node.peers.gossip import GossipService
 from scheduler.model.errors import BadMessage
 from scheduler.model.gossip import REPORT_KEY, decode_gossip
 from scheduler.model.report import Report
 
 KEY = "protection"
-EXTERNAL_ETCD = "operator's"
-"""The `record` value of a home node whose configuration specifies an external etcd."""
 
 log = logs.get("protection")
-
-
-class HaNodeStatus(msgspec.Struct, frozen=True, array_like=True):
-    """The high availability status that a node publishes about itself."""
-
-    place: LedgerLocation = LedgerLocation()
-    record: str | None = None
-    """The ID of the etcd that stores the node's ledger, "" for the local file, or None during a migration."""
-    member_of: str = ""
-    """The ID of the etcd that the node is a member of."""
-    serves: bool = False
-    """Whether that member is healthy."""
-    port: int = 0
-    """The client port that the node's member uses or would use."""
-    rack: str = ""
-    ineligible_reason: str = ""
-    """The reason why the node cannot be a member."""
 
 
 _decode = msgspec.msgpack.Decoder(HaNodeStatus).decode
@@ -67,6 +57,8 @@ class MemberStatus(msgspec.Struct, frozen=True):
     node: str
     well: bool
     away: bool
+    problem: str = ""
+    """The reason why the member on a reachable host is broken, as a phrase that follows the host's name."""
 
 
 class ProtectionStatus(msgspec.Struct, frozen=True):
@@ -84,6 +76,10 @@ class ProtectionStatus(msgspec.Struct, frozen=True):
     """The home nodes whose ledger is in an external etcd."""
     away: tuple[str, ...]
     """The hosts that have failed or whose agent is down, even if another node has taken over their jobs."""
+    joining: tuple[str, ...] = ()
+    """The hosts that are becoming members, while etcd has fewer than three."""
+    ineligible: dict[str, str] = {}
+    """The reasons why reachable hosts cannot become members."""
 
 
 class HaStatusTable:
@@ -116,18 +112,15 @@ class HaStatusTable:
         """Return the known nodes that `alive` does not include."""
         return sorted(self.all().keys() - self.alive())
 
-    def address_of(self, name: str) -> str:
-        """Return the address of a node's host."""
-        return next(member.address[0] for member in self._gossip.members() if member.name == name)
-
-    def hosts(self) -> list[CandidateHost]:
-        """Return the hosts that can run an etcd member."""
-        alive = self.alive()
-        return [
-            CandidateHost(name, node_status.rack, name in alive, self._is_draining(name))
-            for name, node_status in self.all().items()
-            if node_status is not None and not node_status.ineligible_reason
-        ]
+    def hosts(self) -> dict[str, HostView]:
+        """Return every known host, including failed ones."""
+        alive, hosts = self.alive(), {}
+        for member in self._gossip.members():
+            name, status = member.name, self.of(member.name)
+            port = status.port if status else 0
+            client_url, peer_url = (f"https://{join_address(member.address[0], each)}" for each in (port, port + 1))
+            hosts[name] = HostView(name, status, name in alive, self._is_draining(name), client_url, peer_url)
+        return hosts
 
     def _is_draining(self, name: str) -> bool:
         try:
@@ -139,13 +132,18 @@ class HaStatusTable:
         """Return the cluster-wide status."""
         alive, statuses = self.alive(), self.all()
         members = [
-            MemberStatus(
-                name,
-                name in alive and (node_status := statuses.get(name)) is not None and node_status.serves,
-                name not in alive,
-            )
+            _member_status(name, statuses.get(name), is_alive=name in alive)
             for name, _ in (location.members if location.etcd else ())
         ]
+        names = {member.node for member in members}
+        versions = [each.etcd_version for name in names if (each := statuses.get(name))]
+        reasons = {
+            name: each.ineligible_reason or version_conflict(each.etcd_version, versions) if each else OLDER_VERSION
+            for name, each in sorted(statuses.items())
+            if name in alive - names and location.etcd
+        }
+        eligible = [name for name, reason in reasons.items() if not reason]
+        eligible.sort(key=lambda name: not ((each := statuses[name]) and each.member_of))
         safe = {location.etcd, EXTERNAL_ETCD} - {""}
         unprotected = [
             name for name, node_status in statuses.items() if node_status is None or node_status.record not in safe
@@ -171,5 +169,14 @@ class HaStatusTable:
             unprotected=tuple(sorted(unprotected)),
             moving=tuple(sorted(moving)),
             own_etcd=tuple(sorted(own_etcd)),
-            away=tuple(sorted(present - alive)),
+            away=tuple(sorted((present | names - statuses.keys()) - alive)),
+            joining=tuple(eligible[: max(0, MEMBERS - len(members))]),
+            ineligible={name: reason for name, reason in reasons.items() if reason},
         )
+
+
+def _member_status(name: str, status: HaNodeStatus | None, *, is_alive: bool) -> MemberStatus:
+    if not is_alive or status is None:
+        return MemberStatus(name, well=False, away=not is_alive)
+    problem = describe_fault(status.fault) if status.fault else "" if status.member_of else "has lost its etcd data"
+    return MemberStatus(name, status.serves, away=False, problem=problem)

@@ -7,13 +7,12 @@
     locator.mark_stored(etcd)                  # the migration is complete and can be published
 
 Two accesses refer to the same etcd if their `cluster` is equal. Every node adopts the newest `LedgerLocation` that any
-node has created, and persists it before acting on it. `member_planner.py` decides which hosts are members.
+node has created, and persists it before acting on it. `cluster/replication` decides which hosts are members.
 """
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from weakref import WeakSet
@@ -21,6 +20,7 @@ from weakref import WeakSet
 import msgspec
 import trio
 
+from cluster.replication.model import LedgerLocation
 from node.base.host.durable_file import write_durably
 from node.ledger.etcd.client import EtcdAccess, EtcdClient, EtcdError
 from node.ledger.home_record import is_same_location
@@ -34,41 +34,25 @@ The certificate and key share a file, so that they are always replaced together.
 """
 
 
-class LedgerLocation(msgspec.Struct, frozen=True, order=True, array_like=True):
-    """Where the cluster stores its ledgers. Locations are ordered, and the greater one is newer."""
-
-    version: int = 0
-    etcd: str = ""
-    """The ID of the etcd that the cluster's hosts run, or "" if each node uses its local file."""
-    members: tuple[tuple[str, str], ...] = ()
-    """The member nodes and their client URLs. Without an etcd, these are the members of the previous one."""
-    asked: tuple[str, ...] = ()
-    """The nodes that an operator requested as members."""
-
-    def successor(
-        self, etcd: str = "", members: Mapping[str, str] | None = None, requested: Iterable[str] = ()
-    ) -> LedgerLocation:
-        """Return a new location that supersedes this one on all nodes."""
-        version = max(self.version + 1, int(time.time()))
-        return LedgerLocation(version, etcd, tuple(sorted((members or {}).items())), tuple(requested))
-
-    def with_single_member(self, member: str) -> LedgerLocation:
-        """Return a new location with `member` as the only member."""
-        return self.successor(self.etcd, {member: dict(self.members)[member]}, self.asked)
-
-
 _decode = msgspec.json.Decoder(LedgerLocation).decode
 
 
 class ManagedLocator:
     """One node's view of the ledger location. `directory` holds the stored location and the etcd certificates."""
 
-    def __init__(self, directory: Path, update_certificates: Callable[[], object] = lambda: None) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        update_certificates: Callable[[], object] = lambda: None,
+        local_member: Mapping[str, str] | None = None,
+    ) -> None:
         """Load the stored location. Raises LedgerError if it cannot be read.
 
-        `update_certificates` is a blocking function that writes the certificates.
+        `update_certificates` is a blocking function that writes the certificates. `local_member` maps this node's
+        name to its current client URL, which overrides the stored one after an address change.
         """
         self._directory = directory
+        self._local_member = local_member or {}
         self._update_certificates = update_certificates
         self._path = directory / "place"
         self._changed = trio.Event()
@@ -77,9 +61,13 @@ class ManagedLocator:
         self.now = LedgerLocation()
         self.stored_in: str | None = None
         """The ID of the etcd that has the whole ledger, "" for the local file, or None if that is not known."""
+        self.reload()
+
+    def reload(self) -> None:
+        """Read the stored location, which a recovery in another process may have replaced. May raise LedgerError."""
         with suppress(FileNotFoundError):
             try:
-                self.now = _decode(self._path.read_bytes())
+                self.now = max(self.now, _decode(self._path.read_bytes()))
             except msgspec.DecodeError as error:
                 raise LedgerError(
                     f"Cannot read {self._path} ({error}). Replace it with the same file from another node."
@@ -90,8 +78,13 @@ class ManagedLocator:
         """The etcd where this node's ledger belongs, or None for the local file."""
         return self._access() if self.now.etcd else None
 
+    @property
+    def urls(self) -> dict[str, str]:
+        """The members' client URLs by host."""
+        return {name: self._local_member.get(name, url) for name, url in self.now.members}
+
     def _access(self, urls: Sequence[str] = ()) -> EtcdAccess:
-        urls = urls or [url for _, url in self.now.members]
+        urls = urls or list(self.urls.values())
         ca_file, cert_file = (str(self._directory / name) for name in (AUTHORITIES, NODE_CERTIFICATE))
         return EtcdAccess(urls=tuple(urls), ca_file=ca_file, cert_file=cert_file, cluster=self.now.etcd)
 

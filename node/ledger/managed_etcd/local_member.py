@@ -5,20 +5,29 @@ The node's ledger may be in an etcd that this host is a member of, so the member
 
 from __future__ import annotations
 
+import fcntl
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import trio
 
+from cluster.replication.model import HostView, ListedMember, MemberProbe, describe_fault
+from cluster.replication.supervisor import Action, LocalView, Supervisor
 from node.base import logs
 from node.base.config.agent import AgentConfig
 from node.base.errors import NodeError
 from node.base.host.set_aside import is_set_aside
+from node.ledger.etcd.client import EtcdError
+from node.ledger.managed_etcd import etcd_program, member_calls
 from node.ledger.managed_etcd.etcd_process import EtcdProcess
 from node.ledger.managed_etcd.ledger_location import ManagedLocator
 
 DIRECTORY = "etcd"
 log = logs.get("protection")
 RACK = "rack"
+LOGGED_OUTPUT_MAX = 600
 
 
 class LocalMember:
@@ -29,10 +38,15 @@ class LocalMember:
         self._config = config
         self._directory = root / DIRECTORY
         self._address = config.node.address or config.gossip.host
-        self.place = ManagedLocator(self._directory, self.update_certificates)
         self.process = EtcdProcess(
             self._directory, config.node_name, self._address, config.gossip.host, config.ledger.member_port
         )
+        self.place = ManagedLocator(
+            self._directory, self.update_certificates, {config.node_name: self.process.client_url}
+        )
+        self.supervisor = Supervisor(config.node_name)
+        self.rounds = trio.Lock()
+        """Held during a round of supervision, so that a round never acts on a member that was replaced meanwhile."""
         self.port = config.ledger.member_port
         self.replace_after_s = config.ledger.member_away_s
         self.rack = config.node.labels.get(RACK, "")
@@ -61,12 +75,76 @@ class LocalMember:
             self.repair()
             if self.process.membership() is None and not self.place.now.etcd:
                 return
-            if self.update_certificates():
+            if self.update_certificates() or self.process.has_moved():
                 self.process.restart()
             else:
                 self.process.ensure_running()
         except (OSError, NodeError) as error:
             log.warning("cannot run the local etcd member", why=str(error))
+
+    async def supervise(self, hosts: Mapping[str, HostView]) -> MemberProbe | None:
+        """Run one round of the supervisor. Return the member's status if this host must run the reconciler.
+
+        May raise OSError or NodeError.
+        """
+        process, supervisor = self.process, self.supervisor
+        async with self.rounds:
+            await trio.to_thread.run_sync(self.repair)
+            location, membership = self.place.now, process.membership()
+            exited = await trio.to_thread.run_sync(process.take_exit)
+            probe = await member_calls.probe(self.place, process.client_url) if membership else None
+            view = LocalView(
+                location=location,
+                membership=membership,
+                has_data=process.has_data,
+                exit=exited[0] if exited else None,
+                probe=probe,
+                hosts=hosts,
+                peer_url=process.peer_url,
+                members=await self.list_members() if supervisor.needs_member_list(location, membership) else None,
+            )
+            former_fault = supervisor.fault
+            actions = supervisor.step(trio.current_time(), view)
+            if supervisor.fault and supervisor.fault != former_fault:
+                output = exited[1][:LOGGED_OUTPUT_MAX] if exited else "its data directory is missing"
+                log.error(f"this host {describe_fault(supervisor.fault)}", etcd=output)
+            for action in actions:
+                await self._perform(action, probe)
+        return probe if Action.RECONCILE in actions else None
+
+    async def _perform(self, action: Action, probe: MemberProbe | None) -> None:
+        match action:
+            case Action.START:
+                await trio.to_thread.run_sync(self.process.ensure_running)
+            case Action.RESTART:
+                log.warning("the local etcd member is unresponsive; restarting it")
+                await trio.to_thread.run_sync(self.process.restart)
+            case Action.DISCARD:
+                log.info("this host is no longer an etcd member")
+                await trio.to_thread.run_sync(self.process.remove)
+            case Action.RECORD_ID if probe:
+                await trio.to_thread.run_sync(self.process.record_id, probe.id)
+            case Action.TAKE_LEADERSHIP if probe:
+                log.info("taking the etcd leadership, because no agent runs on the leader's host")
+                for leader in (each for each in await self.list_members() or () if each.id == probe.leader):
+                    await member_calls.transfer_leadership(self.place, leader, probe.id)
+
+    async def list_members(self) -> list[ListedMember] | None:
+        """Return etcd's member list, or None if no member of the stored location has a quorum."""
+        etcd = self.place.member_client()
+        try:
+            with suppress(EtcdError):
+                return await member_calls.list_members(etcd)
+            return None
+        finally:
+            await etcd.close()
+
+    @contextmanager
+    def exclusive(self, *, wait: bool) -> Iterator[None]:
+        """Exclude other processes from managing the member. Without `wait`, raises BlockingIOError if one does."""
+        with (self._directory / "lock").open("ab") as file:
+            fcntl.flock(file, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
+            yield
 
     async def force_new_cluster(self) -> None:
         """Continue with only the local member's data after the quorum is permanently lost.
@@ -74,15 +152,22 @@ class LocalMember:
         May raise OSError or NodeError.
         """
         log.warning("recovering etcd from this host's data alone")
-        await trio.to_thread.run_sync(self.repair)
-        for start in (self.process.force_new_cluster, self.process.restart):
-            await trio.to_thread.run_sync(start)
-            await self.place.wait_until_serving(self.process.client_url)
+        async with self.rounds:
+            await trio.to_thread.run_sync(self.repair)
+            await trio.to_thread.run_sync(self.update_certificates)
+            for start in (self.process.force_new_cluster, self.process.restart):
+                await trio.to_thread.run_sync(start)
+                await self.place.wait_until_serving(self.process.client_url)
 
     async def recover(self) -> None:
-        """Recover etcd from the local member while the agent is stopped. May raise OSError or NodeError."""
-        await self.force_new_cluster()
-        await self.place.adopt(self.place.now.with_single_member(self._config.node_name))
+        """Recover etcd from the local member while the agent is stopped or waits for a quorum.
+
+        May raise OSError or NodeError.
+        """
+        with self.exclusive(wait=True):
+            await self.force_new_cluster()
+            current, survivor = self.place.now, {self._config.node_name: self.process.client_url}
+            await self.place.adopt(current.successor(current.etcd, survivor, current.asked, unix_s=time.time()))
 
     def wipe(self) -> None:
         """Leave the etcd cluster before joining another cluster. Only data that was moved aside remains.
@@ -95,11 +180,9 @@ class LocalMember:
                 path.unlink()
 
     def ineligible_reason(self) -> str:
-        """Return the reason why this host cannot be an etcd member, or "" if it can."""
+        """Return the reason why this host cannot be an etcd member, or "" if it can. This call may block."""
         if self._config.key_file is None:
             return "has no cluster key"
         if self.has_external_etcd:
             return "is configured to store its ledger in an external etcd"
-        if self.process.program() is None:
-            return "does not have etcd installed (on Debian: apt-get install etcd-server)"
-        return ""
+        return etcd_program.unusable_reason()

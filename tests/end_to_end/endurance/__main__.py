@@ -7,7 +7,9 @@
 
 The test needs root, LXC and BusyBox. It submits jobs of all kinds to all nodes (load.py), rolls out services and wakes
 sites (service_load.py), and creates and removes reservations (reservations.py). Meanwhile it kills agents and hosts,
-cuts links, fills disks, removes and returns data directories, restores backups and flushes firewalls (faults.py). One
+cuts links, fills disks, removes and returns data directories, restores backups and flushes firewalls (faults.py). With
+--protected, it also cuts the power of all hosts, damages etcd members, changes addresses and retires hosts.
+Otherwise, one
 agent is never killed. Users keep querying their jobs, and no response may be wrong (queries.py).
 
 At the end, all faults are repaired and the remaining jobs are cancelled. The cluster's records are then compared with

@@ -6,6 +6,7 @@ A node has at most one fault at a time, and at least one node has none. Each fau
 from __future__ import annotations
 
 import heapq
+import ipaddress
 import json
 import os
 import random
@@ -13,6 +14,7 @@ import shutil
 import signal
 import subprocess
 import time
+import tomllib
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -63,7 +65,7 @@ class Faults:
         self._directories = count(1)
         self._with_disk = max(lab.present)
         self.spared = min(lab.present)
-        """The node whose agent is never killed, so that its growth can be measured."""
+        """The node whose agent is killed only by a power cut of all hosts, so that its growth can be measured."""
         self.counts: Counter[str] = Counter()
         self.differences: list[str] = []
         """Problems seen so far: agents that exited on their own, with their last log lines, and damage from firewall
@@ -93,7 +95,8 @@ class Faults:
         node = self._rng.choice([name for name in NODES if name not in self.affected])
         kinds = [self.link] if node == self.spared else [self.agent, self.agent, self.link]
         if self._protected:
-            kinds += [self.lost_disk, self.lost_disk, self.host] if node != self.spared else []
+            of_etcd = [self.damaged_member, self.new_address, self.retirement, self.power_cut]
+            kinds += [self.lost_disk, self.lost_disk, self.host, *of_etcd] if node != self.spared else []
         elif node in self._lab.present and node != self.spared:
             kinds += [self.host, self.lost_directory, self.old_ledger]
         if node == self._with_disk != self.spared and not self._protected:
@@ -198,6 +201,9 @@ class Faults:
     def lost_disk(self, node: str) -> None:
         """Destroy the host and its disk, and later start a new host with the same name."""
         self._lab.fofoca("lab", "kill", node, "--host")
+        self._reinstall_later(node)
+
+    def _reinstall_later(self, node: str) -> None:
         _empty(Path(self._lab.node(node).data))
 
         def repair() -> None:
@@ -205,6 +211,59 @@ class Faults:
             self._lab.fofoca("image", "import", "busybox", self._image)
 
         self._schedule_repair(node, repair, longest_s=60.0)
+
+    def damaged_member(self, node: str) -> None:
+        """Power off the host, and overwrite a part of its etcd member's log."""
+        self.host(node)
+        for path in Path(self._lab.node(node).data).glob("etcd/data/member/wal/*.wal"):
+            with path.open("r+b") as file:
+                file.seek(1_024)
+                file.write(self._rng.randbytes(512))
+
+    def new_address(self, node: str) -> None:
+        """Restart the agent at another address. The host later reboots with its first address."""
+        lab_node = self._lab.node(node)
+        config = Path(lab_node.config)
+        original = config.read_text()
+        old = tomllib.loads(original)["gossip"]["host"]
+        new = str(ipaddress.ip_address(old) + 100)
+        add = f"ip address add {new}/24 dev $(ip -o -4 address show to {old} | cut -d' ' -f2)"
+        self._lab.fofoca.ok("lab", "exec", node, "--", "sh", "-c", add)
+        self._lab.stop_agent(node)
+        config.write_text(original.replace(f'"{old}"', f'"{new}"'))
+        self._lab.start_agent(node)
+
+        def repair() -> None:
+            self._lab.fofoca("lab", "kill", node, "--host")
+            config.write_text(original)
+            self._lab.start(node)
+
+        self._schedule_repair(node, repair, longest_s=60.0)
+
+    def retirement(self, node: str) -> None:
+        """Remove the host as the manual describes, and later start a new host with the same name."""
+        self._lab.stop_agent(node)
+        shutdown = ("fofoca", "node", "shutdown", "--for-good", "--config", self._lab.node(node).config)
+        result = self._lab.fofoca("lab", "exec", node, "--", *shutdown, timeout_s=2 * START_TIMEOUT_S)
+        if result.code != 0:
+            self.differences.append(f"the retirement of {node} failed: {result.err}")
+        self.lost_disk(node)
+
+    def power_cut(self, node: str) -> None:
+        """Power off all hosts. `node` loses its disk, and the others return at once."""
+        for name in NODES:
+            self._lab.fofoca("lab", "kill", name, "--host")
+        first, second = (name for name in NODES if name != node)
+        starting = self._lab.fofoca.start("lab", "start", first)  # It waits for a quorum, which needs the second host.
+        eventually("the first host is on", lambda: self._lab.fofoca("lab", "exec", first, "--", "true").code == 0, 60)
+        self._lab.start(second)
+        starting.communicate(timeout=START_TIMEOUT_S)
+        eventually(
+            "the first agent responds",
+            lambda: self._lab.fofoca("nodes", "--node-api", self._lab.url(first)).code == 0,
+            60,
+        )
+        self._reinstall_later(node)
 
     def _can_lose_host(self) -> bool:
         """Return whether the cluster reports that it can lose another host without losing a job."""

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 import pytest
 import trio
 from trio.testing import MockClock
 
-from node.agent.failover import STAGGER_S, FailoverManager, failover_config
+from cluster.replication.failover import DISCOVERY_S, STAGGER_S, FailoverPlanner
+from node.agent.failover import FailoverManager, failover_config
 from node.base.config.agent import AgentConfig, from_tables
 from node.base.errors import InvalidConfig, NodeError
 from node.ledger.factory import ConfiguredLocator
 from node.ledger.protocol import LedgerLocked
+from node.ledger.unowned import UnownedLedgers
 
 AFTER_S = 60.0
 NAMES = ("n1", "n2", "n3", "n4")
@@ -22,6 +24,18 @@ NAMES = ("n1", "n2", "n3", "n4")
 def make_config(directory: Path, name: str = "n1", **ledger: object) -> AgentConfig:
     settings = {"kind": "etcd", "etcd_urls": ["http://127.0.0.1:2379"], "stand_in_after_s": AFTER_S, **ledger}
     return from_tables({"node": {"name": name, "data_dir": str(directory)}, "ledger": settings})
+
+
+@pytest.fixture(autouse=True)
+def unowned(monkeypatch: pytest.MonkeyPatch) -> set[str]:
+    """The homes that a search of etcd finds. These tests have no etcd."""
+    homes: set[str] = set()
+
+    async def search(_self: UnownedLedgers, known: Collection[str]) -> tuple[set[str], bool]:
+        return homes - set(known), False
+
+    monkeypatch.setattr(UnownedLedgers, "search", search)
+    return homes
 
 
 class Cluster:
@@ -126,6 +140,22 @@ async def test_no_takeover_if_failover_is_disabled(
     with trio.move_on_after(10 * AFTER_S):
         await cluster.failovers.run()
     assert cluster.taken_over == []
+
+
+async def test_unowned_ledger_is_taken_over_although_gossip_never_saw_its_host(
+    tmp_path: Path, autojump_clock: MockClock, unowned: set[str]
+) -> None:
+    cluster = Cluster(tmp_path)
+    unowned.add("n9")
+    with trio.move_on_after(3 * AFTER_S):
+        await cluster.failovers.run()
+    assert cluster.taken_over == ["n9"]
+
+
+def test_unowned_ledger_is_left_to_a_host_that_appears_in_time() -> None:
+    planner = FailoverPlanner("n1", AFTER_S)
+    assert planner.due_homes(0.0, {}, ["n2"]) == []
+    assert planner.due_homes(AFTER_S + DISCOVERY_S, {"n2": "down"}, ["n2"]) == []
 
 
 def test_failover_config_uses_home_name_and_separate_resources(tmp_path: Path) -> None:

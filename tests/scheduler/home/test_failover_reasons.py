@@ -8,7 +8,7 @@ from scheduler.model.codec import encode
 from scheduler.model.events import GossipReceived, MessagesReceived, ResourcesMeasured
 from scheduler.model.gossip import encode_gossip
 from scheduler.model.job import Constraint, OnLost, Operator, State
-from scheduler.model.messages import NODE_RESTARTED, OLDER_LEADER, Refused
+from scheduler.model.messages import ANSWERED_BEFORE, NODE_RESTARTED, OLDER_LEADER, Refused
 from scheduler.model.notice import NoticeKind
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
@@ -77,3 +77,13 @@ def test_explanation_names_the_failover_node_of_the_queue_leader():
     job = home.submit(constraints=(Constraint("node", Operator.IN, ("n7",)),))
     fail_over(home, "n1")
     assert "the queue leader is n1 (running on the failover node n3)" in home.machine.explain(job).summary
+
+
+def test_explanation_of_a_single_job_names_the_lease_that_it_waits_for():
+    home, job = home_with_own_task(OnLost.SINGLE)
+    home.boot()
+    refuse(home, "n9", job, ANSWERED_BEFORE)
+    summary = home.machine.explain(job, home.now).summary
+    assert "the next attempt starts when the previous attempt's lease expires in" in summary
+    assert "has not responded" not in summary
+    assert home.machine.job(job).tasks[0].reason == "n9 no longer has this attempt"

@@ -9,8 +9,9 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from cluster import Member, Status
-from node.ledger.managed_etcd.ha_status import KEY, HaNodeStatus, HaStatusTable, failover_status
-from node.ledger.managed_etcd.ledger_location import LedgerLocation
+from cluster.replication.model import Fault, HaNodeStatus, LedgerLocation
+from node.cli.commands.protection import summary
+from node.ledger.managed_etcd.ha_status import KEY, HaStatusTable, failover_status
 
 LOCATION = LedgerLocation().successor("e1", {"n1": "https://n1"})
 
@@ -44,3 +45,30 @@ def test_failed_and_taken_over_hosts_are_unreachable_but_departed_hosts_are_not(
         )
     )
     assert statuses.status(LOCATION).away == ("n2", "n3", "n4")
+
+
+def summary_of(members: Sequence[str], **nodes: HaNodeStatus) -> str:
+    location = LedgerLocation().successor("e1", dict.fromkeys(members, "https://host"))
+    statuses = HaStatusTable(Gossip(**{name: (Status.ALIVE, status) for name, status in nodes.items()}))
+    return summary({"name": "main", **msgspec.to_builtins(statuses.status(location))})
+
+
+HEALTHY = HaNodeStatus(LOCATION, record="e1", member_of="e1", serves=True, port=7947, etcd_version=(3, 5, 16))
+SPARE = msgspec.structs.replace(HEALTHY, member_of="", serves=False)
+
+
+def test_summary_names_a_broken_member_and_the_host_that_cannot_replace_it() -> None:
+    full = msgspec.structs.replace(HEALTHY, serves=False, fault=Fault.DISK_FULL)
+    old = msgspec.structs.replace(SPARE, etcd_version=(3, 4, 23))
+    text = summary_of(["n1", "n2", "n3"], n1=HEALTHY, n2=HEALTHY, n3=full, n4=old)
+    assert "the failure of one more etcd member would pause the cluster" in text
+    assert "n3 has no disk space for etcd." in text
+    assert "n4 cannot store job records: it has etcd 3.4.23, which cannot join members that run 3.5." in text
+
+
+def test_summary_names_the_host_that_is_becoming_a_member() -> None:
+    assert "n1 is being added" in summary_of(["n2", "n3"], n1=SPARE, n2=HEALTHY, n3=HEALTHY)
+
+
+def test_member_that_gossip_has_never_seen_is_unreachable() -> None:
+    assert "Cluster main: n1 is unreachable" in summary_of(["n1", "n2", "n3"], n2=HEALTHY, n3=HEALTHY)

@@ -13,10 +13,10 @@ import pytest
 import trio
 import trio.testing
 
+from cluster.replication.model import LedgerLocation
 from fofoca.transport.trust import client_tls_context
 from node.ledger.managed_etcd.certificates import write_certificates
-from node.ledger.managed_etcd.high_availability import start_failure
-from node.ledger.managed_etcd.ledger_location import AUTHORITIES, NODE_CERTIFICATE, LedgerLocation, ManagedLocator
+from node.ledger.managed_etcd.ledger_location import AUTHORITIES, NODE_CERTIFICATE, ManagedLocator
 from node.ledger.protocol import LedgerError
 
 MEMBERS = {"n1": "http://127.0.0.1:1"}
@@ -72,7 +72,7 @@ def test_certificates_derive_from_cluster_keys_and_survive_early_rotation_steps(
     assert not verifies(tmp_path / "a", tmp_path / "b")
 
 
-def verifies(presented: Path, trusted: Path) -> bool:
+def verifies(presented: Path, trusted: Path, address: str = "127.0.0.1") -> bool:
     """Return whether a client that trusts the authorities in `trusted` accepts the server certificate in
     `presented`.
     """
@@ -80,7 +80,7 @@ def verifies(presented: Path, trusted: Path) -> bool:
     serving.load_cert_chain(presented / NODE_CERTIFICATE)
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     server = serving.wrap_bio(to_server, to_client, server_side=True)
-    client = client_tls_context(str(trusted / AUTHORITIES)).wrap_bio(to_client, to_server, server_hostname="127.0.0.1")
+    client = client_tls_context(str(trusted / AUTHORITIES)).wrap_bio(to_client, to_server, server_hostname=address)
     for side in (client, server, client):
         try:
             side.do_handshake()
@@ -105,5 +105,11 @@ async def test_concurrent_updates_leave_the_newest_location_on_disk(tmp_path: Pa
     assert location.now == ManagedLocator(tmp_path).now == LedgerLocation(2)
 
 
-def test_etcd_start_timeout_has_a_reason() -> None:
-    assert "on n1: no response within 60 s" in start_failure(["n1"], trio.TooSlowError())
+def test_certificate_follows_an_address_change_and_keeps_its_authority(tmp_path: Path) -> None:
+    first, second = b"1" * 32, b"2" * 32
+    write_certificates(tmp_path / "a", [first], "10.0.0.1")
+    write_certificates(tmp_path / "b", [first], "10.0.0.2")
+    write_certificates(tmp_path / "a", [second, first], "10.0.0.1")
+    assert not verifies(tmp_path / "a", tmp_path / "b", "10.0.0.9")
+    assert write_certificates(tmp_path / "a", [second, first], "10.0.0.9")
+    assert verifies(tmp_path / "a", tmp_path / "b", "10.0.0.9")

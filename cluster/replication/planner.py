@@ -1,4 +1,4 @@
-"""Plan the membership of the cluster's etcd, one step at a time. This module is pure.
+"""Plan the membership of the cluster's etcd, one step at a time.
 
 etcd has three members, or five in clusters of ten or more hosts, spread over racks. A member is replaced only if its
 host is permanently gone or has been unresponsive for a long time.
@@ -26,12 +26,15 @@ LEARNER_TIMEOUT_S = 120.0
 
 
 class CandidateHost(msgspec.Struct, frozen=True):
-    """A host that can run an etcd member. `leaving` means that it is being drained permanently."""
+    """A host that can run an etcd member."""
 
     name: str
     rack: str = ""
     alive: bool = True
     leaving: bool = False
+    """Whether the host has been drained for a long time."""
+    failed_recently: bool = False
+    """Whether a learner recently failed to start on the host. Such a host is chosen last."""
 
 
 class EtcdMember(msgspec.Struct, frozen=True):
@@ -46,7 +49,9 @@ class EtcdMember(msgspec.Struct, frozen=True):
     silent_s: float = 0.0
     """How long the member has been unresponsive."""
     lost: bool = False
-    """Whether the member's host is alive but has no record of the member."""
+    """Whether the member's host is alive but does not have the member's data."""
+    retiring: bool = False
+    """Whether the member's host is leaving permanently. It is removed even if no host can replace it."""
 
 
 class Add(msgspec.Struct, frozen=True):
@@ -94,7 +99,15 @@ def choose_members(
     chosen: list[CandidateHost] = []
     racks = Counter[str]()
     while eligible and len(chosen) < count:
-        best = min(eligible, key=lambda host: (host.name not in requested, racks[host.rack], host.name not in present))
+        best = min(
+            eligible,
+            key=lambda host: (
+                host.failed_recently,
+                host.name not in requested,
+                racks[host.rack],
+                host.name not in present,
+            ),
+        )
         eligible.remove(best)
         racks[best.rack] += 1
         chosen.append(best)
@@ -115,14 +128,17 @@ def next_step(
     if lost is not None:
         return (
             Remove(lost)
-            if lost.is_learner or _can_remove(lost, [each for each in members if not each.is_learner])
+            if lost.is_learner or can_remove(lost, [each for each in members if not each.is_learner])
             else None
         )
     silent_s = {member.host: member.silent_s for member in members}
+    retiring = {member.host for member in members if member.retiring}
     eligible = [
         host
         for host in hosts
-        if not host.leaving and (silent_s[host.name] < replace_after_s if host.name in silent_s else host.alive)
+        if not host.leaving
+        and host.name not in retiring
+        and (silent_s[host.name] < replace_after_s if host.name in silent_s else host.alive)
     ]
     desired = choose_members(eligible, silent_s, requested)
     voters = [member for member in members if not member.is_learner]
@@ -133,9 +149,8 @@ def next_step(
     missing = [name for name in desired if name not in silent_s]
     if missing:
         return Add(missing[0])
-    if outgoing and len(desired) >= MEMBERS and _can_remove(outgoing[0], voters):
-        return Remove(outgoing[0])
-    return None
+    surplus = [each for each in outgoing if each.retiring or len(desired) >= MEMBERS]
+    return Remove(surplus[0]) if surplus and can_remove(surplus[0], voters) else None
 
 
 def _learner_step(
@@ -146,11 +161,12 @@ def _learner_step(
     if not learner.caught_up or learner.silent_s:
         return None
     if outgoing and outgoing[0].silent_s:
-        return Remove(outgoing[0]) if _can_remove(outgoing[0], voters) else None
+        return Remove(outgoing[0]) if can_remove(outgoing[0], voters) else None
     return Promote(learner) if failure_tolerance(len(voters) + 1, _count_healthy(voters) + 1) >= 0 else None
 
 
-def _can_remove(member: EtcdMember, voters: Sequence[EtcdMember]) -> bool:
+def can_remove(member: EtcdMember, voters: Sequence[EtcdMember]) -> bool:
+    """Return whether etcd has a quorum both before and after the removal of a voting member."""
     remaining = [each for each in voters if each != member]
     return (
         failure_tolerance(len(voters), _count_healthy(voters)) >= 0

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from node.ledger.managed_etcd.member_planner import (
+from cluster.replication.planner import (
     Add,
     CandidateHost,
     EtcdMember,

@@ -1,0 +1,200 @@
+"""Reconcile etcd's member list with the hosts that gossip reports.
+
+The agent on the etcd leader's host runs the reconciler. Each round compares the two lists and returns at most one
+change. etcd performs the change through its own log, so a reconciler without a quorum cannot change anything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import TypeAlias
+
+import msgspec
+
+from cluster.replication.durations import DurationTracker
+from cluster.replication.model import (
+    EtcdMembership,
+    HostView,
+    LedgerLocation,
+    ListedMember,
+    MemberProbe,
+    describe_fault,
+    version_conflict,
+)
+from cluster.replication.planner import Add, CandidateHost, EtcdMember, Promote, Remove, next_step
+
+CAUGHT_UP_FRACTION = 0.9
+"""Fraction of the leader's log that a learner needs before promotion. etcd uses the same threshold."""
+UNKNOWN_HOST_S = 60.0
+"""How long a member's host may be absent from gossip, for example after a power failure, before it is replaced."""
+RETRY_HOST_S, AVOID_HOST_S = 30.0, 600.0
+"""After a learner has failed, its host is not tried for the first duration, and is tried last for the second."""
+
+
+class UpdateAddress(msgspec.Struct, frozen=True):
+    """Change a member's peer URL to its host's current address."""
+
+    member: EtcdMember
+    peer_url: str
+
+
+class TransferLeadership(msgspec.Struct, frozen=True):
+    """Make `member` the leader. Removing the current leader directly would pause writes for an election."""
+
+    member: EtcdMember
+
+
+Change: TypeAlias = Add | Promote | Remove | UpdateAddress | TransferLeadership
+
+
+class ClusterView(msgspec.Struct, frozen=True):
+    """The input of one round."""
+
+    location: LedgerLocation
+    hosts: Mapping[str, HostView]
+    members: Sequence[ListedMember]
+    probes: Mapping[str, MemberProbe]
+    """The responses of the members by ID. Unresponsive members are absent."""
+    leader: MemberProbe
+    retiring: Collection[str] = ()
+    """The IDs of the members whose hosts are leaving permanently."""
+
+
+class Reconciler:
+    """Plans membership changes. A host may be unreachable or draining for `replace_after_s` before it is replaced."""
+
+    def __init__(self, replace_after_s: float) -> None:
+        self._replace_after_s = replace_after_s
+        self._silent, self._drained, self._unknown = DurationTracker(), DurationTracker(), DurationTracker()
+        self._learner_failed_s: dict[str, float] = {}
+
+    def step(self, now_s: float, view: ClusterView) -> Change | None:
+        """Return the next change, or None if none is needed or safe now."""
+        members = self._members(now_s, view)
+        for listed, member in zip(view.members, members, strict=True):
+            host = view.hosts.get(member.host)
+            is_free = host is not None and _member_at(host.peer_url, view, members) is None
+            if host and host.alive and is_free and _has_data(host, listed, view.location):
+                return UpdateAddress(member, host.peer_url)
+        step = next_step(self._candidates(now_s, view, members), members, self._replace_after_s, view.location.asked)
+        match step:
+            case Add(name) if holder := _member_at(view.hosts[name].peer_url, view, members):
+                # etcd requires unique URLs. The old member cannot return, because another host has its address.
+                return next_step((), [msgspec.structs.replace(each, lost=each is holder) for each in members], 0.0)
+            case Promote(member):
+                self._learner_failed_s.pop(member.host, None)
+            case Remove(member) if member.is_learner and member.silent_s:
+                self._learner_failed_s[member.host] = now_s
+            case Remove(member) if member.id == view.leader.id:
+                others = [each for each in members if each is not member and not (each.is_learner or each.silent_s)]
+                managed = [each for each in others if each.host in view.hosts and view.hosts[each.host].alive]
+                return TransferLeadership(managed[0]) if managed else step
+        return step
+
+    def _members(self, now_s: float, view: ClusterView) -> list[EtcdMember]:
+        silent_s = self._silent.update(now_s, [each.id for each in view.members if each.id not in view.probes])
+        members = []
+        for listed in view.members:
+            name, probe = host_of(listed, view.hosts), view.probes.get(listed.id)
+            host = view.hosts.get(name)
+            is_reporting = host is not None and host.alive and host.status is not None
+            members.append(
+                EtcdMember(
+                    id=listed.id,
+                    host=name,
+                    is_learner=listed.is_learner,
+                    caught_up=probe is not None and probe.index >= CAUGHT_UP_FRACTION * view.leader.index,
+                    silent_s=silent_s.get(listed.id, 0.0),
+                    lost=bool(listed.name and host and is_reporting and not _has_data(host, listed, view.location)),
+                    retiring=listed.id in view.retiring,
+                )
+            )
+        return members
+
+    def _candidates(self, now_s: float, view: ClusterView, members: Sequence[EtcdMember]) -> list[CandidateHost]:
+        present = {member.host for member in members}
+        versions = [probe.version for probe in view.probes.values() if not probe.is_learner]
+        drained_s = self._drained.update(now_s, [name for name, host in view.hosts.items() if host.draining])
+        unknown_s = self._unknown.update(now_s, sorted(present - view.hosts.keys() - {""}))
+        failed_s = self._learner_failed_s
+        self._learner_failed_s = failed_s = {
+            name: at_s for name, at_s in failed_s.items() if now_s < at_s + AVOID_HOST_S
+        }
+        candidates = [CandidateHost(name, alive=False) for name, age_s in unknown_s.items() if age_s < UNKNOWN_HOST_S]
+        for name, host in view.hosts.items():
+            if host.status is None or host.ineligible_reason:
+                continue
+            must_wait = name in failed_s and now_s < failed_s[name] + RETRY_HOST_S
+            if name in present or not (must_wait or version_conflict(host.status.etcd_version, versions)):
+                leaving = drained_s.get(name, 0.0) > self._replace_after_s
+                candidates.append(CandidateHost(name, host.status.rack, host.alive, leaving, name in failed_s))
+        return candidates
+
+
+def _has_data(host: HostView, member: ListedMember, location: LedgerLocation) -> bool:
+    """Return whether a host's disk holds a member's data. Older releases publish no member ID."""
+    status = host.status
+    return status is not None and status.member_of == location.etcd and status.member_id in ("", member.id)
+
+
+def _member_at(peer_url: str, view: ClusterView, members: Sequence[EtcdMember]) -> EtcdMember | None:
+    return next((each for each, listed in zip(members, view.members, strict=True) if listed.peer_url == peer_url), None)
+
+
+def host_of(member: ListedMember, hosts: Mapping[str, HostView]) -> str:
+    """Return the name of a member's host, or "" if it is unknown.
+
+    The host whose disk has the member's ID comes first. A member that has not started is identified by its peer URL.
+    """
+    owners = [name for name, host in hosts.items() if host.alive and host.status and host.status.member_id == member.id]
+    if owners and member.name not in owners:
+        return owners[0]
+    at_address = (name for name, host in hosts.items() if host.alive and host.peer_url == member.peer_url)
+    return member.name or next(at_address, "")
+
+
+def updated_location(location: LedgerLocation, members: Sequence[ListedMember], unix_s: float) -> LedgerLocation:
+    """Return a location that lists the voting members. It is `location` itself if they have not changed."""
+    voters = {each.name: each.client_url for each in members if each.client_url and not each.is_learner}
+    if not voters or tuple(sorted(voters.items())) == location.members:
+        return location
+    return location.successor(location.etcd, voters, location.asked, unix_s=unix_s)
+
+
+def learners_to_start(
+    location: LedgerLocation, members: Sequence[ListedMember], hosts: Mapping[str, HostView]
+) -> dict[str, EtcdMembership]:
+    """Return the memberships of the learners that have been added but have not started, by host."""
+    urls = {host_of(each, hosts) or each.id: each.peer_url for each in members}
+    return {
+        name: EtcdMembership(location.etcd, location.version, urls, each.id)
+        for each in members
+        if each.is_learner and not each.name and (name := host_of(each, hosts))
+    }
+
+
+def describe_change(change: Change, hosts: Mapping[str, HostView]) -> tuple[str, str]:
+    """Return the host that a change concerns, and the text of its event."""
+    match change:
+        case Add(name):
+            return name, "is being added as an etcd member"
+        case Promote(member):
+            return member.host, "became an etcd member"
+        case UpdateAddress(member, peer_url):
+            return member.host, f"moved its etcd member to {peer_url}"
+        case TransferLeadership(member):
+            return member.host, "became the etcd leader"
+        case Remove(member):
+            return member.host, f"is no longer an etcd member: {_removal_reason(member, hosts.get(member.host))}"
+
+
+def _removal_reason(member: EtcdMember, host: HostView | None) -> str:
+    if member.retiring:
+        return "it is leaving the cluster"
+    if host is None or not host.alive:
+        return "it is unreachable"
+    if host.status and host.status.fault:
+        return f"it {describe_fault(host.status.fault)}"
+    if member.lost:
+        return "it lost its etcd data"
+    return "its etcd does not respond" if member.silent_s else "another host replaces it"

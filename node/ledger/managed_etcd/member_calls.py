@@ -1,0 +1,123 @@
+"""Query etcd's members, and convert the responses into the records of `cluster.replication`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+import trio
+
+from cluster.replication.model import ListedMember, MemberProbe
+from node.ledger.etcd.client import EtcdClient, EtcdError, data, text
+from node.ledger.etcd.connection import open_stream
+from node.ledger.managed_etcd.etcd_program import parse_version
+from node.ledger.managed_etcd.ledger_location import ManagedLocator
+
+RETIRING = b"fofoca-retiring/"
+"""The prefix of the keys that mark members as retiring. Ledger keys start with a slash, so they cannot collide."""
+RETIRING_TTL_S = 20
+CONNECT_TIMEOUT_S = 1.0
+
+
+async def probe(locator: ManagedLocator, url: str) -> MemberProbe | None:
+    """Return the status of the member at `url`, or None if it does not respond."""
+    etcd = locator.member_client(url)
+    try:
+        status = await etcd.call("/v3/maintenance/status", {})
+    except EtcdError:
+        return None
+    finally:
+        await etcd.close()
+    leader = str(status.get("leader", "0"))
+    return MemberProbe(
+        id=str(status["header"]["member_id"]),
+        leader="" if leader == "0" else leader,
+        is_learner=bool(status.get("isLearner")),
+        index=int(status.get("raftIndex", 0)),
+        version=parse_version(status.get("version", "")),
+        revision=int(status["header"].get("revision", 0)),
+        unused_bytes=int(status.get("dbSize", 0)) - int(status.get("dbSizeInUse", 0)),
+    )
+
+
+async def probe_all(locator: ManagedLocator, urls: Mapping[str, str]) -> dict[str, MemberProbe]:
+    """Probe several members concurrently, and return the responses under the keys of `urls`."""
+    probes: dict[str, MemberProbe] = {}
+
+    async def probe_one(key: str) -> None:
+        if urls[key] and (response := await probe(locator, urls[key])) is not None:
+            probes[key] = response
+
+    async with trio.open_nursery() as nursery:
+        for key in urls:
+            nursery.start_soon(probe_one, key)
+    return probes
+
+
+async def probe_members(locator: ManagedLocator, members: list[ListedMember]) -> dict[str, MemberProbe]:
+    """Return the members' responses by ID. A different member that has taken over an address does not count."""
+    probes = await probe_all(locator, {each.id: each.client_url for each in members})
+    return {id_: response for id_, response in probes.items() if response.id == id_}
+
+
+def read_members(response: Mapping[str, Any]) -> list[ListedMember]:
+    """Return the member list in the response to a membership call."""
+    return [
+        ListedMember(
+            id=str(each["ID"]),
+            peer_url=each["peerURLs"][0],
+            name=each.get("name", ""),
+            client_url=next(iter(each.get("clientURLs", ())), ""),
+            is_learner=each.get("isLearner", False),
+        )
+        for each in response["members"]
+    ]
+
+
+async def unreachable(urls: Mapping[str, str]) -> list[str]:
+    """Return the keys of the URLs that accept no connection. A member without a quorum may not respond to a probe."""
+    keys = set(urls)
+
+    async def connect(key: str) -> None:
+        with trio.move_on_after(CONNECT_TIMEOUT_S), suppress(OSError):
+            socket, _ = await open_stream(urls[key].replace("https:", "http:"), None)
+            keys.remove(key)
+            await socket.aclose()
+
+    async with trio.open_nursery() as nursery:
+        for key in urls:
+            nursery.start_soon(connect, key)
+    return sorted(keys)
+
+
+async def require_quorum(etcd: EtcdClient) -> None:
+    """Raise EtcdError unless the member has a quorum and has applied all committed changes."""
+    await etcd.call("/v3/kv/range", {"key": "AA=="})
+
+
+async def list_members(etcd: EtcdClient) -> list[ListedMember]:
+    """Return the current member list. Raises EtcdError if there is no quorum."""
+    await require_quorum(etcd)  # etcd 3.4 lists members without checking that it is up to date.
+    return read_members(await etcd.call("/v3/cluster/member/list", {}))
+
+
+async def transfer_leadership(locator: ManagedLocator, leader: ListedMember, target_id: str) -> None:
+    """Request that the leader hand over to another member. May raise EtcdError."""
+    etcd = locator.member_client(leader.client_url)
+    try:
+        await etcd.call("/v3/maintenance/transfer-leadership", {"targetID": target_id})
+    finally:
+        await etcd.close()
+
+
+async def mark_retiring(etcd: EtcdClient, member_id: str) -> None:
+    """Request the replacement of a member. The request expires unless it is repeated. May raise EtcdError."""
+    lease = (await etcd.call("/v3/lease/grant", {"TTL": str(RETIRING_TTL_S)}))["ID"]
+    await etcd.call("/v3/kv/put", {"key": text(RETIRING + member_id.encode()), "lease": lease})
+
+
+async def retiring_members(etcd: EtcdClient) -> set[str]:
+    """Return the IDs of the members that are marked as retiring. May raise EtcdError."""
+    response = await etcd.call("/v3/kv/range", {"key": text(RETIRING), "range_end": text(RETIRING[:-1] + b"0")})
+    return {data(each, "key").removeprefix(RETIRING).decode() for each in response.get("kvs", ())}

@@ -1,0 +1,106 @@
+"""Hand over this host's etcd membership before the host leaves permanently. Its agent must be stopped."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+import trio
+
+from cluster.replication.founding import Refusal, Retirement, retirement_step
+from cluster.replication.model import ListedMember
+from cluster.replication.planner import MEMBERS
+from cluster.replication.reconciler import updated_location
+from node.base.config.agent import AgentConfig
+from node.base.config.node_address import with_node_address
+from node.base.errors import Conflict
+from node.ledger.etcd.client import EtcdClient, EtcdError
+from node.ledger.etcd.homes import has_holder, list_homes
+from node.ledger.etcd.ledger import home_prefix
+from node.ledger.managed_etcd import member_calls
+from node.ledger.managed_etcd.local_member import LocalMember
+
+POLL_S = 1.0
+UNAVAILABLE_MAX_S = 20.0
+TIMEOUT_S = 600.0
+
+
+async def hand_over(config: AgentConfig, report: Callable[[str], None], force: bool = False) -> None:
+    """Replace or remove this host's member, if it has one. `report` receives progress messages.
+
+    Raises Conflict if the other nodes would lose their quorum or their ledgers. With `force`, the member is only
+    stopped and its data is moved aside.
+    """
+    local = LocalMember(config, config.data_dir)
+    membership = local.process.membership()
+    if membership is None or membership.etcd != local.place.now.etcd:
+        return
+    if force:
+        await trio.to_thread.run_sync(local.process.remove)
+        return
+    local = LocalMember(with_node_address(config), config.data_dir)
+    report("Handing over this host's etcd membership")
+    await trio.to_thread.run_sync(local.start)
+    etcd = local.place.member_client()
+    try:
+        with trio.fail_after(TIMEOUT_S):
+            members = await _retire(config, local, etcd)
+    except (Refusal, trio.TooSlowError) as error:
+        reason = str(error) or f"its successor has not caught up within {TIMEOUT_S:g} s. Run the command again."
+        raise Conflict(
+            f"Cannot remove this host from the cluster: {reason} To remove it anyway, add --force."
+        ) from None
+    finally:
+        await etcd.close()
+    await local.place.adopt(updated_location(local.place.now, members, time.time()))
+    names = sorted(each.name for each in members if not each.is_learner)
+    if names != [config.node_name]:
+        await trio.to_thread.run_sync(local.process.remove)
+    report(f"Job records are stored on {', '.join(names)}.")
+    if len(names) < MEMBERS:
+        report("The cluster tolerates no host failure until you add a host with `fofoca cluster invite`.")
+
+
+async def _retire(config: AgentConfig, local: LocalMember, etcd: EtcdClient) -> list[ListedMember]:
+    """Run the retirement to its end, and return the remaining members. Raises Refusal."""
+    started_s = responded_s = trio.current_time()
+    while True:
+        try:
+            members = await member_calls.list_members(etcd)
+            responded_s = trio.current_time()
+            if await _step(config, local, etcd, members, responded_s - started_s):
+                return members
+        except EtcdError as error:
+            if trio.current_time() > responded_s + UNAVAILABLE_MAX_S:
+                raise Refusal(
+                    f"etcd has no quorum ({error}), and this host's data may be needed to restore it. Start the other "
+                    "members first."
+                ) from None
+        await trio.sleep(POLL_S)
+
+
+async def _step(
+    config: AgentConfig, local: LocalMember, etcd: EtcdClient, members: list[ListedMember], waited_s: float
+) -> bool:
+    """Perform one step, and return whether the retirement is complete."""
+    membership = local.process.membership()
+    member_id = membership.member_id if membership else ""
+    member_id = member_id or next((each.id for each in members if each.name == config.node_name), "")
+    probes = await member_calls.probe_members(local.place, members)
+    prefix, cluster = config.ledger.etcd_prefix, config.cluster.name
+    homes = await list_homes(etcd, prefix, cluster, skip=[config.node_name])
+    running = [home for home in homes if await has_holder(etcd, home_prefix(prefix, cluster, home))]
+    step = retirement_step(member_id, members, probes, running, waited_s)
+    if step is Retirement.DONE:
+        return True
+    me = next(each for each in members if each.id == member_id)
+    others = [each for each in members if each is not me and each.id in probes and not each.is_learner]
+    if others and member_id in probes and probes[member_id].leader == member_id:
+        # The reconciler runs on the leader's host, and this host's agent is stopped.
+        successor = max(others, key=lambda each: each.name in running)
+        await member_calls.transfer_leadership(local.place, me, successor.id)
+    elif step is Retirement.WAIT:
+        await member_calls.mark_retiring(etcd, member_id)
+    else:
+        await etcd.call("/v3/cluster/member/remove", {"ID": member_id})
+    return False

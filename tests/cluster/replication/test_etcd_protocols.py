@@ -1,0 +1,107 @@
+"""Tests for creating the etcd cluster, supervising a member, reconciling the members, and retiring a host."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from cluster.replication import founding, supervisor
+from cluster.replication.founding import Founding, Phase, Refusal, Retirement, retirement_step
+from cluster.replication.model import (
+    EtcdMembership,
+    Fault,
+    HaNodeStatus,
+    HostView,
+    LedgerLocation,
+    ListedMember,
+    MemberProbe,
+)
+from cluster.replication.planner import Add, Remove
+from cluster.replication.reconciler import ClusterView, Reconciler, UpdateAddress
+from cluster.replication.supervisor import Action, LocalView, State, Supervisor
+
+NAMES = ("n1", "n2", "n3")
+LOCATION = LedgerLocation().successor("e1", {name: f"client-{name}" for name in NAMES})
+MEMBERS = [ListedMember(f"id-{name}", f"peer-{name}", name, f"client-{name}") for name in NAMES]
+PROBES = {each.id: MemberProbe(each.id, "id-n1", version=(3, 5, 16)) for each in MEMBERS}
+MEMBERSHIP = EtcdMembership("e1", 1, {}, started_as="id-n2")
+
+
+def host(name: str, **fields: object) -> HostView:
+    status = HaNodeStatus(LOCATION, "", port=1, etcd_version=(3, 5, 16))
+    if name in NAMES:
+        status = replace(status, member_of="e1", member_id=f"id-{name}", serves=True)
+    return HostView(name, replace(status, **fields), client_url=f"client-{name}", peer_url=f"peer-{name}")
+
+
+def hosts(*others: HostView) -> dict[str, HostView]:
+    return {each.name: each for each in (*map(host, NAMES), *others)}
+
+
+def view(*others: HostView, **fields: object) -> ClusterView:
+    return replace(ClusterView(LOCATION, hosts(*others), MEMBERS, PROBES, PROBES["id-n1"]), **fields)
+
+
+def test_creation_reports_a_broken_founder_at_once_and_a_silent_one_after_the_timeout() -> None:
+    for now_s, known, text in (
+        (1.0, hosts(host("n2", fault=Fault.CANNOT_LISTEN)), "n2 cannot listen on its etcd ports"),
+        (founding.START_TIMEOUT_S + 1, hosts(), "no response within 60 s"),
+    ):
+        creation = Founding(LedgerLocation(), hosts(), (), "e2", 0.0)
+        creation.on_started(0.0)
+        creation.on_probes(now_s, {}, known)
+        assert (creation.phase, text in creation.error) == (Phase.ABORTED, True)
+
+
+def test_peer_url_follows_a_host_that_was_moved_and_renamed() -> None:
+    known = hosts(host("new", member_of="e1", member_id="id-n3"))
+    del known["n3"]
+    change = Reconciler(60.0).step(0.0, view(hosts=known))
+    assert isinstance(change, UpdateAddress)
+    assert (change.member.id, change.peer_url) == ("id-n3", "peer-new")
+
+
+def test_host_with_an_incompatible_etcd_is_not_chosen() -> None:
+    spares = host("n4", etcd_version=(3, 4, 23)), host("n5", etcd_version=(3, 7, 0)), host("n6", etcd_version=(3, 6, 0))
+    assert Reconciler(60.0).step(0.0, view(*spares, retiring=["id-n3"])) == Add("n6")
+
+
+def test_another_host_is_tried_after_a_learner_has_failed() -> None:
+    reconciler, learner = Reconciler(3_600.0), ListedMember("id-n4", "peer-n4", is_learner=True)
+    short = view(host("n4"), host("n5"), retiring=["id-n3"])
+    assert reconciler.step(0.0, replace(short, members=[*MEMBERS, learner])) is None
+    assert isinstance(reconciler.step(200.0, replace(short, members=[*MEMBERS, learner])), Remove)
+    assert reconciler.step(300.0, short) == Add("n5")
+
+
+def test_broken_member_keeps_its_data_until_etcd_has_removed_it() -> None:
+    member, failing = Supervisor("n2"), LocalView(location=LOCATION, membership=MEMBERSHIP, exit=Fault.DAMAGED)
+    for now_s in range(0, 1_000, 5):
+        assert member.step(now_s, failing) == [Action.START]
+    assert (member.state, member.status(HaNodeStatus(), MEMBERSHIP).member_of) == (State.BROKEN, "")
+    assert member.step(1_000, replace(failing, members=MEMBERS)) == [Action.START]
+    assert member.step(1_005, replace(failing, members=MEMBERS[::2])) == [Action.DISCARD]
+
+
+def test_member_never_starts_without_its_data() -> None:
+    member = Supervisor("n2")
+    assert member.step(0.0, LocalView(location=LOCATION, membership=MEMBERSHIP, has_data=False)) == []
+    assert member.fault is Fault.DAMAGED
+
+
+def test_member_takes_the_leadership_from_a_host_without_an_agent() -> None:
+    member, known = Supervisor("n2"), hosts(replace(host("n1"), alive=False))
+    serving = LocalView(location=LOCATION, membership=MEMBERSHIP, probe=PROBES["id-n2"], hosts=known)
+    assert member.step(0.0, serving) == []
+    assert member.step(supervisor.UNMANAGED_S + 1, serving) == [Action.TAKE_LEADERSHIP]
+
+
+def test_retirement_waits_for_a_successor_and_refuses_to_cost_the_quorum_or_the_last_copy() -> None:
+    late_s = founding.HANDOVER_S
+    assert retirement_step("id-n1", MEMBERS, PROBES, ["n2"], 0.0) is Retirement.WAIT
+    assert retirement_step("id-n1", MEMBERS, PROBES, ["n2"], late_s) is Retirement.REMOVE_SELF
+    assert retirement_step("id-n1", MEMBERS[:1], PROBES, [], 0.0) is Retirement.DONE
+    with pytest.raises(Refusal, match="do not respond: n3"):
+        retirement_step("id-n1", MEMBERS, {key: PROBES[key] for key in ("id-n1", "id-n2")}, ["n2"], late_s)
+    with pytest.raises(Refusal, match="only copy of the job records of n4"):
+        retirement_step("id-n1", MEMBERS[:1], PROBES, ["n4"], late_s)
