@@ -57,6 +57,7 @@ class QuotaHeadroom(msgspec.Struct, frozen=True):
     """The number of further tasks or gangs that the quotas allow."""
     exhausted: str = ""
     """The name of the first exhausted quota, or "" if there is none."""
+    dimension: str = ""
 
 
 def places_now(

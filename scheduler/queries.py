@@ -35,6 +35,7 @@ from scheduler.placement.requirements import RUNTIME, requirements
 from scheduler.services.projects import project_of
 from scheduler.settings.job_policy import RESERVED_AS
 from scheduler.settings.quotas import describe_exceeded_quotas, quota_demands
+from scheduler.shares_view import SharesView, shares_view
 from scheduler.snapshot import NodeSnapshot, copy_jobs, copy_node
 from scheduler.views import (
     HeldTask,
@@ -218,6 +219,10 @@ class Queries:
         startable_s = startable_wait_s(self.parts.leader, self.parts.view, now)
         return QueueLength(len(waitlist.entries), waitlist.waiting, len(waitlist.queue), oldest_wait_s, startable_s)
 
+    def shares(self, owner: str | None) -> SharesView:
+        """Return fair share and quota usage, optionally for one user only, if this node is the leader."""
+        return shares_view(self.parts.leader.waitlist, self.parts.settings.settings, owner)
+
     def ended_tasks(self, owner: str | None, after: tuple[int, int], count: int) -> EndedPage:
         """Return a page of this home's finished tasks after the cursor (job, index), optionally for one owner only."""
         return EndedPage(self.parts.node, *ended_tasks(self.parts.home.jobs, owner, after, count))
@@ -298,8 +303,8 @@ class Queries:
 
     def quota_headroom(self, draws: Draws) -> QuotaHeadroom:
         """Return how many more times `draws` fits in its quotas. Only the queue leader tracks their usage."""
-        quotas = self.parts.leader.waitlist.quotas
-        return QuotaHeadroom(quotas.units_left(draws), quotas.exhausted_quota(draws))
+        units, quota, dimension = self.parts.leader.waitlist.quotas.headroom(draws)
+        return QuotaHeadroom(units) if units else QuotaHeadroom(0, quota, dimension)
 
     def forecast(self, owner: str, spec: JobSpec, now: float, headroom: QuotaHeadroom | None = None) -> Forecast:
         """Predict where and when a job would start. Raises InvalidSpec if this owner could not submit it.
@@ -311,7 +316,7 @@ class Queries:
         spec = self.validate_for(owner, spec, unix_s)
         job = Job(JobRecord(0, owner, spec, unix_s), now)
         job.pending_reasons = tuple(self.parts.home.eligibility.preview_reasons(owner, spec, now))
-        job.queue_status.quota = headroom.exhausted
+        job.queue_status.quota, job.queue_status.quota_dimension = headroom.exhausted, headroom.dimension
         constraints = self.parts.job_policy.constraints(spec, now)
         leader, client = self.parts.leader, self.parts.home.queue_client
         waiting = leader.waitlist.waiting if leader.leading else client.waiting

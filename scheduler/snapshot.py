@@ -8,7 +8,6 @@ need them.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from functools import partial
 from math import inf
 
 import msgspec
@@ -24,7 +23,6 @@ from scheduler.model.report import Report
 from scheduler.model.resources import Resources
 from scheduler.model.settings import AnySetting
 from scheduler.model.task import TaskRecord
-from scheduler.settings.quotas import charged_account
 from scheduler.settings.store import ClusterSettings
 
 JOBS_PER_PAGE_MAX = 1_000
@@ -104,7 +102,7 @@ def copy_node(
 ) -> NodeSnapshot:
     """Add the node's report, rules, settings, usage and allocations to the first page."""
     held, omitted = _allocations(executor, now)
-    charges = usage.charges_s(now, settings.ranking.half_life_s, partial(charged_account, settings))
+    charges = usage.charges_s(now)
     by_usage = sorted(((*key, round(charge_s, 3)) for key, charge_s in charges.items()), key=lambda each: -each[2])
     values = sorted((each.name, each.value) for each in settings.entries() if each.value is not None)
     return msgspec.structs.replace(

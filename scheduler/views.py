@@ -155,6 +155,10 @@ class WaitingView(msgspec.Struct, frozen=True):
     """The time until the job's reservation starts, or None if it has no reservation."""
     making_room: int = 0
     """The number of nodes on which lower-tier tasks are being preempted for the job."""
+    tier: int = 0
+    priority_s: float = 0.0
+    share_s: float = 0.0
+    """Within a tier, jobs are ordered by the sum of `waiting_s`, `priority_s` and `share_s`."""
     cpu_milli: int = 0
     memory_bytes: int = 0
 
@@ -239,8 +243,9 @@ def _waits_for(job: Job) -> tuple[str, str]:
         return job.pending_reasons[0]
     if reasons := self_imposed_reasons(job):
         return reasons[0]
-    if job.queue_status.quota:
-        return "limit", job.queue_status.quota
+    if quota := job.queue_status.quota:
+        dimension = job.queue_status.quota_dimension
+        return "limit", f"{quota} {dimension}" if dimension and not quota.startswith("licence/") else quota
     return ("priority" if job.queue_status.position > 0 else "resources"), ""
 
 
@@ -371,7 +376,10 @@ def queue_view(leader: QueueLeader, now: float, owner: str | None, count: int | 
             owner=entry.pending.owner,
             account=entry.pending.account,
             waiting_s=max(0.0, now - entry.queued.rank.since_s),
-            quota=leader.waitlist.quota_of(job_id),
+            quota=leader.waitlist.over_quota.limit_of(job_id)[0],
+            tier=entry.pending.tier,
+            priority_s=entry.pending.priority * leader.waitlist.ranking.priority_s,
+            share_s=leader.waitlist.share_s(entry),
             start_in_s=max(0.0, starts_s[job_id] - now) if job_id in starts_s else None,
             making_room=leader.preemption.preempting_node_count(job_id),
             cpu_milli=entry.pending.request.cpu_milli,

@@ -50,6 +50,7 @@ from scheduler.model.resources import EXCLUSIVE_CORES, Resources
 from scheduler.model.spec.health import CHECKS
 from scheduler.model.task_range import RANGES, RANGES_FOR_ALL, RANGES_FOR_REUSE
 from scheduler.placement.requirements import (
+    ACCOUNTING,
     ARGUMENTS,
     GUARANTEED,
     IMAGES,
@@ -222,7 +223,7 @@ class NodeContainers:
     def meter(self, base: BaseParts) -> UsageMeter:
         runtime, network, policy = base.runtime, base.network, base.limit_policy
         guaranteed = {GUARANTEED} if self._config.resources.can_guarantee_requests else set()
-        built_in = policy.labels(runtime.abilities | guaranteed | {TIME})
+        built_in = policy.labels(runtime.abilities | guaranteed | {TIME, ACCOUNTING})
         built_in |= self._host_grants(base.peers).labels(runtime.features)
         built_in |= network.labels() if network is not None else {}
         built_in |= {CHECKS: supported_checks(runtime.features, addressed=network is not None), PULLS: REGISTRY}

@@ -25,6 +25,7 @@ from node.driver.driver import SchedulerDriver
 from node.peers.rpc import Peers
 from scheduler.forecast import Forecast, QuotaHeadroom, with_verdict
 from scheduler.home.explain import Explanation
+from scheduler.home.quota_reporter import submission_refusal, sum_draws
 from scheduler.home.updates import UpdateStatus
 from scheduler.home.workflows import Step
 from scheduler.model.events import (
@@ -42,6 +43,7 @@ from scheduler.model.service import ServiceView
 from scheduler.model.spec.user import HOST_IMAGE
 from scheduler.services.instance_spec import instance_spec
 from scheduler.settings.job_policy import NODE
+from scheduler.settings.quotas import limits_submissions, submission_demands
 
 HEADROOM_METHOD = "quotas.headroom"
 LEADER_TIMEOUT_S = 5.0
@@ -87,6 +89,7 @@ class HomeService:
         if event.spec.files.personal_volumes and not self.machine.has_submission(owner, key):
             self.machine.parts.home.intake.check(event)
             await self._provide_volumes(owner, event.spec)
+        await self._check_submission_limits([event])
         job_id = await self.request(event)
         assert isinstance(job_id, int)
         return job_id
@@ -151,6 +154,7 @@ class HomeService:
                     with _at_position(index):
                         planned |= await self._volumes.plan(self.machine, owner, jobs[index].spec, planned)
             await self._volumes.create(owner, planned)
+        await self._check_submission_limits(jobs)
         ids = await self.request(SubmitJobs(tuple(jobs), unix_s))
         assert isinstance(ids, list)
         return ids
@@ -205,7 +209,25 @@ class HomeService:
 
     async def _quota_headroom(self, owner: str, spec: JobSpec) -> QuotaHeadroom | None:
         """Request the unused part of a job's quotas from the queue leader. Return None if it cannot report that."""
-        draws, leader = self.machine.quota_draws(owner, spec, trio.current_time()), self.machine.leader
+        return await self._headroom_at_leader(self.machine.quota_draws(owner, spec, trio.current_time()))
+
+    async def _check_submission_limits(self, jobs: Sequence[SubmitJob]) -> None:
+        """Raise OwnerOverloaded if the jobs exceed a limit on unfinished jobs, counted over all home nodes.
+
+        Submissions must not depend on the queue leader. If it does not respond, only this home's jobs count.
+        """
+        settings, intake = self.machine.parts.settings.settings, self.machine.parts.home.intake
+        if not limits_submissions(settings) or not jobs:
+            return
+        checked = intake.check_all(jobs) if len(jobs) > 1 else [intake.check(jobs[0])]
+        specs = (each for each in checked if isinstance(each, JobSpec))
+        draws = sum_draws(submission_demands(settings, jobs[0].owner, spec) for spec in specs)
+        headroom = await self._headroom_at_leader(draws)
+        if headroom is not None and not headroom.units:
+            raise submission_refusal(settings, headroom.exhausted, headroom.dimension)
+
+    async def _headroom_at_leader(self, draws: Draws) -> QuotaHeadroom | None:
+        leader = self.machine.leader
         if not draws or self._peers is None or leader == self.machine.parts.node:
             return self.machine.quota_headroom(draws)
         try:

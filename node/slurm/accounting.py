@@ -225,7 +225,7 @@ _TABLE: tuple[tuple[str, int, Callable[[AccountingRecord], str]], ...] = (
     ("Priority", 10, _job_only(lambda line: str(line.priority))),
     ("Reason", 22, _job_only(lambda line: line.reason)),
     ("Reservation", 20, _job_only(lambda line: line.asked.get("reservation", ""))),
-    ("QOS", 10, _job_only(lambda _: "normal")),
+    ("QOS", 10, _job_only(lambda line: line.qos)),
     ("Cluster", 10, _of_line(lambda _: "fofoca")),
     ("Comment", 14, _job_only(lambda line: line.asked.get("comment", ""))),
     ("AdminComment", 14, _job_only(lambda _: "")),

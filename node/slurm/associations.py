@@ -1,17 +1,74 @@
-"""Derive the membership of users in accounts from the cluster's settings."""
+"""Present the cluster's settings as Slurm's tree of accounts and associations."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
+
+_INHERITED = ("user_running_jobs_max", "user_submitted_jobs_max", "job_time_max_s", "qos", "default_qos")
 
 
 def associations(settings: Iterable[Mapping[str, Any]]) -> list[tuple[str, str]]:
-    """Return (account, user) pairs. Each account starts with the user "". An account without users is open to all."""
-    users: dict[str, set[str]] = {}
-    for each in settings:
-        if each["kind"] == "account":
-            users.setdefault(each["name"], set()).update(each["users"])
-        elif each["kind"] == "user" and each["account"] and each["name"] != "*":
-            users.setdefault(each["account"], set()).add(each["name"])
-    return [(account, user) for account in sorted(users) for user in ("", *sorted(users[account]))]
+    """Return (account, user) pairs. Each account starts with the user "", and precedes its sub-accounts."""
+    return AccountTree(settings).pairs
+
+
+class AccountTree:
+    """The settings from `GET /v1/settings`, indexed by kind and name."""
+
+    def __init__(self, settings: Iterable[Mapping[str, Any]]) -> None:
+        self._fields = {
+            (each["kind"], each["name"]): {key: value for key, value in each.items() if key not in ("kind", "name")}
+            for each in settings
+        }
+        users: dict[str, set[str]] = {}
+        for (kind, name), fields in self._fields.items():
+            if kind == "account":
+                users.setdefault(name, set()).update(fields.get("users", ()))
+            elif kind == "user" and fields.get("account") and name != "*":
+                users.setdefault(fields["account"], set()).add(name)
+            elif kind == "association":
+                users.setdefault(name.partition(":")[0], set()).add(name.partition(":")[2])
+        accounts = sorted(users, key=lambda account: self.path(account)[::-1])
+        self.pairs = [(account, user) for account in accounts for user in ("", *sorted(users[account]))]
+
+    def has(self, kind: str, name: str) -> bool:
+        return (kind, name) in self._fields
+
+    def fields(self, kind: str, name: str) -> dict[str, Any]:
+        """Return a copy of a setting's fields, which is empty if there is no such setting."""
+        return dict(self._fields.get((kind, name), {}))
+
+    def names(self, kind: str) -> Iterator[str]:
+        return (name for each, name in sorted(self._fields) if each == kind and name != "*")
+
+    def canonical(self, kind: str, name: str) -> str:
+        """Return an account or QOS name in lower case, as Slurm stores it, unless a setting has the exact name."""
+        return name if kind == "user" or self.has(kind, name) else name.lower()
+
+    def path(self, account: str) -> list[str]:
+        """Return an account and its ancestors, nearest first."""
+        path: list[str] = []
+        while account and account not in path:
+            path.append(account)
+            account = self._fields.get(("account", account), {}).get("parent", "")
+        return path
+
+    def own(self, account: str, user: str) -> dict[str, Any]:
+        """Return the fields of an account or an association. A user without associations has those of the user."""
+        if not user:
+            return self.fields("account", account)
+        of_user = self.fields("user", user)
+        if self.has("association", f"{account}:{user}"):
+            fields = self.fields("association", f"{account}:{user}")
+            return fields | {"shares": fields.get("shares") or of_user.get("shares", 1)}
+        moved = {f"user_{key}": of_user.pop(key, None) for key in ("running_jobs_max", "submitted_jobs_max")}
+        return of_user | moved
+
+    def effective(self, account: str, user: str) -> dict[str, Any]:
+        """Return `own`, completed with the fields that are inherited from the accounts above."""
+        fields = self.own(account, user)
+        for above in (self.fields("account", name) for name in self.path(account)):
+            fields |= {key: above[key] for key in _INHERITED if key in above and fields.get(key) in (None, "", [])}
+            fields["job_resources_max"] = above.get("job_resources_max", {}) | fields.get("job_resources_max", {})
+        return fields | {"qos": fields.get("qos") or ["normal"]}

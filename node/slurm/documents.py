@@ -82,7 +82,7 @@ def job_document(line: JobRow) -> dict[str, Any]:
         "dependency": ",".join(spec.get("after", ())),
         "features": line.features,
         "cluster": "fofoca",
-        "qos": "normal",
+        "qos": line.qos,
     }
 
 

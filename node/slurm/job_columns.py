@@ -137,7 +137,9 @@ def requested(line: JobRow) -> str:
 
 def _tres(line: JobRow, cpus: int, memory_bytes: int) -> str:
     total = f"cpu={cpus},mem={memory(memory_bytes * line.node_count)},node={line.node_count}"
-    extra = "".join(f",gres/{each}" for each in format_extras(line.asked.get("extra", {}), "="))
+    members = line.node_count * (line.asked.get("tasks_per_node") or 1)
+    counts = sorted(line.asked.get("extra", {}).items())
+    extra = "".join(f",gres/{name.replace('/', ':')}={count * members}" for name, count in counts)
     return f"{total},billing={cpus}{extra}"
 
 
@@ -183,7 +185,7 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
     ("O", "contiguous", "CONTIGUOUS", lambda _: "0"),
     ("p", "priority", "PRIORITY", lambda line: f"{line.priority / (1 << 32):.14f}"),
     ("P", "partition", "PARTITION", lambda line: line.partition),
-    ("q", "qos", "QOS", lambda _: "normal"),
+    ("q", "qos", "QOS", lambda line: line.qos),
     ("Q", "prioritylong", "PRIORITY", lambda line: str(line.priority)),
     ("r", "reason", "REASON", lambda line: line.reason),
     ("R", "reasonlist", "NODELIST(REASON)", _nodes_or_reason),

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from node.base.notation.host_lists import expand_hosts
-from node.slurm.jobs import QOS, JobRow
+from node.slurm.jobs import JobRow
 from node.slurm.option_parser import ParsedOptions
 from scheduler.model.ranges import Ranges, intersect_ranges
 
@@ -19,7 +19,7 @@ FILTERS: Mapping[str, Callable[[JobRow, Collection[str]], bool]] = {
     "partition": lambda line, names: line.partition in names,
     "account accounts": lambda line, names: line.asked.get("account", "") in names,
     "reservation": lambda line, names: line.asked.get("reservation", "") in names,
-    "qos": lambda _, names: QOS in names,
+    "qos": lambda line, names: line.qos in names,
     "wckey wckeys": lambda _line, _names: False,  # jobs never have a wckey
     "licenses": lambda line, names: any(each.partition(":")[0] in line.asked.get("licences", {}) for each in names),
     "nodelist": lambda line, names: not {*expand_hosts(",".join(names))}.isdisjoint(line.nodes),

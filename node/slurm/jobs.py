@@ -12,6 +12,7 @@ from typing import Any
 
 from node.base.notation.host_lists import compress_hosts
 from node.base.notation.task_ranges import element_number, format_ranges, parse_ranges
+from node.slurm.limit_reasons import limit_reason
 from scheduler.model.formatting import PREEMPTED_ON
 from scheduler.model.ranges import Ranges
 
@@ -19,7 +20,7 @@ DEFAULT_PARTITION = "all"
 """The partition name that is shown when no partition is configured."""
 
 QOS = "normal"
-"""The only QOS."""
+"""The default QOS."""
 
 COMPACT = {
     "PENDING": "PD", "RUNNING": "R", "SUSPENDED": "S", "COMPLETED": "CD", "CANCELLED": "CA", "FAILED": "F",
@@ -192,9 +193,13 @@ class JobRow:
             return "JobHeldAdmin"
         if kind == "dependency" and "never" in detail:
             return "DependencyNeverSatisfied"
-        if kind == "limit" and detail.startswith("licence"):
-            return "Licenses"
+        if kind == "limit":
+            return "Licenses" if detail.startswith("licence") else limit_reason(detail) or _REASONS[kind]
         return _REASONS.get(kind, "None")
+
+    @property
+    def qos(self) -> str:
+        return str(self.asked.get("qos") or QOS)
 
     @property
     def node_list(self) -> str:

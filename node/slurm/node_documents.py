@@ -131,4 +131,5 @@ def reservation_document(each: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def licence_document(each: Mapping[str, Any]) -> dict[str, Any]:
-    return {"LicenseName": each["name"], "Total": each["count"], "Remote": False}
+    use = {"Used": each["used"], "Free": max(0, each["count"] - each["used"])} if "used" in each else {}
+    return {"LicenseName": each["name"], "Total": each["count"], **use, "Remote": False}

@@ -161,9 +161,15 @@ def features(node: Mapping[str, Any]) -> str:
 
 def extras(node: Mapping[str, Any], of: str) -> str:
     """Format a node's allocatable or committed generic resources, such as `gpu:4`, by type where types exist."""
-    counts: Mapping[str, int] = node.get(of, {}).get("extra", {})
-    if of == "committed":  # a request without a type can use any type
-        counts = {name: count for name, count in counts.items() if "/" not in name}
+    counts: dict[str, int] = node.get(of, {}).get("extra", {})
+    if of == "committed":
+        counts = {name: counts.get(name, 0) for name in (*node.get("allocatable", {}).get("extra", {}), *counts)}
+        for name in [each for each in counts if "/" not in each]:
+            types = [each for each in counts if each.startswith(f"{name}/")]
+            if len(types) == 1:
+                counts[types[0]] = counts[name]
+            elif sum(counts[each] for each in types) != counts[name]:  # a request without a type can use any type
+                counts = {each: count for each, count in counts.items() if each not in types}
     return ",".join(format_extras(counts))
 
 

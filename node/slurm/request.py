@@ -23,7 +23,7 @@ from node.base.notation.job_syntax import (
     parse_mail_types,
     parse_warning,
 )
-from node.slurm.jobs import DEFAULT_PARTITION, QOS
+from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.sizes import MEMORY_PER_CORE_BYTES, NUMBERS, node_range, number, sizes
 from node.slurm.syntax import parse_memory, parse_time
 
@@ -133,8 +133,6 @@ def _environment(options: Mapping[str, str], submission: Submission) -> dict[str
 
 def submission_warnings(options: Mapping[str, str], directory: str) -> Iterator[str]:
     """Yield warnings about probable mistakes that do not prevent the submission."""
-    if options.get("qos", QOS) != QOS:
-        yield f"--qos={options['qos']} is ignored: the only QOS is {QOS}"
     minimum, tasks = options.get("nodes", "").partition("-")[0], options.get("ntasks", "")
     if minimum.isdecimal() and tasks.isdecimal() and 0 < int(tasks) < int(minimum):
         yield f"Warning: can't run {tasks} processes on {minimum} nodes, setting nnodes to {tasks}"
@@ -266,7 +264,7 @@ def _constraints(options: Mapping[str, str], *, several_nodes: bool) -> list[str
 
 def _queueing(options: Mapping[str, str]) -> dict[str, Any]:
     # Use the first of several partitions or reservations. Slurm uses the one in which the job can start earliest.
-    named = ("account", "partition", "reservation")
+    named = ("account", "partition", "reservation", "qos")
     queueing: dict[str, Any] = {name: options[name].partition(",")[0] for name in named if name in options}
     if queueing.get("partition") == DEFAULT_PARTITION:
         del queueing["partition"]  # the implicit partition of all nodes

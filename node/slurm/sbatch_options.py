@@ -36,7 +36,7 @@ REQUEST = (
         "account/A", "begin/b", "chdir/D", "comment", "constraint/C", "cpus-per-gpu", "dependency/d", "exclude/x",
         "gpus-per-node", "gpus-per-socket", "gpus-per-task", "job-name/J", "licenses/L", "mail-type", "mail-user",
         "mem-per-gpu", "mincpus", "nodefile/F", "nodelist/w", "ntasks-per-gpu", "network", "partition/p", "priority",
-        "reservation", "signal", "time/t", "tmp", "tres-per-task",
+        "qos/q", "reservation", "signal", "time/t", "tmp", "tres-per-task",
     )
     + used("exclusive", "nice", value=ValueMode.OPTIONAL)
     + used("hold/H", "overcommit/O", "quiet/Q", "verbose/v", "version/V", "help/h", "usage", value=ValueMode.NONE)
@@ -54,7 +54,6 @@ REQUEST = (
     + _ignored("it is only a preference", "contiguous", "spread-job", "use-min-nodes", value=ValueMode.NONE)
     + _ignored("there is only one cluster", "clusters/M", "cluster-constraint")
     + _ignored("it only affects Slurm's accounting records", "wckey", "profile", "acctg-freq", "extra", "mcs-label")
-    + _ignored("partitions provide these settings", "qos/q")
     + _ignored("capacity is shared according to resource requests", "oversubscribe/s", value=ValueMode.NONE)
     + _ignored("nodes need no preparation", "reboot", "stepmgr", value=ValueMode.NONE)
     + _ignored("jobs find free ports themselves", "resv-ports", value=ValueMode.OPTIONAL)

@@ -231,4 +231,5 @@ def reservation_entry(each: Mapping[str, Any]) -> Entry:
 
 
 def licence_entry(each: Mapping[str, Any]) -> Entry:
-    return [f"LicenseName={each['name']}", f"Total={each['count']} Remote=no"]
+    use = f" Used={each['used']} Free={max(0, each['count'] - each['used'])} Reserved=0" if "used" in each else ""
+    return [f"LicenseName={each['name']}", f"Total={each['count']}{use} Remote=no"]

@@ -1,4 +1,4 @@
-"""Import a Slurm site's nodes and scheduling rules from slurm.conf and the output of `sacctmgr show assoc`.
+"""Import a Slurm site's nodes and scheduling rules from slurm.conf.
 
 The rules become cluster settings. The parameters are those of slurm.conf(5). Parameters that affect scheduling but are
 not imported are reported by name.
@@ -7,7 +7,6 @@ not imported are reported by name.
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from math import inf
@@ -16,13 +15,12 @@ from typing import Any, NamedTuple
 from node.base.errors import InvalidValue
 from node.base.notation.host_lists import expand_hosts
 from node.slurm.conf_keys import is_accounted_for
+from node.slurm.limit_words import resource_name
 from node.slurm.syntax import parse_time
-from scheduler.model.settings import TIER_MAX
+from scheduler.model.settings import TIER_MAX, Ranking
 
 DAY_S = 86_400.0
 _PAIR = re.compile(r'([A-Za-z][\w/]*)\s*=\s*("[^"]*"|\S*)')
-_CPUS = re.compile(r"(?:^|,)cpu=(\d{1,9})", re.IGNORECASE)
-_MEMORY = re.compile(r"(?:^|,)mem=(\d{1,15}(?:\.\d+)?)([KMGTP]?)", re.IGNORECASE)
 INCLUDED_MAX = 1000
 UNAVAILABLE = ("DOWN", "DRAIN", "FAIL", "FAILING", "FUTURE")
 _GRES_GPU = re.compile(r"gpu(?::([a-z0-9][\w.-]*?))??(?::no_consume)?(?::(\d{1,4}))?", re.IGNORECASE)
@@ -34,15 +32,10 @@ NOT_IMPORTED = {
                       "priorityjobfactor": "partition priority weight", "exclusiveuser": "exclusive nodes per user",
                       "denyaccounts": "denied accounts", "maxcpuspernode": "CPU limit per node"},
     "": {"jobsubmitplugins": "site-specific submission rules",
-         "accountingstorageenforce": "QOS limits", "include": "unreadable file",
+         "include": "unreadable file",
          "priorityweightjobsize": "priority by job size", "priorityweightqos": "priority by QOS",
          "priorityweightpartition": "priority by partition", "priorityweighttres": "priority by resources"},
 }  # fmt: skip
-LIMITS = ("GrpJobs", "GrpSubmit", "GrpWall", "GrpTRESMins", "GrpTRESRunMins", "MaxJobs", "MaxSubmit", "MaxWall",
-          "MaxTRES", "MaxTRESPerNode", "MaxTRESMins")  # fmt: skip
-"""Association limits that are not imported."""
-ASSOCIATION_NEEDS = ("Account", "User", "Share")
-ASSOCIATION_MAY_HAVE = ("Cluster", "Partition", "Par Name", "GrpTRES", *LIMITS)
 
 
 class SlurmNodes(NamedTuple):
@@ -68,6 +61,8 @@ class SlurmSite:
     """The Slurm parameters that affect scheduling but were not imported."""
     counts_memory: bool = False
     """Whether Slurm allocates memory to jobs."""
+    qos_points: float = 0.0
+    """The priority points that the highest QOS is worth."""
 
 
 def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _path: None) -> SlurmSite:
@@ -116,45 +111,9 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
     allowed = dict.fromkeys(account for each in site.settings for account in each.get("accounts", ()))
     site.settings += [{"kind": "account", "name": name} for name in allowed]
     site.settings += _preemption(site, rules)
+    site.qos_points = min(1e6, _worth_s(rules, "priorityweightqos") / Ranking().priority_s)
     site.settings += [{"kind": "ranking", "name": "default", **_ranking(rules)}, *_licences(rules)]
     return site
-
-
-def add_associations(site: SlurmSite, rows: Iterable[Mapping[str, str]]) -> None:
-    """Add accounts and users, with their shares and limits, from the rows of `sacctmgr show associations`."""
-    known = {(each["kind"], each["name"]): each for each in site.settings}
-    skipped: Counter[str] = Counter()
-    for row in rows:
-        account, user = row["Account"], row["User"]
-        if account in ("", "root") or (site.name and row.get("Cluster", site.name).lower() != site.name.lower()):
-            continue
-        skipped.update(_not_imported(row, again=("user", user) in known))
-        if user and not (row.get("Partition") and ("user", user) in known):
-            known["user", user] = {"kind": "user", "name": user, "account": account, **_limits(row)}
-        elif not user:
-            known["account", account] = {"kind": "account", "name": account, **_limits(row)}
-    site.settings = list(known.values())
-    site.not_taken += [f"{count} association{'s'[: count != 1]}: {reason}" for reason, count in skipped.items()]
-
-
-def _limits(row: Mapping[str, str]) -> dict[str, int]:
-    share = row["Share"].removesuffix(".0")
-    limits = {"shares": 1 if share.lower() == "parent" else max(1, _number({"Share": share}, "Share", 1))}
-    if cpus := _CPUS.search(row.get("GrpTRES", "")):
-        limits["cpu_milli_max"] = int(cpus[1]) * 1000
-    if memory := _MEMORY.search(row.get("GrpTRES", "")):
-        limits["memory_bytes_max"] = int(float(memory[1]) * 1024 ** " KMGTP".index(memory[2].upper() or "M"))
-    return limits
-
-
-def _not_imported(row: Mapping[str, str], *, again: bool) -> Iterator[str]:
-    yield from (name for name in LIMITS if row.get(name))
-    kinds = (each.partition("=")[0] for each in row.get("GrpTRES", "").split(","))
-    yield from (f"{kind} of GrpTRES" for kind in kinds if kind not in ("", "cpu", "mem"))
-    if again:
-        yield "additional associations of a user (each user has one share and one limit)"
-    if row.get("Par Name", "") not in ("", "root"):
-        yield "nested accounts (the hierarchy is flattened)"
 
 
 def _lines(text: str) -> Iterator[str]:
@@ -282,7 +241,21 @@ def _partition(
     partition["open"] = pairs.get("state", "UP").upper() == "UP"
     if tier := _number(pairs, "prioritytier", _number(pairs, "priority", 1)) - 1:
         partition["tier"] = max(0, tier)
+    if weights := pairs.get("tresbillingweights"):
+        supported = [each for each in weights.split(",") if re.match(r"\s*(cpu=|mem=|gres/)", each, re.IGNORECASE)]
+        partition["billing"] = dict(map(_billing_weight, supported))
+        site.not_taken += [f"billing weight {each}" for each in weights.split(",") if each not in supported]
     return partition
+
+
+def _billing_weight(text: str) -> tuple[str, float]:
+    """Convert one of the TRESBillingWeights. Slurm's memory weight is per megabyte unless it has a unit."""
+    tres, _, value = text.strip().partition("=")
+    match = re.fullmatch(r"(\d{1,9}\.?\d*|\.\d+)([KMGTP]?)", value.upper(), re.ASCII)
+    if match is None:
+        raise InvalidValue("TRESBillingWeights", text, "Use TRES=WEIGHT, such as CPU=1,Mem=0.25G,GRES/gpu=2.")
+    name = resource_name(tres, "TRESBillingWeights")
+    return name, float(match[1]) * (1024 ** (2 - "KMGTP".index(match[2] or "M")) if name == "memory" else 1)
 
 
 def _members(pairs: Mapping[str, str], nodes: Iterable[SlurmNodes]) -> list[str]:
@@ -301,10 +274,15 @@ def _ranking(rules: Mapping[str, str]) -> dict[str, float]:
     """
     if not rules.get("prioritytype", "priority/multifactor").lower().endswith("multifactor"):
         return {"share_s": 0.0}
-    age, share = _number(rules, "priorityweightage", 0), _number(rules, "priorityweightfairshare", 0)
-    max_age_s = parse_time(rules.get("prioritymaxage", "7-0"), "PriorityMaxAge") or 7 * DAY_S
     half_life_s = parse_time(rules.get("prioritydecayhalflife", "7-0"), "PriorityDecayHalfLife") or 7 * DAY_S
-    return {"share_s": min(1e9, max_age_s * share / age) if age else 1e9 * bool(share), "half_life_s": half_life_s}
+    return {"share_s": _worth_s(rules, "priorityweightfairshare"), "half_life_s": half_life_s}
+
+
+def _worth_s(rules: Mapping[str, str], name: str) -> float:
+    """Return the seconds of waiting that a factor of 1 with the weight `name` is worth."""
+    age, weight = _number(rules, "priorityweightage", 0), _number(rules, name, 0)
+    max_age_s = parse_time(rules.get("prioritymaxage", "7-0"), "PriorityMaxAge") or 7 * DAY_S
+    return min(1e9, max_age_s * weight / age) if age else 1e9 * bool(weight)
 
 
 def _preemption(site: SlurmSite, rules: Mapping[str, str]) -> Iterator[dict[str, Any]]:

@@ -14,6 +14,7 @@ from typing import Any
 from node.base.errors import ApiProblem, InvalidValue, NodeError
 from node.base.notation.host_lists import compress_hosts
 from node.slurm.jobs import DEFAULT_PARTITION
+from node.slurm.limit_reasons import limit_reason
 from node.slurm.sizes import NUMBERS
 from node.slurm.syntax import format_time
 
@@ -26,6 +27,7 @@ NEVER_MET = "Job dependency problem"
 MESSAGES_BY_FIELD = {
     "queueing.partition": "Invalid partition name specified",
     "queueing.account": "Invalid account or account/partition combination specified",
+    "queueing.qos": "Invalid qos specification",
     "queueing.reservation": "Requested reservation is invalid",
     "queueing.licences": "Invalid license specification",
     "queueing.after.job": NEVER_MET,
@@ -37,6 +39,7 @@ MESSAGES_BY_FIELD = {
 _OPTIONS_BY_FIELD = {
     "queueing.partition": "--partition",
     "queueing.account": "--account",
+    "queueing.qos": "--qos",
     "queueing.reservation": "--reservation",
     "queueing.licences": "--licenses",
     "queueing.after.job": "--dependency",
@@ -44,8 +47,9 @@ _OPTIONS_BY_FIELD = {
     "time_limit_s": "--time",
     "array": "--array",
 }
+VIOLATES_POLICY = "Job violates accounting/QOS policy (job submit limit, user's size and/or time limits)"
 _MESSAGES_BY_TYPE = {
-    "urn:fofoca:problem:busy": "Job violates accounting/QOS policy (job submit limit, user's size and/or time limits)",
+    "urn:fofoca:problem:busy": VIOLATES_POLICY,
     WOULD_WAIT: IMPOSSIBLE,
     "urn:fofoca:problem:not-permitted": "Access/permission denied",
 }
@@ -71,6 +75,8 @@ class SubmissionRejected(NodeError):
 
 def rejection_for(problem: ApiProblem, failed: str = BATCH_FAILED) -> SubmissionRejected:
     """Convert an API problem to a `SubmissionRejected` with Slurm's message."""
+    if reason := limit_reason(str(problem)):
+        return SubmissionRejected(f"{reason}: {str(problem).rpartition(' [')[0]}\n{failed}: {VIOLATES_POLICY}")
     sentence = MESSAGES_BY_FIELD.get(str(problem.document.get("field"))) or _MESSAGES_BY_TYPE.get(problem.type)
     if sentence is None:
         return SubmissionRejected(f"{failed}: {problem}")
@@ -131,6 +137,8 @@ def unschedulable_message(
     never = [each for each, code in coded if code == "never-met"]
     if never:
         return f"{'; '.join(never)}\n{failed}: {NEVER_MET}"
+    if licences := [each for each, code in coded if code == "beyond-limit" and "but the cluster has" in each]:
+        return f"{licences[0]}\n{failed}: {MESSAGES_BY_FIELD['queueing.licences']}"
     no_node_warnings = [each for each, code in coded if code == "no-such-node"]
     nodes = list(nodes)
     if no_node_warnings and (sentence := _unknown_resource_message(body, nodes)):

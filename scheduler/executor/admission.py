@@ -15,10 +15,10 @@ from collections.abc import Callable
 from scheduler.core.effects import Effects
 from scheduler.executor.gang_reservations import GangReservations
 from scheduler.executor.part import NodePart, NodeShared
-from scheduler.model.config import expected_run_s
 from scheduler.model.messages import ANSWERED_BEFORE, NODE_RESTARTED, OLDER_LEADER, Admit
 from scheduler.model.resources import Resources
 from scheduler.model.task import AllocationId
+from scheduler.model.task_range import occupancy_s
 from scheduler.placement.affinity import RUNNING_TAGS, affinity_constraints
 from scheduler.placement.fit import first_unmet, shortage
 from scheduler.placement.requirements import describe_missing, requirements
@@ -108,7 +108,7 @@ class Admission(NodePart):
 
     def _blocked_by_hold(self, fx: Effects, home: str, request: Admit, free: Resources) -> Refusal | None:
         """Return a refusal if the task would use capacity that the queue leader reserved for a higher-ranked job."""
-        need, run_s = request.spec.request, expected_run_s(request.spec, self._config)
+        need, run_s = request.spec.request, occupancy_s(request.spec, self._config)
         leader_position = (request.epoch, request.directive_id)
         hold = self._holds.blocking_hold(fx.now, home, request.job, request.rank, leader_position, run_s, need, free)
         return (f"held for job {hold.job}", 0, 0) if hold is not None else None

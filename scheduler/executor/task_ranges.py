@@ -18,7 +18,7 @@ from scheduler.core.effects import Effects
 from scheduler.executor.admission import Admission, Refusal
 from scheduler.executor.part import NodePart, NodeShared
 from scheduler.model.actions import RemoveRange, ShortenRange, StartRange
-from scheduler.model.config import RESULT_RETENTION_S, expected_run_s
+from scheduler.model.config import RESULT_RETENTION_S
 from scheduler.model.events import RangeProgressed
 from scheduler.model.messages import (
     ANSWERED_BEFORE,
@@ -31,7 +31,7 @@ from scheduler.model.messages import (
 )
 from scheduler.model.ranges import size
 from scheduler.model.task import Allocation, Result
-from scheduler.model.task_range import RANGE_S, RANGES, RangeId, RangeProgress, TaskRange
+from scheduler.model.task_range import RANGES, RangeId, RangeProgress, TaskRange, occupancy_s
 from scheduler.overcommit.node import claim_of
 
 CLOSED_RANGES_MAX = 10_000
@@ -163,7 +163,7 @@ class NodeRanges(NodePart):
         work = TaskRange(bind.id, home, request.owner, request.spec, bind.positions, 0, request.timeline)
         claim, end_s = (
             claim_of(request.owner, request.spec),
-            fx.now + RANGE_S + expected_run_s(request.spec, self._config),
+            fx.now + occupancy_s(request.spec, self._config),
         )
         refusal = self._overlap(work)
         while refusal is None and slots < bind.slots:

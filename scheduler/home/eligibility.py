@@ -231,6 +231,7 @@ class Eligibility(Component):
         for reason, recheck_s in self._job_policy.pending_reasons(job.spec, fx.now):
             self._recheck_times.append(recheck_s)
             yield reason
+        yield from self._job_policy.limit_reasons(job.record.owner, job.spec)
         if queueing.singleton:
             yield from self.singletons.pending_reasons(job)
         if queueing.after:

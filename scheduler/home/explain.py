@@ -171,7 +171,7 @@ def _quota_reasons(job: Job, settings: ClusterSettings | None) -> list[str]:
         return exceeded
     if not quota:
         return []
-    limit = describe_limit(settings, quota) if settings is not None else ""
+    limit = describe_limit(settings, quota, job.queue_status.quota_dimension) if settings is not None else ""
     return [describe_quota(quota) + (f" (limit: {limit})" if limit else "")]
 
 

@@ -57,8 +57,8 @@ class FastPath(HomeComponent):
 
         A job that is subject to a quota is not placed.
         """
-        count = min(job.placeable, BATCH_MAX)
-        if not count or self._quotas.demands(job):  # Only the leader knows how much of a quota is left.
+        count = min(self._directly_placeable(job), BATCH_MAX)
+        if not count:
             return
         if job.spec.gang is not None:
             self._gangs.place_now(fx, job)
@@ -78,9 +78,13 @@ class FastPath(HomeComponent):
 
     def place_at(self, fx: Effects, job: Job, node: str) -> None:
         """Place one task on a specific node directly, unless the job must go through the leader's queue."""
-        independent = not job.spec.placement.depends_on_siblings and not self._quotas.demands(job)
-        if independent and job.placeable and not job.queue_status.wanted and self.is_open(fx.now):
+        independent = not job.spec.placement.depends_on_siblings
+        if independent and self._directly_placeable(job) and not job.queue_status.wanted and self.is_open(fx.now):
             self._task_actions.request_attempt(fx, job, node, f"placed on {node} by its home node")
+
+    def _directly_placeable(self, job: Job) -> int:
+        """Return how many tasks the home may place itself. Only the leader has the usage of quotas."""
+        return job.placeable if job.placeable and not self._quotas.demands(job) else 0
 
     def _explain_choice(
         self, job: Job, required: tuple[Constraint, ...], placements: Mapping[str, int], images: tuple[bytes, ...]

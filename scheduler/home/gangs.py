@@ -32,7 +32,6 @@ from scheduler.model.messages import DirectiveDeclined, PlaceGang
 from scheduler.model.spec.gang import Gang
 from scheduler.model.task import AllocationId, Result
 from scheduler.placement.fit import first_unmet, fits
-from scheduler.placement.requirements import requirements
 
 REPLACEMENTS_MAX = 2
 NO_RESULTS: Mapping[int, Result | None] = {}
@@ -266,7 +265,8 @@ class Gangs(HomeComponent):
     def _choose(self, job: Job, count: int, exclude: Iterable[str]) -> list[str]:
         """Choose up to `count` nodes from the local view, each with capacity for `tasks_per_node` members."""
         amount = job.spec.request * _gang(job).tasks_per_node
-        constraints, taken = (*requirements(job.spec), *exclude_unfit_nodes(job)), frozenset(exclude)
+        constraints = (*self._job_policy.constraints(job.spec, self._wall.now), *exclude_unfit_nodes(job))
+        taken = frozenset(exclude)
         candidates = [
             (self._view.sort_key(amount, node, job.id), node.name)
             for node in self._view.nodes()

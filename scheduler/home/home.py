@@ -15,7 +15,6 @@ through `task_actions.py`.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from math import inf
 
 import msgspec
@@ -72,7 +71,6 @@ from scheduler.model.notice import NoticeKind, format_notice_text
 from scheduler.model.ranges import Ranges, union_ranges
 from scheduler.model.task import AllocationId, TaskRecord
 from scheduler.model.validate import validate
-from scheduler.settings.quotas import charged_account
 from scheduler.settings.shared import Component, Shared
 
 
@@ -84,12 +82,12 @@ class Home(Component):
         self._retention = JobRetention(shared)
         jobs = self._jobs
         self.job_ids = JobIds(shared.number)
-        self.quotas = QuotaReporter(shared)
+        self.usage = UsageCounters(shared.wall, shared.settings)
+        self.quotas = QuotaReporter(shared, self.usage)
         self.known_homes = KnownHomes(shared)
         self.eligibility = Eligibility(shared, jobs, self.known_homes, self._may_run)
         self.attempts = Attempts(shared, jobs, self.job_ids)
         self.leases = LeaseGranter(shared)
-        self.usage = UsageCounters(shared.job_policy.wall)
         actions = self._task_actions = TaskActions(
             shared,
             jobs,
@@ -113,7 +111,7 @@ class Home(Component):
         self.updates = JobUpdates(shared, jobs, self._replace_spec)
         self.volume_moves = VolumeMoves(shared, jobs, self._replace_spec)
         self.intake = Intake(
-            shared, jobs, self._changed, self.eligibility, self._fast_path, self.queue_client, self.job_ids
+            shared, jobs, self._changed, self.eligibility, self._fast_path, self.queue_client, self.job_ids, self.quotas
         )
         self.node_responses = NodeResponses(
             actions, self.handovers, self.gangs, self._restarts, self._fast_path, self.queue_client, self.ranges
@@ -224,6 +222,7 @@ class Home(Component):
     # --- User requests
 
     def on_settings(self, fx: Effects) -> None:
+        self.quotas.recount_budgets()
         self._review_unfinished(fx)
         self.reserved_nodes.reconcile(fx)
 
@@ -336,6 +335,8 @@ class Home(Component):
             )
         if not event.operator and is_longer(event.spec.time_limit_s, job.spec.time_limit_s):
             self._job_policy.check_time_limit(event.spec)
+        if not event.operator:
+            self.quotas.check_growth(job, event.spec)
         revision = self.updates.on_update_job(fx, job, event)
         notify_job(fx, job, NoticeKind.JOB_CHANGED, "limits updated", by=event.by, tasks=event.tasks)
         return revision
@@ -473,10 +474,9 @@ class Home(Component):
 
     def send_charges(self, fx: Effects) -> None:
         """Send this home's fair-share usage to the queue leader, if it is reachable, and schedule the next report."""
+        self.quotas.recount_budgets()
         if self._view.alive(self._view.leader):
-            settings = self._job_policy.settings
-            charged = partial(charged_account, settings)
-            self.usage.send_charges(fx, self._view.leader, settings.ranking.half_life_s, charged)
+            self.usage.send_charges(fx, self._view.leader)
         self._timers.set(("charges", None), fx.now + self._config.usage_interval_s)
 
     def flush(self, fx: Effects) -> None:

@@ -20,6 +20,7 @@ from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
 from scheduler.home.notices import notify_submitted
 from scheduler.home.queue_client import QueueClient
+from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.home.user_holds import OWNER
 from scheduler.home.workflows import with_needs
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed, Overloaded
@@ -81,6 +82,7 @@ class Intake(Component):
         fast_path: FastPath,
         queue_client: QueueClient,
         job_ids: JobIds,
+        quotas: QuotaReporter,
     ) -> None:
         super().__init__(shared)
         self._jobs = jobs
@@ -89,6 +91,7 @@ class Intake(Component):
         self._fast_path = fast_path
         self._queue_client = queue_client
         self._job_ids = job_ids
+        self._quotas = quotas
         self.idempotency_keys = IdempotencyKeys()
         self._valid: JobSpec | None = None
         self.backlog = Backlog(shared.config)
@@ -134,6 +137,7 @@ class Intake(Component):
         self._job_policy.check_count(event.owner, self.backlog.count(event.owner), 1)
         spec = self.validate_submission(event)
         self.backlog.check(event.owner, 1, self._size)
+        self._quotas.check_submissions(event.owner, (spec,))
         return spec
 
     def on_submit_jobs(self, fx: Effects, events: Sequence[SubmitJob]) -> list[int]:
@@ -165,6 +169,7 @@ class Intake(Component):
                 raise InvalidSpec(f"[{position}].{error.field}", error.value, error.expected) from None
         if incoming:
             self.backlog.check(owner, incoming, size)
+            self._quotas.check_submissions(owner, (each for each in taken if isinstance(each, JobSpec)))
         return taken
 
     def validate_submission(self, event: SubmitJob) -> JobSpec:

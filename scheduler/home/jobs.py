@@ -66,6 +66,7 @@ class QueueStatus(msgspec.Struct, gc=False):
     directive_id: int = 0
     position: int = -1
     quota: str = ""
+    quota_dimension: str = ""
     preempting_nodes: int = 0
     start_s: float = inf
 

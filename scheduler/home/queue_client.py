@@ -16,15 +16,16 @@ from scheduler.home.jobs import Job
 from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.home.topology_spread import TopologySpread
 from scheduler.home.unfit_nodes import exclude_unfit_nodes
-from scheduler.model.config import QUICK_RETRY_S, expected_run_s
+from scheduler.model.config import QUICK_RETRY_S
 from scheduler.model.gossip import LeaderStatus
 from scheduler.model.job import Constraint
 from scheduler.model.messages import DirectiveDeclined, PendingJob, PendingJobStatus, PlaceGang, PlaceTasks, SyncDone
 from scheduler.model.resources import Resources
+from scheduler.model.task_range import occupancy_s
 from scheduler.placement import image_locality
 from scheduler.placement.cluster_view import claim_key
 from scheduler.placement.requirements import requirements
-from scheduler.settings.quotas import charged_account
+from scheduler.settings.associations import charged_account
 from scheduler.settings.shared import Component, Shared
 
 LAST_VERSION = 1 << 62
@@ -144,6 +145,7 @@ class QueueClient(Component):
         if job is None:
             return
         job.queue_status.position, job.queue_status.quota = status.position, status.quota
+        job.queue_status.quota_dimension = status.quota_dimension
         job.queue_status.preempting_nodes = status.preempting_nodes
         job.queue_status.start_s = fx.now + status.start_in_s if status.start_in_s >= 0 else inf
         if (status.boot_epoch, status.version) == (self._boot_epoch, job.queue_status.version):
@@ -230,7 +232,7 @@ class QueueClient(Component):
                 continue
             queue_status, spec = job.queue_status, job.spec
             demands = self._quotas.demands(job)
-            self._quotas.send_now(fx, leader, [name for name, _ in demands])
+            self._quotas.send_now(fx, leader, demands)
             item = PendingJob(
                 job=job_id,
                 boot_epoch=self._boot_epoch,
@@ -238,12 +240,12 @@ class QueueClient(Component):
                 wanted=queue_status.wanted,
                 epoch=queue_status.epoch,
                 last_directive_id=queue_status.directive_id,
-                priority=spec.priority,
+                priority=self._job_policy.priority(spec),
                 since_s=job.since_s,
                 clock_s=fx.now,
                 request=spec.request,
                 constraints=(*self._job_policy.constraints(spec, fx.now), *self._dynamic_constraints(job)),
-                estimate_s=expected_run_s(spec, self._config),
+                estimate_s=occupancy_s(spec, self._config),
                 nodes=spec.gang.nodes if spec.gang else 0,
                 per_node=spec.gang.tasks_per_node if spec.gang else 1,
                 attempt=job.task(0).attempt + 1 if spec.gang else 0,

@@ -1,4 +1,4 @@
-"""Report the quota usage of a home's live attempts to the queue leader whenever it changes."""
+"""Sum the quota usage of a home's jobs, and report it to the queue leader whenever it changes."""
 
 from __future__ import annotations
 
@@ -7,21 +7,52 @@ from collections.abc import Hashable, Iterable
 from scheduler.core.effects import Effects
 from scheduler.core.retransmit import Retransmitter
 from scheduler.home.jobs import Job
+from scheduler.home.usage import UsageCounters, UsageKey, UsageTotals
+from scheduler.model.errors import OperationNotAllowed, OwnerOverloaded
+from scheduler.model.job import JobSpec
 from scheduler.model.messages import Draws, QuotaUsage
-from scheduler.model.resources import Resources
-from scheduler.settings.quotas import quota_demands
+from scheduler.model.resources import NOTHING, Resources
+from scheduler.queue.quotas import units_within
+from scheduler.settings.associations import charged_account, usage_reset_unix_s
+from scheduler.settings.quotas import (
+    MINUTES,
+    as_resources,
+    describe_limit,
+    has_budgets,
+    job_limit_violations,
+    limit_tag,
+    quota_demands,
+    quota_setting,
+    quota_usage,
+    quotas_of,
+    submission_demands,
+)
 from scheduler.settings.shared import Component, Shared
+from scheduler.settings.store import ClusterSettings
+
+
+def submission_refusal(settings: ClusterSettings, quota: str, dimension: str) -> OwnerOverloaded:
+    """Return the error for a submission that exceeds a limit on unfinished jobs."""
+    return OwnerOverloaded(
+        f"Cannot submit more jobs: {quota.replace('/', ' ')} is limited to "
+        f"{describe_limit(settings, quota, dimension)}. Wait for jobs to finish, or cancel some. "
+        f"{limit_tag(quota, dimension)}"
+    )
 
 
 class QuotaReporter(Component):
-    """Sums the quota usage of one home's live attempts and sends it to the leader."""
+    """Sums one home's quota usage: its unfinished jobs, and the part of each budget that its past jobs have spent."""
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: Shared, counters: UsageCounters) -> None:
         super().__init__(shared)
+        self._counters = counters
+        counters.on_counted = self._spend
         self._demands: dict[int, Draws] = {}
+        self._spent: dict[str, Resources] = {}
         self._sums: dict[str, Resources] = {}
         self._version = 0
-        self._sent: dict[str, int] = {}
+        self._unacknowledged: dict[str, int] = {}
+        """The version in which each changed sum was last sent, or 0 if it has not been sent yet."""
         self._usage: Retransmitter[Hashable] = self._retransmitter("quota_usage", self._send_pending)
 
     def demands(self, job: Job) -> Draws:
@@ -30,36 +61,109 @@ class QuotaReporter(Component):
 
     def update_job(self, job: Job) -> None:
         """Update a job's quota usage after a change of the job or of the settings."""
-        live = job.slots
-        used = quota_demands(self._settings, job.record.owner, job.spec, live) if live else ()
+        if self._settings.empty and not self._demands and not job.spec.queueing.licences:
+            return
+        unfinished = 0 if job.finished else job.waiting + len(job.live)
+        used = quota_usage(self._settings, job.record.owner, job.spec, job.slots, unfinished)
         old = self._demands.get(job.id, ())
         if used == old:
             return
-        for draws, sign in ((old, -1), (used, 1)):
-            for name, amount in draws:
-                self._sums[name] = self._sums.get(name, Resources()) + amount * sign
-                self._usage.send(self._view.leader, name)
+        self._replace(old, used)
         if used:
             self._demands[job.id] = used
         else:
-            self._demands.pop(job.id, None)
+            del self._demands[job.id]
+
+    def _replace(self, old: Iterable[tuple[str, Resources]], new: Iterable[tuple[str, Resources]]) -> None:
+        for name, amount in old:
+            self._sums[name] -= amount
+            self._mark_changed(name)
+        for name, amount in new:
+            self._sums[name] = self._sums.get(name, NOTHING) + amount
+            self._mark_changed(name)
+
+    # --- Checks against this home's own usage
+
+    def check_submissions(self, owner: str, specs: Iterable[JobSpec]) -> None:
+        """Raise OwnerOverloaded if new jobs exceed a limit on unfinished jobs, even without those of other homes."""
+        draws = sum_draws(submission_demands(self._settings, owner, spec) for spec in specs)
+        units, quota, dimension = units_within(self._settings, self._sums, draws)
+        if not units:
+            raise submission_refusal(self._settings, quota, dimension)
+
+    def check_growth(self, job: Job, spec: JobSpec) -> None:
+        """Raise OperationNotAllowed if an update would let a job's running tasks exceed a limit."""
+        owner, settings = job.record.owner, self._settings
+        if not job.slots:
+            return
+        exceeded = {each[:2] for each in job_limit_violations(settings, owner, job.spec)}
+        for violation in job_limit_violations(settings, owner, spec):
+            if violation[:2] not in exceeded or spec.request != job.spec.request:
+                raise OperationNotAllowed(f"Cannot update job {job.id}: {violation.text}.")
+        before = dict(quota_usage(settings, owner, job.spec, job.slots, 0))
+        changes = (
+            (name, new - before.get(name, NOTHING)) for name, new in quota_usage(settings, owner, spec, job.slots, 0)
+        )
+        growth = tuple(
+            (name, as_resources({each: max(0, n) for each, n in change.items()})) for name, change in changes
+        )
+        units, quota, dimension = units_within(settings, self._sums, growth)
+        if not units:
+            limit = describe_limit(settings, quota, dimension)
+            raise OperationNotAllowed(f"Cannot update job {job.id}: {quota.replace('/', ' ')} is limited to {limit}.")
+
+    # --- Budgets
+
+    def recount_budgets(self) -> None:
+        """Recompute the spent part of each budget, because past usage decays and the settings may have changed."""
+        rows = self._counters.items() if has_budgets(self._settings) else ()
+        spent = dict(sum_draws(self._budget_draws(key, used) for key, used in rows))
+        old, self._spent = self._spent, spent
+        self._replace(
+            [each for each in old.items() if spent.get(each[0]) != each[1]],
+            [each for each in spent.items() if old.get(each[0]) != each[1]],
+        )
+
+    def _spend(self, key: UsageKey, used: UsageTotals) -> None:
+        if has_budgets(self._settings):
+            draws = self._budget_draws(key, used)
+            self._spent |= {name: self._spent.get(name, NOTHING) + amount for name, amount in draws}
+            self._replace((), draws)
+
+    def _budget_draws(self, key: UsageKey, used: UsageTotals) -> Draws:
+        settings, draws = self._settings, list[tuple[str, Resources]]()
+        decay = key.decay(self._wall.unix_s(self._wall.now), settings.ranking.half_life_s)
+        reset_s = usage_reset_unix_s(settings, key.user, charged_account(settings, key.user, key.account))
+        for name, limits in quotas_of(settings, key.user, key.account, key.qos).items():
+            value = quota_setting(settings, name)
+            if value is None or not value.minutes_max:
+                continue
+            if key.start_unix_s >= (value.usage_reset_unix_s if name.startswith("qos/") else reset_s):
+                weight = decay if value.budget_decays else 1.0
+                spent = {each + MINUTES: round(weight * amount) for each, amount in used.budget_amounts().items()}
+                draws.append((name, as_resources({each: spent[each] for each in spent if each in limits})))
+        return tuple(draws)
+
+    # --- Reports to the leader
 
     def resend_all(self) -> None:
         """Send this home's usage of all quotas to the queue leader again."""
         for name in self._sums:
-            self._usage.send(self._view.leader, name)
+            self._mark_changed(name)
 
     def on_leader_changed(self, old_leader: str) -> None:
         """Start reporting this home's quota usage to the new queue leader instead of `old_leader`."""
         self._usage.forget(old_leader)
         self.resend_all()
 
-    def send_now(self, fx: Effects, leader: str, names: Iterable[str]) -> None:
-        """Send the usage of these quotas immediately, ahead of messages about the jobs that use them."""
-        self._send_pending(fx, leader, list(names))
+    def send_now(self, fx: Effects, leader: str, draws: Draws) -> None:
+        """Send the usage of these quotas ahead of a message about a job that uses them, unless the leader has it."""
+        if names := [name for name, _ in draws if name in self._unacknowledged]:
+            self._send_pending(fx, leader, names)
 
     def on_quota_usage_ack(self, leader: str, quota: str, version: int) -> None:
-        if version == self._sent.get(quota):
+        if version == self._unacknowledged.get(quota) and leader == self._view.leader:
+            del self._unacknowledged[quota]
             self._usage.acknowledge(leader, quota)
 
     def on_up(self, node: str) -> None:
@@ -69,9 +173,22 @@ class QuotaReporter(Component):
     def flush(self, fx: Effects) -> None:
         self._usage.flush(fx)
 
+    def _mark_changed(self, name: str) -> None:
+        self._unacknowledged[name] = 0
+        self._usage.send(self._view.leader, name)
+
     def _send_pending(self, fx: Effects, leader: str, names: Iterable[Hashable]) -> None:
-        self._version += 1
-        for name in names:
-            text = str(name)
-            self._sent[text] = self._version
-            fx.send(leader, QuotaUsage(text, self._boot_epoch, self._version, self._sums.get(text, Resources())))
+        for name in map(str, names):
+            if not self._unacknowledged.get(name):
+                self._version += 1
+                self._unacknowledged[name] = self._version
+            fx.send(leader, QuotaUsage(name, self._boot_epoch, self._unacknowledged[name], self._sums[name]))
+
+
+def sum_draws(all_draws: Iterable[Draws]) -> Draws:
+    """Add up the amounts of each quota."""
+    sums: dict[str, Resources] = {}
+    for draws in all_draws:
+        for name, amount in draws:
+            sums[name] = sums.get(name, NOTHING) + amount
+    return tuple(sums.items())

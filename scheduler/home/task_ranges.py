@@ -19,7 +19,7 @@ from scheduler.home.bound_range import PER_SLOT_MIN, BoundRange
 from scheduler.home.jobs import Job
 from scheduler.home.restart_policy import RestartPolicy
 from scheduler.home.task_actions import HomeComponent, TaskActions
-from scheduler.model.config import QUICK_RETRY_S, expected_run_s
+from scheduler.model.config import QUICK_RETRY_S
 from scheduler.model.messages import (
     MAY_HAVE_RUN,
     NODE_RESTARTED,
@@ -40,6 +40,7 @@ from scheduler.model.task_range import (
     RANGES_FOR_REUSE,
     RangeId,
     can_use_ranges,
+    occupancy_s,
 )
 
 SHORT_S = LONG_RUNNING_S / 2
@@ -116,7 +117,7 @@ class HomeRanges(HomeComponent):
         bound.request = BindRange(
             id_, self._attempts.make_admit_request(job, (), bound.boot_epoch, options), positions, slots
         )
-        end_s = fx.now + expected_run_s(job.spec, self._config)
+        end_s = fx.now + occupancy_s(job.spec, self._config)
         self._view.claim(("range", id_), node, job.spec.request * slots, end_s)
         self._track(fx, job, bound)
         self._write(fx, bound)

@@ -1,17 +1,19 @@
-"""Count each user's CPU and memory usage per day, for accounting and fair share.
+"""Count each user's resource usage per day, for accounting, budgets and fair share.
 
 A home counts each attempt of its jobs once, in the same ledger commit that records the attempt's exit. The counters
 therefore only grow, survive restarts, and can be summed across homes. An attempt counts on the UTC day on which it
 finishes, according to the home's wall clock.
 
-The fair-share charge is the capacity that a task denies to others, in core seconds. It is the greater of the task's
-cores and its memory at `MEMORY_PER_CORE_BYTES` per core. An exclusive task is charged for the whole node. Charges decay
-with a half-life when they are read, and the stored counters do not.
+The fair-share charge is the billing rate of the capacity that a task denies to others (see `settings/billing.py`),
+times
+its run time. An exclusive task is charged for the whole node. Charges decay with a half-life when they are read, and
+the stored counters do not.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import NamedTuple
 
 import msgspec
 
@@ -21,15 +23,19 @@ from scheduler.core.records import USAGE, Rows, read_table
 from scheduler.home.jobs import Job
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import BATCH_MAX, UsageCharges
+from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
+from scheduler.model.settings import BILLING
 from scheduler.model.task import AllocationId, Result
+from scheduler.settings.associations import charged_account, qos_setting, usage_reset_unix_s
+from scheduler.settings.billing import billing_milli
+from scheduler.settings.store import ClusterSettings
 
 DAY_S = 86_400
 RETENTION_DAYS = 400
-MEMORY_PER_CORE_BYTES = 4 << 30
 _JOB = "job"
 
 
-class UsageTotals(msgspec.Struct, frozen=True, array_like=True):
+class UsageTotals(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """Usage totals of finished attempts.
 
     The `_ms` fields are run time, reserved core time, charged core time and CPU time.
@@ -42,10 +48,49 @@ class UsageTotals(msgspec.Struct, frozen=True, array_like=True):
     memory_mib_s: int = 0
     charged_ms: int = 0
     cpu_ms: int = 0
+    extra_ms: tuple[tuple[str, int], ...] = ()
+    """The reserved time of each custom resource, such as GPU milliseconds. Earlier releases skip this field."""
 
     def __add__(self, other: UsageTotals) -> UsageTotals:
         mine, theirs = msgspec.structs.astuple(self), msgspec.structs.astuple(other)
-        return UsageTotals(*(a + b for a, b in zip(mine, theirs, strict=True)))
+        extra = (Resources(extra=self.extra_ms) + Resources(extra=other.extra_ms)).extra if other.extra_ms else mine[-1]
+        sums = [a + b for a, b in zip(mine[:-1], theirs[:-1], strict=True)]
+        return UsageTotals(*sums, extra_ms=extra)  # type: ignore[misc]
+
+    def budget_amounts(self) -> dict[str, float]:
+        """Return the usage of each resource, in the units of budgets (see `settings/quotas.py`)."""
+        extra = {name: used_ms / 1000 for name, used_ms in self.extra_ms}
+        return {"cpu": self.core_ms, "memory": self.memory_mib_s, BILLING: self.charged_ms, **extra}
+
+
+class UsageKey(NamedTuple):
+    """Identifies a row of daily totals. `day` counts from 1970-01-01."""
+
+    day: int
+    account: str
+    user: str
+    qos: str = ""
+    since_unix_s: int = 0
+    """The time of a usage reset on that day, which starts a new row. It is 0 for the day's first row."""
+
+    @property
+    def start_unix_s(self) -> int:
+        return self.since_unix_s or self.day * DAY_S
+
+    def decay(self, unix_s: float, half_life_s: float) -> float:
+        """Return the weight of the row's usage at a given time."""
+        return float(0.5 ** (max(0.0, unix_s - (self.day + 0.5) * DAY_S) / half_life_s))
+
+    def encode(self) -> str:
+        suffix = f"\t{self.qos}\t{self.since_unix_s}" if self.qos or self.since_unix_s else ""
+        return f"{self.day}/{self.account}/{self.user}{suffix}"
+
+    @classmethod
+    def decode(cls, text: str) -> UsageKey:
+        day, _, rest = text.partition("/")
+        account, _, rest = rest.partition("/")
+        user, qos, since = rest.rsplit("\t", 2) if rest.count("\t") >= 2 else (rest, "", "0")
+        return cls(int(day), account, user, qos, int(since))
 
 
 class UsageRow(msgspec.Struct, frozen=True):
@@ -71,9 +116,12 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class UsageCounters:
-    def __init__(self, clock: WallClock) -> None:
+    def __init__(self, clock: WallClock, settings: ClusterSettings) -> None:
         self._clock = clock
-        self._days: dict[tuple[int, str, str], UsageTotals] = {}
+        self._settings = settings
+        self.on_counted: Callable[[UsageKey, UsageTotals], None] = lambda _key, _used: None
+        """Called with each increment of the daily totals."""
+        self._days: dict[UsageKey, UsageTotals] = {}
         self._jobs: dict[int, UsageTotals] = {}
         self._since: dict[AllocationId, float] = {}
         self.changes = 0
@@ -87,8 +135,7 @@ class UsageCounters:
             elif first == _JOB:
                 self._jobs[int(rest)] = used
             else:
-                account, _, user = rest.partition("/")
-                self._days[int(first), account, user] = used
+                self._days[UsageKey.decode(key)] = used
 
     def on_started(self, id_: AllocationId, now: float) -> None:
         """Record the time at which the home first saw an attempt running."""
@@ -100,7 +147,7 @@ class UsageCounters:
         run_s = result.run_s if result is not None else 0.0
         if not run_s and since_s is not None:
             run_s = fx.now - since_s
-        self._count(fx, job, _attempt_usage(job.spec, run_s, result))
+        self._count(fx, job, _attempt_usage(self._settings, job.spec, run_s, result))
 
     def ended_late(self, fx: Effects, job: Job, result: Result) -> None:
         """Add an attempt's CPU time to the usage totals, if its result arrived after the attempt was counted."""
@@ -112,57 +159,69 @@ class UsageCounters:
             fx.delete(USAGE, f"{_JOB}/{job_id}")
 
     def rows(self) -> list[UsageRow]:
-        return [UsageRow(*key, used) for key, used in sorted(self._days.items())]
+        sums: dict[tuple[int, str, str], UsageTotals] = {}
+        for key, used in self._days.items():
+            sums[key[:3]] = sums[key[:3]] + used if key[:3] in sums else used
+        return [UsageRow(*key, used) for key, used in sorted(sums.items())]
+
+    def items(self) -> Iterable[tuple[UsageKey, UsageTotals]]:
+        return self._days.items()
 
     def of_jobs(self, jobs: dict[int, Job]) -> Iterator[JobUsage]:
         for job_id, used in self._jobs.items():
             record = jobs[job_id].record
             yield JobUsage(job_id, record.spec.name, record.spec.queueing.account, record.owner, used)
 
-    def charges_s(
-        self, now: float, half_life_s: float, charged: Callable[[str, str], str] = lambda _user, account: account
-    ) -> dict[tuple[str, str], float]:
-        """Return the fair-share usage in core seconds by (account, user). Past usage is halved every `half_life_s`.
-
-        `charged` maps a user and a job's account to the account that the usage counts against.
-        """
-        today = self._clock.unix_s(now)
+    def charges_s(self, now: float) -> dict[tuple[str, str], float]:
+        """Return the decayed fair-share usage in billing seconds, by the charged account and the user."""
+        unix_s, settings = self._clock.unix_s(now), self._settings
         charges: dict[tuple[str, str], float] = {}
-        for (day, account, user), used in self._days.items():
-            age_s = max(0.0, today - (day + 0.5) * DAY_S)
-            charge_s = used.charged_ms / 1000 * 0.5 ** (age_s / half_life_s)
-            key = charged(user, account), user
-            charges[key] = charges.get(key, 0.0) + charge_s
+        for key, used in self._days.items():
+            owner = charged_account(settings, key.user, key.account), key.user
+            counts = key.start_unix_s >= usage_reset_unix_s(settings, key.user, owner[0])
+            charge_s = used.charged_ms / 1000 * key.decay(unix_s, settings.ranking.half_life_s) if counts else 0.0
+            charges[owner] = charges.get(owner, 0.0) + charge_s
         return charges
 
-    def send_charges(self, fx: Effects, leader: str, half_life_s: float, charged: Callable[[str, str], str]) -> None:
+    def send_charges(self, fx: Effects, leader: str) -> None:
         """Send the queue leader the fair-share usage of the `BATCH_MAX` (account, user) pairs that used the most."""
-        charges = sorted(self.charges_s(fx.now, half_life_s, charged).items(), key=lambda each: -each[1])[:BATCH_MAX]
+        charges = sorted(self.charges_s(fx.now).items(), key=lambda each: -each[1])[:BATCH_MAX]
         if charges:
             fx.send(leader, UsageCharges(tuple((*key, charge_s) for key, charge_s in charges)))
 
+    def _key(self, now: float, job: Job) -> UsageKey:
+        day, settings = int(self._clock.unix_s(now) // DAY_S), self._settings
+        queueing, owner, reset_s = job.spec.queueing, job.record.owner, 0
+        if not settings.empty:
+            qos = qos_setting(settings, queueing.qos)
+            reset_s = usage_reset_unix_s(settings, owner, charged_account(settings, owner, queueing.account))
+            reset_s = max(reset_s, qos.usage_reset_unix_s if qos is not None else 0)
+        return UsageKey(day, queueing.account, owner, queueing.qos, reset_s if reset_s // DAY_S == day else 0)
+
     def _count(self, fx: Effects, job: Job, used: UsageTotals) -> None:
-        day = int(self._clock.unix_s(fx.now) // DAY_S)
-        account, owner = job.spec.queueing.account, job.record.owner
-        key = day, account, owner
+        key = self._key(fx.now, job)
         if key not in self._days:
-            self._drop_days_before(fx, day - RETENTION_DAYS)
+            self._drop_days_before(fx, key.day - RETENTION_DAYS)
         self._days[key] = self._days.get(key, UsageTotals()) + used
         self._jobs[job.id] = self._jobs.get(job.id, UsageTotals()) + used
-        fx.put(USAGE, f"{day}/{account}/{owner}", _encode(self._days[key]))
+        fx.put(USAGE, key.encode(), _encode(self._days[key]))
         fx.put(USAGE, f"{_JOB}/{job.id}", _encode(self._jobs[job.id]))
         self.changes += 1
+        self.on_counted(key, used)
 
     def _drop_days_before(self, fx: Effects, before: int) -> None:
-        for day, account, user in [key for key in self._days if key[0] < before]:
-            del self._days[day, account, user]
-            fx.delete(USAGE, f"{day}/{account}/{user}")
+        for key in [key for key in self._days if key.day < before]:
+            del self._days[key]
+            fx.delete(USAGE, key.encode())
 
 
-def _attempt_usage(spec: JobSpec, run_s: float, result: Result | None) -> UsageTotals:
+def _attempt_usage(settings: ClusterSettings, spec: JobSpec, run_s: float, result: Result | None) -> UsageTotals:
     run_ms = round(run_s * 1000)
     cpu_milli, memory_bytes = _occupied_resources(spec, result)
-    cores_milli = max(cpu_milli, memory_bytes * 1000 // MEMORY_PER_CORE_BYTES)
+    cores_milli = billing_milli(
+        settings, spec.queueing.partition, Resources(cpu_milli, memory_bytes, spec.request.extra)
+    )
+    extra = (each for each in spec.request.extra if each[0] not in (WHOLE_NODE, EXCLUSIVE_CORES))
     return UsageTotals(
         attempts=1,
         succeeded=int(result is not None and result.success and not result.stopped),
@@ -171,6 +230,7 @@ def _attempt_usage(spec: JobSpec, run_s: float, result: Result | None) -> UsageT
         memory_mib_s=run_ms * (memory_bytes >> 20) // 1000,
         charged_ms=run_ms * cores_milli // 1000,
         cpu_ms=(result.cpu_ns // 1_000_000) if result is not None else 0,
+        extra_ms=tuple((name, count * run_ms) for name, count in extra),
     )
 
 

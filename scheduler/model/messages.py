@@ -254,6 +254,7 @@ class PendingJobStatus(Item, frozen=True, tag="heard"):
     """The number of nodes on which lower-tier tasks are being preempted for the job."""
     start_in_s: float = -1.0
     """The time until the job's reservation starts. Negative if the job has no reservation."""
+    quota_dimension: Text = ""
 
 
 class SyncRequest(Item, frozen=True, tag="tell"):

@@ -506,6 +506,8 @@ QUEUEING = (
            "List partitions with `fofoca settings show`.",
            "See [Scheduling policy](../operations/scheduling-policy.md).",
            default="the default partition", live=True),
+    Option("qos", "queueing.qos", text("NAME"), "Quality of service, whose priority and limits apply to the job.",
+           "See [Accounts, QOS and limits](../operations/accounting.md).", default="the account's default QOS"),
     Option("reservation", "queueing.reservation", text("NAME"), "Run on the nodes of this reservation.",
            "The job runs only during the reservation's time window."),
     Option("licence", "queueing.licences", many("NAME[:COUNT]", "counts"),

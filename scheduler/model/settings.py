@@ -1,4 +1,4 @@
-"""Cluster-wide settings: partitions, accounts, users, licences, reservations, rank weights and preemption.
+"""Cluster-wide settings: partitions, accounts, users, associations, QOS, licences, reservations and queue policy.
 
 The settings form a last-writer-wins map (Shapiro et al. 2011) that is replicated to every node. Each entry is written
 as a whole, with a version above any that the writer has seen, and the highest (version, author) wins a merge.
@@ -17,14 +17,20 @@ from typing import TypeVar
 import msgspec
 
 from scheduler.model.job import Constraint
-from scheduler.model.resources import Resources
 from scheduler.model.spec.part import require
 
 NAMES_MAX = 256
 EVERYONE = "*"
-TASKS = "tasks"
+TASKS, NODES, BILLING = "tasks", "nodes", "billing"
+DEFAULT_QOS = "normal"
+"""The QOS of jobs that have no other. It exists even without a setting."""
+ACCOUNT_DEPTH_MAX = 10
+RESOURCES_MAX = 32
 TIER_MAX = 1_000
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,62}|\*")
+_RESOURCE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/-]{0,126}")
+_RESERVED = re.compile(r"(user-)?(jobs|submitted)|tasks|time|job-.*|.*-minutes")
+"""Matches the names of quota dimensions that are not resources."""
 
 
 class Setting(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -46,11 +52,64 @@ class Partition(Setting, frozen=True, tag="partition"):
     open: bool = True
     default: bool = False
     tier: int = 0
+    billing: dict[str, float] = msgspec.field(default_factory=dict)
+    """The billing weights per core (`cpu`), GiB (`memory`) and unit of a custom resource."""
 
 
-class Account(Setting, frozen=True, tag="account"):
-    """An account, with its users (empty for everyone), its fair share and limits on the total of its jobs (0 for no
-    limit).
+class Limited(Setting, frozen=True, kw_only=True):
+    """Base class of the settings that limit jobs. None means no limit, and 0 allows nothing.
+
+    Resource amounts are in cores (`cpu`), bytes (`memory`), billing units (`billing`) or units of a custom resource.
+    """
+
+    resources_max: dict[str, float] = msgspec.field(default_factory=dict)
+    """The total resources of all running jobs."""
+    running_jobs_max: int | None = None
+    submitted_jobs_max: int | None = None
+    """The number of unfinished jobs. Further submissions are rejected."""
+    minutes_max: dict[str, float] = msgspec.field(default_factory=dict)
+    """The budget of each resource, as its amount times minutes."""
+    budget_decays: bool = True
+    """Whether the spent part of the budget decays with the ranking's half-life."""
+    usage_reset_unix_s: int = 0
+    """The time before which usage does not count for budgets and fair share."""
+    job_time_max_s: float | None = None
+    job_resources_max: dict[str, float] = msgspec.field(default_factory=dict)
+    """The resources of one job, which can also include `nodes`."""
+
+
+class Group(Limited, frozen=True, kw_only=True):
+    """Base class of the settings whose limits can also apply to each user separately."""
+
+    user_running_jobs_max: int | None = None
+    user_submitted_jobs_max: int | None = None
+
+
+class Qos(Group, frozen=True, tag="qos"):
+    """A quality of service: a priority and limits that jobs select by name, across accounts."""
+
+    priority: int = 0
+    user_resources_max: dict[str, float] = msgspec.field(default_factory=dict)
+    """The total resources of each user's running jobs."""
+    deny_on_limit: bool = False
+    """Whether a job that exceeds a limit on its own is rejected at submission instead of waiting."""
+    description: str = ""
+
+
+class Association(Group, frozen=True, tag="association"):
+    """The membership of a user in an account, named ACCOUNT:USER, with the user's share, QOS and limits there."""
+
+    shares: int | None = None
+    """None selects the shares of the user's own setting."""
+    qos: tuple[str, ...] = ()
+    default_qos: str = ""
+
+
+class Account(Group, frozen=True, tag="account"):
+    """An account, with its users, its fair share and limits on the total of its jobs and those of its sub-accounts.
+
+    An account without users and associations is open to everyone. For `tasks_max`, `cpu_milli_max` and
+    `memory_bytes_max`, 0 means no limit.
     """
 
     users: tuple[str, ...] = ()
@@ -59,10 +118,21 @@ class Account(Setting, frozen=True, tag="account"):
     cpu_milli_max: int = 0
     memory_bytes_max: int = 0
     jobs_max: int = 0
+    parent: str = ""
+    qos: tuple[str, ...] = ()
+    """The QOS that jobs may use. If empty, the parent's list applies."""
+    default_qos: str = ""
+    description: str = ""
+    organization: str = ""
 
 
-class User(Setting, frozen=True, tag="user"):
-    """A user's default account, fair share and limits (0 for no limit). The user `*` applies to all other users."""
+class User(Limited, frozen=True, tag="user"):
+    """A user's default account, fair share and limits across all accounts.
+
+    The user `*` applies to all other users. For `tasks_max`, `cpu_milli_max`, `memory_bytes_max` and `jobs_max`, 0
+    means
+    no limit.
+    """
 
     account: str = ""
     shares: int = 1
@@ -99,6 +169,8 @@ class Ranking(Setting, frozen=True, tag="ranking"):
     priority_s: float = 3600.0
     share_s: float = 86_400.0
     half_life_s: float = 7 * 86_400.0
+    billing: dict[str, float] = msgspec.field(default_factory=dict)
+    """The billing weights for partitions that have none."""
 
 
 class PreemptMode(enum.StrEnum):
@@ -125,13 +197,18 @@ class Preemption(Setting, frozen=True, tag="preemption"):
     """The maximum number of times that one task can be preempted."""
 
 
-AnySetting = Partition | Account | User | Licence | Reservation | Ranking | Preemption
+AnySetting = Partition | Account | User | Licence | Reservation | Ranking | Preemption | Association | Qos
 KINDS: dict[str, type[Setting]] = {
     str(kind.__struct_config__.tag): kind
-    for kind in (Partition, Account, User, Licence, Reservation, Ranking, Preemption)
+    for kind in (Partition, Account, User, Licence, Reservation, Ranking, Preemption, Association, Qos)
 }
 S = TypeVar("S", bound=Setting)
 NO_PREEMPTION = Preemption()
+DEFAULT_RANKING = Ranking()
+RESOURCE_FIELDS = ("resources_max", "minutes_max", "job_resources_max", "user_resources_max", "billing")
+_ACCOUNTING_FIELDS = frozenset(
+    (*Group.__struct_fields__, "billing", "parent", "qos", "default_qos", "description", "organization")
+)
 
 
 class SettingEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -146,6 +223,7 @@ class SettingEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 LIMIT = (0, 1 << 60, "Use a positive number, or 0 for no limit.")
+COUNT = (0, 1 << 60, "Use 0 or a positive number.")
 SECONDS = (0, 1e9, "Use 0 or more seconds.")
 TIME_LIMIT = (1e-9, 1e9, "Use a positive number of seconds.")
 BOUNDS: dict[str, tuple[float, float, str]] = {
@@ -154,6 +232,9 @@ BOUNDS: dict[str, tuple[float, float, str]] = {
     "time_limit_max_s": TIME_LIMIT, "time_limit_default_s": TIME_LIMIT,
     "shares": (1, 1_000_000, "Use a number from 1 to 1000000."), "count": (0, 1 << 40, "The value must be at least 0."),
     "tasks_max": LIMIT, "cpu_milli_max": LIMIT, "memory_bytes_max": LIMIT, "jobs_max": LIMIT,
+    "running_jobs_max": COUNT, "submitted_jobs_max": COUNT, "user_running_jobs_max": COUNT,
+    "user_submitted_jobs_max": COUNT, "job_time_max_s": TIME_LIMIT,
+    "usage_reset_unix_s": (0, 1e11, "Use a Unix timestamp in seconds."),
     "priority_s": SECONDS, "share_s": SECONDS, "half_life_s": (60, 1e9, "Use at least 60 seconds."),
     "run_min_s": SECONDS, "patience_s": SECONDS, "times_max": (0, 1_000_000, "Use a number from 0 to 1000000."),
 }  # fmt: skip
@@ -164,6 +245,11 @@ def check_setting(name: str, value: AnySetting | None) -> None:
     """Raise InvalidSpec for the first invalid part of a setting's name or value."""
     kind, _, short_name = name.partition("/")
     require(kind in KINDS, "kind", kind, f"Use one of: {', '.join(KINDS)}.")
+    if kind == "association":
+        account, _, user = short_name.partition(":")
+        require(user and EVERYONE not in short_name, "name", short_name, "Use ACCOUNT:USER, such as physics:ana.")
+        _check_names((user,), ())
+        short_name = account
     require(
         _NAME.fullmatch(short_name),
         "name",
@@ -183,6 +269,7 @@ def check_setting(name: str, value: AnySetting | None) -> None:
         amount = getattr(value, field, None)
         require(amount is None or low <= amount <= high, field, amount, expected)
     _check_names(getattr(value, "users", ()), getattr(value, "accounts", ()))
+    _check_accounting(value)
     match value:
         case Partition():
             require(
@@ -214,12 +301,34 @@ def _check_names(users: tuple[str, ...], accounts: tuple[str, ...]) -> None:
         require(invalid is None, field, invalid, "Use names of 1 to 63 letters, digits, '.', '_' or '-'.")
 
 
-def limits_as_resources(value: Account | User | Licence) -> Resources:
-    """Return a setting's concurrency limits as resources, where 0 means no limit.
+def _check_accounting(value: AnySetting) -> None:
+    for field in RESOURCE_FIELDS:
+        amounts: dict[str, float] = getattr(value, field, {})
+        require(len(amounts) <= RESOURCES_MAX, field, len(amounts), f"List at most {RESOURCES_MAX} resources.")
+        for name, amount in amounts.items():
+            expected = "Use cpu, memory, billing or the name of a custom resource, such as gpu or gpu/a100."
+            require(_RESOURCE.fullmatch(name) and not _RESERVED.fullmatch(name), field, name, expected)
+            require(name != NODES or field == "job_resources_max", field, name, "Nodes can be limited only per job.")
+            require(
+                name != BILLING or field != BILLING, field, name, "Give weights for cpu, memory or gpu, for example."
+            )
+            maximum = 1e6 if field == BILLING else 1e21
+            require(0 <= amount <= maximum, f"{field}.{name}", amount, f"Use a number from 0 to {maximum:g}.")
+    for field in ("description", "organization"):
+        text = getattr(value, field, "")
+        require(len(text) <= 256 and text.isprintable(), field, text, "Use at most 256 printable characters.")
+    if isinstance(value, Account | Association):
+        require(len(value.qos) <= NAMES_MAX, "qos", len(value.qos), f"List at most {NAMES_MAX} names.")
 
-    A task limit or a licence count is stored in the extra resource `TASKS`.
-    """
-    if isinstance(value, Licence):
-        return Resources(0, 0, ((TASKS, value.count),))
-    extra = ((TASKS, value.tasks_max),) if value.tasks_max else ()
-    return Resources(value.cpu_milli_max, value.memory_bytes_max, extra)
+
+def accounting_fields(value: Setting) -> dict[str, bool]:
+    """Map each field of a setting that earlier releases do not have to whether it differs from its default."""
+    if not isinstance(value, Partition | Ranking | Account | User):
+        return {}
+    default, fields = type(value)(), (each for each in value.__struct_fields__ if each in _ACCOUNTING_FIELDS)
+    return {field: getattr(value, field) != getattr(default, field) for field in fields}
+
+
+def needs_accounting(value: AnySetting | None) -> bool:
+    """Return whether a setting has a kind or a field that earlier releases cannot decode."""
+    return value is not None and (isinstance(value, Association | Qos) or any(accounting_fields(value).values()))

@@ -14,6 +14,7 @@ from typing import Annotated
 
 import msgspec
 
+from scheduler.model.config import SchedulerConfig, expected_run_s
 from scheduler.model.job import JobKind, JobSpec, OnLost
 from scheduler.model.ranges import Ranges, RangeSequence
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
@@ -89,6 +90,15 @@ class RangeProgress(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
     def indices(self) -> tuple[int, ...]:
         return (*(index for index, _ in self.ended), *self.long_running, *self.untouched, *self.unknown)
+
+
+def occupancy_s(spec: JobSpec, config: SchedulerConfig) -> float:
+    """Return how long one placement of a job can occupy its resources.
+
+    A range starts tasks for up to `RANGE_S`, and the last one can then run for its whole time limit. Backfill must use
+    the same duration that nodes report. Otherwise each new range would postpone the first job in the queue again.
+    """
+    return expected_run_s(spec, config) + (RANGE_S if can_use_ranges(spec) else 0.0)
 
 
 def can_use_ranges(spec: JobSpec) -> bool:

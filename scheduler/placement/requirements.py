@@ -58,9 +58,15 @@ GUARANTEED = "guaranteed"
 TIME = "time"
 """The `limits` feature of changing a running task's time limit. Earlier releases accept the change but ignore it."""
 
+ACCOUNTING = "qos"
+"""The `limits` feature of decoding QOS, associations and their limits. Earlier releases reject such messages."""
+HAS_ACCOUNTING = Constraint(LIMITS, Operator.HAS, (ACCOUNTING,), others=(Constraint(RUNTIME, Operator.ABSENT),))
+"""Selects the nodes that support accounting. Simulated nodes have no runtime label, and always support it."""
+
 MISSING_LIMITS = {
     **{option.needs[1]: option.missing_reason for option in OPTIONS if option.needs and option.missing_reason},
     "disk": "no support for block I/O limits on its disk",
+    ACCOUNTING: "no support in its release for QOS",
     FREEZE: "no cgroup freezer",
 }
 """The description of a node that lacks each `limits` feature."""
@@ -103,6 +109,8 @@ def operator_labels(labels: Mapping[str, str]) -> dict[str, str]:
 def requirements(spec: JobSpec) -> tuple[Constraint, ...]:
     """Return a spec's explicit constraints, and the constraints that its options imply."""
     affinity_rules = affinity_constraints(spec)
+    if spec.queueing.qos:
+        affinity_rules = (*affinity_rules, HAS_ACCOUNTING)
     shared = spec.network == networking.SHARED
     host_needs = tuple(user.needs(spec.user, spec.script, spec.image, spec.network))
     if "@" in spec.image_digest:
@@ -191,7 +199,8 @@ def describe_missing(constraint: Constraint) -> str:
     if constraint.label == affinity.RUNNING_TAGS:
         return affinity.describe_affinity(constraint)
     if constraint.others:
-        return " or ".join(map(describe_missing, constraint.alternatives))
+        alternatives = constraint.alternatives[:1] if constraint == HAS_ACCOUNTING else constraint.alternatives
+        return " or ".join(map(describe_missing, alternatives))
     value = ",".join(constraint.values)
     match constraint.operator:
         case Operator.HAS if constraint.label == LIMITS:

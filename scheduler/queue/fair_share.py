@@ -5,6 +5,10 @@ multifactor plugin, applied at two levels. It is 2^-(usage / share) for the acco
 for the user within the account, with usage and share as fractions of their totals. The factor is 1 without any usage
 and approaches 0 with heavy usage. Nothing is stored, so a new leader uses factors of 1 until the homes have reported.
 
+In an account tree, an account's usage includes its sub-accounts. A sub-account's ratio of usage to share is its
+parent's ratio times the mean of 1 and its own ratio among its siblings. A sub-account that uses exactly its share
+therefore has its parent's ratio, and an idle sub-account still carries half of it.
+
 All waiting jobs of an owner (an account and a user) share one factor, and are re-ranked only when it changes
 noticeably. Only differences between factors affect the order. An owner with very many waiting jobs therefore keeps its
 ranks, and the factors of all other owners are shifted instead.
@@ -19,7 +23,8 @@ from collections import Counter
 from collections.abc import Iterable
 from itertools import islice
 
-from scheduler.model.settings import Account, User
+from scheduler.model.settings import Account, Association, User
+from scheduler.settings.associations import account_path
 from scheduler.settings.store import ClusterSettings
 
 RERANK_THRESHOLD = 0.01
@@ -46,13 +51,15 @@ class FairShare:
         self._users: dict[str, dict[str, int]] = {}
         self._total = 0
         self._shares: dict[str | None, int] = {}
-        """The total shares of all charged accounts (key None), and of the charged users of each account."""
+        """The total shares of the charged users and sub-accounts of each account. The key None is the tree's root."""
+        self._subtrees: dict[str, int] = {}
+        """The usage of each account including its sub-accounts. It is computed on demand."""
         self._factor_cache: dict[Owner, float] = {}
         self._waiting: dict[Owner, dict[int, None]] = {}
         self._ranked: dict[Owner, float] = {}
         self._stale: dict[int, None] = {}
         self._ranking = settings.ranking
-        self._shift = 0.0
+        self.shift = 0.0
 
     def on_settings(self) -> None:
         """Mark the waiting jobs that must be re-ranked after the fair-share settings or the rank weights changed."""
@@ -102,11 +109,12 @@ class FairShare:
     def _find_stale(self) -> None:
         """Mark waiting jobs for re-ranking if their owner's fair-share factor has changed by more than a threshold."""
         self._factor_cache.clear()
+        self._subtrees.clear()
         largest = max(self._waiting, key=lambda owner: len(self._waiting[owner]), default=None)
         if largest is not None and len(self._waiting[largest]) >= ANCHOR_JOBS_MIN:
-            self._shift = self.factor(*largest) - self._ranked[largest]
+            self.shift = self.factor(*largest) - self._ranked[largest]
         else:
-            self._shift = 0.0
+            self.shift = 0.0
         for owner, jobs in self._waiting.items():
             if abs(self.relative_factor(*owner) - self._ranked[owner]) > RERANK_THRESHOLD:
                 self._ranked[owner] = self.relative_factor(*owner)
@@ -157,28 +165,55 @@ class FairShare:
 
         The offset keeps the ranks of the owner with the most waiting jobs unchanged, so that fewer jobs are re-ranked.
         """
-        return self.factor(account, user) - self._shift
+        return self.factor(account, user) - self.shift
 
     def _factor(self, account: str, user: str) -> float:
-        used = self._accounts.get(account, 0)
-        if self._total <= 0 or used <= 0:
+        if self._total <= 0:
             return 1.0
-        users = self._users[account]
-        if None not in self._shares:
-            self._shares[None] = sum(map(self._account_shares, self._accounts))
-        if account not in self._shares:
-            self._shares[account] = sum(map(self._user_shares, users))
-        user_shares = self._user_shares(user)
-        account_ratio = (used / self._total) / (self._account_shares(account) / self._shares[None])
-        user_ratio = (users.get(user, 0) / used) / (
-            user_shares / (self._shares[account] + (0 if user in users else user_shares))
-        )
-        return float(2.0 ** -(account_ratio + user_ratio))
+        if not self._subtrees:
+            self._sum_tree()
+        ratio, parent, used = 0.0, None, self._total
+        for name in reversed(self._path(account)):
+            own = self._ratio(parent, used, self._subtrees.get(name, 0), self.account_shares(name))
+            ratio = own if parent is None else ratio * (1 + own) / 2
+            parent, used = name, self._subtrees.get(name, 0)
+        own_use = self._users.get(account, {}).get(user, 0)
+        return float(2.0 ** -(ratio + self._ratio(account, used, own_use, self.user_shares(account, user))))
 
-    def _account_shares(self, name: str) -> int:
+    def _ratio(self, parent: str | None, parent_used: int, used: int, shares: int) -> float:
+        """Return the fraction of its parent's usage that an account or user has, divided by its fraction of shares."""
+        return (used / parent_used) / (shares / self._shares[parent]) if used > 0 else 0.0
+
+    def _path(self, account: str) -> list[str]:
+        return [*account_path(self._settings, account)] or [account]
+
+    def _sum_tree(self) -> None:
+        parents: dict[tuple[str, str | None], None] = {}
+        for account, used in self._accounts.items():
+            path = self._path(account)
+            parents.update(dict.fromkeys(zip(path, (*path[1:], None), strict=True)))
+            for name in path:
+                self._subtrees[name] = self._subtrees.get(name, 0) + used
+        if not self._shares:
+            for account, users in self._users.items():
+                self._shares[account] = sum(self.user_shares(account, user) for user in users)
+            for name, parent in parents:
+                self._shares[parent] = self._shares.get(parent, 0) + self.account_shares(name)
+
+    def usage_s(self) -> dict[Owner, float]:
+        """Return the decayed usage of each (account, user) pair, in billing seconds."""
+        return {
+            (account, user): used / UNITS_PER_CORE_S
+            for account, users in self._users.items()
+            for user, used in users.items()
+        }
+
+    def account_shares(self, name: str) -> int:
         account = self._settings.get(Account, name)
         return account.shares if account is not None else 1
 
-    def _user_shares(self, name: str) -> int:
-        user = self._settings.get(User, name)
+    def user_shares(self, account: str, name: str) -> int:
+        association, user = self._settings.get(Association, f"{account}:{name}"), self._settings.get(User, name)
+        if association is not None and association.shares is not None:
+            return association.shares
         return user.shares if user is not None else 1

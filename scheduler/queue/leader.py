@@ -231,16 +231,18 @@ class QueueLeader(Component):
     def _send_pending_status(self, fx: Effects, home: str, pending: PendingJob) -> None:
         job, position, start_s = pending.job, self.position(pending.job), self._start_s(pending.job)
         if entry := self.waitlist.entries.get(job):
-            entry.position_sent = position
+            entry.position_sent, entry.limit_sent = position, self.waitlist.over_quota.limit_of(job)
+        quota, dimension = self.waitlist.over_quota.limit_of(job)
         status = PendingJobStatus(
             job,
             pending.boot_epoch,
             pending.version,
             position,
             self.waitlist.waiting,
-            self.waitlist.quota_of(job),
+            quota,
             self.preemption.preempting_node_count(job),
             max(0.0, start_s - fx.now) if start_s < inf else -1.0,
+            dimension,
         )
         fx.send(home, status)
 
@@ -258,7 +260,7 @@ class QueueLeader(Component):
 
     def on_settings(self) -> None:
         """Apply changed quota limits and rank weights."""
-        self.waitlist.quotas.version += 1
+        self.waitlist.over_quota.recheck_all()
         self.waitlist.shares.on_settings()
         self._changed = True
 
@@ -398,7 +400,7 @@ class QueueLeader(Component):
             return
         if self._has_urgent_update():
             self._send_waiting(fx)
-        if self.waitlist.waiting:
+        if self.waitlist.waiting or self.waitlist.over_quota:
             self._timers.set_if_unset(("publish", None), fx.now + self._config.leader_publish_s)
 
     def _has_urgent_update(self) -> bool:
@@ -428,6 +430,9 @@ class QueueLeader(Component):
                 self._send_status(fx, entry)
         due = self._positions_due = self._positions_due or list(self.waitlist.entries)
         for job_id in due[-POSITIONS_SENT_MAX:]:
-            if (other := self.waitlist.entries.get(job_id)) and other.position_sent != self.position(job_id):
+            if (other := self.waitlist.entries.get(job_id)) and (other.position_sent, other.limit_sent) != (
+                self.position(job_id),
+                self.waitlist.over_quota.limit_of(job_id),
+            ):
                 self._send_status(fx, other)
         del due[-POSITIONS_SENT_MAX:]

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from functools import cache
 from math import inf
 
 from scheduler.model.messages import PendingJob
+from scheduler.model.settings import Ranking
 from scheduler.queue.backfill import QueuedJob
 from scheduler.queue.fair_share import RERANK_THRESHOLD, FairShare
+from scheduler.queue.over_quota import NOT_BLOCKED, OverQuota
 from scheduler.queue.priority_queue import EquivalenceClass, PriorityQueue, equivalence_class
 from scheduler.queue.quotas import QuotaTracker
 from scheduler.queue.rank import Rank, rank
@@ -33,6 +34,7 @@ class WaitlistEntry:
     """
     position_sent: int = -1
     start_sent_s: float = inf
+    limit_sent: tuple[str, str] = NOT_BLOCKED
 
     @property
     def remaining(self) -> int:
@@ -51,29 +53,30 @@ class Waitlist(Component):
         self.quotas = QuotaTracker(shared.settings)
         self.shares = FairShare(shared.settings)
         self._unschedulable: dict[int, None] = {}
-        self._over_quota: dict[int, str] = {}
+        self.over_quota = OverQuota(self.quotas)
         self._clocks: dict[tuple[str, int], float] = {}
-        self._quotas_version = 0
         self._capacity_version = -1
         self._moved = False
 
     @property
     def waiting(self) -> int:
         """The number of waiting jobs, excluding those that exceed a quota or the cluster's capacity."""
-        return len(self.entries) - len(self._unschedulable) - len(self._over_quota)
+        return len(self.entries) - len(self._unschedulable) - len(self.over_quota)
 
     @property
     def is_idle(self) -> bool:
         """Whether the queue is empty, and capacity and quotas are unchanged since blocked jobs were last checked."""
-        return (
-            not self.queue
-            and self._capacity_version == self._view.capacity_version
-            and self._quotas_version == self.quotas.version
-        )
+        return not self.queue and self._capacity_version == self._view.capacity_version and not self.over_quota.has_work
 
-    def quota_of(self, job_id: int) -> str:
-        """Return the exhausted quota that blocks a job, or "" if there is none."""
-        return self._over_quota.get(job_id, "")
+    @property
+    def ranking(self) -> Ranking:
+        return self._settings.ranking
+
+    def share_s(self, entry: WaitlistEntry) -> float:
+        """Return the waiting time that fair share contributes to a job's current rank."""
+        rank_, weights = entry.queued.rank, self.ranking
+        relative_s = rank_.since_s - entry.pending.priority * weights.priority_s - rank_.score
+        return relative_s + self.shares.shift * weights.share_s
 
     def in_order(self) -> Iterator[tuple[int, WaitlistEntry]]:
         """Yield the queued jobs in rank order, then those that are over quota, unschedulable or already placed."""
@@ -90,7 +93,7 @@ class Waitlist(Component):
         self.quotas.clear()
         self.shares = FairShare(self._settings)
         self._unschedulable.clear()
-        self._over_quota.clear()
+        self.over_quota = OverQuota(self.quotas)
         self._clocks.clear()
         self._moved = False
 
@@ -115,6 +118,7 @@ class Waitlist(Component):
         else:
             if entry.queued.eq_class != queued.eq_class:  # The updated job may be schedulable.
                 self._unschedulable.pop(pending.job, None)
+            self._recheck_group(entry)
             entry.pending, entry.queued = pending, queued
         acknowledged = (
             [number for number in entry.directives if number <= pending.last_directive_id]
@@ -133,7 +137,8 @@ class Waitlist(Component):
             self.queue.remove(job_id)
             self.shares.leave(entry.pending.account, entry.pending.owner, job_id)
             self._unschedulable.pop(job_id, None)
-            self._over_quota.pop(job_id, None)
+            self.over_quota.remove(job_id)
+            self._recheck_group(entry)
             self.quotas.set_in_flight(job_id, (), 0)
         return entry
 
@@ -164,6 +169,7 @@ class Waitlist(Component):
             new = self._rank(entry.pending, old.since_s)
             if abs(new.score - old.score) > threshold_s:
                 entry.queued = entry.queued._replace(rank=new)
+                self._recheck_group(entry)
                 self.update_queue(job_id, entry)
                 self._moved = True
         if self.shares.stale:
@@ -176,18 +182,28 @@ class Waitlist(Component):
         self.quotas.set_in_flight(job_id, entry.pending.draws, sum(entry.directives.values()))
         if entry.remaining <= 0:
             self.queue.remove(job_id)
-            self._over_quota.pop(job_id, None)
-        elif job_id not in self._unschedulable and job_id not in self._over_quota:
-            self.queue.add(job_id, entry.queued.rank, entry.queued.eq_class)
+            self.over_quota.remove(job_id)
+            self._recheck_group(entry)
+        elif job_id not in self._unschedulable:
+            self.over_quota.remove(job_id)
+            # A queued job is checked by the scheduling pass, which also notifies its home.
+            if job_id in self.queue or not self.mark_over_quota(entry):
+                self.queue.add(job_id, entry.queued.rank, entry.queued.eq_class)
 
     def mark_over_quota(self, entry: WaitlistEntry) -> bool:
         """If one of a job's quotas is exhausted, take the job out of the queue until it fits, and return True."""
-        job_id = entry.queued.job
-        if not entry.pending.draws or self.quotas.units_left(entry.pending.draws) > 0:
+        draws = entry.pending.draws
+        if not draws:
             return False
-        self._over_quota[job_id] = self.quotas.exhausted_quota(entry.pending.draws)
-        self.queue.remove(job_id)
-        return True
+        units, quota, dimension = self.quotas.headroom(draws)
+        if not units:
+            self.over_quota.add((draws, entry.queued.eq_class), entry.queued.rank, (quota, dimension))
+            self.queue.remove(entry.queued.job)
+        return not units
+
+    def _recheck_group(self, entry: WaitlistEntry) -> None:
+        if entry.pending.draws:
+            self.over_quota.recheck((entry.pending.draws, entry.queued.eq_class))
 
     def mark_unschedulable(self, job_id: int) -> None:
         self._unschedulable[job_id] = None
@@ -209,12 +225,6 @@ class Waitlist(Component):
                 self.update_queue(job_id, entry)
 
     def _retry_over_quota(self) -> None:
-        if self._quotas_version == self.quotas.version:
-            return
-        self._quotas_version = self.quotas.version
-        units_left = cache(self.quotas.units_left)  # Most of these jobs have the same demands.
-        for job_id in list(self._over_quota):
-            entry = self.entries[job_id]
-            if units_left(entry.pending.draws) > 0:
-                del self._over_quota[job_id]
-                self.update_queue(job_id, entry)
+        for job_id in self.over_quota.release() if self.over_quota.has_work else ():
+            queued = self.entries[job_id].queued
+            self.queue.add(job_id, queued.rank, queued.eq_class)

@@ -13,22 +13,25 @@ from math import inf
 import msgspec
 
 from scheduler.core.clock import WallClock, format_time
-from scheduler.model.config import SchedulerConfig, expected_run_s
+from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed, OwnerOverloaded
 from scheduler.model.formatting import format_duration
 from scheduler.model.job import Constraint, JobKind, JobSpec, Operator, PendingReason
 from scheduler.model.resources import WHOLE, WHOLE_NODE
-from scheduler.model.settings import EVERYONE, Account, Licence, Partition, Reservation, User
+from scheduler.model.settings import Account, Licence, Partition, Reservation, User
 from scheduler.model.spec.part import require
 from scheduler.model.spec.queueing import ALL_NODES
+from scheduler.model.task_range import occupancy_s
 from scheduler.model.volume_jobs import pinned_volumes, volume_pin
 from scheduler.placement.requirements import requirements
-from scheduler.settings.quotas import charged_account
+from scheduler.settings.associations import charged_account, is_member, qos_setting, resolve_qos, user_setting
+from scheduler.settings.quotas import default_time_limit_s, exceeded_quotas, job_limit_violations
 from scheduler.settings.store import ClusterSettings
 
 NODE = "node"
 PRIORITY_MAX = 1_000_000
 OWNER_SUSPENDED = "an operator has suspended its owner"
+_NO_PARTITION = Partition()
 RESERVED_AS = "reserved as"
 """The prefix of the refusal cause of a node that is reserved for other users. Earlier releases use the same text."""
 
@@ -63,6 +66,11 @@ class JobPolicy:
         queueing = spec.queueing
         account = self._account(owner, queueing.account, allow_label=spec.script is not None)
         name, partition = self._partition(queueing.partition)
+        qos = resolve_qos(self.settings, owner, charged_account(self.settings, owner, account), queueing.qos)
+        if (account, name, qos) != (queueing.account, queueing.partition, queueing.qos):
+            queueing = msgspec.structs.replace(queueing, account=account, partition=name, qos=qos)
+            spec = msgspec.structs.replace(spec, queueing=queueing)
+        spec = self._apply_default_time_limit(owner, spec, partition or _NO_PARTITION)
         if partition is not None:
             spec = self._apply_partition(owner, account, spec, name, partition)
         spec = self._apply_reservation(owner, account, spec, unix_s)
@@ -83,10 +91,21 @@ class JobPolicy:
                 f"This licence is not defined. Available licences: {known}.",
             )
         priority = max(-PRIORITY_MAX, min(PRIORITY_MAX, spec.priority - queueing.nice))
-        if (account, name, priority) == (queueing.account, queueing.partition, spec.priority):
+        quality = qos_setting(self.settings, qos)
+        if quality is not None and quality.deny_on_limit:
+            for violation in exceeded_quotas(self.settings, owner, spec):
+                if not violation.quota.startswith("licence/"):
+                    raise OperationNotAllowed(f"Cannot accept the job: {violation}")
+        return spec if priority == spec.priority else msgspec.structs.replace(spec, priority=priority)
+
+    def _apply_default_time_limit(self, owner: str, spec: JobSpec, partition: Partition) -> JobSpec:
+        """Give a batch job without a time limit the longest one that its limits, budgets and partition allow."""
+        if spec.time_limit_s is not None or spec.kind is not JobKind.BATCH:
             return spec
-        queueing = msgspec.structs.replace(spec.queueing, account=account, partition=name)
-        return msgspec.structs.replace(spec, queueing=queueing, priority=priority)
+        if (limit_s := default_time_limit_s(self.settings, owner, spec)) is None:
+            return spec
+        limit_s = min(limit_s, partition.time_limit_default_s or partition.time_limit_max_s or inf)
+        return msgspec.structs.replace(spec, time_limit_s=float(limit_s))
 
     def pin_to_volumes(self, owner: str, spec: JobSpec) -> JobSpec:
         """Return the spec constrained to the nodes that currently store its personal volumes."""
@@ -103,7 +122,7 @@ class JobPolicy:
         """Raise OwnerOverloaded if `incoming` more jobs would exceed the user's limit of unfinished jobs at this
         home.
         """
-        user = self.settings.get(User, owner) or self.settings.get(User, EVERYONE)
+        user = user_setting(self.settings, owner)
         maximum = user.jobs_max if user is not None else 0
         if maximum and unfinished + incoming > maximum:
             raise OwnerOverloaded(
@@ -120,18 +139,19 @@ class JobPolicy:
         """
         user = self.settings.get(User, owner)
         name = requested or (user.account if user is not None else "")
-        accounts = dict(self.settings.of_kind(Account))
-        if not name or (not accounts and (allow_label or not requested)):
+        if not name or is_member(self.settings, owner, name):
             return name
-        known = ", ".join(sorted(each for each, value in accounts.items() if not value.users or owner in value.users))
-        allowed = name in accounts and (not accounts[name].users or owner in accounts[name].users)
-        require(
-            allowed,
+        if is_member(self.settings, owner, name.lower()):  # Slurm ignores case, and sacctmgr creates lower-case names.
+            return name.lower()
+        accounts = sorted(each for each, _ in self.settings.of_kind(Account))
+        if not accounts and (allow_label or not requested):
+            return name
+        known = ", ".join(each for each in accounts if is_member(self.settings, owner, each))
+        raise InvalidSpec(
             "queueing.account",
             name,
             f"Use one of your accounts: {known}." if known else "You do not belong to any account. Omit this option.",
         )
-        return name
 
     def _partition(self, requested: str) -> tuple[str, Partition | None]:
         partitions = dict(self.settings.of_kind(Partition))
@@ -207,7 +227,17 @@ class JobPolicy:
         partition = self.settings.get(Partition, spec.queueing.partition) if spec.queueing.partition else None
         return partition.tier if partition is not None else 0
 
+    def priority(self, spec: JobSpec) -> int:
+        """Return the priority by which the job is ranked, which includes the current priority of its QOS."""
+        qos = qos_setting(self.settings, spec.queueing.qos)
+        return spec.priority + (qos.priority if qos is not None else 0)
+
     # --- At start
+
+    def limit_reasons(self, owner: str, spec: JobSpec) -> Iterator[PendingReason]:
+        """Yield a reason for each per-job limit on time or size that prevents a job from starting."""
+        for violation in job_limit_violations(self.settings, owner, spec):
+            yield PendingReason("limit", str(violation))
 
     def pending_reasons(self, spec: JobSpec, now: float) -> Iterator[tuple[PendingReason, float]]:
         """Yield each reason why a job cannot start, with the time at which to check again."""
@@ -289,7 +319,7 @@ class JobPolicy:
         Future reservations do not affect services, because services are evicted in time.
         """
         unix_s = self.wall.unix_s(now)
-        run_s = 0.0 if spec.kind is JobKind.SERVICE else expected_run_s(spec, self._config)
+        run_s = 0.0 if spec.kind is JobKind.SERVICE else occupancy_s(spec, self._config)
         for name, value in self.settings.of_kind(Reservation):
             overlaps = value.start_unix_s <= unix_s or value.start_unix_s < unix_s + run_s
             if name != spec.queueing.reservation and overlaps and unix_s < value.end_unix_s:

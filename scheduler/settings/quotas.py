@@ -1,101 +1,355 @@
-"""Determine the quotas that a job counts against, their limits, and whether the job alone exceeds them."""
+"""Define every limit of users, accounts, associations, QOS and licences, and what a job counts against each.
+
+A quota has a name, such as `account/physics`, and a maximum in one or more dimensions:
+
+- `cpu`, `memory`, `billing`, `tasks` or a custom resource: the total of the running tasks.
+- `jobs` and `submitted`: the number of running jobs and of unfinished jobs. Each array element counts as a job.
+- `user-jobs` and `user-submitted`: the same, for a limit that applies to each user separately.
+- `RESOURCE-minutes`: a budget. It counts past usage, plus the full time limit of each running task.
+
+The home nodes, the queue leader, forecasts and the simulator all derive their amounts from this module. As in Slurm, a
+limit of the job's QOS replaces the same limit of its association and accounts. The job still counts toward those.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
+from math import ceil
+from typing import NamedTuple
 
+from scheduler.model.formatting import format_duration
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import Draws
 from scheduler.model.resources import Resources, format_amount
-from scheduler.model.settings import EVERYONE, TASKS, Account, Licence, User, limits_as_resources
-from scheduler.settings.store import ClusterSettings
+from scheduler.model.settings import BILLING, DEFAULT_QOS, NODES, TASKS, Account, Group, Licence, Limited, Qos, User
+from scheduler.settings.associations import association_path, charged_account, qos_setting, user_setting
+from scheduler.settings.billing import billing_milli
+from scheduler.settings.store import ClusterSettings, derived
+
+JOBS, USER_JOBS, SUBMITTED, USER_SUBMITTED = "jobs", "user-jobs", "submitted", "user-submitted"
+MINUTES = "-minutes"
+"""The suffix of a budget's dimension. Its amounts are seconds times millicores, MiB, billing thousandths or a count."""
+JOB_TIME = "job-time"
+AMOUNT_MAX = 1 << 60
+UNTIMED_S = 60
+"""The run time that a task without a time limit reserves from a budget."""
+_THOUSANDTHS = ("cpu", BILLING)
+
+Limits = Mapping[str, int]
+"""The maximum of each limited dimension."""
 
 
-def charged_account(settings: ClusterSettings, owner: str, account: str) -> str:
-    """Return the account whose fair share and limits a job uses.
+class JobShape(NamedTuple):
+    """The properties of a job that limits depend on. Jobs with the same shape share their cached amounts."""
 
-    A name that no operator has defined is only a label and does not create a new share.
-    """
-    if account and settings.get(Account, account) is not None:
-        return account
-    user = settings.get(User, owner)
-    return user.account if user is not None else ""
+    owner: str
+    account: str
+    qos: str
+    partition: str
+    request: Resources
+    time_limit_s: float | None
+    nodes: int
+    gang_size: int
+    """The number of tasks of a gang, or 0 for any other job."""
+    is_script: bool
+    licences: tuple[tuple[str, int], ...]
 
 
-def quota_demands(settings: ClusterSettings, owner: str, spec: JobSpec, tasks: int | None = None) -> Draws:
-    """Return (name, amount) for each quota that `tasks` tasks of a job use together.
+class Violation(NamedTuple):
+    """A limit that a job exceeds on its own, so that waiting for other jobs would not help."""
 
-    The default for `tasks` is the number that start together: one task, or a whole gang.
-    """
+    quota: str
+    dimension: str
+    text: str
+
+    def __str__(self) -> str:
+        return f"{self.text} {limit_tag(self.quota, self.dimension)}"
+
+
+def limit_tag(quota: str, dimension: str) -> str:
+    """Return the suffix that identifies a limit in a message. The Slurm commands derive Slurm's reason from it."""
+    return f"[{quota} {dimension}]"
+
+
+def job_shape(owner: str, spec: JobSpec) -> JobShape:
+    queueing, gang = spec.queueing, spec.gang
+    licences = tuple(sorted(queueing.licences.items())) if queueing.licences else ()
+    nodes, size, is_script = (gang.nodes, gang.size, spec.has_leader) if gang is not None else (1, 0, False)
+    names = owner, queueing.account, queueing.qos, queueing.partition
+    return JobShape(*names, spec.request, spec.time_limit_s, nodes, size, is_script, licences)
+
+
+# --- Limits
+
+
+def quota_setting(settings: ClusterSettings, name: str) -> Limited | None:
+    """Return the setting that defines a quota's limits on the total of all its jobs."""
+    kind, _, short_name = name.partition("/")
+    entry = settings.entry(name)
+    value = user_setting(settings, short_name) if kind == "user" else entry.value if entry is not None else None
+    return value if isinstance(value, Limited) else None
+
+
+@derived
+def quota_limits(settings: ClusterSettings, name: str) -> Limits:
+    """Return a quota's limits, with job counts first because Slurm reports those first."""
+    kind, _, short_name = name.partition("/")
+    if kind == "licence":
+        return {TASKS: (settings.get(Licence, short_name) or Licence(count=0)).count}
+    group, _, owner = short_name.partition(":")
+    limits: dict[str, int | None] = {}
+    if kind == "association" or (kind == "qos" and owner):
+        qos = settings.get(Qos, group) if kind == "qos" else None
+        path = [*association_path(settings, owner, group).values()] if kind == "association" else [qos] if qos else []
+        limits = _per_user_limits(path) | (_scaled(qos.user_resources_max) if qos is not None else {})
+    if (value := quota_setting(settings, name)) is not None:
+        limits = {JOBS: value.running_jobs_max, SUBMITTED: value.submitted_jobs_max, **limits}
+        limits |= {each + MINUTES: _budget_amount(each, minutes) for each, minutes in value.minutes_max.items()}
+        limits |= _scaled(value.resources_max)
+    if isinstance(value, User | Account):
+        totals = {"cpu": value.cpu_milli_max, "memory": value.memory_bytes_max, TASKS: value.tasks_max}
+        limits |= {
+            each: total if (other := limits.get(each)) is None else min(total, other)
+            for each, total in totals.items()
+            if total
+        }
+    return {dimension: maximum for dimension, maximum in limits.items() if maximum is not None}
+
+
+def _per_user_limits(path: Sequence[Group]) -> dict[str, int | None]:
+    running = (each.user_running_jobs_max for each in path if each.user_running_jobs_max is not None)
+    submitted = (each.user_submitted_jobs_max for each in path if each.user_submitted_jobs_max is not None)
+    return {USER_JOBS: next(running, None), USER_SUBMITTED: next(submitted, None)}
+
+
+def _scaled(amounts: Mapping[str, float]) -> dict[str, int]:
+    return {name: round(amount * 1000 if name in _THOUSANDTHS else amount) for name, amount in amounts.items()}
+
+
+def _budget_amount(resource: str, minutes: float) -> int:
+    return round(minutes * 60 * budget_scale(resource))
+
+
+def budget_scale(resource: str) -> float:
+    """Return the amount of a budget's dimension that one core, byte or unit uses per second."""
+    return 1000 if resource in _THOUSANDTHS else 1 / (1 << 20) if resource == "memory" else 1
+
+
+@derived
+def quotas_of(settings: ClusterSettings, owner: str, account: str, qos: str) -> dict[str, Limits]:
+    """Return the limits of each quota that a user's jobs in an account and a QOS count against, except licences."""
+    account, qos = charged_account(settings, owner, account), qos or DEFAULT_QOS
+    names = [f"user/{owner}", f"qos/{qos}", f"qos/{qos}:{owner}"]
+    if account:
+        names += [f"association/{account}:{owner}", *association_path(settings, owner, account)]
+    return {name: limits for name in names if (limits := quota_limits(settings, name))}
+
+
+@derived
+def _enforced_quotas(settings: ClusterSettings, owner: str, account: str, qos: str) -> dict[str, Limits]:
+    """Return `quotas_of` without the limits that the QOS replaces."""
+    quotas, name = quotas_of(settings, owner, account, qos), f"qos/{qos or DEFAULT_QOS}"
+    replaced = {*quotas.get(name, ()), *({USER_JOBS, USER_SUBMITTED} & set(quotas.get(f"{name}:{owner}", ())))}
+    return {
+        quota: {each: limits[each] for each in limits if each not in replaced or quota.startswith(("user/", "qos/"))}
+        for quota, limits in quotas.items()
+    }
+
+
+@derived
+def limits_submissions(settings: ClusterSettings) -> bool:
+    """Return whether any setting limits the number of unfinished jobs."""
+    values = [each.value for each in settings.entries() if isinstance(each.value, Limited)]
+    per_user = (each.user_submitted_jobs_max for each in values if isinstance(each, Group))
+    return any(each is not None for each in (*per_user, *(each.submitted_jobs_max for each in values)))
+
+
+@derived
+def has_budgets(settings: ClusterSettings) -> bool:
+    return any(isinstance(each.value, Limited) and each.value.minutes_max for each in settings.entries())
+
+
+# --- Amounts
+
+
+def quota_demands(settings: ClusterSettings, owner: str, spec: JobSpec) -> Draws:
+    """Return (quota, amount) for each quota that must have capacity before one task, or a whole gang, may start."""
     if settings.empty and not spec.queueing.licences:
         return ()
-    if tasks is None:
-        tasks = spec.gang.size if spec.gang is not None else 1
-    return tuple(_draws(settings, owner, spec, tasks))
+    return _demands(settings, job_shape(owner, spec))
 
 
-def _draws(settings: ClusterSettings, owner: str, spec: JobSpec, tasks: int) -> Iterator[tuple[str, Resources]]:
-    user = settings.get(User, owner) or settings.get(User, EVERYONE)
-    if user is not None and _has_limits(user):
-        yield f"user/{owner}", _one_task(spec) * tasks
-    name = charged_account(settings, owner, spec.queueing.account)
-    account = settings.get(Account, name) if name else None
-    if account is not None and _has_limits(account):
-        yield f"account/{name}", _one_task(spec) * tasks
+@derived
+def _demands(settings: ClusterSettings, shape: JobShape) -> Draws:
+    quotas = _enforced_quotas(settings, *shape[:3]) | _licence_quotas(settings, shape)
+    return _draws(quotas, shape, _running_amounts(settings, shape, shape.gang_size or 1), shape.gang_size or 1)
+
+
+def quota_usage(settings: ClusterSettings, owner: str, spec: JobSpec, running: int, unfinished: int) -> Draws:
+    """Return (quota, amount) for what a job uses with `running` live tasks among its `unfinished` tasks."""
+    if not limits_submissions(settings):
+        unfinished = 0
+    if not (running or unfinished) or (settings.empty and not spec.queueing.licences):
+        return ()
+    return _usage(settings, job_shape(owner, spec), running, unfinished)
+
+
+@derived
+def _usage(settings: ClusterSettings, shape: JobShape, running: int, unfinished: int) -> Draws:
+    amounts = _running_amounts(settings, shape, running) | _submitted_amounts(shape, unfinished)
+    return _draws(quotas_of(settings, *shape[:3]) | _licence_quotas(settings, shape), shape, amounts, running)
+
+
+def submission_demands(settings: ClusterSettings, owner: str, spec: JobSpec) -> Draws:
+    """Return (quota, amount) for each limit on unfinished jobs that a new job must fit in."""
+    if not limits_submissions(settings):
+        return ()
+    shape = job_shape(owner, spec)
+    return _draws(_enforced_quotas(settings, *shape[:3]), shape, _submitted_amounts(shape, len(spec.indices())), 0)
+
+
+def _licence_quotas(settings: ClusterSettings, shape: JobShape) -> dict[str, Limits]:
+    return {f"licence/{name}": quota_limits(settings, f"licence/{name}") for name, _ in shape.licences}
+
+
+def _submitted_amounts(shape: JobShape, tasks: int) -> dict[str, int]:
+    return dict.fromkeys((SUBMITTED, USER_SUBMITTED), min(1, tasks) if shape.gang_size else tasks)
+
+
+def _resource_amounts(settings: ClusterSettings, shape: JobShape, tasks: int) -> dict[str, int]:
+    billing = billing_milli(settings, shape.partition, shape.request)
+    return {name: amount * tasks for name, amount in (*shape.request.items(), (BILLING, billing))}
+
+
+def _running_amounts(settings: ClusterSettings, shape: JobShape, tasks: int) -> dict[str, int]:
+    resources, run_s = _resource_amounts(settings, shape, tasks), shape.time_limit_s or UNTIMED_S
+    budgets = {
+        name + MINUTES: ceil(run_s * (amount >> 20 if name == "memory" else amount))
+        for name, amount in resources.items()
+    }
+    jobs = min(1, tasks) if shape.gang_size else tasks
+    return {**resources, **budgets, TASKS: tasks, JOBS: jobs, USER_JOBS: jobs}
+
+
+def _draws(quotas: Mapping[str, Limits], shape: JobShape, amounts: Mapping[str, int], tasks: int) -> Draws:
     # A multi-node batch script runs once, so it needs its licences once, as in Slurm.
-    holders = 1 if spec.gang is not None and spec.has_leader else tasks
-    for name, count in sorted(spec.queueing.licences.items()):
-        yield f"licence/{name}", Resources(0, 0, ((TASKS, count * holders),))
+    holders = min(1, tasks) if shape.is_script else tasks
+    licences = {f"licence/{name}": {TASKS: count * holders} for name, count in shape.licences}
+    chosen = ((name, {each: licences.get(name, amounts).get(each, 0) for each in quotas[name]}) for name in quotas)
+    return tuple((name, as_resources(amount)) for name, amount in chosen if any(amount.values()))
 
 
-def _one_task(spec: JobSpec) -> Resources:
-    return Resources(spec.request.cpu_milli, spec.request.memory_bytes, ((TASKS, 1),))
+def as_resources(amounts: Mapping[str, int]) -> Resources:
+    """Convert amounts by dimension to their wire form."""
+    rest = {name: min(amount, AMOUNT_MAX) for name, amount in amounts.items() if amount}
+    return Resources(rest.pop("cpu", 0), rest.pop("memory", 0), tuple(sorted(rest.items())))
 
 
-def _has_limits(value: User | Account) -> bool:
-    return any(amount for _, amount in limits_as_resources(value).items())
+# --- Limits on a single job
 
 
-def quota_limit(settings: ClusterSettings, name: str) -> Resources | None:
-    """Return a quota's limit, in which 0 means that a dimension is unlimited.
+def job_limit_violations(settings: ClusterSettings, owner: str, spec: JobSpec) -> tuple[Violation, ...]:
+    """Return the per-job limits on time and size that a job exceeds."""
+    return _job_limit_violations(settings, job_shape(owner, spec)) if _limits_jobs(settings) else ()
 
-    Return None if the quota is not defined.
-    """
-    kind, _, short_name = name.partition("/")
-    value: User | Account | Licence | None
-    match kind:
-        case "user":
-            value = settings.get(User, short_name) or settings.get(User, EVERYONE)
-        case "account":
-            value = settings.get(Account, short_name)
-        case _:
-            return limits_as_resources(settings.get(Licence, short_name) or Licence(count=0))
-    return limits_as_resources(value) if value is not None else None
+
+@derived
+def _limits_jobs(settings: ClusterSettings) -> bool:
+    values = (each.value for each in settings.entries())
+    return any(isinstance(each, Limited) and (each.job_time_max_s or each.job_resources_max) for each in values)
+
+
+def _job_limits(settings: ClusterSettings, shape: JobShape) -> Iterator[tuple[str, str, float]]:
+    """Yield (setting, dimension, maximum) for the user's own per-job limits, and for the nearest inherited ones."""
+    path = association_path(settings, shape.owner, charged_account(settings, shape.owner, shape.account))
+    inherited = {f"qos/{shape.qos or DEFAULT_QOS}": qos_setting(settings, shape.qos), **path}
+    for scopes in ({f"user/{shape.owner}": user_setting(settings, shape.owner)}, inherited):
+        nearest: dict[str, tuple[str, str, float]] = {}
+        for name, value in scopes.items():
+            if value is not None:
+                time = {"time": value.job_time_max_s} if value.job_time_max_s else {}
+                for each, maximum in (time | _scaled(value.job_resources_max)).items():
+                    nearest.setdefault(each, (name, f"job-{each}", maximum))
+        yield from nearest.values()
+
+
+@derived
+def _job_limit_violations(settings: ClusterSettings, shape: JobShape) -> tuple[Violation, ...]:
+    amounts = _resource_amounts(settings, shape, shape.gang_size or 1)
+    needs = {**amounts, NODES: shape.nodes, "time": shape.time_limit_s or 0}
+    return tuple(
+        Violation(name, dimension, _describe_excess(name, dimension, need, maximum) + " per job")
+        for name, dimension, maximum in _job_limits(settings, shape)
+        if (need := needs.get(dimension.removeprefix("job-"), 0)) > maximum
+    )
+
+
+def default_time_limit_s(settings: ClusterSettings, owner: str, spec: JobSpec) -> float | None:
+    """Return the longest time limit that a job's per-job limits and budgets allow, or None if none applies."""
+    if not (_limits_jobs(settings) or has_budgets(settings)):
+        return None
+    shape = job_shape(owner, spec)._replace(time_limit_s=1.0)
+    maxima = [maximum for _, dimension, maximum in _job_limits(settings, shape) if dimension == JOB_TIME]
+    for name, amount in _demands(settings, shape):
+        limits = quota_limits(settings, name)
+        maxima += [max(1, limits[each] // need) for each, need in amount.extra if each.endswith(MINUTES)]
+    return min(*maxima, 1e9) if maxima else None
+
+
+def exceeded_quotas(settings: ClusterSettings, owner: str, spec: JobSpec) -> Iterator[Violation]:
+    """Yield each limit that the job alone exceeds, so that it could never start."""
+    yield from job_limit_violations(settings, owner, spec)
+    for name, amount in quota_demands(settings, owner, spec):
+        for dimension, maximum in quota_limits(settings, name).items():
+            if (need := amount.get(dimension)) > maximum:
+                yield Violation(name, dimension, _describe_excess(name, dimension, need, maximum))
 
 
 def describe_exceeded_quotas(settings: ClusterSettings, owner: str, spec: JobSpec) -> Iterator[str]:
-    """Yield a message for each quota that the job alone exceeds, so that it could never start."""
-    for name, amount in quota_demands(settings, owner, spec):
-        limit, licence = quota_limit(settings, name) or Resources(), name.startswith("licence/")
-        for dimension, need in amount.items():
-            maximum = limit.get(dimension)
-            if need > maximum and licence:
-                requested = f"{need} {name.partition('/')[2]} licence{'s' * (need != 1)}"
-                yield f"the job requests {requested}, but the cluster has {f'only {maximum}' if maximum else 'none'}"
-            elif need > maximum > 0:
-                requested, allowed = _format_quota_amount(dimension, need), format_amount(dimension, maximum)
-                yield f"the job requests {requested}, but the limit of {name.replace('/', ' ')} is {allowed}"
+    """Yield a message for each limit that the job alone exceeds."""
+    return (each.text for each in exceeded_quotas(settings, owner, spec))
 
 
-def describe_limit(settings: ClusterSettings, name: str) -> str:
-    """Describe a quota's limit, such as "4 cores, 10 tasks". Return "" if the quota has no limit."""
-    limit = quota_limit(settings, name) or Resources()
+# --- Descriptions
+
+
+def _describe_excess(name: str, dimension: str, need: float, maximum: float) -> str:
     if name.startswith("licence/"):
-        return str(limit.get(TASKS))
-    return ", ".join(_format_quota_amount(dimension, amount) for dimension, amount in limit.items() if amount)
+        requested = f"{need} {name.partition('/')[2]} licence{'s' * (need != 1)}"
+        return f"the job requests {requested}, but the cluster has {f'only {maximum}' if maximum else 'none'}"
+    requested, allowed = _format_quota_amount(dimension, need), _format_number(dimension, maximum)
+    return f"the job requests {requested}, but the limit of {name.replace('/', ' ')} is {allowed}"
 
 
-def _format_quota_amount(dimension: str, amount: int) -> str:
-    if dimension == TASKS:
-        return f"{amount} task{'s' * (amount != 1)}"
-    return format_amount(dimension, amount) + ("" if dimension == "cpu" else f" of {dimension}")
+def describe_limit(settings: ClusterSettings, name: str, dimension: str = "") -> str:
+    """Describe a quota's limit in one dimension or in all, such as "4 cores, 10 tasks"."""
+    limits = quota_limits(settings, name)
+    if name.startswith("licence/"):
+        return str(limits[TASKS])
+    return ", ".join(_format_quota_amount(each, limits[each]) for each in limits if dimension in ("", each))
+
+
+def natural_amount(dimension: str, amount: float) -> float:
+    """Convert a dimension's amount to the unit of the settings: cores, bytes, counts, or those times minutes."""
+    if dimension.endswith(MINUTES):
+        return amount / 60 / budget_scale(dimension.removesuffix(MINUTES))
+    return amount / 1000 if dimension in _THOUSANDTHS else amount
+
+
+def _format_number(dimension: str, amount: float) -> str:
+    dimension = dimension.removeprefix("job-")
+    if dimension == "time":
+        return format_duration(amount)
+    if dimension in ("cpu", "memory"):
+        return format_amount(dimension, int(amount))
+    value = natural_amount(dimension, amount)
+    return format_amount("memory", int(value)) if dimension == "memory" + MINUTES else f"{round(value, 3):.15g}"
+
+
+def _format_quota_amount(dimension: str, amount: float) -> str:
+    number, dimension = _format_number(dimension, amount), dimension.removeprefix("job-").removeprefix("user-")
+    if noun := {TASKS: "task", NODES: "node", JOBS: "running job", SUBMITTED: "unfinished job"}.get(dimension):
+        return f"{number} {noun}{'s' * (amount != 1)}"
+    if dimension.endswith(MINUTES):
+        return f"{number} {dimension}"
+    return number if dimension in ("cpu", "time") else f"{number} of {dimension}"

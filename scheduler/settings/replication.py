@@ -14,17 +14,22 @@ import msgspec
 from scheduler.core.effects import Effects
 from scheduler.core.records import SETTINGS, Rows, read_table
 from scheduler.model.actions import Publish
-from scheduler.model.errors import InvalidSpec
+from scheduler.model.errors import InvalidSpec, OperationNotAllowed
 from scheduler.model.events import SetSetting
 from scheduler.model.formatting import did_you_mean
 from scheduler.model.messages import SettingsSync
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
-from scheduler.model.settings import AnySetting, Reservation, SettingEntry
+from scheduler.model.settings import AnySetting, Reservation, SettingEntry, needs_accounting
+from scheduler.placement.fit import first_unmet
+from scheduler.placement.requirements import HAS_ACCOUNTING
+from scheduler.settings.associations import check_references
 from scheduler.settings.shared import Component, Shared
 
 GOSSIP_KEY = "settings"
 ENTRIES_PER_ITEM = 100
 PEERS_PER_INTERVAL = 3
+RELEASED_ENTRIES_MAX = 1_000
+"""The number of entries that earlier releases can store."""
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -49,16 +54,33 @@ class SettingsReplicator(Component):
 
     def on_set(self, fx: Effects, event: SetSetting) -> None:
         """Apply an operator's change. Raises InvalidSpec without changing anything if the setting is invalid."""
-        old = next((each.value for each in self.settings.entries() if each.name == event.name), None)
+        known = self.settings.entry(event.name)
+        old = known.value if known is not None else None
         if isinstance(event.value, Reservation):
             self._check_nodes(event.value, old)
         entry = self.settings.new_entry(event.name, event.value, self._number, event.unix_s)
+        check_references(self.settings, event.name, event.value)
+        if needs_accounting(event.value) or (known is None and len(self.settings.entries()) >= RELEASED_ENTRIES_MAX):
+            self._require_upgraded(event.name)
         self._merge(fx, (entry,))
         if event.value is None:
             fx.notify(Notice(NoticeKind.SETTING_REMOVED, f"{event.name} removed", by=event.by))
         else:
             text = format_notice_text(f"{event.name} set", _describe_changes(old, event.value))
             fx.notify(Notice(NoticeKind.SETTING_CHANGED, text, by=event.by))
+
+    def _require_upgraded(self, name: str) -> None:
+        """Raise OperationNotAllowed if a live node would ignore a setting because of its release."""
+        live = (node for node in self._view.nodes() if node.alive and node.report is not None)
+        if earlier := sorted(node.name for node in live if not self._has_accounting(node.name)):
+            raise OperationNotAllowed(
+                f"Cannot set {name}: nodes with an earlier release would not enforce it. "
+                f"Upgrade these nodes first: {', '.join(earlier[:10])}."
+            )
+
+    def _has_accounting(self, name: str) -> bool:
+        node = self._view.get(name)
+        return node is not None and node.report is not None and first_unmet((HAS_ACCOUNTING,), node.labels) is None
 
     def _check_nodes(self, value: Reservation, old: AnySetting | None) -> None:
         """Raise InvalidSpec if a reservation adds a node that is not known in the cluster."""
@@ -104,6 +126,8 @@ class SettingsReplicator(Component):
 
     def _send_entries(self, fx: Effects, node: str, *, wants_reply: bool) -> None:
         entries = self.settings.entries()
+        if not self._has_accounting(node):  # It would reject the whole message.
+            entries = [each for each in entries if not needs_accounting(each.value)]
         for start in range(0, len(entries) or 1, ENTRIES_PER_ITEM):
             part = tuple(entries[start : start + ENTRIES_PER_ITEM])
             fx.send(

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from functools import wraps
+from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
 from scheduler.core.versioned_map import TOMBSTONE_TTL_S, VersionedMap, next_version
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.settings import (
+    DEFAULT_RANKING,
     NO_PREEMPTION,
     AnySetting,
     Preemption,
@@ -17,7 +20,11 @@ from scheduler.model.settings import (
     check_setting,
 )
 
-ENTRIES_MAX = 1_000
+ENTRIES_MAX = 10_000
+CACHED_MAX = 50_000
+"""The number of results that are cached for each function that is `derived` from the settings."""
+P = ParamSpec("P")
+R = TypeVar("R")
 
 
 class ClusterSettings(VersionedMap[SettingEntry]):
@@ -28,6 +35,20 @@ class ClusterSettings(VersionedMap[SettingEntry]):
 
     def __init__(self, entries_max: int = ENTRIES_MAX) -> None:
         super().__init__(entries_max)
+        self.cache: dict[object, dict[Hashable, Any]] = {}
+        """The results of `derived` functions for the current entries."""
+
+    def merge(self, entries: Iterable[SettingEntry], unix_s: float) -> list[SettingEntry]:
+        merged = super().merge(entries, unix_s)
+        if merged:
+            self.cache.clear()
+        return merged
+
+    def drop_expired(self, unix_s: float) -> list[str]:
+        names = super().drop_expired(unix_s)
+        if names:
+            self.cache.clear()
+        return names
 
     @property
     def empty(self) -> bool:
@@ -38,13 +59,11 @@ class ClusterSettings(VersionedMap[SettingEntry]):
         return entry.value if entry is not None and isinstance(entry.value, kind) else None
 
     def of_kind(self, kind: type[S]) -> Iterator[tuple[str, S]]:
-        for entry in self._entries.values():
-            if isinstance(entry.value, kind):
-                yield entry.name.partition("/")[2], entry.value
+        return iter(cast("list[tuple[str, S]]", _of_kind(self, kind)))
 
     @property
     def ranking(self) -> Ranking:
-        return self.get(Ranking, "default") or Ranking()
+        return self.get(Ranking, "default") or DEFAULT_RANKING
 
     @property
     def preemption(self) -> Preemption:
@@ -74,6 +93,32 @@ class ClusterSettings(VersionedMap[SettingEntry]):
         except InvalidSpec:
             return False
         return True
+
+
+def derived(function: Callable[Concatenate[ClusterSettings, P], R]) -> Callable[Concatenate[ClusterSettings, P], R]:
+    """Cache a function of the settings and of positional arguments until the settings change.
+
+    Callers must not modify the result.
+    """
+
+    @wraps(function)
+    def cached(settings: ClusterSettings, /, *arguments: P.args, **keywords: P.kwargs) -> R:
+        try:
+            result: R = settings.cache[function][arguments]
+        except KeyError:
+            result = function(settings, *arguments, **keywords)
+            results = settings.cache.setdefault(function, {})
+            if len(results) >= CACHED_MAX:
+                results.clear()
+            results[arguments] = result
+        return result
+
+    return cached
+
+
+@derived
+def _of_kind(settings: ClusterSettings, kind: type) -> list[tuple[str, object]]:
+    return [(each.name.partition("/")[2], each.value) for each in settings.entries() if isinstance(each.value, kind)]
 
 
 def _forget_unix_s(value: AnySetting) -> float:

@@ -20,7 +20,7 @@ from scheduler.core.clock import WallClock
 from scheduler.core.effects import Effects
 from scheduler.core.timers import Timers
 from scheduler.model.config import SchedulerConfig
-from scheduler.model.errors import InvalidSpec
+from scheduler.model.errors import InvalidSpec, OperationNotAllowed
 from scheduler.model.job import Constraint, JobSpec
 from scheduler.model.job_id import make_job_id, split_job_id
 from scheduler.model.messages import Draws, PendingJob, QuotaUsage
@@ -34,8 +34,17 @@ from scheduler.placement.score import POLICIES
 from scheduler.queue.backfill import BackfillPlan
 from scheduler.queue.releases import ReleaseEstimates
 from scheduler.queue.waitlist import Waitlist
+from scheduler.settings.associations import charged_account
+from scheduler.settings.billing import billing_milli
 from scheduler.settings.job_policy import JobPolicy
-from scheduler.settings.quotas import charged_account, describe_exceeded_quotas, quota_demands
+from scheduler.settings.quotas import (
+    MINUTES,
+    UNTIMED_S,
+    describe_exceeded_quotas,
+    has_budgets,
+    quota_demands,
+    quota_usage,
+)
 from scheduler.settings.shared import Shared
 from scheduler.settings.store import ClusterSettings
 from sim.errors import BadValue
@@ -78,9 +87,10 @@ class _ResolvedJob(NamedTuple):
     owner: str
     account: str
     draws: Draws
-    """The amounts that one job draws from quotas."""
-    cores: int
-    """The number of cores that one job occupies."""
+    """The amounts that one job needs from quotas to start."""
+    held: Draws
+    """The amounts that one running job counts against quotas."""
+    billing: float
     nodes: int
     tier: int
     constraints: tuple[Constraint, ...]
@@ -214,17 +224,17 @@ class AgentsQueue:
             return f"{EXCEEDS_CAPACITY} of partition {details.partition}" if in_partition else TOO_LARGE
         try:
             spec = self._policy.apply(owner, spec, self._policy.wall.unix_s(now_s))
-        except InvalidSpec as error:
+        except (InvalidSpec, OperationNotAllowed) as error:
             return str(error)
         if violation := next(describe_exceeded_quotas(settings, owner, spec), ""):
             return violation
         nodes = spec.gang.nodes if spec.gang is not None else 1
-        draws = tuple((name, amount * nodes) for name, amount in quota_demands(settings, owner, spec))
+        draws, held = quota_demands(settings, owner, spec), quota_usage(settings, owner, spec, nodes, 0)
         account = charged_account(settings, owner, spec.queueing.account)
         is_open = not any(True for _ in self._policy.pending_reasons(spec, now_s))
-        cores = nodes * spec.request.cpu_milli // 1000
+        billing = nodes * billing_milli(settings, spec.queueing.partition, spec.request) / 1000
         return _ResolvedJob(
-            spec, owner, account, draws, cores, nodes, self._policy.tier(spec), requirements(spec), is_open
+            spec, owner, account, draws, held, billing, nodes, self._policy.tier(spec), requirements(spec), is_open
         )
 
     def _enqueue(self, now_s: float, job: int, order_seen: int = 0) -> None:
@@ -241,7 +251,7 @@ class AgentsQueue:
             wanted=1,
             epoch=1,
             last_directive_id=order_seen,
-            priority=spec.priority,
+            priority=self._policy.priority(spec),
             since_s=since_s,
             clock_s=now_s,
             request=spec.request,
@@ -257,7 +267,7 @@ class AgentsQueue:
 
     def _place_now(self, now_s: float, job: int, resolved: _ResolvedJob) -> bool:
         """Try to start a job immediately, as a home does while the queue is empty (`scheduler.home.fast_path`)."""
-        if self._has_reservations or resolved.draws or not resolved.is_open:
+        if self._has_reservations or resolved.held or not resolved.is_open:
             return False
         request, nodes = resolved.spec.request, resolved.nodes
         places = self._view.place(request, resolved.constraints, nodes, _id_of(job), per_node=int(nodes > 1))
@@ -307,7 +317,7 @@ class AgentsQueue:
     def _start(self, now_s: float, job: int, number: int, nodes: tuple[str, ...]) -> None:
         resolved, _ = self._jobs[job]
         self._running[job] = RunningJob(number, now_s, nodes, resolved.spec.request, resolved.tier)
-        self._draw(resolved.draws, 1)
+        self._draw(resolved.held, 1)
         self._preemption.started(now_s)
         if self._rules.on_start is not None:
             self._rules.on_start(job, nodes)
@@ -316,8 +326,9 @@ class AgentsQueue:
         resolved, _ = self._jobs[job]
         run = self._running.pop(job)
         self._orders.expire(run.order)
-        self._draw(resolved.draws, -1)
-        self._charges.add(now_s, (resolved.account, resolved.owner), resolved.cores * (now_s - run.since_s))
+        self._draw(resolved.held, -1)
+        self._spend(resolved, now_s - run.since_s)
+        self._charges.add(now_s, (resolved.account, resolved.owner), resolved.billing * (now_s - run.since_s))
 
     def _stop(self, now_s: float, job: int) -> None:
         """Interrupt a running job and mark it as waiting. The end event that was scheduled for this run is ignored."""
@@ -345,6 +356,14 @@ class AgentsQueue:
             self._versions += 1
             used = self._used[name] = self._used.get(name, Resources()) + amount * sign
             self._waitlist.quotas.on_quota_usage(HOME, QuotaUsage(name, 1, self._versions, used))
+
+    def _spend(self, resolved: _ResolvedJob, run_s: float) -> None:
+        """Count a finished run against its budgets. In a replay, the spent part of a budget does not decay."""
+        if has_budgets(self._policy.settings):
+            part = run_s / (resolved.spec.time_limit_s or UNTIMED_S)
+            for name, amount in resolved.held:
+                spent = tuple((each, round(count * part)) for each, count in amount.extra if each.endswith(MINUTES))
+                self._draw(((name, Resources(extra=spent)),), 1)
 
     def _set_wake(self) -> None:
         """Set the next wake-up time. While no job is waiting or running, nothing matters until the next submission."""

@@ -28,6 +28,7 @@ from scheduler.model.settings import (
     User,
 )
 from scheduler.queue.backfill import BackfillPlan
+from scheduler.settings.store import ClusterSettings
 from sim.agents.many_homes import ManyHomesConfig, replay_homes
 from sim.replay.agents_queue import AgentsQueue, Rules
 from sim.replay.charges import Charges
@@ -125,7 +126,7 @@ def test_simulated_fair_share_usage_is_proportional_to_usage_reported_by_home_no
     begin = 1_800_000_123.0
     clock = WallClock()
     clock.sync(0.0, begin)
-    counters, charges = UsageCounters(clock), Charges(7 * 86_400.0, begin)
+    counters, charges = UsageCounters(clock, ClusterSettings()), Charges(7 * 86_400.0, begin)
     reported: dict[tuple[str, str], float] = {}
     now = 0.0
     for _ in range(200):
@@ -135,7 +136,7 @@ def test_simulated_fair_share_usage_is_proportional_to_usage_reported_by_home_no
         key = int((begin + now) // 86_400), *owner
         counters._days[key] = counters._days.get(key, UsageTotals()) + UsageTotals(charged_ms=core_s * 1000)
         reported |= {(account, user): charge for account, user, charge in charges.changed(now)}
-        homes = counters.charges_s(now, 7 * 86_400.0)
+        homes = counters.charges_s(now)
         assert shares(reported) == pytest.approx(shares(homes))
 
 

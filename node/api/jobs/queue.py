@@ -20,6 +20,7 @@ from node.api.schema.render import to_document
 from node.base.errors import InvalidValue
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobSpec
+from scheduler.shares_view import SharesView
 from scheduler.views import WaitingView
 
 DEFAULT_COUNT, SHOWN_MAX = 1_000, 10_000
@@ -48,6 +49,16 @@ async def show(context: RequestContext) -> Any:
     # Only the home nodes have the jobs' specifications.
     requests = await fetch_requests(context, {row["job"]: row["home"] for row in queue["jobs"]})
     return {**queue, "jobs": [{**row, "asked": requests.get(row["job"])} for row in queue["jobs"]]}
+
+
+@route("GET /v1/shares", responses=(ResponseType(SharesView),))
+async def shares(context: RequestContext) -> Any:
+    """Show fair share and the usage of limits, budgets and licences. Users see only the rows that affect them."""
+
+    async def handle_locally() -> SharesView:
+        return context.services.jobs.machine.shares(None if context.principal.operator else context.principal.name)
+
+    return await at_leader(context, handle_locally)
 
 
 def _row(each: WaitingView) -> WaitingDocument:

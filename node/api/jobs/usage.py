@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from datetime import UTC, date, datetime, timedelta
+from typing import Any
 
 import msgspec
 
@@ -21,7 +23,7 @@ EPOCH = date(1970, 1, 1)
 class UsageDocument(msgspec.Struct, frozen=True, kw_only=True):
     """The usage of finished attempts, by day, account and user, or by job.
 
-    All counters are integers, so they sum exactly.
+    All counters are integers, so they sum exactly. `extra_ms` has the reserved time of GPUs and other custom resources.
     """
 
     day: str = ""
@@ -36,9 +38,10 @@ class UsageDocument(msgspec.Struct, frozen=True, kw_only=True):
     memory_mib_s: int = 0
     charged_ms: int = 0
     cpu_ms: int = 0
+    extra_ms: dict[str, int] = msgspec.field(default_factory=dict)
 
 
-_COUNTERS = UsageTotals.__struct_fields__
+_COUNTERS = tuple(field for field in UsageTotals.__struct_fields__ if field != "extra_ms")
 
 
 @route(
@@ -72,7 +75,9 @@ def sum_rows(rows: list[UsageDocument]) -> list[UsageDocument]:
             sums[key] = row
         else:
             counts = {field: getattr(old, field) + getattr(row, field) for field in _COUNTERS}
-            sums[key] = msgspec.structs.replace(old, **counts)
+            sums[key] = msgspec.structs.replace(
+                old, **counts, extra_ms=dict(Counter(old.extra_ms) + Counter(row.extra_ms))
+            )
     return [sums[key] for key in sorted(sums)]
 
 
@@ -82,7 +87,7 @@ def _rows_by_day(context: RequestContext, first: int, last: int) -> list[UsageDo
             day=(EPOCH + timedelta(days=row.day)).isoformat(),
             account=row.account,
             user=row.user,
-            **msgspec.structs.asdict(row.used),
+            **_counters(row.used),
         )
         for row in context.services.jobs.machine.usage()
         if first <= row.day <= last and _may_see(context, row.user)
@@ -91,12 +96,14 @@ def _rows_by_day(context: RequestContext, first: int, last: int) -> list[UsageDo
 
 def _rows_by_job(context: RequestContext) -> list[UsageDocument]:
     return [
-        UsageDocument(
-            account=row.account, user=row.user, job=row.job, name=row.name, **msgspec.structs.asdict(row.used)
-        )
+        UsageDocument(account=row.account, user=row.user, job=row.job, name=row.name, **_counters(row.used))
         for row in context.services.jobs.machine.usage_of_jobs()
         if _may_see(context, row.user)
     ]
+
+
+def _counters(used: UsageTotals) -> dict[str, Any]:
+    return msgspec.structs.asdict(used) | {"extra_ms": dict(used.extra_ms)}
 
 
 def _may_see(context: RequestContext, user: str) -> bool:

@@ -222,6 +222,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     partition: str = ""
     account: str = ""
     reservation: str = ""
+    qos: str = ""
     begin_unix_s: float = 0
     after: tuple[str, ...] = ()
     licences: dict[str, int] = msgspec.field(default_factory=dict)
@@ -249,7 +250,8 @@ class WaitingDocument(msgspec.Struct, frozen=True, kw_only=True):
     """A job in the queue. See GET /v1/queue.
 
     `position` is 1 for the next job, and null for a blocked job. `asked` is set if the request includes `asked=1` and
-    the job's home node responds.
+    the job's home node responds. Jobs are ordered by `tier`, and then by the sum of `waiting_s`, `priority_s` and
+    `share_s`, highest first.
     """
 
     job: int
@@ -265,6 +267,9 @@ class WaitingDocument(msgspec.Struct, frozen=True, kw_only=True):
     making_room: int
     cpu_milli: int
     memory_bytes: int
+    tier: int = 0
+    priority_s: float = 0.0
+    share_s: float = 0.0
     asked: AskedDocument | None = None
 
 

@@ -100,6 +100,7 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         partition=queueing.partition,
         account=queueing.account,
         reservation=queueing.reservation,
+        qos=queueing.qos,
         begin_unix_s=queueing.begin_unix_s or 0,  # a constant, which is left out
         after=(*map(format_dependency, queueing.after), *(("singleton",) if queueing.singleton else ())),
         licences=queueing.licences,

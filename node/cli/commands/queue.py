@@ -172,23 +172,37 @@ def usage(keys: str, as_csv: bool, as_json: bool, **wanted: str | None) -> None:
 
 def sum_by_keys(rows: list[dict[str, Any]], keys: list[str]) -> list[dict[str, Any]]:
     """Sum the counters of rows with the same keys. Nothing is rounded, so every grouping has the same total."""
-    sums: defaultdict[tuple[Any, ...], dict[str, int]] = defaultdict(lambda: dict.fromkeys(COUNTERS, 0))
+    extras = sorted({name for row in rows for name in row.get("extra_ms", ()) if f"{name}_ms" not in COUNTERS})
+    counters = (*COUNTERS, *(f"{name}_ms" for name in extras))
+    sums: defaultdict[tuple[Any, ...], dict[str, int]] = defaultdict(lambda: dict.fromkeys(counters, 0))
     for row in rows:
         totals = sums[tuple(row[key] for key in keys)]
         for counter in COUNTERS:
             totals[counter] += row[counter]
+        for name in extras:
+            totals[f"{name}_ms"] += row.get("extra_ms", {}).get(name, 0)
     return [dict(zip(keys, group, strict=True)) | sums[group] for group in sorted(sums)]
 
 
 def _print_csv(keys: list[str], sums: list[dict[str, Any]]) -> None:
-    writer = csv.DictWriter(sys.stdout, [*keys, *COUNTERS], lineterminator="\n")
+    writer = csv.DictWriter(sys.stdout, [*keys, *COUNTERS, *_extra_counters(keys, sums)], lineterminator="\n")
     writer.writeheader()
     writer.writerows(sums)
 
 
 def _print_usage(keys: list[str], sums: list[dict[str, Any]]) -> None:
     head = [*(key.upper() for key in keys), "TASKS", "OK", "RUN", "CORE HOURS", "GIB HOURS", "CHARGED", "CPU USED"]
-    output.print_table(head, [[row[key] for key in keys] + _usage_cells(row) for row in sums])
+    extras = _extra_counters(keys, sums)
+    head += [f"{each.removesuffix('_ms').upper()} HOURS" for each in extras]
+    hours = ([f"{row[each] / 3_600_000:.2f}" for each in extras] for row in sums)
+    output.print_table(
+        head, [[row[key] for key in keys] + _usage_cells(row) + more for row, more in zip(sums, hours, strict=True)]
+    )
+
+
+def _extra_counters(keys: list[str], sums: list[dict[str, Any]]) -> list[str]:
+    """Return the counters of custom resources, such as `gpu_ms`. All rows have the same ones."""
+    return [each for row in sums[:1] for each in row if each not in (*keys, *COUNTERS)]
 
 
 def _usage_cells(row: dict[str, Any]) -> list[Any]:

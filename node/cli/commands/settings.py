@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import sys
 import time
@@ -22,9 +23,11 @@ from node.command_support.exit_codes import CommandError
 from scheduler.core.clock import format_time
 from scheduler.text_encoding import BadText, parse_json
 
-LISTS = {"users": ",", "accounts": ",", "nodes": ",", "constraints": ";"}
+LISTS = {"users": ",", "accounts": ",", "nodes": ",", "qos": ",", "constraints": ";"}
 """The separator for each field that holds a list."""
-DURATIONS = ("time_limit_max", "time_limit_default", "half_life", "run_min", "patience")
+DURATIONS = ("time_limit_max", "time_limit_default", "half_life", "run_min", "patience", "job_time_max")
+RESOURCE_LISTS = ("resources_max", "minutes_max", "job_resources_max", "user_resources_max", "billing")
+"""The fields that hold an amount for each resource."""
 FILE_BYTES_MAX = 16 << 20
 FIELDS = {
     "cpu_max": "cpu_milli_max",
@@ -47,13 +50,15 @@ SUSPICIOUS_CPU_MILLI = 100
 def settings() -> None:
     """Manage cluster-wide settings.
 
-    The kinds are partition, account, user, licence, reservation, ranking, preemption and volumes.
+    The kinds are partition, account, user, association, qos, licence, reservation, ranking, preemption and volumes.
 
     \b
     fofoca settings set licence/matlab count=5
     fofoca settings set partition/gpu constraints=gpu time_limit_max=2h default=false
     fofoca settings set account/physics users=ana,ben shares=3 cpu_max=64 memory_max=512G
     fofoca settings set user/ana account=physics tasks_max=100
+    fofoca settings set account/physics resources_max=gpu=8 minutes_max=cpu=600000 qos=normal,short
+    fofoca settings set qos/short job_time_max=1h user_running_jobs_max=4 priority=10
     fofoca settings set partition/urgent tier=10
     fofoca settings set preemption/default mode=requeue run_min=5m patience=30s times_max=3
     fofoca settings set preemption/default mode=freeze run_min=1m
@@ -110,8 +115,19 @@ def load_settings(file: Any) -> None:
     except (ValueError, KeyError, TypeError):
         raise CommandError(expected) from None
     agents = connect.agents()
-    for name, fields in named:
+    parents = {name: f"account/{fields.get('parent')}" for name, fields in named if name.startswith("account/")}
+    for name, fields in sorted(named, key=lambda each: _load_order(each[0], parents)):
         agents.put(f"/v1/settings/{_path(name)}", fields)
+
+
+def _load_order(name: str, parents: dict[str, str]) -> int:
+    """Return a sort key that puts each setting after those that it refers to: QOS, accounts from the top, the rest."""
+    if name not in parents:
+        return 0 if name.startswith("qos/") else len(parents) + 1
+    depth = 0
+    while name in parents and depth < len(parents):
+        name, depth = parents[name], depth + 1
+    return depth
 
 
 @settings.command("remove", short_help="Remove a setting.")
@@ -178,7 +194,7 @@ def _warn_about_running_tasks(agents: Agents, nodes: list[str]) -> None:
 def _path(name: str) -> str:
     if name.count("/") != 1:
         raise CommandError(f"{name!r} is not valid. Use KIND/NAME, such as licence/matlab.")
-    return quote(name, safe="/*")
+    return quote(name, safe="/*:")
 
 
 def _fields_of(setting: dict[str, Any]) -> dict[str, Any]:
@@ -195,12 +211,26 @@ def _parse_field(text: str) -> tuple[str, Any]:
         return field, None
     if field in LISTS:
         return field, [part for each in value.split(LISTS[field]) if (part := each.strip())]
+    if field in RESOURCE_LISTS:
+        return field, dict(_parse_resource(field, each) for each in value.split(","))
+    if field in ("parent", "default_qos", "description", "organization"):
+        return field, value
     if field in NAMES:
         return field, _parse_amount(name, field, value)
     try:
         return field, parse_json(value)
     except ValueError:
         return field, value
+
+
+def _parse_resource(field: str, text: str) -> tuple[str, float]:
+    """Parse RESOURCE=AMOUNT. A limit on memory has a unit, but a billing weight is always per GiB."""
+    name, _, amount = text.strip().partition("=")
+    if name == "memory" and field != "billing" and amount != "0":
+        return name, parse_size(amount, field)
+    if not re.fullmatch(r"\d{1,18}(\.\d+)?", amount, re.ASCII):
+        raise CommandError(f"{field}: {text!r} is not valid. Use RESOURCE=AMOUNT, such as gpu=2,cpu=64,memory=1T.")
+    return name, float(amount)
 
 
 def _parse_amount(name: str, field: str, value: str) -> float:
@@ -220,14 +250,19 @@ def _parse_amount(name: str, field: str, value: str) -> float:
 
 
 def _has_effect(field: str, value: Any) -> bool:
-    """Return whether a field has any effect. A limit of 0 has none."""
-    return value not in ("", [], None) and not (value == 0 and field.endswith("_max") and field != "times_max")
+    """Return whether a field has any effect. Most limits of 0 have none."""
+    allows_none = field == "times_max" or field.endswith(("running_jobs_max", "submitted_jobs_max"))
+    is_unset = value == 0 and (field.endswith("_max") or field == "usage_reset_unix_s") and not allows_none
+    return value not in ("", [], {}, None) and not is_unset
 
 
 def _format_field(field: str, value: Any) -> str:
     """Format a field in the syntax of `settings set`."""
     if isinstance(value, list):
         text = LISTS.get(field, ",").join(map(str, value))
+    elif isinstance(value, dict):
+        sized = {"memory": output.size(int(value["memory"]))} if "memory" in value and field != "billing" else {}
+        text = ",".join(f"{name}={sized.get(name) or format(amount, '.15g')}" for name, amount in value.items())
     elif field == "cpu_milli_max":
         text = output.cores(value)
     elif field.endswith("_bytes_max"):

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     help="Several weeks of `sacct` output, to replay with and without changes.")  # fmt: skip
 @click.option("--assoc", metavar="FILE",
     help="Output of `sacctmgr --parsable2 show associations`, for accounts, shares and limits.")  # fmt: skip
+@click.option("--qos", metavar="FILE", help="Output of `sacctmgr --parsable2 show qos`, for QOS and their limits.")
 @click.option("-o", "--output", metavar="DIR", default=".", show_default=True,
               help="Directory for cluster.toml and settings.json, which `fofoca sim run` and `fofoca settings load` "
                    "can "
@@ -43,7 +44,14 @@ if TYPE_CHECKING:
 @click.option("--json", "as_json", is_flag=True, help="Print the wait times as JSON.")
 @click.option("--report", metavar="OUT.html", help="Write an HTML report with tables and plots.")
 def site(
-    conf: str, dump: str | None, assoc: str | None, output: str, strict: bool, as_json: bool, report: str | None
+    conf: str,
+    dump: str | None,
+    assoc: str | None,
+    qos: str | None,
+    output: str,
+    strict: bool,
+    as_json: bool,
+    report: str | None,
 ) -> None:
     """Convert a slurm.conf to a cluster file and settings, and list the directives that were not imported.
 
@@ -60,7 +68,7 @@ def site(
     if report is not None and dump is None:
         raise CommandError("--report can only be used with --sacct.")
     check_writable("--report", report)
-    read = read_site(conf, assoc)
+    read = read_site(conf, assoc, qos)
     for each in read.not_taken:
         print(f"not imported: {each}", file=sys.stderr)
     settings = to_settings(read.settings, conf)
@@ -70,29 +78,34 @@ def site(
         raise CommandError("The replay was interrupted, so the results are partial.", failures.INTERRUPTED)
 
 
-def read_site(conf: str, assoc: str | None) -> SlurmSite:
-    from node.slurm.slurm_conf import add_associations, read_slurm_conf
+def read_site(conf: str, assoc: str | None, qos: str | None = None) -> SlurmSite:
+    from node.slurm import association_import as tables
+    from node.slurm.slurm_conf import read_slurm_conf
     from sim.text_files import read_text
 
     path = conf
     try:
         read = read_slurm_conf(read_text(conf), partial(_included, Path(conf).parent))
+        if qos is not None:
+            path = qos
+            tables.add_qos(read, _table(qos, "qos", tables.QOS_NEEDS, tables.QOS_MAY_HAVE))
         if assoc is not None:
             path = assoc
-            add_associations(read, _associations(assoc))
+            tables.add_associations(
+                read, _table(assoc, "associations", tables.ASSOCIATION_NEEDS, tables.ASSOCIATION_MAY_HAVE)
+            )
     except InvalidValue as error:
         raise CommandError(f"{path}: {error}") from None
     return read
 
 
-def _associations(path: str) -> list[dict[str, str]]:
-    from node.slurm.slurm_conf import ASSOCIATION_MAY_HAVE, ASSOCIATION_NEEDS
+def _table(path: str, entity: str, needed: tuple[str, ...], optional: tuple[str, ...]) -> list[dict[str, str]]:
     from sim.tables import normalize_name, open_table
     from sim.text_files import Findings
 
-    columns = {name: (normalize_name(name),) for name in (*ASSOCIATION_NEEDS, *ASSOCIATION_MAY_HAVE)}
-    advice = "; use the output of `sacctmgr --parsable2 show associations`"
-    with open_table(Findings(path, strict=True), columns, ASSOCIATION_MAY_HAVE, advice=advice) as table:
+    columns = {name: (normalize_name(name),) for name in (*needed, *optional)}
+    advice = f"; use the output of `sacctmgr --parsable2 show {entity}`"
+    with open_table(Findings(path, strict=True), columns, optional, advice=advice) as table:
         indexes = {name: index for name, index in table.columns.items() if index >= 0}
         return table.read(lambda row: {name: row[index].strip() for name, index in indexes.items()})
 

@@ -62,7 +62,7 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         "CLUSTER_NAME": cluster,
         "NODE_ALIASES": "(null)",
         "OPEN_MODE": "a" if script.append else None,
-        "JOB_QOS": "normal",
+        "JOB_QOS": spec.queueing.qos or "normal",
         "PRIO_PROCESS": 0,
         "TOPOLOGY_ADDR": node,
         "TOPOLOGY_ADDR_PATTERN": "node",

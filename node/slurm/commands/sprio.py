@@ -1,12 +1,18 @@
-"""sprio: show the priority factors of pending jobs."""
+"""sprio: show the priority factors of pending jobs.
+
+All factors are in seconds of waiting time, and their sum is the priority by which the queue leader orders a tier.
+"""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple
 
 from node.base.notation.task_ranges import parse_job
 from node.base.terminal.streams import verbatim
+from node.slurm.associations import AccountTree
 from node.slurm.columns import Column, by_letters, sort_items, table
 from node.slurm.commands.agent_client import AgentClient
 from node.slurm.jobs import JobRow, lines
@@ -16,60 +22,86 @@ OPTIONS = table_of(
     values="jobs/j format/o partition/p sort/S user/u clusters/M",
     flags="noheader/h long/l norm/n weights/w verbose/v help usage",
 )
-DEFAULT = "%.15i %9r %.10Y %.10S %.10A"
+DEFAULT = "%.15i %9r %.10Y %.10S %.10A %.10F %.10P %.10Q"
 LONG = "%.15i %9r %.8u %.10Y %.10S %.10A %.10B %.10F %.10J %.10P %.10Q %.11N %.20T"
-NORMAL = "%.15i %9r %.10y %.10s %.10a"
+NORMAL = "%.15i %9r %.10y %.10s %.10a %.10f %.10p %.10q"
 AGE_MAX_S = 7 * 86_400
 """Slurm's PriorityMaxAge. Normalized ages are fractions of it."""
 
 
-def _age_s(line: JobRow) -> float:
-    return max(0.0, time.time() - float(line.job["submitted_unix_s"]))
+class Factors(NamedTuple):
+    """The parts of a job's priority, and the weights that normalize them."""
+
+    line: JobRow
+    parts: Mapping[str, float]
+    weights: Mapping[str, float]
+
+    def value(self, letter: str) -> float:
+        parts = self.parts if letter.isupper() else {k: v / (self.weights[k] or 1) for k, v in self.parts.items()}
+        if letter == "y":
+            return self.value("Y") / sum(self.weights.values())
+        total = sum(parts.values()) - 2 * parts["N"]
+        return total if letter == "Y" else parts.get(letter.upper(), 0.0)
 
 
-def _constant(value: str) -> Callable[[JobRow], str]:
-    """Return a constant column. The other factors are part of the queue leader's rank, which `fofoca queue` shows."""
-    return lambda _: value
+def _factor_column(header: str, letter: str) -> Column[Factors]:
+    return Column(header, lambda row: str(round(row.value(letter))) if letter.isupper() else f"{row.value(letter):.7f}")
 
 
-_TABLE: dict[str, tuple[str, Callable[[JobRow], str]]] = {
-    "i": ("JOBID", lambda line: line.id),
-    "r": ("PARTITION", lambda line: line.partition),
-    "u": ("USER", lambda line: line.job["owner"]),
-    "o": ("ACCOUNT", lambda line: line.asked.get("account", "")),
-    "c": ("CLUSTER", _constant("fofoca")),
-    "Y": ("PRIORITY", lambda line: str(line.asked.get("priority", 0) + int(_age_s(line)))),
-    "y": ("PRIORITY", lambda line: f"{min(1.0, _age_s(line) / AGE_MAX_S):.14f}"),
-    "A": ("AGE", lambda line: str(int(_age_s(line)))),
-    "a": ("AGE", lambda line: f"{min(1.0, _age_s(line) / AGE_MAX_S):.7f}"),
-    "N": ("NICE", lambda line: str(-line.asked.get("priority", 0))),
-    **{
-        letter: (header, _constant("0" if letter.isupper() else "0.0000000"))
-        for upper, header in (
-            ("S", "SITE"), ("B", "ASSOC"), ("F", "FAIRSHARE"), ("J", "JOBSIZE"), ("P", "PARTITION"), ("Q", "QOS"),
-        )
-        for letter in (upper, upper.lower())
-    },
-    "T": ("TRES", _constant("")),
-}  # fmt: skip
-COLUMNS = {letter: Column(header, value) for letter, (header, value) in _TABLE.items()}
+_FACTORS = {"Y": "PRIORITY", "S": "SITE", "A": "AGE", "B": "ASSOC", "F": "FAIRSHARE", "J": "JOBSIZE", "P": "PARTITION",
+            "Q": "QOS"}  # fmt: skip
+COLUMNS: dict[str, Column[Factors]] = {
+    "i": Column("JOBID", lambda row: row.line.id),
+    "r": Column("PARTITION", lambda row: row.line.partition),
+    "u": Column("USER", lambda row: row.line.job["owner"]),
+    "o": Column("ACCOUNT", lambda row: row.line.asked.get("account", "")),
+    "n": Column("QOSNAME", lambda row: row.line.qos),
+    "c": Column("CLUSTER", lambda _: "fofoca"),
+    "T": Column("TRES", lambda _: ""),
+    "N": _factor_column("NICE", "N"),
+    **{each: _factor_column(header, each) for letter, header in _FACTORS.items() for each in (letter, letter.lower())},
+}
+
+
+def _weights(tree: AccountTree) -> dict[str, float]:
+    """Return the largest value of each factor. N is the worth of one priority point."""
+    ranking = tree.fields("ranking", "default")
+    point_s = ranking.get("priority_s", 3600.0)
+    highest = {
+        letter: point_s * max((abs(tree.fields(kind, name).get("priority", 0)) for name in tree.names(kind)), default=0)
+        for letter, kind in (("P", "partition"), ("Q", "qos"))
+    }
+    return {"A": AGE_MAX_S, "F": ranking.get("share_s", 86_400.0), "N": point_s, **highest}
+
+
+def _factors(line: JobRow, queued: Mapping[str, Any], tree: AccountTree, weights: Mapping[str, float]) -> Factors:
+    """Split the priority of a job. `queued` is its row in the leader's queue, and is empty if it is not eligible."""
+    partition, qos = (
+        tree.fields(*each).get("priority", 0) for each in (("partition", line.partition), ("qos", line.qos))
+    )
+    points = {"P": partition, "Q": qos, "N": partition - line.asked.get("priority", 0)}
+    age_s = queued.get("waiting_s", max(0.0, time.time() - float(line.job["submitted_unix_s"])))
+    parts = {"A": age_s, "F": queued.get("share_s", 0.0), **{each: n * weights["N"] for each, n in points.items()}}
+    return Factors(line, parts, weights)
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Print each pending job's priority and the part of it that comes from age."""
+    """Print each pending job's priority and its factors, in the order of the queue."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
     wanted = [parse_job(word)[0] for word in parsed.each("jobs") + parsed.words]
     default_format = LONG if "long" in parsed else NORMAL if "norm" in parsed else DEFAULT
     fields = by_letters(parsed.get("format") or default_format, COLUMNS)
+    agent = AgentClient()
+    tree = AccountTree(agent.get("/v1/settings"))
+    weights = _weights(tree)
     if "weights" in parsed:
-        weights = (
-            "Weights" if each.column.header == "JOBID" else "1" * (each.column.header == "AGE") for each in fields
-        )
+        known = {id(COLUMNS[each]): str(round(weights[each.upper()])) for each in "AFPQafpq"}
+        texts = [(known | {id(COLUMNS["i"]): "Weights"}).get(id(each.column), "") for each in fields]
         print("".join(each.text(each.column.header) for each in fields))
-        print("".join(each.text(text) for each, text in zip(fields, weights, strict=True)))
+        print("".join(each.text(text) for each, text in zip(fields, texts, strict=True)))
         return 0
     query: dict[str, object] = {"ids": ",".join(map(str, wanted))} if wanted else {}
-    jobs = AgentClient().jobs(tasks="live", state="pending,running", **query)
+    jobs = agent.jobs(tasks="live", state="pending,running", **query)
     waiting = [
         line
         for job in jobs
@@ -82,8 +114,12 @@ def main(arguments: Sequence[str]) -> int:
     if wanted and not waiting:  # as in Slurm, this is not an error
         print("Unable to find jobs matching user/id(s) specified")
         return 0
+    queue = {each["job"]: each for each in agent.get("/v1/queue", count=10_000)["jobs"]} if waiting else {}
+    rows = [_factors(line, queue.get(line.job["id"], {}), tree, weights) for line in waiting]
+    rows.sort(key=lambda row: (-queue.get(row.line.job["id"], {}).get("tier", 0), -row.value("Y")))
     if "sort" in parsed:
-        waiting = sort_items(waiting, parsed.get("sort"), COLUMNS, {"Y": _age_s, "A": _age_s})
-    for text in table(fields, waiting, header="noheader" not in parsed):
+        keys = {each: partial(Factors.value, letter=each) for each in "YAFPQNyafpq"}
+        rows = sort_items(rows, parsed.get("sort"), COLUMNS, keys)
+    for text in table(fields, rows, header="noheader" not in parsed):
         print(verbatim(text))  # values are escaped, and the caller's format may contain control characters
     return 0

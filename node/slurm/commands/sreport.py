@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from node.base.errors import InvalidValue
 from node.base.notation.timestamps import parse_timestamp
+from node.slurm.associations import AccountTree
 from node.slurm.columns import Column, by_widths, normalize_name, record_table
 from node.slurm.commands.agent_client import AgentClient
 from node.slurm.job_columns import format_timestamp
+from node.slurm.limit_words import resource_name, tres_name
 from node.slurm.option_parser import OptionError, table_of
 
 OPTIONS = table_of(
@@ -20,6 +24,8 @@ OPTIONS = table_of(
 DAY_S = 86_400
 UNITS = {"seconds": 1, "minutes": 60, "hours": 3600}
 TOP = 10
+_COUNTERS = {"cpu": ("core_ms", 1000), "memory": ("memory_mib_s", 1), "billing": ("charged_ms", 1000)}
+"""The usage counter of each built-in resource, and its units per second."""
 
 
 class UsageRow(NamedTuple):
@@ -27,7 +33,8 @@ class UsageRow(NamedTuple):
 
     account: str
     user: str
-    core_s: int
+    used_s: int
+    tres: str = "cpu"
 
 
 class ReportDefinition(NamedTuple):
@@ -35,17 +42,19 @@ class ReportDefinition(NamedTuple):
 
     title: str
     columns: str
-    rows: Callable[[Counter[tuple[str, str]]], Iterable[UsageRow]]
+    rows: Callable[[Counter[tuple[str, str]], AccountTree], Iterable[UsageRow]]
 
 
-def _by_account(used: Counter[tuple[str, str]]) -> Iterator[UsageRow]:
-    for account in sorted({account for account, _ in used}):
-        of_users = {user: count for (each, user), count in used.items() if each == account}
-        yield UsageRow(account, "", sum(of_users.values()))
-        yield from (UsageRow(account, user, count) for user, count in sorted(of_users.items()))
+def _by_account(used: Counter[tuple[str, str]], tree: AccountTree) -> Iterator[UsageRow]:
+    """Return each account, whose usage includes its sub-accounts, followed by its users."""
+    totals: Counter[tuple[str, str]] = Counter(used)
+    for (account, _), count in used.items():
+        totals.update({(each, ""): count for each in tree.path(account) or [""]})
+    for account, user in sorted(totals, key=lambda pair: (tree.path(pair[0])[::-1], pair[1])):
+        yield UsageRow(account, user, totals[account, user])
 
 
-def _by_user(used: Counter[tuple[str, str]]) -> Iterator[UsageRow]:
+def _by_user(used: Counter[tuple[str, str]], _tree: AccountTree) -> Iterator[UsageRow]:
     """Return the users in descending order of usage."""
     return (UsageRow(account, user, count) for (account, user), count in used.most_common())
 
@@ -58,7 +67,9 @@ REPORTS = {
         "Cluster/User/Account Utilization", "cluster,login,propername,account,used,energy", _by_user
     ),
     "user topusage": ReportDefinition(
-        f"Top {TOP} Users", "cluster,login,propername,account,used,energy", lambda used: list(_by_user(used))[:TOP]
+        f"Top {TOP} Users",
+        "cluster,login,propername,account,used,energy",
+        lambda used, tree: list(_by_user(used, tree))[:TOP],
     ),
 }
 MORE_HELP = (
@@ -72,6 +83,8 @@ def main(arguments: Sequence[str]) -> int:
     given = {
         normalize_name(name): value for name, equals, value in (word.partition("=") for word in parsed.words) if equals
     }
+    if unknown := sorted(given.keys() - {"start", "end", "accounts", "account", "users", "user", "format"}):
+        print(f"sreport: {unknown[0]}={given[unknown[0]]} is ignored: it is not supported", file=sys.stderr)
     report = _report([word.lower() for word in parsed.words if "=" not in word])
     now_s = time.time()
     today = parse_timestamp("today", "end", now_s, past=True)
@@ -82,13 +95,22 @@ def main(arguments: Sequence[str]) -> int:
     unit = next((unit for unit in UNITS if unit.startswith(parsed.get("time", "minutes").lower())), "")
     if not unit:
         raise OptionError(f"error: Unsupported time unit {parsed.get('time')!r}. Use one of {', '.join(UNITS)}.")
-    rows = report.rows(_used(AgentClient().get("/v1/usage", first=_day(start_s), last=_day(end_s - 1)), given))
+    agent = AgentClient()
+    usage = agent.get("/v1/usage", first=_day(start_s), last=_day(end_s - 1))
+    tree = AccountTree(agent.get("/v1/settings"))
+    rows = _rows(
+        report, tree, {name: _used(usage, given, name, tree) for name in _resources(parsed.each("tres"), usage)}
+    )
+    default_format = report.columns.replace("used,energy", "tresname,used") if "tres" in parsed else report.columns
     if "noheader" not in parsed:
         line = "-" * 80
         span = f"{format_timestamp(start_s)} - {format_timestamp(end_s - 1)} ({end_s - start_s:.0f} secs)"
-        print(f"{line}\n{report.title} {span}\nUsage reported in CPU {unit.capitalize()}\n{line}")
+        print(
+            f"{line}\n{report.title} {span}\nUsage reported in {'TRES' if 'tres' in parsed else 'CPU'} "
+            f"{unit.capitalize()}\n{line}"
+        )
     columns = _columns(UNITS[unit])
-    for text in record_table(by_widths(given.get("format") or report.columns, columns), rows, parsed):
+    for text in record_table(by_widths(given.get("format") or default_format, columns), rows, parsed):
         print(text)
     return 0
 
@@ -105,13 +127,42 @@ def _day(unix_s: float) -> str:
     return time.strftime("%Y-%m-%d", time.gmtime(unix_s))
 
 
-def _used(usage: Iterable[Mapping[str, Any]], given: Mapping[str, str]) -> Counter[tuple[str, str]]:
-    """Sum the daily usage in core-seconds, applying the `accounts` and `users` filters."""
+def _resources(tres: Sequence[str], usage: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Return the resources that `--tres` selects."""
+    if [each.lower() for each in tres] == ["all"]:
+        return [*_COUNTERS, *sorted({name for row in usage for name in row.get("extra_ms", ())})]
+    try:
+        names = [resource_name(each) for each in tres]
+    except InvalidValue:
+        names = ["nodes"]
+    if "nodes" in names:
+        raise OptionError(f"error: Cannot report the TRES {','.join(tres)}. Use cpu, mem, billing, gres/NAME or ALL.")
+    return names or ["cpu"]
+
+
+def _used(
+    usage: Iterable[Mapping[str, Any]], given: Mapping[str, str], resource: str, tree: AccountTree
+) -> Counter[tuple[str, str]]:
+    """Sum the daily usage of a resource in unit-seconds, applying the `accounts` and `users` filters."""
+    accounts, users = (set(filter(None, given.get(f"{e}s", given.get(e, "")).split(","))) for e in ("account", "user"))
+    counter, per_s = _COUNTERS.get(resource, ("", 1000))
     used: Counter[tuple[str, str]] = Counter()
     for row in usage:
-        if all(row[name] in given.get(f"{name}s", row[name]).split(",") for name in ("account", "user")):
-            used[row["account"], row["user"]] += row["core_ms"]
-    return Counter({pair: core_ms // 1000 for pair, core_ms in used.items()})
+        if (not users or row["user"] in users) and (not accounts or accounts & set(tree.path(row["account"]))):
+            used[row["account"], row["user"]] += row[counter] if counter else row.get("extra_ms", {}).get(resource, 0)
+    return Counter({pair: amount // per_s for pair, amount in used.items()})
+
+
+def _rows(report: ReportDefinition, tree: AccountTree, used: Mapping[str, Counter[tuple[str, str]]]) -> list[UsageRow]:
+    """Return one row per resource for each row of the report. The first resource determines the order."""
+    first = next(iter(used.values()))
+    whole = report._replace(rows=_by_user) if report.rows is not _by_account else report
+    amounts = {name: {row[:2]: row.used_s for row in whole.rows(each, tree)} for name, each in used.items()}
+    return [
+        UsageRow(row.account, row.user, amounts[name][row[:2]], tres_name(name))
+        for row in report.rows(first, tree)
+        for name in used
+    ]
 
 
 def _columns(unit_s: int) -> dict[str, tuple[Column[UsageRow], int]]:
@@ -120,8 +171,8 @@ def _columns(unit_s: int) -> dict[str, tuple[Column[UsageRow], int]]:
         ("Account", 15, lambda row: row.account or "root"),
         ("Login", 9, lambda row: row.user),
         ("Proper Name", 15, lambda row: row.user),
-        ("Used", 10, lambda row: str(round(row.core_s / unit_s))),
+        ("Used", 10, lambda row: str(round(row.used_s / unit_s))),
         ("Energy", 8, lambda _: "0"),
-        ("TRES Name", 14, lambda _: "cpu"),
+        ("TRES Name", 14, lambda row: row.tres),
     )
     return {normalize_name(name).replace(" ", ""): (Column(name, value), width) for name, width, value in table}

@@ -7,9 +7,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from node.base.terminal.streams import verbatim
-from node.slurm.associations import associations
+from node.slurm.associations import AccountTree
 from node.slurm.columns import Column, by_widths, normalize_name, record_table
 from node.slurm.commands.agent_client import AgentClient, current_user
+from node.slurm.limit_words import format_tres
 from node.slurm.option_parser import Option, ParsedOptions, ValueMode, table_of
 
 OPTIONS = table_of(
@@ -22,37 +23,42 @@ LONG = DEFAULT.replace("Effectv", "NormUsage,Effectv") + ",LevelFS,GrpTRESMins,T
 
 
 class Share(NamedTuple):
-    """The share and recent usage of one user in an account, or of the whole account if `user` is ""."""
+    """The share and decayed usage of one user in an account, or of the whole account if `user` is "".
+
+    `norm` and `part` are its fractions of the shares and of the usage among its siblings, as with Slurm's Fair Tree.
+    """
 
     account: str
     user: str
+    depth: int
     shares: int
     norm: float
-    used_s: int
+    used_s: float
     part: float
+    part_of_cluster: float
+    factor: float | None
+    """The factor by which the queue leader ranks the user's jobs."""
+    budget: str
+    spent: str
 
     @property
     def level(self) -> str:
         """Slurm's LevelFS: the ratio of the share to the usage."""
         return f"{self.norm / self.part:.6f}" if self.part else "inf"
 
-    @property
-    def factor(self) -> float:
-        """The fair-share factor: 1 for no usage, and 0.5 for usage equal to the share."""
-        return 2.0 ** -(self.part / self.norm) if self.norm else 0.0
-
 
 _TABLE: tuple[tuple[str, int, Callable[[Share], str]], ...] = (
-    ("Account", 20, lambda row: f"{' ' * bool(row.account)}{' ' * bool(row.user)}{row.account or 'root'}"),
+    ("Account", 20, lambda row: f"{' ' * row.depth}{row.account or 'root'}"),
     ("User", 10, lambda row: row.user),
     ("RawShares", 10, lambda row: str(row.shares)),
     ("NormShares", 11, lambda row: f"{row.norm:.6f}"),
-    ("RawUsage", 11, lambda row: str(row.used_s)),
-    ("NormUsage", 11, lambda row: f"{row.part:.6f}"),
+    ("RawUsage", 11, lambda row: str(round(row.used_s))),
+    ("NormUsage", 11, lambda row: f"{row.part_of_cluster:.6f}"),
     ("EffectvUsage", 13, lambda row: f"{row.part:.6f}"),
-    ("FairShare", 10, lambda row: f"{row.factor:.6f}"),
+    ("FairShare", 10, lambda row: "" if row.factor is None else f"{row.factor:.6f}"),
     ("LevelFS", 10, lambda row: row.level),
-    ("GrpTRESMins", 30, lambda _: ""),
+    ("GrpTRESMins", 30, lambda row: row.budget),
+    ("GrpTRESRaw", 30, lambda row: row.spent),
     ("TRESRunMins", 30, lambda _: ""),
     ("Cluster", 10, lambda _: "fofoca"),
     ("Partition", 12, lambda _: ""),
@@ -61,35 +67,57 @@ COLUMNS = {normalize_name(name): (Column(name, value), width) for name, width, v
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Print accounts and their users, with their configured shares and their usage in the last 30 days."""
+    """Print accounts and their users, with their configured shares and their decayed usage."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
     agent, default_format = AgentClient(), LONG if "long" in parsed else DEFAULT
-    shares = [row for row in _rows(agent.get("/v1/settings"), agent.get("/v1/usage")) if _passes_filters(parsed, row)]
+    tree = AccountTree(agent.get("/v1/settings"))
+    shares = [row for row in _rows(tree, agent.shares() or _from_usage(agent)) if _passes_filters(parsed, row)]
     for text in record_table(by_widths(parsed.get("format") or default_format, COLUMNS), shares, parsed):
         print(verbatim(text))  # values are escaped, and the caller's delimiter may be a control character
     return 0
 
 
-def _rows(settings: Sequence[Mapping[str, Any]], usage: Sequence[Mapping[str, Any]]) -> Iterator[Share]:
-    """Yield the whole cluster as `root`, and then each account followed by its users."""
-    shares = {(each["kind"], each["name"]): each["shares"] for each in settings if "shares" in each}
+def _from_usage(agent: AgentClient) -> dict[str, Any]:
+    """Approximate `GET /v1/shares` with the usage of the last 30 days, for a queue leader of an earlier release."""
     used: Counter[tuple[str, str]] = Counter()
-    for row in usage:
-        used[row["account"], row["user"]] += row["charged_ms"] // 1000
-    whole = sum(used.values())
-    pairs = {*used, *associations(settings), ("", "")}
-    accounts = sorted({account for account, _ in pairs})
-    all_shares = sum(shares.get(("account", account), 1) for account in accounts if account)
-    for account in accounts:
-        account_used_s = sum(count for (each, _), count in used.items() if each == account) if account else whole
-        part = shares.get(("account", account), 1)
-        norm = part / all_shares if account else 1.0
-        yield Share(account, "", part, norm, account_used_s, account_used_s / (whole or 1))
-        users = sorted(user for each, user in pairs if each == account and user)
-        of_users = sum(shares.get(("user", user), 1) for user in users)
-        for user in users:
-            count, part = used[account, user], shares.get(("user", user), 1)
-            yield Share(account, user, part, norm * part / of_users, count, count / (whole or 1))
+    for row in agent.get("/v1/usage"):
+        for user in (row["user"], ""):
+            used[row["account"], user] += row["charged_ms"] // 1000
+    shares = [{"account": account, "user": user, "usage_s": used_s} for (account, user), used_s in used.items()]
+    return {"total_usage_s": used.total() // 2, "shares": shares, "quotas": []}
+
+
+def _rows(tree: AccountTree, view: Mapping[str, Any]) -> Iterator[Share]:
+    """Yield the whole cluster as `root`, and then each account followed by its users and its sub-accounts."""
+    known = {(each["account"], each["user"]): each for each in view["shares"]}
+    used = {pair: each["usage_s"] for pair, each in known.items()} | {("", ""): view["total_usage_s"]}
+    pairs = sorted({*used, *tree.pairs}, key=lambda pair: (tree.path(pair[0])[::-1], pair[1]))
+    shares = {pair: tree.own(*pair).get("shares", 1) for pair in pairs}
+    parents = {pair: pair[0] if pair[1] else "".join(tree.path(pair[0])[1:2]) for pair in pairs[1:]}
+    siblings: Counter[str] = Counter()
+    for pair, parent in parents.items():
+        siblings[parent] += shares[pair]
+    spent: dict[str, dict[str, float]] = {}
+    for each in view["quotas"]:
+        if each["dimension"].endswith("-minutes"):
+            spent.setdefault(each["quota"], {})[each["dimension"].removesuffix("-minutes")] = round(each["used"])
+    for pair in pairs:
+        (account, user), used_s, above = pair, used.get(pair, 0), parents.get(pair, "")
+        yield Share(
+            account,
+            user,
+            len(tree.path(account)) + bool(user),
+            shares[pair],
+            shares[pair] / siblings[above] if pair in parents else 1.0,
+            used_s,
+            used_s / (used.get((above, "")) or 1),
+            used_s / (used["", ""] or 1),
+            known.get(pair, {}).get("factor"),
+            format_tres(tree.own(*pair).get("minutes_max", {}), memory_unit=False),
+            format_tres(
+                spent.get(f"association/{account}:{user}" if user else f"account/{account}", {}), memory_unit=False
+            ),
+        )
 
 
 def _passes_filters(parsed: ParsedOptions, row: Share) -> bool:

@@ -64,6 +64,7 @@ class Queueing(Part, frozen=True):
     exclusive: bool = False
     singleton: bool = False
     licences: dict[str, int] = msgspec.field(default_factory=dict)
+    qos: str = ""
 
     @property
     def corresponding(self) -> Dependency | None:
@@ -78,7 +79,7 @@ def check(queueing: Queueing) -> None:
     require(
         abs(queueing.nice) <= NICE_MAX, "queueing.nice", queueing.nice, f"Use a number from -{NICE_MAX} to {NICE_MAX}."
     )
-    for field in ("account", "partition", "reservation"):
+    for field in ("account", "partition", "reservation", "qos"):
         name = getattr(queueing, field)
         require(
             not name or _NAME.fullmatch(name),

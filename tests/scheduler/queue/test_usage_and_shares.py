@@ -228,8 +228,8 @@ def test_old_usage_decays() -> None:
     cluster.run(200)
     usage = cluster.agent("n2").parts.home.usage
     now = cluster.world.hosts["n2"].clock()
-    (fresh,) = usage.charges_s(now, 7 * DAY_S).values()
-    (old,) = usage.charges_s(now + 14 * DAY_S, 7 * DAY_S).values()
+    (fresh,) = usage.charges_s(now).values()
+    (old,) = usage.charges_s(now + 14 * DAY_S).values()
     assert old == pytest.approx(fresh / 4, rel=0.1)
 
 

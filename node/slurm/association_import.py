@@ -1,0 +1,89 @@
+"""Import a Slurm site's accounts, users, associations and QOS from the tables that `sacctmgr show` prints."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+
+from node.base.errors import InvalidValue
+from node.slurm.limit_words import Fields, find_word, set_word
+from node.slurm.slurm_conf import SlurmSite
+
+_LIMITS = ("Priority", "GrpJobs", "GrpTRES", "GrpSubmit", "GrpWall", "GrpTRESMins", "GrpTRESRunMins", "MaxTRES",
+           "MaxTRESPerNode", "MaxTRESMins", "MaxWall")  # fmt: skip
+ASSOCIATION_NEEDS = ("Account", "User", "Share")
+ASSOCIATION_MAY_HAVE = ("Cluster", "Partition", "Par Name", "ParentName", "MaxJobs", "MaxSubmit", "QOS", "Def QOS",
+                        *_LIMITS)  # fmt: skip
+QOS_NEEDS = ("Name",)
+QOS_MAY_HAVE = ("Flags", "Preempt", "UsageFactor", "UsageThres", "MaxTRESPU", "MaxJobsPU", "MaxSubmitPU", "MaxTRESPA",
+                "MaxJobsPA", "MaxSubmitPA", "MinTRES", *_LIMITS)  # fmt: skip
+_IDENTITY = ("Account", "User", "Cluster", "Partition", "Name")
+
+
+def add_qos(site: SlurmSite, rows: Iterable[Mapping[str, str]]) -> None:
+    """Add the QOS from the rows of `sacctmgr show qos`. Their priorities are converted with the site's weights."""
+    skipped: Counter[str] = Counter()
+    added = [{"kind": "qos", "name": row["Name"], **_fields("qos", row, skipped)} for row in rows]
+    highest = max((each.get("priority", 0) for each in added), default=0)
+    for each in added:
+        if points := round(site.qos_points * each.pop("priority", 0) / (highest or 1)):
+            each["priority"] = points
+    site.settings += added
+    site.not_taken = [each for each in site.not_taken if not each.startswith("priorityweightqos=")]
+    site.not_taken += [f"{count} QOS: {reason}" for reason, count in skipped.items()]
+
+
+def add_associations(site: SlurmSite, rows: Iterable[Mapping[str, str]]) -> None:
+    """Add accounts, users and associations from the rows of `sacctmgr show associations`.
+
+    A user's first account becomes the default account. Call `add_qos` first.
+    """
+    known = {(each["kind"], each["name"]): each for each in site.settings}
+    skipped: Counter[str] = Counter()
+    for row in sorted(rows, key=lambda each: bool(each.get("Partition"))):
+        account, user = row["Account"], row["User"]
+        if account in ("", "root") or (site.name and row.get("Cluster", site.name).lower() != site.name.lower()):
+            continue
+        kind, name = ("association", f"{account}:{user}") if user else ("account", account)
+        if row.get("Partition"):
+            skipped["limits per partition (the user's first association in an account applies to all partitions)"] += 1
+            if (kind, name) in known:
+                continue
+        known.setdefault(("account", account), {"kind": "account", "name": account})
+        fields = known[kind, name] = {"kind": kind, "name": name, **_fields(kind, row, skipped)}
+        if fields.get("qos") == ["normal"] and not known["account", account].get("qos"):
+            del fields["qos"]
+        for qos in {*fields.get("qos", ()), fields.get("default_qos", "")} - {"", "normal"}:
+            if ("qos", qos) not in known:
+                known["qos", qos] = {"kind": "qos", "name": qos}
+                site.not_taken.append(f"the limits of QOS {qos} (add --qos FILE)")
+        if user:
+            known.setdefault(("user", user), {"kind": "user", "name": user, "account": account})
+    site.settings = list(known.values())
+    site.not_taken += [f"{count} association{'s'[: count != 1]}: {reason}" for reason, count in skipped.items()]
+
+
+def _fields(kind: str, row: Mapping[str, str], skipped: Counter[str]) -> Fields:
+    """Convert a row's columns to a setting's fields, and count the values that have no equivalent in `skipped`."""
+    fields: Fields = {}
+    for column, value in row.items():
+        text, name = value.removesuffix(".0"), column.replace(" ", "")
+        if not text or column in _IDENTITY or (name, text) == ("UsageFactor", "1.000000"):
+            continue
+        if name == "Share" and text.lower() in ("parent", "0"):
+            skipped[f"Share={text} (imported as 1)"] += 1
+            continue
+        try:
+            syntax = find_word(kind, name).syntax
+        except InvalidValue:
+            skipped[column] += kind != "association" or not name.startswith("Par")
+            continue
+        if syntax not in ("tres", "flags"):
+            set_word(kind, fields, name, "=", text)
+        for part in text.split(",") if syntax in ("tres", "flags") else ():
+            try:
+                set_word(kind, fields, name, "+=" if syntax == "flags" else "=", part)
+            except InvalidValue:
+                skipped[f"{part.partition('=')[0]} of {column}"] += 1
+    skipped += Counter()  # Drops the zero counts.
+    return {field: value for field, value in fields.items() if value != ""}

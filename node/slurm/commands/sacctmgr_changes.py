@@ -1,0 +1,235 @@
+"""The `add`, `modify` and `delete` commands of sacctmgr.
+
+A command computes all of its changes before it sends the first, so a mistyped word changes nothing.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+from urllib.parse import quote
+
+from node.base.errors import ApiProblem, InvalidValue
+from node.slurm.associations import AccountTree
+from node.slurm.commands.agent_client import AgentClient
+from node.slurm.limit_words import Fields, find_word, set_word
+from node.slurm.option_parser import OptionError
+
+CLUSTER = "fofoca"
+_ASSIGNMENT = re.compile(r"([^=]*?)([+-]?=)(.*)", re.DOTALL)
+_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,62}|\*")
+
+
+class Change(NamedTuple):
+    """A setting to write, or to remove if `fields` is None."""
+
+    kind: str
+    name: str
+    fields: Fields | None
+
+
+class Command:
+    """The words of a command: the entries that it selects, and the values that it assigns."""
+
+    def __init__(self, verb: str, kind: str, words: Sequence[str], tree: AccountTree) -> None:
+        self.verb, self.kind, self.tree = verb, kind, tree
+        self.names: list[str] = []
+        self.accounts: list[str] = []
+        self.default_account = ""
+        self.assignments: list[tuple[str, str, str]] = []
+        is_setting = verb == "add"
+        for word in words:
+            if word.lower() in ("set", "where"):
+                is_setting = verb == "add" or word.lower() == "set"
+            elif match := _ASSIGNMENT.fullmatch(word):
+                self._read(match[1], match[2], match[3].strip("'\""), is_setting)
+            else:
+                self.names += self._names(kind, word)
+
+    def _read(self, name: str, operator: str, text: str, is_setting: bool) -> None:
+        key, selects = name.lower().removesuffix("s"), self.verb == "add" or not is_setting
+        if key == "cluster":
+            if text.lower() != CLUSTER:
+                print(f"sacctmgr: Cluster={text} is ignored: there is only one cluster", file=sys.stderr)
+        elif selects and key in ("name", self.kind.removesuffix("s")):
+            self.names += self._names(self.kind, text)
+        elif selects and (self.kind, key) == ("user", "account"):
+            self.accounts += self._names("account", text)
+        elif not is_setting:
+            raise OptionError(f"error: Unknown condition: {name}{operator}{text}. Put changes after the word `set`.")
+        elif self.kind == "user" and key in ("defaultaccount", "account"):
+            self.default_account = self.tree.canonical("account", text)
+        elif (key, text.lower()) != ("adminlevel", "none"):
+            self.assignments.append((name, operator, text))
+
+    def _names(self, kind: str, text: str) -> list[str]:
+        names = [self.tree.canonical(kind, each.strip()) for each in text.split(",") if each.strip()]
+        for name in names:
+            if not _NAME.fullmatch(name):
+                raise OptionError(f"error: Invalid {kind} name {name!r}. Use 1 to 63 letters, digits, '.', '_' or '-'.")
+        return names
+
+    def apply(self, kind: str, name: str, inherited_qos: Sequence[str] = ()) -> Change:
+        """Return a setting with the command's assignments applied."""
+        fields = self.tree.fields(kind, name)
+        for word, operator, text in self.assignments:
+            field = find_word("association" if kind == "user" else kind, word).field
+            if field == "qos" and not fields.get("qos"):
+                fields["qos"] = list(inherited_qos)
+            if field in ("qos", "default_qos", "parent"):
+                named = "account" if field == "parent" else "qos"
+                text = ",".join(self.tree.canonical(named, each) for each in text.split(","))  # noqa: PLW2901
+            set_word(kind, fields, word, operator, text)
+        return Change(kind, name, fields)
+
+
+def change(verb: str, kind: str, words: Sequence[str], *, quiet: bool) -> int:
+    """Add, modify or delete accounts, users or QOS, and return the exit code."""
+    if kind not in ("account", "user", "qos"):
+        raise OptionError(f"error: Cannot change {kind} entries. Only accounts, users and QOS can be changed.")
+    agent = AgentClient()
+    command = Command(verb, kind, words, AccountTree(agent.get("/v1/settings")))
+    if not command.names and not (command.accounts and verb != "add"):
+        raise OptionError(f"error: Specify the name of the {kind} to {verb}.")
+    try:
+        changes = list(_deletions(command) if verb == "delete" else _writes(command))
+    except InvalidValue as error:
+        raise OptionError(f"error: Unknown option: {error}") from None
+    if not changes:
+        print({"add": " Nothing new added.", "modify": " Nothing modified", "delete": " Nothing deleted"}[verb])
+        return 1
+    if verb == "delete" and kind != "qos":
+        _require_no_jobs(agent, command)
+    for each in changes:
+        if _send(agent, each) and not quiet:
+            print(f" {verb.capitalize()} {each.kind} {each.name}")
+    return 0
+
+
+def _send(agent: AgentClient, each: Change) -> bool:
+    """Send a change, and return whether it was made."""
+    path = f"/v1/settings/{each.kind}/{quote(each.name, safe=':*')}"
+    try:
+        agent.request("DELETE" if each.fields is None else "PUT", path, each.fields)
+    except ApiProblem as problem:
+        # During an upgrade, the user's default account alone must keep working.
+        if each.kind != "association" or each.fields != {} or "earlier release" not in str(problem):
+            raise
+        print(f"sacctmgr: {problem}", file=sys.stderr)
+        return False
+    return True
+
+
+def _writes(command: Command) -> Iterator[Change]:
+    tree, kind = command.tree, command.kind
+    if command.verb == "modify" and not (command.assignments or command.default_account):
+        raise OptionError("error: You didn't give me anything to set. Put changes after the word `set`.")
+    if kind == "user":
+        yield from _add_users(command) if command.verb == "add" else _modify_users(command)
+        return
+    for name in command.names:
+        if (kind, name) == ("account", "root") and not tree.has(kind, name):
+            raise OptionError("error: Cannot change the account root. Put the accounts below a common parent instead.")
+        if (tree.has(kind, name) or (kind, name) == ("qos", "normal")) == (command.verb == "modify"):
+            yield command.apply(kind, name, tree.effective(name, "")["qos"])
+
+
+def _add_users(command: Command) -> Iterator[Change]:
+    tree = command.tree
+    accounts = list(dict.fromkeys(filter(None, (*command.accounts, command.default_account))))
+    if not accounts:
+        raise OptionError("error: Need name of account to add user to.")
+    if missing := [each for each in accounts if not tree.has("account", each)]:
+        raise OptionError(f"error: This account '{missing[0]}' doesn't exist. Add it with `sacctmgr add account`.")
+    for user in command.names:
+        for account in accounts:
+            if not tree.has("association", f"{account}:{user}"):
+                yield command.apply("association", f"{account}:{user}", tree.effective(account, "")["qos"])
+        fields = tree.fields("user", user)
+        if (default := command.default_account or fields.get("account") or accounts[0]) != fields.get("account"):
+            yield Change("user", user, fields | {"account": default})
+
+
+def _selected(command: Command) -> dict[str, list[str]]:
+    """Return the selected accounts of each selected user."""
+    selected: dict[str, list[str]] = {} if command.accounts else {user: [] for user in command.names}
+    for account, user in command.tree.pairs:
+        if user and user in (command.names or (user,)) and account in (command.accounts or (account,)):
+            selected.setdefault(user, []).append(account)
+    return {user: accounts for user, accounts in selected.items() if accounts or command.tree.has("user", user)}
+
+
+def _modify_users(command: Command) -> Iterator[Change]:
+    """Change the selected associations. The limits of a user who has none are stored in the user's own setting."""
+    tree = command.tree
+    sets_qos = any(find_word("association", word).field.endswith("qos") for word, _, _ in command.assignments)
+    for user, accounts in _selected(command).items():
+        fields = tree.fields("user", user)
+        if command.accounts or sets_qos or any(tree.has("association", f"{each}:{user}") for each in accounts):
+            for account in accounts if command.assignments else ():
+                yield command.apply("association", f"{account}:{user}", tree.effective(account, "")["qos"])
+        else:
+            fields = command.apply("user", user).fields or {}
+        if default := command.default_account:
+            is_open = tree.has("account", default) and not any(each == default and name for each, name in tree.pairs)
+            if (default, user) not in tree.pairs and not is_open:
+                raise OptionError(f"error: User {user} is not in account {default}. Use `sacctmgr add user` first.")
+            fields["account"] = default
+        if fields != tree.fields("user", user):
+            yield Change("user", user, fields)
+
+
+def _deletions(command: Command) -> Iterator[Change]:
+    tree = command.tree
+    if command.kind == "user":
+        yield from _delete_users(command)
+        return
+    for name in (each for each in command.names if tree.has(command.kind, each)):
+        if command.kind == "qos":
+            yield from _without_qos(tree, name)
+        elif users := [user for user in tree.names("user") if tree.fields("user", user).get("account") == name]:
+            raise OptionError(f"error: Cannot delete {name}: it is the default account of {', '.join(users)}.")
+        yield Change(command.kind, name, None)
+        if command.kind == "account":
+            members = (each for each in tree.names("association") if each.partition(":")[0] == name)
+            yield from (Change("association", each, None) for each in members)
+
+
+def _without_qos(tree: AccountTree, qos: str) -> Iterator[Change]:
+    for kind in ("account", "association"):
+        for name in tree.names(kind):
+            fields = tree.fields(kind, name)
+            if fields.get("default_qos") == qos:
+                raise OptionError(f"error: Cannot delete {qos}: it is the default QOS of {kind} {name}.")
+            if qos in fields.get("qos", ()):
+                yield Change(kind, name, fields | {"qos": [each for each in fields["qos"] if each != qos]})
+
+
+def _delete_users(command: Command) -> Iterator[Change]:
+    tree, selected = command.tree, _selected(command)
+    for user, accounts in selected.items():
+        remaining = [account for account, each in tree.pairs if each == user and account not in accounts]
+        if remaining and tree.fields("user", user).get("account") in accounts:
+            raise OptionError(
+                f"error: Cannot remove {user} from the default account. Set another DefaultAccount first."
+            )
+        names = (f"{account}:{user}" for account in accounts)
+        yield from (Change("association", name, None) for name in names if tree.has("association", name))
+        if not remaining and tree.has("user", user):
+            yield Change("user", user, None)
+    for account in tree.names("account"):
+        fields = tree.fields("account", account)
+        users = [user for user in fields.get("users", ()) if account not in selected.get(user, ())]
+        if len(users) < len(fields.get("users", ())):
+            yield Change("account", account, fields | {"users": users})
+
+
+def _require_no_jobs(agent: AgentClient, command: Command) -> None:
+    """Raise OptionError if an account or user to delete has unfinished jobs, which would lose their limits."""
+    users, accounts = (command.names, command.accounts) if command.kind == "user" else ([], command.names)
+    for job in agent.get("/v1/jobs", state="pending,running", tasks="live"):
+        account = job["asked"].get("account", "")
+        if job["owner"] in (users or (job["owner"],)) and account in (accounts or (account,)):
+            raise OptionError(f"error: Job(s) active, cancel job(s) before remove. JobID = {job['id']}")

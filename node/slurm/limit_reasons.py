@@ -1,0 +1,39 @@
+"""Derive Slurm's reason, such as `QOSMaxJobsPerUserLimit`, from the limit that blocks or rejects a job."""
+
+from __future__ import annotations
+
+import re
+
+_LIMIT = re.compile(r"(?:^|\[)(user|account|association|qos)/(\S+) ([^\s\]]+)\]?$")
+"""Matches the quota and the dimension (see scheduler/settings/quotas.py), alone or as a tag at the end of a message."""
+_RESOURCES = {"cpu": "Cpu", "memory": "Memory", "nodes": "Node", "billing": "Billing", "tasks": "Unknown"}
+_REASONS = {
+    "jobs": "{}GrpJobsLimit",
+    "submitted": "{}GrpSubmitJobsLimit",
+    "job-time": "{}MaxWallDurationPerJobLimit",
+    "user-jobs": "{}MaxJobs{}Limit",
+    "user-submitted": "{}MaxSubmitJob{}Limit",
+}
+_IRREGULAR = re.compile(r"GrpCpu|GrpNode|GrpMem|CpuPer|NodePer")
+"""Matches the reasons that end in `Limit` in Slurm."""
+
+
+def limit_reason(text: str) -> str:
+    """Return Slurm's reason for the limit that a message identifies, or "" if it identifies none."""
+    match = _LIMIT.search(text)
+    if match is None:
+        return ""
+    kind, name, dimension = match.groups()
+    prefix = "QOS" if kind == "qos" else "Assoc"
+    if dimension in _REASONS:
+        return _REASONS[dimension].format(prefix, "PerUser" if kind == "qos" else "")
+    resource = _RESOURCES.get(dimension.removeprefix("job-").removesuffix("-minutes"), "GRES")
+    short = "Mem" if resource == "Memory" else resource
+    if dimension.endswith("-minutes"):
+        reason = f"Grp{'CPU' if resource == 'Cpu' else resource if kind == 'qos' else short}Minutes"
+        return f"{prefix}{reason}{'Limit' * (resource == 'Cpu')}"
+    if dimension.startswith("job-"):
+        reason = f"Max{resource if kind == 'qos' else short}PerJob"
+    else:
+        reason = f"Max{resource}PerUser" if kind == "qos" and ":" in name else f"Grp{short}"
+    return f"{prefix}{reason}{'Limit' * bool(_IRREGULAR.search(reason))}"

@@ -1,0 +1,231 @@
+"""Translate between the words of `sacctmgr` and the fields of account, association, user and QOS settings.
+
+`sacctmgr` and the import of a Slurm site both use this table. Each word has Slurm's meaning or is refused.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from node.base.errors import InvalidValue
+from node.slurm.syntax import format_time, parse_time
+
+Fields = dict[str, Any]
+MIB = 1 << 20
+_ALL, _TREE = ("account", "association", "qos"), ("account", "association")
+_FLAGS = {"denyonlimit": ("DenyOnLimit", "deny_on_limit", True), "nodecay": ("NoDecay", "budget_decays", False)}
+_NATIVE_TOTALS = {"cpu": ("cpu_milli_max", 1000), "memory": ("memory_bytes_max", 1)}
+"""The fields of accounts and users that earlier releases also enforce, with their scale."""
+
+
+class Word(NamedTuple):
+    """A word that can be set. `syntax` is count, time, tres, text, qos, flags, reset, or a TRES name for a
+    shorthand."""
+
+    names: str
+    field: str
+    syntax: str
+    kinds: tuple[str, ...] = _ALL
+
+    @property
+    def name(self) -> str:
+        return self.names.partition(" ")[0]
+
+
+WORDS = (
+    Word("GrpTRES", "resources_max", "tres"),
+    Word("GrpCPUs", "resources_max", "cpu"),
+    Word("GrpMemory GrpMem", "resources_max", "mem"),
+    Word("GrpJobs", "running_jobs_max", "count"),
+    Word("GrpSubmit GrpSubmitJobs", "submitted_jobs_max", "count"),
+    Word("GrpTRESMins", "minutes_max", "tres"),
+    Word("GrpCPUMins", "minutes_max", "cpu"),
+    Word("MaxWall MaxWallDurationPerJob", "job_time_max_s", "time"),
+    Word("MaxTRES MaxTRESPerJob", "job_resources_max", "tres"),
+    Word("MaxCPUs MaxCPUsPerJob", "job_resources_max", "cpu"),
+    Word("MaxNodes MaxNodesPerJob", "job_resources_max", "node"),
+    Word("MaxJobs", "user_running_jobs_max", "count"),
+    Word("MaxSubmit MaxSubmitJobs", "user_submitted_jobs_max", "count"),
+    Word("MaxJobsPU MaxJobsPerUser", "user_running_jobs_max", "count", ("qos",)),
+    Word("MaxSubmitPU MaxSubmitJobsPerUser MaxSubmitJobsPU", "user_submitted_jobs_max", "count", ("qos",)),
+    Word("MaxTRESPU MaxTRESPerUser", "user_resources_max", "tres", ("qos",)),
+    Word("MaxCPUsPU MaxCPUsPerUser", "user_resources_max", "cpu", ("qos",)),
+    Word("Priority", "priority", "count", ("qos",)),
+    Word("Flags", "", "flags", ("qos",)),
+    Word("RawUsage", "usage_reset_unix_s", "reset"),
+    Word("Share Shares FairShare", "shares", "count", _TREE),
+    Word("QOS QosLevel", "qos", "qos", _TREE),
+    Word("DefaultQOS DefQOS", "default_qos", "text", _TREE),
+    Word("ParentName Parent ParName", "parent", "text", ("account",)),
+    Word("Descr Description", "description", "text", ("account", "qos")),
+    Word("Org Organization", "organization", "text", ("account",)),
+)
+UNSUPPORTED = {
+    name: advice
+    for advice, names in {
+        "Use GrpTRES with cpu, or MaxNodes.": "GrpNodes MaxNodesPerUser MaxNodesPU",
+        "Use GrpTRESMins.": "GrpWall GrpTRESRunMins GrpCPURunMins MaxTRESRunMinsPerAccount MaxTRESRunMinsPerUser",
+        "Use MaxTRES and MaxWall.": "MaxTRESMins MaxTRESMinsPerJob MaxCPUMins MaxCPUMinsPerJob MaxTRESPerNode",
+        "Set a Grp limit on the account.": "MaxTRESPA MaxTRESPerAccount MaxJobsPA MaxJobsPerAccount MaxSubmitPA "
+        "MaxSubmitJobsPerAccount",
+        "All pending jobs gain priority with age.": "GrpJobsAccrue MaxJobsAccrue MaxJobsAccruePerAccount "
+        "MaxJobsAccruePerUser MinPrioThreshold",
+        "Use partition tiers and the preemption setting.": "Preempt PreemptMode PreemptExemptTime GraceTime",
+        "Use billing weights.": "UsageFactor UsageThreshold UsageThres LimitFactor",
+        "Use the users and accounts of a partition setting.": "Partition Partitions",
+        "Use a token with the operator role.": "AdminLevel Coordinator",
+        "Only a QOS can have a priority.": "Priority",
+        "Fofoca has no equivalent.": "MinTRES MinTRESPerJob MinCPUs WCKeys DefaultWCKey NewName ID Comment",
+    }.items()
+    for name in names.split()
+}
+"""Slurm's words that Fofoca refuses, with advice."""
+
+
+def find_word(kind: str, name: str) -> Word:
+    """Look up a word for a kind of setting. It may be abbreviated. Raises InvalidValue if it cannot be set."""
+    known: dict[str, Word | str] = {each.lower(): advice for each, advice in UNSUPPORTED.items()}
+    known |= {each.lower(): word for word in WORDS if kind in word.kinds for each in word.names.split()}
+    matches = (
+        {known[name.lower()]} if name.lower() in known else {known[e] for e in known if e.startswith(name.lower())}
+    )
+    if len(matches) != 1:
+        valid = ", ".join(word.name for word in WORDS if kind in word.kinds)
+        raise InvalidValue("option", name, f"Use one of {valid}.")
+    if isinstance(found := matches.pop(), str):
+        raise InvalidValue("option", name, f"It is not supported. {found}")
+    return found
+
+
+def set_word(kind: str, fields: Fields, name: str, operator: str, text: str) -> None:
+    """Apply `NAME=TEXT`, `NAME+=TEXT` or `NAME-=TEXT` to a setting's fields. The value -1 clears a field.
+
+    Raises InvalidValue if the word or its value is not valid.
+    """
+    word = find_word("association" if kind == "user" else kind, name)
+    field = word.field.removeprefix("user_") if kind == "user" else word.field
+    if operator != "=" and word.syntax not in ("qos", "flags"):
+        raise InvalidValue(name, operator + text, "Only lists can be changed with += and -=.")
+    match word.syntax:
+        case "qos":
+            fields[field] = _changed_list(fields.get(field, ()), operator, text)
+        case "flags":
+            _set_flags(fields, operator, text)
+        case "reset" if text == "0":
+            fields[field] = int(time.time())
+        case "reset":
+            raise InvalidValue(name, text, "Usage can only be reset to 0.")
+        case "count" | "time" | "text" if text == "-1" or (word.syntax == "time" and parse_time(text, name) is None):
+            fields.pop(field, None)
+        case "count":
+            fields[field] = _count(name, text)
+        case "time":
+            fields[field] = parse_time(text, name)
+        case "text":
+            fields[field] = "" if (field, text) == ("parent", "root") else text
+        case _:
+            _set_resources(kind, fields, field, name, text if word.syntax == "tres" else f"{word.syntax}={text}")
+
+
+def _count(name: str, text: str) -> int:
+    if not re.fullmatch(r"\d{1,15}", text, re.ASCII):
+        raise InvalidValue(name, text, "Use a whole number, or -1 to clear the value.")
+    return int(text)
+
+
+def _changed_list(old: list[str], operator: str, text: str) -> list[str]:
+    names = [] if text == "-1" else [each.strip() for each in text.split(",") if each.strip()]
+    if operator == "=" and not any(each[0] in "+-" for each in names):
+        return sorted(set(names))
+    removed = {each.lstrip("+-") for each in names if each[0] == "-" or operator == "-="}
+    return sorted({*old, *(each.lstrip("+-") for each in names)} - removed)
+
+
+def _set_flags(fields: Fields, operator: str, text: str) -> None:
+    flags = _changed_list(_flags(fields).lower().split(","), operator, text.lower())
+    if unknown := [each for each in flags if each and each not in _FLAGS]:
+        raise InvalidValue("Flags", unknown[0], "Only DenyOnLimit and NoDecay are supported.")
+    for flag, (_, field, value) in _FLAGS.items():
+        if flag in flags:
+            fields[field] = value
+        else:
+            fields.pop(field, None)
+
+
+def _flags(fields: Mapping[str, Any]) -> str:
+    return ",".join(name for name, field, value in _FLAGS.values() if fields.get(field) is value)
+
+
+def resource_name(tres: str, word: str = "TRES") -> str:
+    """Convert a TRES such as `gres/gpu:a100` to a resource name. Raises InvalidValue for an unsupported TRES."""
+    if tres.lower().startswith("gres/") and len(tres) > len("gres/"):
+        return tres[len("gres/") :].replace(":", "/")
+    if name := {"cpu": "cpu", "mem": "memory", "node": "nodes", "billing": "billing"}.get(tres.lower()):
+        return name
+    raise InvalidValue(word, tres, "Use cpu, mem, node, billing or gres/NAME.")
+
+
+def tres_name(resource: str) -> str:
+    builtin = {"cpu": "cpu", "memory": "mem", "nodes": "node", "billing": "billing"}
+    return builtin.get(resource) or f"gres/{resource.replace('/', ':')}"
+
+
+def _set_resources(kind: str, fields: Fields, field: str, word: str, text: str) -> None:
+    """Change the listed resources of a limit. As in Slurm, the other resources keep their values."""
+    amounts = dict(fields.get(field, {}))
+    for each in text.split(","):
+        tres, _, value = each.strip().partition("=")
+        name = resource_name(tres, word)
+        if name == "nodes" and field != "job_resources_max":
+            raise InvalidValue(word, each, "Nodes can be limited only per job.")
+        amounts.pop(name, None)
+        amount = None if value == "-1" else _memory(word, value) if name == "memory" else _count(word, value)
+        is_native = kind in ("account", "user") and field == "resources_max" and name in _NATIVE_TOTALS
+        if is_native:
+            native, scale = _NATIVE_TOTALS[name]
+            fields[native] = (amount or 0) * scale
+        if amount is not None and not (is_native and amount):
+            amounts[name] = amount
+    fields.pop(field, None)
+    if amounts:
+        fields[field] = amounts
+
+
+def _memory(word: str, text: str) -> int:
+    match = re.fullmatch(r"(\d{1,15}(?:\.\d+)?)([KMGTP]?)B?", text.upper(), re.ASCII)
+    if match is None:
+        raise InvalidValue(word, text, "Use a number of megabytes, or a number followed by K, M, G, T or P.")
+    return int(float(match[1]) * 1024 ** " KMGTP".index(match[2] or "M"))
+
+
+def format_tres(amounts: Mapping[str, float], *, memory_unit: bool = True) -> str:
+    """Format resource amounts as a TRES list, sorted by name."""
+    values = {tres_name(name): f"{round(amount, 3):.15g}" for name, amount in amounts.items()}
+    if "memory" in amounts:
+        mib = round(amounts["memory"] / MIB)
+        values["mem"] = str(mib) if not memory_unit else f"{mib >> 10}G" if mib and not mib % 1024 else f"{mib}M"
+    return ",".join(f"{name}={values[name]}" for name in sorted(values))
+
+
+def format_word(word: Word, fields: Mapping[str, Any]) -> str:
+    """Return a word's value as `sacctmgr show` prints it."""
+    value = fields.get(word.field)
+    if word.field == "resources_max":
+        native = {name: fields[each] / scale for name, (each, scale) in _NATIVE_TOTALS.items() if fields.get(each)}
+        value = native | (value or {})
+    if word.syntax == "flags":
+        return _flags(fields)
+    if value is None or word.syntax == "reset":
+        return ""
+    if word.syntax == "time":
+        days, rest = divmod(int(value), 86_400)
+        return format_time(value) if days else time.strftime("%H:%M:%S", time.gmtime(rest))
+    if not isinstance(value, dict):
+        return ",".join(value) if word.syntax == "qos" else str(value)
+    if word.syntax == "tres":
+        return format_tres(value)
+    name = resource_name(word.syntax)
+    return format_tres({name: value[name]}).partition("=")[2] if name in value else ""

@@ -1,0 +1,132 @@
+"""Resolve the account tree, the membership of users in accounts, and the QOS of a job.
+
+An association is the membership of one user in one account. As in Slurm, a field that an association does not set is
+inherited from the nearest account above it that sets the field.
+"""
+
+from __future__ import annotations
+
+from scheduler.model.settings import (
+    ACCOUNT_DEPTH_MAX,
+    DEFAULT_QOS,
+    EVERYONE,
+    Account,
+    AnySetting,
+    Association,
+    Qos,
+    User,
+)
+from scheduler.model.spec.part import require
+from scheduler.settings.store import ClusterSettings, derived
+
+
+def user_setting(settings: ClusterSettings, owner: str) -> User | None:
+    """Return a user's own setting, or else the setting for all other users."""
+    return settings.get(User, owner) or settings.get(User, EVERYONE)
+
+
+def charged_account(settings: ClusterSettings, owner: str, account: str) -> str:
+    """Return the account whose fair share and limits a job uses.
+
+    A name that no operator has defined is only a label and does not create a new share.
+    """
+    if account and settings.get(Account, account) is not None:
+        return account
+    user = settings.get(User, owner)
+    return user.account if user is not None else ""
+
+
+@derived
+def account_path(settings: ClusterSettings, name: str) -> dict[str, Account]:
+    """Return an account and its ancestors by name, nearest first.
+
+    Concurrent changes on different nodes can create a cycle or remove a parent. The path stops at that point.
+    """
+    path: dict[str, Account] = {}
+    while name not in path and len(path) < ACCOUNT_DEPTH_MAX and (account := settings.get(Account, name)) is not None:
+        path[name], name = account, account.parent
+    return path
+
+
+@derived
+def association_path(settings: ClusterSettings, owner: str, account: str) -> dict[str, Association | Account]:
+    """Return the settings that an association inherits from, by KIND/NAME, starting with its own."""
+    own = settings.get(Association, f"{account}:{owner}")
+    above = {f"account/{name}": each for name, each in account_path(settings, account).items()}
+    return {**({f"association/{account}:{owner}": own} if own is not None else {}), **above}
+
+
+@derived
+def _accounts_with_members(settings: ClusterSettings) -> frozenset[str]:
+    """Return the accounts that have an association, directly or in a sub-account."""
+    accounts = {name.partition(":")[0] for name, _ in settings.of_kind(Association)}
+    return frozenset(each for name in accounts for each in account_path(settings, name))
+
+
+def is_member(settings: ClusterSettings, owner: str, name: str) -> bool:
+    """Return whether a user may submit jobs to an account. An account without any members is open to all users."""
+    account, user = settings.get(Account, name), settings.get(User, owner)
+    if account is None:
+        return False
+    if owner in account.users or settings.get(Association, f"{name}:{owner}") is not None:
+        return True
+    is_default = user is not None and user.account == name
+    return not account.users and (is_default or name not in _accounts_with_members(settings))
+
+
+@derived
+def resolve_qos(settings: ClusterSettings, owner: str, account: str, requested: str) -> str:
+    """Return the QOS to store in a job's spec, which is "" for the default QOS.
+
+    Raises InvalidSpec if the user may not use the requested QOS with this account.
+    """
+    path = association_path(settings, owner, account).values()
+    defined = {DEFAULT_QOS, *(name for name, _ in settings.of_kind(Qos))}
+    listed = next((each.qos for each in path if each.qos), (DEFAULT_QOS,))
+    allowed = sorted(defined.intersection(listed)) or [DEFAULT_QOS]
+    inherited = next((each.default_qos for each in path if each.default_qos in allowed), "")
+    name = (
+        (requested if requested in defined else requested.lower())
+        or inherited
+        or (allowed[0] if len(allowed) == 1 else DEFAULT_QOS)
+    )
+    require(
+        name in allowed, "queueing.qos", name, f"Use one of the QOS that are allowed for you: {', '.join(allowed)}."
+    )
+    return "" if name == DEFAULT_QOS else name
+
+
+def qos_setting(settings: ClusterSettings, qos: str) -> Qos | None:
+    """Return the setting of the QOS in a job's spec."""
+    return settings.get(Qos, qos or DEFAULT_QOS)
+
+
+@derived
+def usage_reset_unix_s(settings: ClusterSettings, owner: str, account: str) -> int:
+    """Return the time before which an association's usage no longer counts for budgets and fair share."""
+    scopes = (user_setting(settings, owner), *association_path(settings, owner, account).values())
+    return max((each.usage_reset_unix_s for each in scopes if each is not None), default=0)
+
+
+def check_references(settings: ClusterSettings, name: str, value: AnySetting | None) -> None:
+    """Raise InvalidSpec if a change refers to a missing setting, or would break the account tree."""
+    kind, _, short_name = name.partition("/")
+    if value is None and kind == "account":
+        children = [each for each, account in settings.of_kind(Account) if account.parent == short_name]
+        require(not children, "name", name, f"Move or remove its sub-accounts first: {', '.join(children[:5])}.")
+    if isinstance(value, Association):
+        account = short_name.partition(":")[0]
+        require(settings.get(Account, account), "name", name, f"Create account/{account} first.")
+    if isinstance(value, Account) and value.parent:
+        path = account_path(settings, value.parent)
+        require(path, "parent", value.parent, "There is no such account.")
+        require(short_name not in path, "parent", value.parent, "An account cannot be its own ancestor.")
+        paths = ([*account_path(settings, each)] for each, _ in settings.of_kind(Account))
+        below = max((each.index(short_name) for each in paths if short_name in each), default=0)
+        expected = f"The account tree can have at most {ACCOUNT_DEPTH_MAX} levels."
+        require(len(path) + below < ACCOUNT_DEPTH_MAX, "parent", value.parent, expected)
+    if isinstance(value, Account | Association):
+        old = settings.get(type(value), short_name)
+        known = {"", DEFAULT_QOS, *((*old.qos, old.default_qos) if old is not None else ())}
+        for qos in (*value.qos, value.default_qos):
+            require(qos in known or settings.get(Qos, qos), "qos", qos, f"Create qos/{qos} first.")
