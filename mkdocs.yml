@@ -66,6 +66,7 @@ nav:
       - operations/security.md
       - operations/devices.md
       - operations/scheduling-policy.md
+      - operations/accounting.md
       - operations/placement.md
       - operations/overcommit.md
       - operations/high-availability.md

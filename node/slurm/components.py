@@ -11,7 +11,7 @@ from node.slurm.sizes import sizes
 
 INHERITED = ("mem", "exclude")
 """Node-related options of the first component that also apply to the following ones."""
-MUST_MATCH = ("partition", "constraint", "nodelist", "exclude", "reservation", "account")
+MUST_MATCH = ("partition", "constraint", "nodelist", "exclude", "reservation", "account", "qos")
 
 
 def combine_components(components: Sequence[Mapping[str, str]]) -> tuple[dict[str, Any], int, str]:

@@ -138,6 +138,7 @@ class Home(Component):
         self._timers.set(("charges", None), fx.now + self._config.usage_interval_s)
         self.intake.restore(fx, rows, unix_s)
         self.usage.restore(fx, rows, self._jobs)
+        self.quotas.recount_budgets()
         for key, task in read_table(rows, TASKS, TaskRecord).items():
             job_id, index = parse_task_key(key)
             if job_id in self._jobs:

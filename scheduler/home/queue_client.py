@@ -171,6 +171,7 @@ class QueueClient(Component):
         self._epoch, self.waiting = status.epoch, status.waiting
         if leader == self._leader and status.epoch != self._synced_epoch:
             self._synced_epoch = status.epoch
+            self._quotas.resend_all()
             self._send_all()
 
     # --- Membership and timers

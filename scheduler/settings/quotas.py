@@ -101,7 +101,7 @@ def quota_limits(settings: ClusterSettings, name: str) -> Limits:
     if kind == "association" or (kind == "qos" and owner):
         qos = settings.get(Qos, group) if kind == "qos" else None
         path = [*association_path(settings, owner, group).values()] if kind == "association" else [qos] if qos else []
-        limits = _per_user_limits(path) | (_scaled(qos.user_resources_max) if qos is not None else {})
+        limits = {**_per_user_limits(path), **_scaled(qos.user_resources_max if qos is not None else {})}
     if (value := quota_setting(settings, name)) is not None:
         limits = {JOBS: value.running_jobs_max, SUBMITTED: value.submitted_jobs_max, **limits}
         limits |= {each + MINUTES: _budget_amount(each, minutes) for each, minutes in value.minutes_max.items()}

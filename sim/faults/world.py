@@ -38,13 +38,14 @@ from scheduler.model.settings import AnySetting, Licence, Partition, Preemption,
 from scheduler.model.spec.files import Files
 from scheduler.model.spec.queueing import After, Dependency, Queueing
 from scheduler.placement.fit import first_unmet, fits
-from sim.faults.checkers import Checkers, Violation
+from sim.faults.checkers import Violation
 from sim.faults.failover import Failovers
 from sim.faults.gossip import GossipMembers
 from sim.faults.host import Host
 from sim.faults.injection import FaultInjector
 from sim.faults.members import Members
 from sim.faults.plan import LICENCE, LICENCES, PARTITIONS, PREEMPTED_MAX, VOLUME, ClientRequest, Plan, draw_plan
+from sim.faults.rules import RuleCheckers
 from sim.kernel import Kernel
 from sim.network import Network
 
@@ -85,7 +86,7 @@ class World:
         self.kernel = Kernel(plan.seed)
         self.network = Network(self.kernel, plan.link)
         self.trace: list[str] | None = [] if traced else None
-        self.checks = Checkers(self)
+        self.checks = RuleCheckers(self)
         self._count = 0
         self._jobs: dict[int, tuple[int, str]] = {}
         self._specs: dict[int, JobSpec] = {}

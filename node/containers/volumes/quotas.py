@@ -46,7 +46,8 @@ class VolumeQuota(Setting, frozen=True, tag=KIND):
             return True
         user, accounts = settings.get(f"user/{owner}"), (settings.get(f"account/{name}") for name in self.accounts)
         by_default = isinstance(user, User) and user.account in self.accounts
-        return by_default or any(isinstance(each, Account) and owner in each.users for each in accounts)
+        associated = any(f"association/{name}:{owner}" in settings for name in self.accounts)
+        return by_default or associated or any(isinstance(each, Account) and owner in each.users for each in accounts)
 
 
 class QuotaEntry(msgspec.Struct, frozen=True, array_like=True):

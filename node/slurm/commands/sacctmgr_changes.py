@@ -80,7 +80,7 @@ class Command:
                 fields["qos"] = list(inherited_qos)
             if field in ("qos", "default_qos", "parent"):
                 named = "account" if field == "parent" else "qos"
-                text = ",".join(self.tree.canonical(named, each) for each in text.split(","))  # noqa: PLW2901
+                text = ",".join(self.tree.canonical(named, each) for each in text.split(","))
             set_word(kind, fields, word, operator, text)
         return Change(kind, name, fields)
 

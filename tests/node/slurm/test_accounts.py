@@ -18,14 +18,19 @@ SETTINGS = [
     {"kind": "user", "name": "ana", "account": "open", "shares": 2},
     {"kind": "partition", "name": "fast"},
 ]
-USAGE = [{"account": "open", "user": "ana", "charged_ms": 60_000}, {"account": "", "user": "eva", "charged_ms": 20_000}]
+USAGE = [("open", "", 60), ("open", "ana", 60), ("", "eva", 20)]
+SHARES = {
+    "total_usage_s": 80,
+    "shares": [{"account": account, "user": user, "usage_s": used_s, "factor": 0.5} for account, user, used_s in USAGE],
+    "quotas": [],
+}
 
 
 @pytest.fixture(autouse=True)
 def told(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str, Any]]:
     requests: list[tuple[str, str, Any]] = []
     job = {"id": 1001, "state": "pending", "asked": {}, "listed": []}
-    responses = {"/v1/settings": SETTINGS, "/v1/usage": USAGE, "/v1/jobs": [job]}
+    responses = {"/v1/settings": SETTINGS, "/v1/shares": SHARES, "/v1/jobs": [job]}
     monkeypatch.setattr(AgentClient, "get", lambda self, path, **query: responses[path])
     monkeypatch.setattr(
         AgentClient, "request", lambda self, method, path, body=None: requests.append((method, path, body))
@@ -57,9 +62,14 @@ def test_sreport_shows_usage_of_accounts_and_users(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     received_query: dict[str, object] = {}
-    rows = [{"account": "open", "user": user, "core_ms": hours * 3_600_000} for user, hours in (("ana", 3), ("ben", 5))]
+    rows = [
+        {"account": "open", "user": user, "core_ms": hours * 3_600_000, "extra_ms": {"gpu": 60_000}}
+        for user, hours in (("ana", 3), ("ben", 5))
+    ]
 
     def usage(_: AgentClient, path: str, **query: object) -> list[dict[str, Any]]:
+        if path == "/v1/settings":
+            return SETTINGS
         received_query.update(query)
         return [*rows, rows[0]]  # Ana has usage on two days
 
@@ -74,14 +84,18 @@ def test_sreport_shows_usage_of_accounts_and_users(
         "Usage reported in CPU Minutes",
         ["fofoca", "ben", "ben", "open", "300", "0"],
     )
+    assert sreport.main(["-nP", "-T", "gres/gpu,cpu", "user", "top", "users=ben", "format=Login,TresName,Used"]) == 0
+    assert capsys.readouterr().out.splitlines() == ["ben|gres/gpu|1", "ben|cpu|300"]
+    with pytest.raises(OptionError, match="Cannot report the TRES energy"):
+        sreport.main(["-T", "energy", "user", "top"])
     with pytest.raises(OptionError, match="Available reports: cluster accountutilizationbyuser"):
         sreport.main(["job", "sizesbyaccount"])
 
 
 def test_sacctmgr_sets_limits(told: list[tuple[str, str, Any]]) -> None:
-    words = ["modify", "user", "where", "name=ana", "set", "fairshare=5", "grptres=cpu=16,mem=64G", "maxjobs=-1"]
+    words = ["modify", "user", "where", "name=ana", "set", "fairshare=5", "grptres=cpu=16,mem=64G", "maxjobs=2"]
     assert sacctmgr.main(words) == 0
-    limits = {"cpu_milli_max": 16_000, "memory_bytes_max": 64 << 30, "jobs_max": 0}
+    limits = {"cpu_milli_max": 16_000, "memory_bytes_max": 64 << 30, "running_jobs_max": 2}
     assert told == [("PUT", "/v1/settings/user/ana", {"account": "open", "shares": 5, **limits})]
 
 

@@ -9,7 +9,8 @@ import csv
 import pytest
 
 from node.base.errors import InvalidValue
-from node.slurm.slurm_conf import SlurmNodes, SlurmSite, add_associations, read_slurm_conf
+from node.slurm.association_import import add_associations, add_qos
+from node.slurm.slurm_conf import SlurmNodes, SlurmSite, read_slurm_conf
 
 CONF = """\
 # a site
@@ -95,23 +96,35 @@ def test_included_files_are_read_and_identical_nodes_are_grouped() -> None:
 
 def test_associations_import_shares_and_limits_and_report_the_rest() -> None:
     lines = [
-        "Cluster|Account|User|Partition|Share|GrpTRES|MaxJobs",
+        "Cluster|Account|User|Partition|Share|GrpTRES|MaxJobs|ParentName|GrpWall",
         "hopper|root|||1||",
-        "hopper|physics|||3|cpu=48,mem=1T,gres/gpu=4|",
-        "hopper|physics|ana||parent||20",
-        "hopper|physics|ana|gpu|5||20",
+        "hopper|physics|||3|cpu=48,mem=1T,gres/gpu=4,node=2||science|10:00",
+        "hopper|physics|ana||parent||20||",
+        "hopper|physics|ana|gpu|5||20||",
         "other|biology|||1||",
     ]
     site = SlurmSite("hopper")
     add_associations(site, csv.DictReader(lines, delimiter="|"))
+    limits = {"cpu_milli_max": 48_000, "memory_bytes_max": 1 << 40, "resources_max": {"gpu": 4}}
     assert site.settings == [
-        {"kind": "account", "name": "physics", "shares": 3, "cpu_milli_max": 48_000, "memory_bytes_max": 1 << 40},
-        {"kind": "user", "name": "ana", "account": "physics", "shares": 1},
+        {"kind": "account", "name": "physics", "shares": 3, "parent": "science", **limits},
+        {"kind": "association", "name": "physics:ana", "user_running_jobs_max": 20},
+        {"kind": "user", "name": "ana", "account": "physics"},
     ]
-    assert site.not_taken == [
-        "1 association: gres/gpu of GrpTRES",
-        "2 associations: MaxJobs",
-        "1 association: additional associations of a user (each user has one share and one limit)",
-    ]
+    assert [each.split()[2] for each in site.not_taken] == ["node", "GrpWall", "Share=parent", "limits"]
     with pytest.raises(InvalidValue, match="Share"):
         add_associations(site, [{"Account": "physics", "User": "", "Share": "3e0"}])
+
+
+def test_qos_and_billing_weights_are_imported() -> None:
+    weights = "PriorityWeightAge=168\nPriorityWeightQOS=10\nNodeName=n1\n"
+    site = read_slurm_conf(weights + "PartitionName=p TRESBillingWeights=CPU=1,Mem=0.25G,GRES/gpu=8,Node=1")
+    assert site.settings[0]["billing"] == {"cpu": 1, "memory": 0.25, "gpu": 8}
+    lines = [
+        "Name|Priority|Flags|UsageFactor|MaxWall|MaxTRESPU",
+        "short|50|DenyOnLimit,NoReserve|1.000000|00:10:00|cpu=4",
+    ]
+    add_qos(site, csv.DictReader(lines, delimiter="|"))
+    limits = {"deny_on_limit": True, "job_time_max_s": 600, "user_resources_max": {"cpu": 4}}
+    assert site.settings[-1] == {"kind": "qos", "name": "short", "priority": 10, **limits}
+    assert site.not_taken == ["billing weight Node=1", "1 QOS: NoReserve of Flags"]

@@ -26,6 +26,7 @@ from node.containers.runtime.limits import AdditionalLimits, hard_maximum
 from node.containers.runtime.spec import Feature
 from scheduler.model.spec.limits import RLIMITS, UNLIMITED, Limits, Rlimit, class_number, parse_cpu_list
 from scheduler.placement.requirements import (
+    ACCOUNTING,
     CORE,
     DEVICES,
     DISK,
@@ -124,7 +125,7 @@ class LimitPolicy(msgspec.Struct, frozen=True):
 
 ADVERTISED = frozenset(
     ("swap", "soft", "high", "swappiness", "oom-group", "cpu-period", "cpuset", "disk", "disk-weight", "net-class")
-) | {"rlimits", FREEZE, GUARANTEED, TIME}
+) | {"rlimits", FREEZE, GUARANTEED, TIME, ACCOUNTING}
 """The abilities to advertise. Memory, CPU and process count are omitted, because every node supports them."""
 
 

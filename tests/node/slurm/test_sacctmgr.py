@@ -1,0 +1,144 @@
+"""Each word of sacctmgr has Slurm's meaning or is refused, and limits are reported with Slurm's reasons."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from node.api.cluster.settings import document, setting
+from node.slurm.commands import sacctmgr, sprio
+from node.slurm.commands.agent_client import AgentClient
+from node.slurm.limit_reasons import limit_reason
+from node.slurm.limit_words import UNSUPPORTED, WORDS, Word
+from node.slurm.option_parser import OptionError
+from scheduler.model.settings import AnySetting
+from scheduler.settings.associations import check_references
+from scheduler.settings.store import ClusterSettings
+
+VALUES = {"tres": "cpu=2,gres/gpu:a100=1,mem=2G", "mem": "2G", "time": "01:30:00", "qos": "short", "flags": "NoDecay"}
+TEXTS = {"default_qos": "short", "parent": "top"}
+TARGETS = {"account": "account lab", "association": "user ana", "qos": "qos short"}
+
+
+@pytest.fixture(autouse=True)
+def store(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> ClusterSettings:
+    """Serve the settings endpoints from a real store, with a QOS, two accounts and a user."""
+    settings = ClusterSettings()
+
+    def request(_: AgentClient, method: str, path: str, body: Any = None) -> Any:
+        if method == "GET":
+            entries = [document(each.name, each.value) for each in settings.entries() if each.value is not None]
+            return entries if path.startswith("/v1/settings") else []
+        name = path.removeprefix("/v1/settings/")
+        value: AnySetting | None = None if body is None else setting(name.partition("/")[0], body)
+        entry = settings.new_entry(name, value, 1, 1.0)
+        check_references(settings, name, value)
+        return settings.merge([entry], 1.0)
+
+    monkeypatch.setattr(AgentClient, "request", request)
+    for command in ("add qos Short", "add account top,LAB", "add user ana account=lab"):
+        assert run(command) == 0
+    capsys.readouterr()
+    return settings
+
+
+def run(command: str) -> int:
+    return sacctmgr.main(["-Q", *command.split()])
+
+
+def show(capsys: pytest.CaptureFixture[str], words: str) -> list[str]:
+    assert run(f"-nP show {words}") == 0
+    return capsys.readouterr().out.splitlines()
+
+
+@pytest.mark.parametrize(
+    ("word", "kind"),
+    [(word, kind) for word in WORDS for kind in word.kinds],
+    ids=lambda each: getattr(each, "name", each),
+)
+def test_every_word_is_stored_and_shown(
+    word: Word, kind: str, store: ClusterSettings, capsys: pytest.CaptureFixture[str]
+) -> None:
+    value, before = (
+        TEXTS.get(word.field) or VALUES.get(word.syntax, "0" if word.syntax == "reset" else "3"),
+        {each.name: each.value for each in store.entries()},
+    )
+    for name in word.names.split():
+        assert run(f"modify {TARGETS[kind]} set {name}={value}") == 0
+        shown = show(capsys, f"{TARGETS[kind]} {'withassoc' * (kind == 'association')} format={name}")
+        assert shown == ["" if word.syntax == "reset" else value]
+    assert {each.name: each.value for each in store.entries()} != before
+
+
+@pytest.mark.parametrize("name", [*UNSUPPORTED, "Bogus", "Max"])
+def test_other_words_are_refused_without_any_change(name: str, store: ClusterSettings) -> None:
+    before = store.digest
+    with pytest.raises(OptionError, match="Unknown option"):
+        run(f"modify user ana set MaxJobs=1 {name}=1")
+    assert store.digest == before
+
+
+@pytest.mark.parametrize(
+    ("command", "message"),
+    [
+        ("add account a/b", "Invalid account name"),
+        ("add user ben", "Need name of account"),
+        ("add user ben account=missing", "doesn't exist"),
+        ("modify account lab MaxJobs=1", "Unknown condition"),
+        ("modify account lab set GrpTRES=energy=1", "Use cpu, mem"),
+        ("modify qos short set Flags=NoReserve", "Only DenyOnLimit"),
+        ("delete account lab", "default account of ana"),
+        ("--readonly add account x", "readonly"),
+        ("show account bogus=1", "Unknown condition"),
+    ],
+)
+def test_mistake_is_refused(command: str, message: str) -> None:
+    with pytest.raises(OptionError, match=message):
+        run(command)
+
+
+def test_limits_are_inherited_and_can_differ_by_account(capsys: pytest.CaptureFixture[str]) -> None:
+    for command in (
+        "modify account top set MaxJobs=4",
+        "modify account lab set parent=top",
+        "add user ana account=top",
+        "modify user ana where account=top set MaxJobs=1 qos+=short",
+    ):
+        assert run(command) == 0
+    assert show(capsys, "assoc user=ana format=account,maxjobs,qos") == ["top|1|normal,short", "lab|4|normal"]
+    assert (run("delete qos short"), run("delete user ana account=top")) == (0, 0)
+    assert show(capsys, "assoc user=ana format=account") == ["lab"]
+    assert (run("add account lab"), run("modify account missing set MaxJobs=1")) == (1, 1)
+
+
+@pytest.mark.parametrize(
+    ("limit", "reason"),
+    [
+        ("account/lab cpu", "AssocGrpCpuLimit"),
+        ("user/ana memory", "AssocGrpMemLimit"),
+        ("account/lab gpu/a100", "AssocGrpGRES"),
+        ("account/lab cpu-minutes", "AssocGrpCPUMinutesLimit"),
+        ("association/lab:ana user-jobs", "AssocMaxJobsLimit"),
+        ("qos/long:ana gpu", "QOSMaxGRESPerUser"),
+        ("too long [qos/short job-time]", "QOSMaxWallDurationPerJobLimit"),
+        ("user/ana", ""),
+    ],
+)
+def test_limit_has_slurm_reason(limit: str, reason: str) -> None:
+    assert limit_reason(limit) == reason
+
+
+def test_sprio_orders_jobs_like_the_queue(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    class Line:
+        state, reason, partition, qos = "PENDING", "Priority", "all", "normal"
+
+        def __init__(self, job: dict[str, Any]) -> None:
+            self.job, self.id, self.asked = job, str(job["id"]), {}
+
+    queue = [{"job": 2, "waiting_s": 26, "share_s": 80_000}, {"job": 1, "waiting_s": 49, "share_s": 100}]
+    monkeypatch.setattr(AgentClient, "get", lambda _, path, **__: {"jobs": queue} if path == "/v1/queue" else [])
+    monkeypatch.setattr(AgentClient, "jobs", lambda *_, **__: [{"id": each, "submitted_unix_s": 0} for each in (1, 2)])
+    monkeypatch.setattr(sprio, "lines", lambda job: [Line(job)])
+    assert sprio.main(["-h", "-o", "%i %Y %A %F"]) == 0
+    assert capsys.readouterr().out.splitlines() == ["2 80026 26 80000", "1 149 49 100"]

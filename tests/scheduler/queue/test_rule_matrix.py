@@ -1,0 +1,207 @@
+"""Every scheduling rule holds for every shape of job.
+
+The simulator's checkers (`sim/faults/rules.py`) verify each container start, so every `run` also asserts the rules.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import random
+from collections.abc import Callable
+
+import pytest
+from msgspec.structs import replace
+
+from scheduler.model.events import CancelJob, SetSetting
+from scheduler.model.job import ArrayRange, JobKind, JobSpec, OnLost
+from scheduler.model.resources import Resources
+from scheduler.model.settings import (
+    Account,
+    AnySetting,
+    Association,
+    Licence,
+    Partition,
+    Preemption,
+    PreemptMode,
+    Qos,
+    Reservation,
+    User,
+)
+from scheduler.model.spec.gang import Gang
+from scheduler.model.spec.queueing import After, Dependency, Queueing
+from scheduler.model.spec.script import Script
+from scheduler.model.task_range import RANGES, RANGES_FOR_ALL
+from scheduler.placement.requirements import requirements
+from sim.faults.plan import SHORT
+from sim.faults.world import World
+from tests.scheduler.test_whole_cluster import MIB, Cluster, plan
+
+TASK = JobSpec("job", ("true",), Resources(500, 64 * MIB), time_limit_s=600.0)
+WHOLE_CLUSTER = replace(TASK, request=Resources(1000, 64 * MIB), gang=Gang(nodes=3))
+SHAPES = {
+    "single": TASK,
+    "array": replace(TASK, array=ArrayRange(0, 7)),
+    "range": replace(TASK, argv=SHORT, array=ArrayRange(0, 9_999), time_limit_s=2.0),
+    "gang": replace(TASK, gang=Gang(nodes=2)),
+    "exclusive": replace(TASK, queueing=Queueing(exclusive=True)),
+    "heterogeneous": replace(TASK, argv=(), script=Script(text="#!/bin/sh\n"), gang=Gang(nodes=2)),
+    "service": replace(TASK, kind=JobKind.SERVICE, time_limit_s=None),
+}
+"""The scheduler sees a heterogeneous job as a gang whose first member runs a script."""
+LAB = {"account/lab": Account(), "user/user": User(account="lab")}
+LIMITS: dict[str, dict[str, AnySetting]] = {
+    "user cores": {"user/user": User(cpu_milli_max=1000)},
+    "parent account": {"account/top": Account(tasks_max=2), **LAB, "account/lab": Account(parent="top")},
+    "association jobs": {**LAB, "association/lab:user": Association(running_jobs_max=1)},
+    "qos memory": {"qos/normal": Qos(resources_max={"memory": 128 * MIB})},
+    "gpus": {**LAB, "account/lab": Account(resources_max={"gpu": 2})},
+    "licence": {"licence/tool": Licence(count=2)},
+}
+each_shape = pytest.mark.parametrize("shape", SHAPES.values(), ids=SHAPES)
+
+
+class RuleCluster(Cluster):
+    """Three nodes with one core and two GPUs each, on which only the tasks of ranges finish on their own."""
+
+    def __init__(self, settings: dict[str, AnySetting], run_mean_s: float = 1e9) -> None:
+        needs = ((each.label, each.values[0]) for each in requirements(SHAPES["heterogeneous"]))
+        labels, capacity = (*needs, (RANGES, RANGES_FOR_ALL)), Resources(1000, 1024 * MIB, (("gpu", 2),))
+        self.world = World(dataclasses.replace(plan(3, run_mean_s), labels=(labels,) * 3, capacities=(capacity,) * 3))
+        self.world.begin()
+        self.run(5.0)
+        self.set(settings)
+
+    def set(self, settings: dict[str, AnySetting]) -> None:
+        host = self.world.hosts["n1"]
+        for name, value in settings.items():
+            host.request(SetSetting(name, value, host.unix()), lambda _: None)
+            self.run(0.01)
+            assert dict(self.agent("n1").settings())[name] == value
+        self.run(4.0)
+
+    def cancel(self, job: int) -> None:
+        self.world.hosts[f"n{job % 1000}"].request(CancelJob(job, 0.0), lambda _: None)
+
+    def starts(self, job: int) -> int:
+        return sum(id_.job == job for id_ in self.world.checks.started)
+
+    def await_start(self, job: int, within_s: float) -> None:
+        self.wait(lambda: self.starts(job) > 0, within_s)
+
+    def wait(self, condition: Callable[[], bool], within_s: float) -> None:
+        until_s = self.world.kernel.now + within_s
+        while not condition():
+            assert self.world.kernel.now < until_s
+            self.run(0.2)
+
+
+def queued(spec: JobSpec, **fields: object) -> JobSpec:
+    return replace(spec, queueing=replace(spec.queueing, **fields))
+
+
+def limited(spec: JobSpec, rule: str) -> JobSpec:
+    if rule == "gpus":
+        return replace(spec, request=spec.request + Resources(extra=(("gpu", 1),)))
+    return queued(spec, licences={"tool": 1}) if rule == "licence" else spec
+
+
+@each_shape
+@pytest.mark.parametrize("rule", LIMITS)
+def test_limit_blocks_job_until_capacity_is_released(rule: str, shape: JobSpec) -> None:
+    cluster = RuleCluster(LIMITS[rule])
+    blocker = cluster.submit("n1", limited(replace(TASK, gang=Gang(nodes=2)), rule))
+    job = cluster.submit("n2", limited(shape, rule))
+    cluster.submit("n3", limited(shape, rule))
+    cluster.run(2)
+    assert (cluster.starts(blocker), cluster.starts(job)) == (2, 0)
+    cluster.cancel(blocker)
+    cluster.await_start(job, 15)
+    cluster.run(1)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_random_mix_of_shapes_respects_limits_and_finishes(seed: int) -> None:
+    rule, rng = list(LIMITS)[seed], random.Random(seed)
+    cluster = RuleCluster(LIMITS[rule], run_mean_s=0.5)
+    shapes = [
+        replace(SHAPES["range"], array=ArrayRange(0, 59)),
+        *(SHAPES[e] for e in SHAPES if e not in ("range", "service")),
+    ]
+    jobs = [cluster.submit(f"n{rng.randint(1, 3)}", limited(rng.choice(shapes), rule)) for _ in range(10)]
+    cluster.wait(lambda: all(cluster.agent(f"n{job % 1000}").job_state(job).final for job in jobs), 600)
+
+
+@each_shape
+def test_job_avoids_reserved_nodes(shape: JobSpec) -> None:
+    cluster = RuleCluster({})
+    now = cluster.world.hosts["n1"].unix()
+    cluster.set({"reservation/r": Reservation(nodes=("n1",), start_unix_s=now, end_unix_s=now + 1e4, users=("other",))})
+    cluster.await_start(cluster.submit("n1", shape), 0.5)
+    cluster.run(1)
+    assert "n1" not in cluster.world.checks.started.values()
+
+
+@each_shape
+def test_job_waits_for_its_dependency(shape: JobSpec) -> None:
+    cluster = RuleCluster({})
+    first = cluster.submit("n1", TASK)
+    job = cluster.submit("n2", queued(shape, after=(Dependency(After.ANY, first),)))
+    cluster.run(2)
+    assert not cluster.starts(job)
+    cluster.cancel(first)
+    cluster.await_start(job, 15)
+
+
+@each_shape
+def test_higher_tier_starts_before_older_job(shape: JobSpec) -> None:
+    cluster = RuleCluster({"partition/high": Partition(tier=10)})
+    blocker = cluster.submit("n1", WHOLE_CLUSTER)
+    older, job = cluster.submit("n2", WHOLE_CLUSTER), cluster.submit("n3", queued(shape, partition="high"))
+    cluster.cancel(blocker)
+    cluster.await_start(job, 15)
+    assert not cluster.starts(older)
+
+
+@each_shape
+@pytest.mark.parametrize("on_lost", [OnLost.REQUEUE, OnLost.FAIL])
+def test_preempted_job_runs_again_only_if_it_may_be_requeued(shape: JobSpec, on_lost: OnLost) -> None:
+    preemption = Preemption(mode=PreemptMode.REQUEUE, run_min_s=0.0, patience_s=0.5)
+    cluster = RuleCluster({"partition/high": Partition(tier=10), "preemption/default": preemption})
+    victim = cluster.submit("n2", replace(shape, on_lost=on_lost))
+    cluster.run(1)
+    urgent = cluster.submit("n3", queued(WHOLE_CLUSTER, partition="high"))
+    cluster.await_start(urgent, 30)
+    before = cluster.starts(victim)
+    cluster.cancel(urgent)
+    if on_lost is OnLost.REQUEUE:
+        cluster.wait(lambda: cluster.starts(victim) > before, 30)
+    else:
+        cluster.run(3)
+        assert all(id_.attempt == 1 for id_ in cluster.world.checks.started if id_.job == victim)
+
+
+@each_shape
+def test_backfill_does_not_delay_the_first_job(shape: JobSpec) -> None:
+    cluster = RuleCluster({})
+    cluster.submit("n1", replace(TASK, time_limit_s=5.0))
+    first = cluster.submit("n2", WHOLE_CLUSTER)
+    cluster.run(1)
+    cluster.submit("n3", shape)
+    cluster.await_start(first, 5.5)
+
+
+@pytest.mark.parametrize("delay_s", [2.0, 2.3, 2.7])
+def test_stream_of_short_tasks_does_not_starve_a_better_ranked_gang(delay_s: float) -> None:
+    cluster = RuleCluster({}, run_mean_s=0.03)
+    array = cluster.submit("n2", replace(SHAPES["range"], array=ArrayRange(0, 99_999), time_limit_s=300.0, priority=-1))
+    cluster.run(delay_s)
+    cluster.await_start(cluster.submit("n3", WHOLE_CLUSTER), 2.0)
+    assert cluster.world.checks.in_ranges
+    assert not cluster.agent("n2").job_state(array).final
+
+
+def test_checker_detects_a_path_that_skips_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("scheduler.home.quota_reporter.QuotaReporter.demands", lambda *_: ())
+    cluster = RuleCluster(LIMITS["user cores"])
+    with pytest.raises(AssertionError, match="limits hold for every job"):
+        cluster.await_start(cluster.submit("n1", WHOLE_CLUSTER), 2)

@@ -1,0 +1,164 @@
+"""QOS, associations, account trees, budgets and billing."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from scheduler.core.effects import Effects
+from scheduler.home.usage import UsageKey, UsageTotals
+from scheduler.model.errors import InvalidSpec, OperationNotAllowed, OwnerOverloaded
+from scheduler.model.events import ResourcesMeasured, SetSetting, SubmitJob, UpdateJob
+from scheduler.model.job import ArrayRange, JobSpec, State
+from scheduler.model.messages import SettingsSync
+from scheduler.model.resources import Resources
+from scheduler.model.settings import Account, AnySetting, Association, Qos, Ranking, SettingEntry, User
+from scheduler.queue.fair_share import FairShare
+from scheduler.queue.quotas import QuotaTracker
+from scheduler.settings.store import ClusterSettings
+from tests.scheduler.queue.test_rule_matrix import LAB, TASK, RuleCluster, queued
+
+GPU_TASK = replace(TASK, request=TASK.request + Resources(extra=(("gpu", 1),)))
+
+
+def waits_for(cluster: RuleCluster, job: int) -> str:
+    cluster.run(2)
+    return next(each.why for each in cluster.agent(f"n{job % 1000}").jobs() if each.id == job)
+
+
+def check(cluster: RuleCluster, spec: JobSpec, owner: str = "user") -> JobSpec:
+    checked = cluster.agent("n1").parts.home.intake.check(SubmitJob(owner, spec, 0.0))
+    assert isinstance(checked, JobSpec)
+    return checked
+
+
+def test_qos_limit_replaces_the_inherited_limit() -> None:
+    account = Account(user_running_jobs_max=1, qos=("normal", "wide"))
+    cluster = RuleCluster({"qos/wide": Qos(user_running_jobs_max=3), **LAB, "account/lab": account})
+    array = cluster.submit("n2", queued(replace(TASK, array=ArrayRange(0, 4)), qos="wide"))
+    plain = cluster.submit("n3", TASK)
+    assert waits_for(cluster, array) == "qos/wide:user user-jobs"
+    assert waits_for(cluster, plain) == "association/lab:user user-jobs"
+    assert (cluster.starts(array), cluster.starts(plain)) == (3, 0)
+
+
+def test_membership_and_qos_are_checked_at_submission() -> None:
+    short = Qos(job_time_max_s=60, deny_on_limit=True)
+    cluster = RuleCluster({"qos/short": short, **LAB, "association/lab:user": Association(qos=("short",))})
+    applied = check(cluster, replace(TASK, time_limit_s=None))
+    assert (applied.queueing.account, applied.queueing.qos, applied.time_limit_s) == ("lab", "short", 60)
+    with pytest.raises(OperationNotAllowed, match=r"per job \[qos/short job-time\]"):
+        check(cluster, TASK)
+    with pytest.raises(InvalidSpec, match="allowed for you: short"):
+        check(cluster, queued(TASK, qos="normal"))
+    with pytest.raises(InvalidSpec, match="do not belong to any account"):
+        check(cluster, queued(TASK, account="lab"), "stranger")
+
+
+def test_job_beyond_a_per_job_limit_waits_until_the_limit_is_raised() -> None:
+    cluster = RuleCluster({"user/user": User(job_resources_max={"gpu": 0})})
+    job = cluster.submit("n2", GPU_TASK)
+    assert waits_for(cluster, job).endswith("[user/user job-gpu]")
+    cluster.set({"user/user": User()})
+    assert cluster.starts(job) == 1
+
+
+def test_array_elements_count_as_submitted_jobs() -> None:
+    cluster = RuleCluster({**LAB, "account/lab": Account(user_submitted_jobs_max=3)})
+    array = cluster.submit("n1", replace(TASK, array=ArrayRange(0, 2)))
+    with pytest.raises(OwnerOverloaded, match="limited to 3 unfinished jobs"):
+        check(cluster, TASK)
+    cluster.cancel(array)
+    cluster.run(15)
+    check(cluster, TASK)
+
+
+def test_budget_counts_past_usage_until_it_is_reset() -> None:
+    account = Account(minutes_max={"gpu": 1.5}, budget_decays=False)
+    cluster = RuleCluster({**LAB, "account/lab": account})
+    first, second = (cluster.submit(home, replace(GPU_TASK, time_limit_s=60.0)) for home in ("n2", "n3"))
+    assert waits_for(cluster, second) == "account/lab gpu-minutes"
+    cluster.run(70)
+    assert cluster.agent("n2").job_state(first) is State.FAILED
+    assert waits_for(cluster, second) == "account/lab gpu-minutes"
+    (quota,) = cluster.agent("n1").shares(None).quotas
+    assert (quota.used, quota.limit) == (pytest.approx(1.0, abs=0.05), 1.5)
+    cluster.set({"account/lab": replace(account, usage_reset_unix_s=int(cluster.world.hosts["n1"].unix()))})
+    assert cluster.starts(second) == 1
+
+
+def test_billing_weights_and_gpu_time_are_recorded() -> None:
+    cluster = RuleCluster({"ranking/default": Ranking(billing={"cpu": 1, "gpu": 10})})
+    cluster.submit("n1", replace(GPU_TASK, time_limit_s=10.0))
+    cluster.run(15)
+    (row,) = cluster.agent("n1").usage()
+    assert (row.used.charged_ms, row.used.extra_ms) == (int(10.5 * row.used.run_ms), (("gpu", row.used.run_ms),))
+
+
+def test_usage_rows_without_new_features_keep_their_format() -> None:
+    assert UsageKey(7, "lab", "ana").encode() == "7/lab/ana"
+    assert UsageKey.decode(UsageKey(7, "", "ana", "short", 9).encode()) == UsageKey(7, "", "ana", "short", 9)
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode([1] * 7), type=UsageTotals) == UsageTotals(*[1] * 7)
+
+
+def test_running_job_cannot_grow_beyond_its_limit() -> None:
+    cluster = RuleCluster({"user/user": User(cpu_milli_max=600)})
+    job = cluster.submit("n1", TASK)
+    cluster.run(1)
+    larger = replace(cluster.agent("n1").spec(job), request=Resources(700, TASK.request.memory_bytes))
+    with pytest.raises(OperationNotAllowed, match=r"limited to 0\.6 cores"):
+        cluster.agent("n1").parts.home.on_update_job(Effects(0.0), UpdateJob(job, larger))
+
+
+def test_usage_of_a_sibling_lowers_the_fair_share_of_the_whole_subtree() -> None:
+    accounts = {"top": Account(), "busy": Account(parent="top"), "idle": Account(parent="top"), "other": Account()}
+    settings = ClusterSettings()
+    settings.merge([SettingEntry(f"account/{name}", 1, 1, each) for name, each in accounts.items()], 0.0)
+    shares = FairShare(settings)
+    shares.on_usage_charges("n1", (("busy", "ana", 1000.0), ("idle", "ben", 1.0), ("other", "cai", 1.0)))
+    assert shares.factor("busy", "ana") < shares.factor("idle", "ben") < shares.factor("other", "cai")
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "message"),
+    [
+        ("account/top", Account(parent="lab"), "own ancestor"),
+        ("account/top", None, "sub-accounts first"),
+        ("account/new", Account(parent="missing"), "no such account"),
+        ("account/new", Account(qos=("missing",)), "Create qos/missing"),
+        ("association/missing:ana", Association(), "Create account/missing"),
+        ("association/lab", Association(), "ACCOUNT:USER"),
+        ("qos/q", Qos(resources_max={"nodes": 1}), "only per job"),
+        ("qos/q", Qos(minutes_max={"cpu": -1}), "from 0"),
+    ],
+)
+def test_invalid_setting_is_rejected(name: str, value: AnySetting | None, message: str) -> None:
+    cluster = RuleCluster({"account/top": Account(), "account/lab": Account(parent="top")})
+    with pytest.raises(InvalidSpec, match=message):
+        cluster.agent("n1").parts.settings.on_set(Effects(0.0), SetSetting(name, value, 0.0))
+
+
+def test_earlier_release_blocks_new_settings_and_never_receives_them() -> None:
+    cluster = RuleCluster({"qos/short": Qos(), "user/ana": User(shares=2)})
+    host = cluster.world.hosts["n3"]
+    host.labels = (*host.labels, ("runtime", "lxc"))
+    host.post(ResourcesMeasured(host.capacity, host.capacity, Resources(), host.labels))
+    cluster.run(10)
+    replicator, fx = cluster.agent("n1").parts.settings, Effects(0.0)
+    with pytest.raises(OperationNotAllowed, match="Upgrade these nodes first: n3"):
+        replicator.on_set(fx, SetSetting("user/ana", User(resources_max={"gpu": 1}), 0.0))
+    sent: list[SettingsSync] = []
+    replicator.on_gossip(type("Recorder", (), {"send": lambda _, __, item: sent.append(item)})(), "n3", b"other")
+    assert [entry.name for item in sent for entry in item.entries] == ["user/ana"]
+
+
+def test_cost_of_a_released_quota_does_not_depend_on_the_blocked_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = RuleCluster({"user/user": User(tasks_max=1)})
+    first, second, *_ = (cluster.submit("n2", TASK) for _ in range(100))
+    checks: list[object] = []
+    headroom = QuotaTracker.headroom
+    monkeypatch.setattr(QuotaTracker, "headroom", lambda self, draws: checks.append(draws) or headroom(self, draws))
+    cluster.cancel(first)
+    cluster.await_start(second, 15)
+    assert len(checks) < 15
