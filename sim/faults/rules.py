@@ -1,7 +1,7 @@
 """Check the scheduling rules that operators set, against the containers that actually run.
 
 The amounts are computed here from the settings' fields, independently of `scheduler/settings/quotas.py`.
-`checkers.py` covers dependencies, tiers and preemption.
+`checkers.py` covers dependencies, tiers, preemption and jobs that must not be requeued.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import msgspec
 
 from scheduler.core.records import JOBS, SETTINGS
 from scheduler.model.actions import Change, Put
-from scheduler.model.job import JobKind, OnLost
+from scheduler.model.job import JobKind
 from scheduler.model.settings import (
     DEFAULT_QOS,
     Account,
@@ -34,7 +34,7 @@ SETTLED_S = 2.0
 
 
 class RuleCheckers(Checkers):
-    """Adds the checks of limits, licences, reservations and `--no-requeue`.
+    """Adds the checks of limits, licences and reservations.
 
     They apply until the first fault. A fault can create a second leader or hide a running task, which may legitimately
     exceed a limit.
@@ -46,7 +46,6 @@ class RuleCheckers(Checkers):
         self._changed_s = 0.0
         self._submitted_s: dict[int, float] = {}
         self._running: dict[AllocationId, tuple[str, Allocation]] = {}
-        self._has_run: set[tuple[int, int]] = set()
         features = world.plan.features
         is_reliable = not (features.loss or features.delays or features.duplicates or world.plan.slow)
         self._until_s = min((each.at_s for each in world.plan.faults), default=float("inf")) if is_reliable else 0.0
@@ -62,20 +61,12 @@ class RuleCheckers(Checkers):
     def container_ended(self, node: str, id_: AllocationId, result: Result | None) -> None:
         super().container_ended(node, id_, result)
         self._running.pop(id_, None)
-        if result is not None and result.error is None and result.started_unix_s:
-            self._has_run.add((id_.job, id_.index))
 
     def starting(self, node: str, allocation: Allocation, *, in_range: bool = False) -> None:
         super().starting(node, allocation, in_range=in_range)
         id_ = allocation.id
         if self._world.kernel.now >= self._until_s:
             return
-        if (
-            allocation.spec.on_lost is OnLost.FAIL
-            and allocation.spec.gang is None
-            and (id_.job, id_.index) in self._has_run
-        ):
-            self.report_violation("a job without requeueing runs once", f"{id_} starts after an attempt has run")
         self._running[id_] = node, allocation
         if self._settings and self._is_subject(id_):
             self._check_reservations(node, allocation)

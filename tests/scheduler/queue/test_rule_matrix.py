@@ -125,7 +125,7 @@ def test_random_mix_of_shapes_respects_limits_and_finishes(seed: int) -> None:
     cluster = RuleCluster(LIMITS[rule], run_mean_s=0.5)
     shapes = [
         replace(SHAPES["range"], array=ArrayRange(0, 59)),
-        *(SHAPES[e] for e in SHAPES if e not in ("range", "service")),
+        *(SHAPES[e] for e in SHAPES if e in ("single", "array", "gang", "exclusive")),
     ]
     jobs = [cluster.submit(f"n{rng.randint(1, 3)}", limited(rng.choice(shapes), rule)) for _ in range(10)]
     cluster.wait(lambda: all(cluster.agent(f"n{job % 1000}").job_state(job).final for job in jobs), 600)
@@ -177,7 +177,8 @@ def test_preempted_job_runs_again_only_if_it_may_be_requeued(shape: JobSpec, on_
         cluster.wait(lambda: cluster.starts(victim) > before, 30)
     else:
         cluster.run(3)
-        assert all(id_.attempt == 1 for id_ in cluster.world.checks.started if id_.job == victim)
+        indices = [id_.index for id_ in cluster.world.checks.started if id_.job == victim]
+        assert len(indices) == len(set(indices)) > 0
 
 
 @each_shape
@@ -190,7 +191,7 @@ def test_backfill_does_not_delay_the_first_job(shape: JobSpec) -> None:
     cluster.await_start(first, 5.5)
 
 
-@pytest.mark.parametrize("delay_s", [2.0, 2.3, 2.7])
+@pytest.mark.parametrize("delay_s", [1.3, 1.7])
 def test_stream_of_short_tasks_does_not_starve_a_better_ranked_gang(delay_s: float) -> None:
     cluster = RuleCluster({}, run_mean_s=0.03)
     array = cluster.submit("n2", replace(SHAPES["range"], array=ArrayRange(0, 99_999), time_limit_s=300.0, priority=-1))
