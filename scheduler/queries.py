@@ -17,7 +17,7 @@ from scheduler.home.history import EndedPage, ended_tasks
 from scheduler.home.jobs import Job
 from scheduler.home.usage import JobUsage
 from scheduler.job_list import EVERY_JOB, JobFilter, select, select_in_batches
-from scheduler.model.errors import InvalidSpec
+from scheduler.model.errors import InvalidSpec, OperationNotAllowed
 from scheduler.model.job import JobKind, JobRecord, JobSpec, State
 from scheduler.model.job_id import home_number
 from scheduler.model.job_warning import JobWarning, WarningCode
@@ -25,7 +25,7 @@ from scheduler.model.messages import Draws
 from scheduler.model.ranges import Ranges
 from scheduler.model.resources import Resources
 from scheduler.model.service import Instance
-from scheduler.model.settings import AnySetting, Partition, PreemptMode
+from scheduler.model.settings import DEFAULT_QOS, AnySetting, Partition, PreemptMode
 from scheduler.model.site import SiteView
 from scheduler.model.spec.queueing import Dependency
 from scheduler.model.task import Allocation, AllocationId
@@ -33,6 +33,7 @@ from scheduler.model.timeline import Timeline
 from scheduler.model.validate import validate
 from scheduler.placement.requirements import RUNTIME, requirements
 from scheduler.services.projects import project_of
+from scheduler.settings.associations import has_qos
 from scheduler.settings.job_policy import RESERVED_AS
 from scheduler.settings.quotas import describe_exceeded_quotas, quota_demands
 from scheduler.shares_view import SharesView, shares_view
@@ -373,8 +374,11 @@ class Queries:
         """
         absent = ((each, self.parts.home.eligibility.unavailable_reason(each)) for each in spec.queueing.after)
         warnings = [self._missing_dependency_warning(each, reason) for each, reason in absent if reason]
-        limits = describe_exceeded_quotas(self.parts.settings.settings, owner, spec)
+        limits = describe_exceeded_quotas(self.parts.settings.settings, owner, self._as_queued(owner, spec, now))
         warnings += [JobWarning(each, WarningCode.BEYOND_LIMIT) for each in limits]
+        if spec.queueing.qos not in ("", DEFAULT_QOS) and not has_qos(self.parts.settings.settings):
+            text = f"--qos={spec.queueing.qos} is ignored: the only QOS is {DEFAULT_QOS}"
+            warnings.append(JobWarning(text, WarningCode.QOS_IGNORED))
         plain = spec.gang is None and next(self.parts.settings.settings.of_kind(Partition), None) is None
         reserved = self.parts.job_policy.reserved_nodes(spec, now)
         if plain and not reserved and self.parts.view.is_feasible(spec.request, requirements(spec)):
@@ -382,7 +386,7 @@ class Queries:
         unix_s = self.parts.clock.unix_s(now)
         try:
             spec = self.parts.job_policy.apply(owner, spec, unix_s)
-        except InvalidSpec:
+        except (InvalidSpec, OperationNotAllowed):
             return []
         job = Job(JobRecord(0, owner, spec, unix_s), now)
         if causes := unschedulable_reasons(job, self.parts.diagnoses):
@@ -392,6 +396,15 @@ class Queries:
         elif reserved and (causes := unschedulable_reasons(job, self.parts.diagnoses, reserved)):
             warnings.append(JobWarning(f"it waits until a reservation ends: {'; '.join(causes)}", WarningCode.RESERVED))
         return warnings
+
+    def _as_queued(self, owner: str, spec: JobSpec, now: float) -> JobSpec:
+        """Return the spec with its default QOS and time limit, or unchanged if the policy rejects it."""
+        if self.parts.settings.settings.empty:
+            return spec
+        try:
+            return self.parts.job_policy.apply(owner, spec, self.parts.clock.unix_s(now))
+        except (InvalidSpec, OperationNotAllowed):
+            return spec
 
     def _missing_dependency_warning(self, dependency: Dependency, reason: str) -> JobWarning:
         known = self.home_of(home_number(dependency.job))

@@ -27,6 +27,8 @@ class WarningCode(enum.StrEnum):
     """The job requested precedence that only operators can grant, and was accepted without it."""
     NOTIFICATION_UNAVAILABLE = "nobody-told"
     """The job's notifications cannot be sent."""
+    QOS_IGNORED = "qos-ignored"
+    """The job requests a QOS, but the cluster has none."""
     IMAGE_IGNORED = "image-ignored"
     """The job specifies an image, but may run on a node that does not use containers."""
 

@@ -74,12 +74,19 @@ def is_member(settings: ClusterSettings, owner: str, name: str) -> bool:
     return not account.users and (is_default or name not in _accounts_with_members(settings))
 
 
+def has_qos(settings: ClusterSettings) -> bool:
+    return next(settings.of_kind(Qos), None) is not None
+
+
 @derived
 def resolve_qos(settings: ClusterSettings, owner: str, account: str, requested: str) -> str:
     """Return the QOS to store in a job's spec, which is "" for the default QOS.
 
-    Raises InvalidSpec if the user may not use the requested QOS with this account.
+    Raises InvalidSpec if the user may not use the requested QOS with this account. A cluster without any QOS accepts
+    every name, so that scripts from other sites run unchanged.
     """
+    if not has_qos(settings):
+        return ""
     path = association_path(settings, owner, account).values()
     defined = {DEFAULT_QOS, *(name for name, _ in settings.of_kind(Qos))}
     listed = next((each.qos for each in path if each.qos), (DEFAULT_QOS,))

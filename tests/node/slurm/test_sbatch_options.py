@@ -39,7 +39,7 @@ IN_JOBS = {
     "mem-per-cpu": "2G", "mem-per-gpu": "--gpus=1 2G", "mincpus": "7", "network": "host", "nice": "5",
     "nodefile": "FILE", "nodelist": "n1", "nodes": "3", "ntasks": "3", "ntasks-per-gpu": "--gpus=1 3",
     "ntasks-per-node": "3", "open-mode": "append", "output": "o", "overcommit": "--ntasks=4", "partition": "long",
-    "priority": "5", "requeue": "--no-requeue", "reservation": "r", "signal": "USR1@60", "time": "5",
+    "priority": "5", "qos": "short", "requeue": "--no-requeue", "reservation": "r", "signal": "USR1@60", "time": "5",
     "tmp": "2G", "tres-per-task": "cpu=2",
 }  # fmt: skip
 """For each option, a value that changes the job. Any words before the value are also passed in the baseline."""
