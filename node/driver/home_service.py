@@ -43,6 +43,7 @@ from scheduler.model.service import ServiceView
 from scheduler.model.spec.user import HOST_IMAGE
 from scheduler.services.instance_spec import instance_spec
 from scheduler.settings.job_policy import NODE
+from scheduler.settings.associations import has_qos
 from scheduler.settings.quotas import limits_submissions, submission_demands
 
 HEADROOM_METHOD = "quotas.headroom"
@@ -111,6 +112,9 @@ class HomeService:
         """
         if existing is None or not spec.image_digest:
             spec = await self._resolve_image(spec)
+        if spec.queueing.qos and not has_qos(self.machine.parts.settings.settings):
+            # The QOS would be ignored, and earlier releases could not decode a service or schedule that has one.
+            spec = msgspec.structs.replace(spec, queueing=msgspec.structs.replace(spec.queueing, qos=""))
         spec = self._secrets.encrypt(owner, spec, *([existing.files] if existing is not None else []))
         return self._with_user_volumes(spec)
 
@@ -163,7 +167,8 @@ class HomeService:
         """Like `submit_all`, but for the specs of earlier jobs, whose images and secrets are already resolved."""
         self._require_space_for(owner, _key_of(key, 0))
         unix_s = time.time()
-        jobs = (SubmitJob(owner, spec, unix_s, _key_of(key, index), needs) for index, (spec, needs) in enumerate(steps))
+        jobs = [SubmitJob(owner, spec, unix_s, _key_of(key, index), needs) for index, (spec, needs) in enumerate(steps)]
+        await self._check_submission_limits(jobs)
         return cast("list[int]", await self.request(SubmitJobs(tuple(jobs), unix_s)))
 
     async def submitted_with(self, owner: str, key: str) -> list[int]:

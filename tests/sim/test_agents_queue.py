@@ -15,7 +15,7 @@ from node.cli.sim.run import run
 from node.cli.sim.size import size
 from node.cli.sim.sweep import sweep
 from scheduler.core.clock import WallClock
-from scheduler.home.usage import UsageCounters, UsageTotals
+from scheduler.home.usage import UsageCounters, UsageKey, UsageTotals
 from scheduler.model.job import Constraint
 from scheduler.model.settings import (
     Account,
@@ -133,7 +133,7 @@ def test_simulated_fair_share_usage_is_proportional_to_usage_reported_by_home_no
         now += rng.expovariate(1 / 20_000)
         owner, core_s = ("physics", rng.choice(["ana", "ben", "eve"])), rng.randrange(1, 10_000)
         charges.add(now, owner, core_s)
-        key = int((begin + now) // 86_400), *owner
+        key = UsageKey(int((begin + now) // 86_400), *owner)
         counters._days[key] = counters._days.get(key, UsageTotals()) + UsageTotals(charged_ms=core_s * 1000)
         reported |= {(account, user): charge for account, user, charge in charges.changed(now)}
         homes = counters.charges_s(now)
