@@ -106,6 +106,7 @@ class JobOptions(TypedDict, total=False):
     nice: int
     account: str
     partition: str
+    qos: str
     reservation: str
     licence: Mapping[str, int]
     exclusive: bool
@@ -222,6 +223,7 @@ FIELDS: Mapping[str, tuple[str, str, bool]] = {
     "nice": ("queueing.nice", "number", False),
     "account": ("queueing.account", "text", False),
     "partition": ("queueing.partition", "text", False),
+    "qos": ("queueing.qos", "text", False),
     "reservation": ("queueing.reservation", "text", False),
     "licence": ("queueing.licences", "counts", True),
     "exclusive": ("queueing.exclusive", "flag", False),

@@ -42,8 +42,8 @@ from scheduler.model.schedule import Schedule, ScheduleView
 from scheduler.model.service import ServiceView
 from scheduler.model.spec.user import HOST_IMAGE
 from scheduler.services.instance_spec import instance_spec
-from scheduler.settings.job_policy import NODE
 from scheduler.settings.associations import has_qos
+from scheduler.settings.job_policy import NODE
 from scheduler.settings.quotas import limits_submissions, submission_demands
 
 HEADROOM_METHOD = "quotas.headroom"

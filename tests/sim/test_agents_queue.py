@@ -131,7 +131,7 @@ def test_simulated_fair_share_usage_is_proportional_to_usage_reported_by_home_no
     now = 0.0
     for _ in range(200):
         now += rng.expovariate(1 / 20_000)
-        owner, core_s = ("physics", rng.choice(["ana", "ben", "eve"])), rng.randrange(1, 10_000)
+        owner, core_s = ("", rng.choice(["ana", "ben", "eve"])), rng.randrange(1, 10_000)
         charges.add(now, owner, core_s)
         key = UsageKey(int((begin + now) // 86_400), *owner)
         counters._days[key] = counters._days.get(key, UsageTotals()) + UsageTotals(charged_ms=core_s * 1000)
