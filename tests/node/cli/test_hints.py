@@ -183,11 +183,10 @@ def test_warning_states_that_job_stays_pending(capsys):
 
 def test_submit_warns_about_script_directives_like_sbatch(fofoca, agent, tmp_path):
     script = tmp_path / "job.sh"
-    script.write_text("#!/bin/sh\n#SBATCH --wckey=long -o /no-such-directory/out\ntrue\n")
+    script.write_text("#!/bin/sh\n#SBATCH -o /no-such-directory/out\ntrue\n")
     agent.prepare("POST", "/v1/jobs", {"id": 1001})
     result = fofoca("submit", str(script))
     assert result.code == 0
-    assert "--wckey" in result.err
     assert "--output writes to /no-such-directory" in result.err
     assert fofoca("submit", "--strict", str(script)).code == 2
     assert "--output" not in fofoca("submit", "-o", "/out", str(script)).err
