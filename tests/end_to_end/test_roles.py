@@ -51,6 +51,7 @@ LISTINGS = {
     "GET /v1/tokens": '"name":"{}"',
     "GET /v1/events": '"owner":"{}"',
     "GET /v1/queue": '"owner":"{}"',
+    "GET /v1/shares": '"user":"{}"',
     "GET /v1/usage": '"user":"{}"',
     "GET /v1/advice": '"owner":"{}"',
     "GET /v1/nodes/{name}/history": '"owner":"{}"',
@@ -200,6 +201,8 @@ def _listing_permission(caller: Caller, request: str, cell: str) -> str:
         return "no"
     if text == "[]" and request == "GET /v1/advice":
         return cell  # advice is available only after minutes
+    if request == "GET /v1/shares" and OTHER not in text:
+        return cell  # homes report usage to the queue leader only periodically
     return "all" if LISTINGS[request].format(OTHER) in text.replace(" ", "") else "own"
 
 
