@@ -102,7 +102,7 @@ def test_failure_list_applies_to_agent_replay_and_central_planner(tmp_path: Path
     words = [str(trace), "--failures", str(failures)]
     for more in (["--homes", "1"], [], ["--policy", "sjbf"], ["--policy", "conservative"], ["--policy", "fcfs"]):
         done = CliRunner().invoke(run, [*words, *more, "--json"])
-        assert json.loads(done.output)["max_wait_s"] == pytest.approx(50, abs=2), done.output
+        assert json.loads(done.stdout)["max_wait_s"] == pytest.approx(50, abs=2), done.output
 
 
 def test_real_gossip_detects_failed_and_returning_node() -> None:
