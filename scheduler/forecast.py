@@ -21,9 +21,9 @@ from scheduler.model.task import Allocation, AllocationId
 from scheduler.placement.affinity import tags_in_flight
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.fit import first_unmet, fits
-from scheduler.queue.quotas import UNBOUNDED
 from scheduler.queue.releases import ReleaseEstimates
 from scheduler.settings.job_policy import JobPolicy
+from scheduler.settings.quotas import UNBOUNDED
 
 BOUNDARIES_MAX = 20
 """The number of reservation starts and ends that a forecast looks ahead. Each one costs a scan of all nodes."""

@@ -95,9 +95,9 @@ def find_word(kind: str, name: str) -> Word:
     if len(matches) != 1:
         valid = ", ".join(word.name for word in WORDS if kind in word.kinds)
         raise InvalidValue("option", name, f"Use one of {valid}.")
-    if isinstance(found := matches.pop(), str):
-        raise InvalidValue("option", name, f"It is not supported. {found}")
-    return found
+    if isinstance(entry := matches.pop(), str):
+        raise InvalidValue("option", name, f"It is not supported. {entry}")
+    return entry
 
 
 def set_word(kind: str, fields: Fields, name: str, operator: str, text: str) -> None:

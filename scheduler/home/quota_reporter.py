@@ -12,7 +12,6 @@ from scheduler.model.errors import OperationNotAllowed, OwnerOverloaded
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import Draws, QuotaUsage
 from scheduler.model.resources import NOTHING, Resources
-from scheduler.queue.quotas import units_within
 from scheduler.settings.associations import charged_account, usage_reset_unix_s
 from scheduler.settings.quotas import (
     MINUTES,
@@ -26,6 +25,7 @@ from scheduler.settings.quotas import (
     quota_usage,
     quotas_of,
     submission_demands,
+    units_within,
 )
 from scheduler.settings.shared import Component, Shared
 from scheduler.settings.store import ClusterSettings

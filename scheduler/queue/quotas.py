@@ -9,27 +9,10 @@ Quotas provide fairness, and safety does not depend on them.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from scheduler.model.messages import Draws, QuotaUsage
 from scheduler.model.resources import NOTHING, Resources
-from scheduler.settings.quotas import quota_limits
+from scheduler.settings.quotas import UNBOUNDED, units_within
 from scheduler.settings.store import ClusterSettings
-
-UNBOUNDED = 1 << 60
-
-
-def units_within(settings: ClusterSettings, used: Mapping[str, Resources], draws: Draws) -> tuple[int, str, str]:
-    """Return how many more times `draws` fits beside the usage `used`, with the limiting quota and dimension."""
-    tightest = UNBOUNDED, "", ""
-    for name, amount in draws:
-        taken = used.get(name, NOTHING)
-        for dimension, maximum in quota_limits(settings, name).items():
-            if (need := amount.get(dimension)) and (units := (maximum - taken.get(dimension)) // need) < tightest[0]:
-                if units <= 0:
-                    return 0, name, dimension
-                tightest = units, name, dimension
-    return tightest
 
 
 class QuotaTracker:

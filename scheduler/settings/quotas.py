@@ -20,7 +20,7 @@ from typing import NamedTuple
 from scheduler.model.formatting import format_duration
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import Draws
-from scheduler.model.resources import Resources, format_amount
+from scheduler.model.resources import NOTHING, Resources, format_amount
 from scheduler.model.settings import BILLING, DEFAULT_QOS, NODES, TASKS, Account, Group, Licence, Limited, Qos, User
 from scheduler.settings.associations import association_path, charged_account, qos_setting, user_setting
 from scheduler.settings.billing import billing_milli
@@ -30,7 +30,7 @@ JOBS, USER_JOBS, SUBMITTED, USER_SUBMITTED = "jobs", "user-jobs", "submitted", "
 MINUTES = "-minutes"
 """The suffix of a budget's dimension. Its amounts are seconds times millicores, MiB, billing thousandths or a count."""
 JOB_TIME = "job-time"
-AMOUNT_MAX = 1 << 60
+AMOUNT_MAX = UNBOUNDED = 1 << 60
 UNTIMED_S = 60
 """The run time that a task without a time limit reserves from a budget."""
 _THOUSANDTHS = ("cpu", BILLING)
@@ -243,6 +243,19 @@ def as_resources(amounts: Mapping[str, int]) -> Resources:
     """Convert amounts by dimension to their wire form."""
     rest = {name: min(amount, AMOUNT_MAX) for name, amount in amounts.items() if amount}
     return Resources(rest.pop("cpu", 0), rest.pop("memory", 0), tuple(sorted(rest.items())))
+
+
+def units_within(settings: ClusterSettings, used: Mapping[str, Resources], draws: Draws) -> tuple[int, str, str]:
+    """Return how many more times `draws` fits beside the usage `used`, with the limiting quota and dimension."""
+    tightest = UNBOUNDED, "", ""
+    for name, amount in draws:
+        taken = used.get(name, NOTHING)
+        for dimension, maximum in quota_limits(settings, name).items():
+            if (need := amount.get(dimension)) and (units := (maximum - taken.get(dimension)) // need) < tightest[0]:
+                if units <= 0:
+                    return 0, name, dimension
+                tightest = units, name, dimension
+    return tightest
 
 
 # --- Limits on a single job
