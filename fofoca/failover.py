@@ -136,6 +136,9 @@ class Failover:
         if address not in self._names:
             response = yield Send(address, Request("GET", "/v1/version", timeout_s=GREETING_TIMEOUT_S))
             self._names[address] = response.json()["node"]
+            if address.socket_path and not self._agents.authorization:
+                with self._lock:  # Only a socket identifies a user who has no token.
+                    self.addresses = tuple(each for each in self.addresses if each.socket_path)
         if address.host and (self._learned_at is None or self.clock() > self._learned_at + RELEARN_S):
             response = yield Send(address, Request("GET", "/v1/nodes", timeout_s=GREETING_TIMEOUT_S))
             resolved = yield Blocking(partial(_resolve, address.host))

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
+from fofoca import value_syntax
 from fofoca.errors import InvalidArgument
 from fofoca.job_options import FIELDS
 from fofoca.quantities import parse_cpu, parse_duration, parse_size
@@ -61,6 +62,8 @@ def _fields_of(keyword: str, value: Any) -> dict[str, Any]:
         return {}
     path, form, is_collection = row
     if form in _MAPPING_FORMS:
+        if form == "environment" and isinstance(value, list) and all("=" in str(each) for each in value):
+            value = dict(str(each).split("=", 1) for each in value)
         if not isinstance(value, Mapping):
             raise InvalidArgument(keyword, type(value).__name__, "Use a dictionary.")
     elif is_collection or form == "dependencies":
@@ -69,6 +72,8 @@ def _fields_of(keyword: str, value: Any) -> dict[str, Any]:
         fields: Any = _CONVERTERS.get(keyword, _CONVERTERS.get(form, _unchanged))(value, keyword)
     except (TypeError, AttributeError, ValueError):
         raise InvalidArgument(keyword, value, "See help(fofoca.JobOptions) for the type of this option.") from None
+    if form == "statuses":  # It sets two fields of one object.
+        path = path.rpartition(".")[0]
     for step in reversed(path.split(".")):
         fields = {step: fields}
     return dict(fields)
@@ -99,6 +104,16 @@ def _files(key: str) -> Callable[[Mapping[str, str | bytes], str], list[dict[str
     return lambda files, _: [{key: name, "content": encode(content)} for name, content in files.items()]
 
 
+def _variable(value: Any) -> Any:
+    """Format a number or a Boolean from a workflow file as the command line does."""
+    return str(value).lower() if isinstance(value, int | float) else value
+
+
+def _each(parse: Callable[[str], Any]) -> Callable[[list[Any], str], list[Any]]:
+    """Return a converter for a list of API objects or of values in the command line's syntax."""
+    return lambda values, _: [each if isinstance(each, Mapping) else parse(str(each)) for each in values]
+
+
 _CONVERTERS: Mapping[str, Callable[[Any, str], Any]] = {
     "array": _array,
     "cores": lambda value, keyword: parse_cpu(_text(value), keyword),
@@ -107,11 +122,19 @@ _CONVERTERS: Mapping[str, Callable[[Any, str], Any]] = {
     "moment": lambda value, _: value.timestamp() if isinstance(value, datetime) else value,
     "cancel": lambda value, _: "cancel" if value else "keep",
     "words": lambda value, _: shlex.split(value) if isinstance(value, str) else list(value),
-    "publish": lambda values, _: [{"port": each} if isinstance(each, int) else each for each in values],
+    "publish": _each(value_syntax.parse_port),
+    "volume": _each(value_syntax.parse_volume),
+    "tmpfs": _each(value_syntax.parse_tmpfs),
+    "host": _each(value_syntax.parse_host),
+    "capability": _each(value_syntax.parse_capability),
+    "scratch": lambda value, _: value if isinstance(value, Mapping) else value_syntax.parse_scratch(str(value)),
+    "statuses": lambda value, keyword: value_syntax.parse_statuses(str(value), keyword),
+    "http": lambda value, keyword: value_syntax.parse_http_check(str(value), keyword),
     "dependencies": lambda values, _: [
         each if isinstance(each, Mapping) else {"kind": "afterok", "job": int(each)} for each in values
     ],
-    **dict.fromkeys(("environment", "counts", "typed-counts"), lambda value, _: dict(value)),
+    "environment": lambda values, _: {name: _variable(value) for name, value in values.items()},
+    **dict.fromkeys(("counts", "typed-counts"), lambda value, _: dict(value)),
     "secret": _files("name"),
     "config": _files("target"),
 }

@@ -105,6 +105,15 @@ def test_unsent_submission_goes_to_learned_node_at_once(is_released: bool) -> No
     assert ([home for home, _ in network.jobs], network.now) == (["n1", "n2"], 0)
 
 
+def test_local_user_without_token_never_fails_over_to_tcp() -> None:
+    socket = parse_address("unix:///api.sock")
+    cluster = Failover(Agents([socket, parse_address(HOSTS["n1"])], None))
+    operation = cluster.call(Request("GET", "/v1/jobs"))
+    next(operation)
+    operation.send(ApiResponse(200, {}, b'{"node": "n1"}'))
+    assert cluster.addresses == (socket,)
+
+
 def test_cluster_that_never_responded_fails_at_once() -> None:
     network = Network(down={"n1"})
     with pytest.raises(NoAgent):

@@ -32,6 +32,13 @@ def test_generated_options_are_up_to_date() -> None:
         ({"dependency": [1001, 2001]}, {"dependency": "afterok:1001:2001"}),
         ({"publish": [80], "config": {"/a": "x"}}, {"publish": ("80",), "config": ("/a=text:x",)}),
         ({"volume": {"name": "data", "target": "/data"}}, {"volume": ("data:/data",)}),
+        (
+            {"volume": "d:/d:ro", "tmpfs": "/t:1M", "scratch": "1G"},
+            {"volume": ("d:/d:ro",), "tmpfs": ("/t:1M",), "scratch": "1G"},
+        ),
+        ({"health_http": 80, "health_status": 200}, {"health_http": "80", "health_status": "200"}),
+        ({"env": ["A=b=c"], "cap_add": "NET_RAW"}, {"env": ("A=b=c",), "cap_add": ("NET_RAW",)}),
+        ({"env": {"A": 1}}, {"env": ("A=1",)}),
         ({"fields": {"life": {"init": True}}, "restart": "never"}, {"init": True, "restart": "never"}),
     ],
 )

@@ -16,6 +16,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from fofoca import value_syntax
+from fofoca.errors import InvalidArgument
 from node.base.config.limit_syntax import parse_bounds, parse_rates
 from node.base.errors import InvalidValue
 from node.base.notation.job_syntax import (
@@ -63,29 +65,6 @@ def _rlimit(text: str) -> dict[str, Any]:
     return {"name": name, "soft": soft, "hard": hard}
 
 
-def published(text: str) -> dict[str, Any]:
-    """Parse `8080:80`, `80` or `53/udp`, each with an optional `:local` suffix."""
-    mapping = text.removesuffix(":local")
-    ports, _, protocol = mapping.partition("/")
-    host, colon, port = ports.rpartition(":")
-    is_valid = port.isascii() and port.isdigit() and (host.isascii() and host.isdigit() if colon else not host)
-    if not is_valid or protocol not in ("", "tcp", "udp") or (mapping.endswith("/")):
-        expected = "[HOST:]PORT[/tcp or /udp][:local], such as 8080:80"
-        raise CommandError(f"publish: {text!r} is not valid. Use {expected}.")
-    fields: dict[str, Any] = {"port": int(port)}
-    if host:
-        fields["host_port"] = int(host)
-    if protocol:
-        fields["protocol"] = protocol
-    return fields | ({"local": True} if mapping != text else {})
-
-
-def _host(text: str) -> str:
-    """Parse `NAME:ADDRESS` or `NAME=ADDRESS`. An IPv6 address can be in brackets."""
-    name, _, address = text.replace("=", ":", 1).partition(":")
-    return f"{name}={address.strip('[]')}"
-
-
 def _words(text: str, name: str) -> list[str]:
     try:
         return shlex.split(text)
@@ -93,63 +72,10 @@ def _words(text: str, name: str) -> list[str]:
         raise InvalidValue(name, text, f"Use shell syntax for the arguments ({error}).") from None
 
 
-def _http(text: str, name: str) -> dict[str, Any]:
-    port, slash, path = text.partition("/")
-    if not port.isdigit():
-        raise InvalidValue(name, text, "Use PORT or PORT/PATH, such as 8080/healthz.")
-    return {"port": int(port), "path": f"/{path}"} if slash else {"port": int(port)}
-
-
-def _statuses(text: str, name: str) -> dict[str, int]:
-    low, _, high = text.partition("-")
-    if not low.isdigit() or not (high or low).isdigit():
-        raise InvalidValue(name, text, "Use MIN-MAX, such as 200-299.")
-    return {"status_min": int(low), "status_max": int(high or low)}
-
-
-def _capability(name: str) -> str:
-    """Normalize a capability name, so that `NET_RAW` and `CAP_NET_RAW` become `net_raw`."""
-    return name.lower().removeprefix("cap_")
-
-
 def _error_file(text: str, name: str) -> str:
     if re.fullmatch(r"[A-Za-z_]\w*=[^/%]*", text, re.ASCII):  # in docker, -e means --env
         raise InvalidValue(name, text, f"This option sets the stderr file. To set a variable, use --env {text}.")
     return text
-
-
-def _volume(text: str) -> dict[str, Any]:
-    """Parse `homes:shimoo/home:/home/shimoo[:ro]`, `homes/shimoo/home:/home/shimoo` or `data:/data:ro`."""
-    words = text.split(":")
-    read_only = words[-1] == "ro"
-    words = words[:-1] if words[-1] in ("ro", "rw") else words
-    name, _, subdirectory = words[0].partition("/")
-    if not name:
-        raise CommandError(
-            f"volume: {text!r} is not valid. Specify a volume by its name, not by a host path: "
-            "NAME[/DIR]:TARGET[:ro]. Operators define host volumes in files.volumes."
-        )
-    if len(words) == 3 and not subdirectory:
-        subdirectory = words[1]
-    elif len(words) != 2:
-        raise CommandError(f"volume: {text!r} is not valid. Use NAME[/DIR]:TARGET[:ro] or NAME:DIR:TARGET[:ro].")
-    fields = {"name": name, "target": words[-1], "folder": subdirectory, "read_only": read_only}
-    return {key: value for key, value in fields.items() if value not in ("", False)}
-
-
-def _tmpfs(text: str) -> dict[str, Any]:
-    """Parse TARGET:SIZE, such as `/run:16M`."""
-    target, colon, size = text.rpartition(":")
-    if not colon:
-        raise CommandError(f"tmpfs: {text!r} is not valid. Use TARGET:SIZE, such as /run:16M.")
-    return {"target": target, "size_bytes": parse_size(size, "tmpfs")}
-
-
-def _scratch(text: str) -> dict[str, Any]:
-    """Parse SIZE[:TARGET], such as `1G` or `1G:/work`."""
-    size, colon, target = text.partition(":")
-    fields = {"size_bytes": parse_size(size, "scratch")}
-    return {**fields, "target": target} if colon else fields
 
 
 def _secret(text: str) -> dict[str, Any]:
@@ -222,20 +148,20 @@ READERS: Mapping[str, Reader] = {
     "error-file": _error_file,
     "open-mode": lambda text, _: text == "append",
     "words": _words,
-    "http": _http,
-    "statuses": _statuses,
-    "scratch": lambda text, _: _scratch(text),
+    "http": value_syntax.parse_http_check,
+    "statuses": value_syntax.parse_statuses,
+    "scratch": lambda text, _: value_syntax.parse_scratch(text),
     "counts": parse_counts,
     "typed-counts": lambda texts, name: parse_counts(texts, name, typed=True),
     "apart": lambda texts, _: [text for text in texts if text != SELF],
     "disk": repeated(_disk),
     "huge-pages": repeated(_huge_pages),
     "rlimit": repeated(_rlimit),
-    "publish": repeated(published),
-    "host": repeated(_host),
-    "capability": repeated(_capability),
-    "volume": repeated(_volume),
-    "tmpfs": repeated(_tmpfs),
+    "publish": repeated(value_syntax.parse_port),
+    "host": repeated(value_syntax.parse_host),
+    "capability": repeated(value_syntax.parse_capability),
+    "volume": repeated(value_syntax.parse_volume),
+    "tmpfs": repeated(value_syntax.parse_tmpfs),
     "secret": repeated(_secret),
     "config": repeated(_config),
 }
@@ -243,5 +169,8 @@ READERS: Mapping[str, Reader] = {
 
 def read(form: str, value: Any, name: str) -> Any:
     """Parse an option value into its API representation."""
-    parsed = READERS[form](value, name)
+    try:
+        parsed = READERS[form](value, name)
+    except InvalidArgument as error:
+        raise InvalidValue(error.field, error.value, error.expected) from None
     return list(parsed) if isinstance(parsed, Sequence) and not isinstance(parsed, str) else parsed

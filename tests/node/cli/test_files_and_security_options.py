@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from node.base.errors import InvalidValue
 from node.cli.job_body import fields_of
 from node.command_support.exit_codes import CommandError
 from scheduler.model.options import OPTIONS
@@ -34,7 +35,7 @@ def test_volume_option_is_parsed(text: str, volume: dict[str, Any]) -> None:
 
 
 def test_host_path_is_rejected_as_volume() -> None:
-    with pytest.raises(CommandError, match="not by a host path"):
+    with pytest.raises(InvalidValue, match="not by a host path"):
         body(volume=("/home/ana:/w",))
 
 
@@ -88,7 +89,7 @@ def test_config_comes_from_file_variable_or_text(tmp_path: Path, monkeypatch: py
     ],
 )
 def test_error_names_its_option(options: dict[str, Any], why: str) -> None:
-    with pytest.raises(CommandError, match=why):
+    with pytest.raises((CommandError, InvalidValue), match=why):
         body(**options)
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from node.cli.options.forms import published
+from fofoca.value_syntax import parse_port
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import ArrayRange, JobSpec
 from scheduler.model.resources import Resources
@@ -70,8 +70,8 @@ def test_network_options_become_node_requirements() -> None:
 
 
 def test_published_ports_use_docker_syntax() -> None:
-    assert published("8080:80") == {"port": 80, "host_port": 8080}
-    assert published("53/udp") == {"port": 53, "protocol": "udp"}
+    assert parse_port("8080:80") == {"port": 80, "host_port": 8080}
+    assert parse_port("53/udp") == {"port": 53, "protocol": "udp"}
 
 
 def test_shared_network_requires_gang_and_node_support() -> None:
