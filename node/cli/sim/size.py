@@ -304,7 +304,7 @@ def _print(
     _print_trials(sizing.trials, types, as_json, resamples)
     price = f", {sizing.price:.12g} in total" if priced else ""
     fleet, share = _format_fleet(types, sizing.best.counts), f"{sizing.best.share:.0%}"
-    print(f"\n{fleet}{price}: meets the targets for {share} of the inputs. Results on the trace:")
+    print(f"\n{fleet}{price}: enough. It meets the targets for {share} of the inputs. Results on the trace:")
     output.print_table(
         [output.heading("METRIC", "FIGURE"), "VALUE"],
         [[name, _format_metric(sizing.best.figures[name])] for name in figures],
