@@ -65,6 +65,7 @@ nav:
       - operations/network.md
       - operations/security.md
       - operations/devices.md
+      - operations/compute-nodes.md
       - operations/scheduling-policy.md
       - operations/accounting.md
       - operations/placement.md

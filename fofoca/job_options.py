@@ -101,6 +101,9 @@ class JobOptions(TypedDict, total=False):
     unhealthy: str
     nodes: int
     tasks_per_node: int
+    within: str
+    domains: int
+    prefer_within: str
     dependency: Sequence[SupportsInt | Mapping[str, Any]]
     begin: float | datetime
     nice: int
@@ -218,6 +221,9 @@ FIELDS: Mapping[str, tuple[str, str, bool]] = {
     "unhealthy": ("life.health.unhealthy", "choice", False),
     "nodes": ("gang.nodes", "number", False),
     "tasks_per_node": ("gang.tasks_per_node", "number", False),
+    "within": ("gang.within", "text", False),
+    "domains": ("gang.domains_max", "number", False),
+    "prefer_within": ("gang.prefer_within", "text", False),
     "dependency": ("queueing.after", "dependencies", False),
     "begin": ("queueing.begin_unix_s", "moment", False),
     "nice": ("queueing.nice", "number", False),

@@ -21,6 +21,7 @@ from scheduler.model.task import Allocation, AllocationId
 from scheduler.placement.affinity import tags_in_flight
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.fit import first_unmet, fits
+from scheduler.placement.topology import choose_nodes, rule_in, shortest_prefix
 from scheduler.queue.releases import ReleaseEstimates
 from scheduler.settings.job_policy import JobPolicy
 from scheduler.settings.quotas import UNBOUNDED
@@ -68,14 +69,13 @@ def places_now(
     if gang is None:
         return view.place(request, constraints, min(job.placeable, units), seed)
     amount = request * gang.tasks_per_node
-    candidates = sorted(
-        (view.sort_key(amount, node, seed), node.name)
+    candidates = [
+        node
         for node in view.nodes()
         if node.usable and fits(amount, node.free) and first_unmet(constraints, node.labels) is None
-    )
-    if len(candidates) < gang.nodes:
-        return {}
-    return {name: gang.tasks_per_node for _, name in candidates[: gang.nodes]}
+    ]
+    candidates.sort(key=lambda node: (view.sort_key(amount, node, seed), node.name))
+    return {node.name: gang.tasks_per_node for node in choose_nodes(candidates, gang.nodes, rule_in(constraints))}
 
 
 def start_in_s(
@@ -105,13 +105,14 @@ def _earliest_capacity_s(
     gang.
     """
     amount = spec.request * (spec.gang.tasks_per_node if spec.gang else 1)
-    times = sorted(
-        -inf if preempts and fits(amount, node.largest) else releases.earliest_free_s(node, amount)
-        for node in view.nodes()
-        if node.usable and first_unmet(constraints, node.labels) is None
-    )
-    needed = spec.gang.nodes if spec.gang else 1
-    return times[needed - 1] if len(times) >= needed else inf
+    nodes = [node for node in view.nodes() if node.usable and first_unmet(constraints, node.labels) is None]
+    times = {
+        node.name: -inf if preempts and fits(amount, node.largest) else releases.earliest_free_s(node, amount)
+        for node in nodes
+    }
+    nodes.sort(key=lambda node: times[node.name])
+    enough = shortest_prefix(nodes, spec.gang.nodes if spec.gang else 1, rule_in(constraints))
+    return times[enough[-1].name] if enough else inf
 
 
 def find_stranded(

@@ -169,6 +169,7 @@ def _invitations(config: AgentConfig, gossip: GossipService) -> Invitations | No
         pools=pools,
         local_pool=config.runtime.address_pool,
         routed=config.network.mode == "routed",
+        dedicated_cores=bool(config.limits.dedicated_cores),
         api_port=config.api.port,
     )
     return Invitations(facts)

@@ -11,6 +11,7 @@ everything.
 from __future__ import annotations
 
 import random
+import time
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -34,6 +35,7 @@ from node.base.host.device_watch import DeviceWatch
 from node.base.host.mounts.secret_files import SecretFiles
 from node.base.security.job_secrets import JobSecrets
 from node.base.security.secret_box import SecretBox
+from node.containers.allocations.hooks import NodeHooks
 from node.containers.allocations.resources.allowances import read_allowances
 from node.containers.allocations.resources.grants import Grants
 from node.containers.allocations.resources.limit_policy import read_policy
@@ -79,10 +81,15 @@ from node.peers.suspensions import Suspensions
 from node.peers.token_registry import TokenRegistry
 from scheduler import Scheduler, SchedulerConfig
 from scheduler.home.artifacts import needed_archives
+from scheduler.model.events import Drain
 from scheduler.needed_images import needed_images
 from scheduler.placement import requirements
 
 LEFT_GRACE_S = 600.0
+
+
+def _drain_for_hook(driver: SchedulerDriver, reason: str) -> None:
+    driver.post(Drain(None, time.time(), "agent", reason, only_if_accepting=True))
 
 
 class Assembly:
@@ -259,7 +266,8 @@ class Assembly:
         driver = SchedulerDriver(machine, ledger, ledger_error)
         files = await self._files(build_base, machine, nursery)
         services = await trio.to_thread.run_sync(self.containers.runner_services, build_base, files)
-        services = replace(services, address=self.containers.published_host(build_base))
+        hooks = NodeHooks(self._config.hooks, self._name, self._config.cluster.name, partial(_drain_for_hook, driver))
+        services = replace(services, address=self.containers.published_host(build_base), hooks=hooks)
         home = self._home(driver, build_base)
         notifier = Notifier(
             self._directory.notices, self._config.notify, self._config.cluster.name, machine.spec, machine.jobs
@@ -305,6 +313,7 @@ class Assembly:
             notifier,
             load,
             files,
+            hooks,
         )
 
     async def _files(self, base: BaseParts, machine: Scheduler, nursery: trio.Nursery) -> FileExchange:

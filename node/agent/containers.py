@@ -17,6 +17,8 @@ from node.base.config.agent import AgentConfig
 from node.base.errors import NodeError
 from node.base.host.accounts import Accounts
 from node.base.host.devices.cores import CorePool, cores_by_memory_node
+from node.base.host.devices.cpu_topology import read_cores
+from node.base.host.devices.dedicated_cores import DedicatedCores
 from node.base.host.devices.device_instances import DevicePool, Instances, amounts, rules
 from node.base.host.inventory import (
     Inventory,
@@ -52,6 +54,9 @@ from scheduler.model.task_range import RANGES, RANGES_FOR_ALL, RANGES_FOR_REUSE
 from scheduler.placement.requirements import (
     ACCOUNTING,
     ARGUMENTS,
+    CPU_BINDING,
+    DEDICATED,
+    ELEMENT_DEPENDENCIES,
     GUARANTEED,
     IMAGES,
     INIT,
@@ -59,6 +64,7 @@ from scheduler.placement.requirements import (
     PULLS,
     REGISTRY,
     SERVICES,
+    SHARED,
     TIME,
     VERSION,
 )
@@ -87,6 +93,7 @@ class NodeContainers:
         self._failover_host = failover_host
         self._name = config.node_name
         self._has_keys = has_keys
+        self._labels = config.node_labels()
         self.accounts = Accounts(config.host.users, lambda uid: self.ranges.is_container(uid))
 
     async def runtime(self, policy: LimitPolicy, devices: Instances) -> Runtime:
@@ -210,7 +217,21 @@ class NodeContainers:
         # cgroup v1 limits memory and swap together, so the host could swap out a container's whole allowance.
         can_swap = dict(base.inventory.labels)["cgroup"] == "v2" and not self._uses_part_of_host and swap_bytes() > 0
         swaps = can_swap and bool(self._config.resources.overcommit_settings()["learn_memory"])
-        return Limiter(base.limit_policy, pool, runtime.features, runtime.update, swaps=swaps)
+        dedicated = DedicatedCores(read_cores(), self._config.node.number or 0) if self._core_mode(base) else None
+        if self._config.limits.dedicated_cores and self._core_mode(base) != DEDICATED:
+            why = "the node offers more cores than its host has" if dedicated else "there is no cpuset controller"
+            log.warning("batch scripts will share cores although limits.dedicated_cores is set", why=why)
+        return Limiter(
+            base.limit_policy, pool, runtime.features, runtime.update,
+            swaps=swaps, dedicated=dedicated, cpu_milli=base.inventory.allocatable.cpu_milli,
+        )  # fmt: skip
+
+    def _core_mode(self, base: BaseParts) -> str:
+        """Return the value of the node's CPU_BINDING label, or "" if batch scripts are not bound to cores."""
+        if not self._config.limits.dedicated_cores or "cpuset" not in base.runtime.abilities:
+            return ""
+        is_oversized = base.inventory.allocatable.cpu_milli > 1000 * len(os.sched_getaffinity(0))
+        return SHARED if is_oversized else DEDICATED
 
     def published_host(self, base: BaseParts) -> str:
         """Return the address at which other nodes reach this node's containers.
@@ -223,13 +244,14 @@ class NodeContainers:
     def meter(self, base: BaseParts) -> UsageMeter:
         runtime, network, policy = base.runtime, base.network, base.limit_policy
         guaranteed = {GUARANTEED} if self._config.resources.can_guarantee_requests else set()
-        built_in = policy.labels(runtime.abilities | guaranteed | {TIME, ACCOUNTING})
+        built_in = policy.labels(runtime.abilities | guaranteed | {TIME, ACCOUNTING, ELEMENT_DEPENDENCIES})
         built_in |= self._host_grants(base.peers).labels(runtime.features)
         built_in |= network.labels() if network is not None else {}
         built_in |= {CHECKS: supported_checks(runtime.features, addressed=network is not None), PULLS: REGISTRY}
         built_in |= {SERVICES: INSTANCES, IMAGES: f"{ARGUMENTS},{INIT}"}
         built_in |= {RANGES: RANGES_FOR_REUSE if runtime.workers.need_containers else RANGES_FOR_ALL}
-        labels = {"node": self._name, VERSION: version(), **self._config.node.labels, **built_in}
+        built_in |= {CPU_BINDING: mode} if (mode := self._core_mode(base)) else {}
+        labels = {"node": self._name, VERSION: version(), **self._labels, **built_in}
         sampler = None if self._uses_part_of_host else UsageSampler()
         step_s = self._config.resources.overcommit_step_s
         demand = DemandSampler(runtime.demand, min(DEMAND_INTERVAL_S, step_s / SAMPLES_PER_STEP_MIN))

@@ -11,6 +11,7 @@ from node.agent.services import NodeServices
 from node.agent.sites import NodeSites
 from node.base.host.device_watch import DeviceWatch
 from node.base.host.inventory import Inventory
+from node.containers.allocations.hooks import NodeHooks
 from node.containers.allocations.monitoring.disk_watch import DiskWatch
 from node.containers.allocations.monitoring.memory_watch import MemoryWatch
 from node.containers.allocations.resources.grants import Grants
@@ -84,3 +85,4 @@ class SchedulerParts:
     notifier: Notifier
     load: LoadHistory
     files: FileExchange
+    hooks: NodeHooks

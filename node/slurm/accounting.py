@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from node.base.notation.quantities import format_elapsed
 from node.slurm.columns import Column, Field, by_widths, normalize_name
 from node.slurm.job_columns import allocated, format_timestamp, group_name, requested, sort_tres
-from node.slurm.jobs import JobRow, lines
+from node.slurm.jobs import JobRow, earlier_attempts, lines
 
 DEFAULT = "jobid,jobname,partition,account,alloccpus,state,exitcode"
 BRIEF = "jobid,state,exitcode"
@@ -40,11 +40,19 @@ class AccountingRecord(NamedTuple):
         return f"{self.line.id}.{self.step}" if self.step else self.line.id
 
 
-def records(jobs: Sequence[dict[str, Any]], steps_of: Steps | None) -> Iterator[AccountingRecord]:
-    """Yield each job followed by its steps. The script's own usage is reported as the step `batch`."""
+def records(
+    jobs: Sequence[dict[str, Any]], steps_of: Steps | None, *, duplicates: bool = False
+) -> Iterator[AccountingRecord]:
+    """Yield each job followed by its steps. The script's own usage is reported as the step `batch`.
+
+    With `duplicates`, the job's earlier attempts come first.
+    """
     for job in jobs:
         task_reports = steps_of(job) if steps_of is not None else ()
         for line in lines(job):
+            for attempt in earlier_attempts(line) if duplicates else ():
+                yield AccountingRecord(attempt)
+                yield from _steps(attempt, ()) if steps_of is not None else ()
             task_report = next((each for each in task_reports if each["task"] == (line.index or 0)), {})
             yield AccountingRecord(
                 line, worst_code=max((each["code"] for each in task_report.get("steps", ())), default=0)
@@ -81,7 +89,7 @@ def _steps(line: JobRow, task_reports: Sequence[Mapping[str, Any]]) -> Iterator[
 def _batch(line: JobRow) -> JobRow:
     """Return the row for the batch script, which runs on the job's first node."""
     killed = line.state == "FAILED" and line.result.get("signal") == signal.SIGKILL
-    state = "CANCELLED" if killed or line.state == "PREEMPTED" else line.state
+    state = "CANCELLED" if killed or line.state in ("PREEMPTED", "REQUEUED") else line.state
     return line.replace(state=state, nodes=line.nodes[:1])
 
 
@@ -234,7 +242,7 @@ _TABLE: tuple[tuple[str, int, Callable[[AccountingRecord], str]], ...] = (
     ("WorkDir", 20, _job_only(lambda line: line.asked.get("directory", ""))),
     ("SubmitLine", 20, _job_only(lambda line: line.asked.get("submit_line", ""))),
     ("Suspended", 10, _of_line(lambda _: "00:00:00")),
-    ("Restarts", 8, _job_only(lambda line: str(max(0, line.attempt - 1)))),
+    ("Restarts", 8, _job_only(lambda line: str(line.restarts))),
     ("WCKey", 10, _job_only(lambda _: "")),
     ("Planned", 10, _job_only(lambda line: format_elapsed(max(0.0, line.start_unix_s - line.job["submitted_unix_s"])))),
     ("ConsumedEnergy", 14, lambda _: "0"),

@@ -73,7 +73,7 @@ def job_document(line: JobRow) -> dict[str, Any]:
         "tres_alloc_str": allocated(line) if line.nodes else "",
         "tres_req_str": allocated(line),
         "priority": number(spec.get("priority", 0)),
-        "restart_cnt": max(0, line.attempt - 1),
+        "restart_cnt": line.restarts,
         "current_working_directory": spec.get("directory", ""),
         "working_directory": spec.get("directory", ""),
         "command": " ".join(spec.get("command", ())),

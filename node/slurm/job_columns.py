@@ -208,7 +208,7 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
     ("", "numtasks", "TASKS", lambda line: str(line.tasks)),
     ("", "cpuspertask", "CPUS_PER_TASK", lambda line: str(max(1, line.cpus // line.tasks))),
     ("", "exitcode", "EXIT_CODE", lambda line: str(line.result.get("exit_code") or 0)),
-    ("", "restartcnt", "RESTART_COUNT", lambda line: str(max(0, line.attempt - 1))),
+    ("", "restartcnt", "RESTART_COUNT", lambda line: str(line.restarts)),
     ("", "stdout", "STDOUT", lambda line: file_name(line, "stdout")),
     ("", "stderr", "STDERR", lambda line: file_name(line, "stderr")),
     ("", "stdin", "STDIN", lambda line: file_name(line, "stdin")),

@@ -146,6 +146,15 @@ class JobRow:
         return self.requested_cpus
 
     @property
+    def restarts(self) -> int:
+        """The number of earlier runs. Attempts that a node refused do not count."""
+        if not self.task.get("previous"):
+            return 0
+        from scheduler.model.task import count_restarts  # rarely needed and slow to import
+
+        return count_restarts([each["attempt"] for each in self.task["previous"]])
+
+    @property
     def nice(self) -> int:
         """The job's nice value, which is the amount by which its priority was lowered."""
         return max(0, -int(self.asked.get("priority", 0)))
@@ -224,7 +233,7 @@ class JobRow:
     @property
     def exit_code(self) -> str:
         """The exit code as `CODE:SIGNAL`, where at least one part is 0."""
-        if self.state in ("CANCELLED", "TIMEOUT", "PREEMPTED"):  # as in Slurm, only the steps show the actual code
+        if self.state in ("CANCELLED", "TIMEOUT", "PREEMPTED", "REQUEUED"):  # as in Slurm, only steps show the code
             return "0:0"
         if any(each in self.result.get("last_lines", "") for each in NO_FILE):
             return "0:53"
@@ -280,6 +289,24 @@ def lines(job: Mapping[str, Any]) -> Iterator[JobRow]:
         yield JobRow(job, "CANCELLED", waiting=untried["cancelled"], end_unix_s=job.get("ended_unix_s", 0.0))
     for task in listed:
         yield _element_row(job, task)
+
+
+def earlier_attempts(line: JobRow) -> Iterator[JobRow]:
+    """Yield a row for each stored earlier attempt of a job or array element, oldest first."""
+    members = [line.task] if line.index is not None else line.job.get("listed") or []
+    for position, each in enumerate(line.task.get("previous", ())):
+        result, reason = each["result"] or {}, each["reason"]
+        is_lost = result.get("exit_code") is None
+        same = (other for task in members for other in task.get("previous", ()) if other["attempt"] == each["attempt"])
+        yield line.replace(
+            state="PREEMPTED" if reason.startswith(PREEMPTED_ON) else "NODE_FAIL" if is_lost else "REQUEUED",
+            nodes=tuple(dict.fromkeys(other["node"] for other in same)),
+            start_unix_s=result.get("started_unix_s", 0.0),
+            end_unix_s=result.get("ended_unix_s", 0.0),
+            result=result,
+            attempt=each["attempt"],
+            task={**line.task, "previous": line.task["previous"][:position]},
+        )
 
 
 def _expand_steps(text: str) -> str:

@@ -1,7 +1,7 @@
 """Parse the options of Slurm's commands as GNU getopt does, using one table per command.
 
-Each option is supported, ignored or rejected. An ignored option has no meaning in Fofoca and is reported on stderr with
--v. A rejected option would change the result and cannot be honoured, so it causes an error that names it.
+Each option is supported, ignored or rejected. An ignored option has no meaning in Fofoca and causes a
+warning. A rejected option would change the result and cannot be honoured, so it causes an error that names it.
 
 Scripts call these commands in loops, so shared imports must be fast. This package uses named tuples because importing
 `dataclasses` takes longer than a request.
@@ -26,6 +26,7 @@ class OptionSupport(Enum):
     """How Fofoca treats an option."""
 
     USED = "used"
+    INHERENT = "always in effect"
     IGNORED = "ignored"
     REFUSED = "refused"
 

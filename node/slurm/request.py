@@ -23,14 +23,14 @@ from node.base.notation.job_syntax import (
     parse_mail_types,
     parse_warning,
 )
+from node.slurm import ulimits
 from node.slurm.jobs import DEFAULT_PARTITION
+from node.slurm.option_warnings import NETWORKS
 from node.slurm.sizes import MEMORY_PER_CORE_BYTES, NUMBERS, node_range, number, sizes
 from node.slurm.syntax import parse_memory, parse_time
 
 JOB_VARIABLE_PREFIXES = ("SLURM_", "FOFOCA_")
 """Prefixes of variables that describe the submitting job. They are not inherited."""
-NETWORKS = ("host", "bridge", "none")
-"""The --network values that Fofoca uses. Other values configure switches in Slurm."""
 PRIVATE_DIRECTORIES = ("/tmp", "/run", "/dev/shm")  # noqa: S108 (names only, never written to)
 """Directories of which each job has a private copy."""
 PIDS_MAX = 1 << 22
@@ -58,6 +58,8 @@ class Submission(NamedTuple):
     """Returns the login environment, for a script that does not inherit all of the submitter's variables."""
     line: str = ""
     """The submitting command line, as it was typed."""
+    limits: Mapping[str, int] = {}
+    """The submitter's soft resource limits."""
 
 
 def job_body(
@@ -76,7 +78,7 @@ def job_body(
         "image": options.get("image", "host"),
         "env": _environment(options, submission),
         "script": _script(options, submission),
-        "array": options["array"].removesuffix("%0") if "array" in options else None,  # %0 means no limit
+        "array": options["array"].removesuffix("%0") if options.get("array") else None,  # %0 means no limit
         "queueing": _queueing(options),
         "life": _warning(options["signal"]) if "signal" in options else None,
         "network": options["network"] if options.get("network") in NETWORKS else "auto",
@@ -92,6 +94,8 @@ def job_body(
     body["env"] |= _request_variables(options, submission.directory, body["script"]["tasks"])
     if submission.line:
         body["env"][SUBMIT_LINE] = submission.line[:SUBMIT_LINE_LENGTH_MAX]
+    if limits := ulimits.encode_limits(submission.limits, options.get("propagate")):
+        body["env"][ulimits.VARIABLE] = limits
     if body["queueing"].get("exclusive") and "exclusive" not in options:  # --mem=0 does not add cores
         body["env"]["SLURM_CPUS_ON_NODE"] = str(size["cpu_milli"] // 1000)
     if others:
@@ -99,7 +103,9 @@ def job_body(
 
         size, body["script"]["tasks"], body["env"][VARIABLE] = combine_components([options, *others])
     body |= size
-    body["constraints"] = _constraints(options, several_nodes=body["gang"] is not None)
+    body["constraints"] = _constraints(options)
+    if body["gang"] is not None:
+        body["gang"] |= _topology(options)
     body["pids_max"] = PIDS_MAX
     return {name: value for name, value in body.items() if value not in (None, {}, [])}
 
@@ -219,12 +225,18 @@ def _script(options: Mapping[str, str], submission: Submission) -> dict[str, Any
         "arguments": list(submission.arguments),
         "directory": os.path.normpath(os.path.join(submission.directory, options.get("chdir", ""))),
         "umask": submission.umask,
-        "stdin": options.get("input", ""),
-        "stdout": options.get("output", ""),
-        "stderr": options.get("error", ""),
+        "stdin": _file(options, "input"),
+        "stdout": _file(options, "output"),
+        "stderr": _file(options, "error"),
         "append": options.get("open-mode", "").startswith("a"),
     }
     return {name: value for name, value in script.items() if value}
+
+
+def _file(options: Mapping[str, str], name: str) -> str:
+    """Return the file name pattern of a standard stream. As in Slurm, `none` means no file."""
+    pattern = options.get(name, "")
+    return os.devnull if pattern.lower() == "none" else pattern
 
 
 def _warning(text: str) -> dict[str, Any]:
@@ -240,7 +252,20 @@ def _notify(options: Mapping[str, str]) -> dict[str, Any] | None:
     return None
 
 
-def _constraints(options: Mapping[str, str], *, several_nodes: bool) -> list[str]:
+def _topology(options: Mapping[str, str]) -> dict[str, Any]:
+    """Return the gang's fields for `--switches`, or for a constraint of the form `[a|b]`."""
+    expression = options.get("constraint", "").replace(" ", "")
+    groups = re.findall(r"\[([^\]]*\|[^\]]*)\]", expression)
+    switches = number({"switches": options.get("switches", "0").partition("@")[0]}, "switches")
+    if len(groups) + bool(switches) > 1 or re.search(r"[&(),]", "".join(groups)):
+        expected = "Use only one list of single features in brackets, such as [r2|r3], and omit --switches."
+        raise InvalidValue("constraint", expression, expected)
+    if groups:
+        return {"within": groups[0]}
+    return {"within": "switch", "domains_max": switches} if switches else {}
+
+
+def _constraints(options: Mapping[str, str]) -> list[str]:
     expression = options.get("constraint", "").strip()
     if "*" in expression:
         raise InvalidValue(
@@ -248,12 +273,6 @@ def _constraints(options: Mapping[str, str], *, several_nodes: bool) -> list[str
             expression,
             "A job has only one kind of node. Remove the counts, or submit one job for each kind.",
         )
-    if "[" in expression and several_nodes:
-        sharing = (
-            "Requiring all nodes to share one of several features is not supported. "
-            "Name one feature, or allow a mix with a|b."
-        )
-        raise InvalidValue("constraint", expression, sharing)
     constraints = [expression.replace("[", "(").replace("]", ")")] if expression else []
     if options.get("exclude"):
         constraints.append(f"node not in ({', '.join(expand_hosts(options['exclude'], 'exclude'))})")

@@ -14,6 +14,10 @@ def _ignored(explanation: str, *names: str, value: ValueMode = ValueMode.REQUIRE
     return [each._replace(meaning=OptionSupport.IGNORED, why=explanation) for each in used(*names, value=value)]
 
 
+def _inherent(explanation: str, *names: str, value: ValueMode = ValueMode.NONE) -> list[Option]:
+    return [each._replace(meaning=OptionSupport.INHERENT, why=explanation) for each in used(*names, value=value)]
+
+
 def _refused(explanation: str, *names: str, value: ValueMode = ValueMode.REQUIRED) -> list[Option]:
     return [each._replace(meaning=OptionSupport.REFUSED, why=explanation) for each in used(*names, value=value)]
 
@@ -36,9 +40,10 @@ REQUEST = (
         "account/A", "begin/b", "chdir/D", "comment", "constraint/C", "cpus-per-gpu", "dependency/d", "exclude/x",
         "gpus-per-node", "gpus-per-socket", "gpus-per-task", "job-name/J", "licenses/L", "mail-type", "mail-user",
         "mem-per-gpu", "mincpus", "nodefile/F", "nodelist/w", "ntasks-per-gpu", "network", "partition/p", "priority",
-        "qos/q", "reservation", "signal", "time/t", "tmp", "tres-per-task",
+        "reservation", "signal", "time/t", "tmp", "tres-per-task", "distribution/m", "gpu-bind", "hint", "switches",
+        "threads-per-core", "qos/q",
     )
-    + used("exclusive", "nice", value=ValueMode.OPTIONAL)
+    + used("exclusive", "nice", "propagate", value=ValueMode.OPTIONAL)
     + used("hold/H", "overcommit/O", "quiet/Q", "verbose/v", "version/V", "help/h", "usage", value=ValueMode.NONE)
     + [
         Option("requeue", value=ValueMode.NONE, implied_value="yes"),
@@ -46,12 +51,12 @@ REQUEST = (
         Option("tasks-per-node", same_as="ntasks-per-node"),
         Option("cluster", same_as="clusters"),
     ]
-    + _ignored("Fofoca has no such setting", "core-spec/S", "cpu-freq", "distribution/m", "gpu-bind",
-                   "gpu-freq", "gres-flags", "hint", "mem-bind", "power", "sockets-per-node", "switches", "thread-spec",
-                   "threads-per-core", "extra-node-info/B", "tres-bind", "segment", "context")
-    + _ignored("each node counts as one socket", "cores-per-socket", "ntasks-per-core", "ntasks-per-socket")
+    + _ignored("Fofoca has no such setting", "core-spec/S", "cpu-freq", "gpu-freq", "gres-flags", "mem-bind",
+                   "power", "sockets-per-node", "thread-spec", "extra-node-info/B", "tres-bind", "segment", "context")
+    + _ignored("the node chooses the job's cores", "cores-per-socket", "ntasks-per-core", "ntasks-per-socket")
     + _ignored("it is only a preference", "prefer", "time-min")
-    + _ignored("it is only a preference", "contiguous", "spread-job", "use-min-nodes", value=ValueMode.NONE)
+    + _ignored("it is only a preference", "contiguous", "spread-job", value=ValueMode.NONE)
+    + _inherent("a job gets the fewest nodes that suffice", "use-min-nodes")
     + _ignored("there is only one cluster", "clusters/M", "cluster-constraint")
     + _ignored("it only affects Slurm's accounting records", "wckey", "profile", "acctg-freq", "extra", "mcs-label")
     + _ignored("capacity is shared according to resource requests", "oversubscribe/s", value=ValueMode.NONE)
@@ -59,7 +64,6 @@ REQUEST = (
     + _ignored("jobs find free ports themselves", "resv-ports", value=ValueMode.OPTIONAL)
     + _ignored("a job starts when all its nodes are ready", "delay-boot", "wait-all-nodes")
     + _ignored("tasks on a failed node are stopped or requeued", "no-kill/k", value=ValueMode.OPTIONAL)
-    + _ignored("the node's resource limits apply", "propagate", value=ValueMode.OPTIONAL)
     + _refused("there are no burst buffers", "bb", "bbf")
     + _refused("use --image with an image of this cluster", "container", "container-id")
     + _refused("jobs run as the submitting user", "uid", "gid")
@@ -80,24 +84,20 @@ SBATCH = OptionTable(
     + used("parsable", "test-only", "wait/W", value=ValueMode.NONE)
     + _ignored("it is only a preference", "batch")
     + _refused("list the variables in --export", "export-file")
-    + _ignored("#PBS lines are never read", "ignore-pbs", value=ValueMode.NONE)
+    + _inherent("#PBS lines are never read", "ignore-pbs")
 )
 
 SRUN = OptionTable(
     REQUEST
     + IMAGE
     + NO_LOGIN
-    + used("distribution/m", "epilog", "error/e", "export", "gpu-bind", "het-group", "input/i", "jobid", "mpi",
+    + used("cpu-bind", "epilog", "error/e", "export", "het-group", "input/i", "jobid", "mpi",
             "open-mode", "output/o", "prolog", "relative/r", "task-epilog", "task-prolog", "wait/W")
     + used("immediate/I", "kill-on-bad-exit/K", "overlap", "pty", value=ValueMode.OPTIONAL)
     + used("label/l", "multi-prog", "oversubscribe/s", "preserve-env/E", "quit-on-interrupt", "test-only", "whole",
-            value=ValueMode.NONE)
-    + _ignored("other jobs may share the same cores", "cpu-bind")
+            "exact", value=ValueMode.NONE)
     + [Option("cpu_bind", same_as="cpu-bind"), Option("mem_bind", same_as="mem-bind")]
-    + _ignored("a step always gets exactly the cores that it requests", "exact", value=ValueMode.NONE)
-    + _ignored("srun always behaves this way", "disable-status/X", "interactive", "unbuffered/u",
-        "external-launcher",
-                   value=ValueMode.NONE)
+    + _inherent("srun always behaves this way", "disable-status/X", "interactive", "unbuffered/u", "external-launcher")
     + _ignored("programs run from their path on each node", "bcast", "bcast-exclude", "compress",
                    "send-libs", value=ValueMode.OPTIONAL)
     + _ignored("messages use the nodes' existing connections", "accel-bind", "msg-timeout", "slurmd-debug",
@@ -115,7 +115,7 @@ SALLOC = OptionTable(
     + used("immediate/I", "kill-command/K", value=ValueMode.OPTIONAL)
     + used("kill-on-invalid-dep")
     + [Option("wait", "W", same_as="immediate")]
-    + _ignored("the bell only rings with --bell", "no-bell", value=ValueMode.NONE)
+    + _inherent("the bell only rings with --bell", "no-bell")
     + _refused("X11 forwarding is not available", "x11", value=ValueMode.OPTIONAL)
 )
 

@@ -13,12 +13,17 @@ from typing import NamedTuple
 from node.base.errors import InvalidValue
 from node.base.notation.host_lists import expand_hosts, format_repeated_counts, hosts_in_order
 from node.base.notation.task_ranges import format_ranges, parse_job
-from node.slurm.option_parser import OptionError, OptionTable, ParsedOptions, check_support
+from node.slurm.option_parser import OptionError, OptionSupport, OptionTable, ParsedOptions, check_support
+from node.slurm.option_warnings import value_warnings
 from node.slurm.syntax import parse_time
 from scheduler.model.ranges import union_ranges
 
 PROGRAM = "/run/fofoca/bin/srun"
 """The path of the launcher inside every job of a host user."""
+RANKS_VARIABLE = "FOFOCA_COMPONENT_RANKS"
+"""Passes `FIRST_RANK,ALL_TASKS` to the srun that runs one component of a heterogeneous step."""
+EXACT_OPTIONS = ("cpus-per-task", "exact", "exclusive")
+"""The options with which a step gets only the cores that it requests."""
 TASKS_MAX = 4_096
 """The maximum number of a step's tasks on one node."""
 STEP_OPTIONS = frozenset({
@@ -26,7 +31,8 @@ STEP_OPTIONS = frozenset({
     "gpus-per-node", "gpus-per-socket", "gpus-per-task", "gres", "het-group", "input", "job-name", "jobid",
     "kill-on-bad-exit", "label", "mpi", "multi-prog", "nodelist", "nodes", "ntasks", "ntasks-per-node", "open-mode",
     "output", "overlap", "oversubscribe", "preserve-env", "prolog", "pty", "quiet", "quit-on-interrupt", "relative",
-    "task-epilog", "task-prolog", "test-only", "time", "tres-per-task", "verbose", "wait", "whole",
+    "task-epilog", "task-prolog", "test-only", "time", "tres-per-task", "verbose", "wait", "whole", "cpu-bind",
+    "exact", "exclusive", "hint", "overcommit", "propagate", "threads-per-core",
 })  # fmt: skip
 """The srun options that apply to a step. The others apply only when srun creates a job."""
 TOO_MANY_NODES = "error: Unable to create step for job {}: Node count specification invalid"
@@ -67,6 +73,13 @@ class StepRequest(NamedTuple):
     nodes: tuple[int, ...] = ()
     cpus_per_task: int = 1
     cyclic: bool = False
+    first_rank: int = 0
+    all_tasks: int = 0
+    """The task count over all components if the step is part of a heterogeneous one, or else 0."""
+
+    @property
+    def rank_count(self) -> int:
+        return self.all_tasks or self.tasks
 
     @property
     def tasks_per_node(self) -> list[int]:
@@ -77,9 +90,9 @@ class StepRequest(NamedTuple):
     @property
     def ranks(self) -> list[list[int]]:
         """The ranks on each node, in block or cyclic distribution."""
+        by_node, first = [], self.first_rank
         if self.cyclic:
-            return [list(range(node_index, self.tasks, self.node_count)) for node_index in range(self.node_count)]
-        by_node, first = [], 0
+            return [list(range(first + at, first + self.tasks, self.node_count)) for at in range(self.node_count)]
         for count in self.tasks_per_node:
             by_node.append(list(range(first, first + count)))
             first += count
@@ -104,7 +117,10 @@ def step_request(parsed: ParsedOptions, allocation: SlurmAllocation) -> StepRequ
     if -(-tasks // count) > TASKS_MAX:
         raise OptionError(f"error: at most {TASKS_MAX} tasks of a step run on one node")
     distribution = parsed.get("distribution") or allocation.variables.get("SLURM_DISTRIBUTION", "")
+    first_rank, _, all_tasks = allocation.variables.get(RANKS_VARIABLE, "0,0").partition(",")
     return StepRequest(
+        first_rank=int(first_rank),
+        all_tasks=int(all_tasks),
         tasks=tasks,
         node_count=count,
         nodes=named[:count],
@@ -118,9 +134,10 @@ def ignored_option_warnings(parsed: ParsedOptions, table: OptionTable) -> list[s
     warnings = check_support(parsed, table)
     if "image" in parsed:
         raise OptionError("--image is not supported: a step uses its job's image")
-    named = {line.split()[0] for line in warnings}
-    others = [f"--{name}" for name in parsed.values if name not in STEP_OPTIONS]
-    return warnings + [f"{name} is ignored: a step uses its job's settings" for name in others if name not in named]
+    used = (name for name in parsed.values if table.options[name].meaning is OptionSupport.USED)
+    others = [f"--{name}" for name in used if name not in STEP_OPTIONS]
+    warnings += value_warnings({name: parsed.get(name) for name in ("distribution", "hint") if name in parsed})
+    return warnings + [f"{name} is ignored: a step uses its job's settings" for name in others]
 
 
 def describe_options(parsed: ParsedOptions) -> list[str]:
@@ -180,17 +197,17 @@ def step_variables(
 ) -> dict[str, str]:
     """Return the `SLURM_*` variables that are the same for all tasks of a step."""
     per_node = format_repeated_counts(request.tasks_per_node)
-    exact = any(name in parsed for name in ("cpus-per-task", "exact", "exclusive"))
+    exact = any(name in parsed for name in EXACT_OPTIONS)
     values = {
         "STEP_ID": step,
         "STEPID": step,
         "STEP_NUM_NODES": len(names),
-        "STEP_NUM_TASKS": request.tasks,
+        "STEP_NUM_TASKS": request.rank_count,
         "STEP_NODELIST": hosts_in_order(names),
         "STEP_TASKS_PER_NODE": per_node,
         "TASKS_PER_NODE": per_node,
-        "NTASKS": request.tasks,
-        "NPROCS": request.tasks,
+        "NTASKS": request.rank_count,
+        "NPROCS": request.rank_count,
         "NNODES": len(names),
         "CPUS_PER_TASK": parsed.get("cpus-per-task") or None,
         "CPUS_ON_NODE": request.cpus_per_task * max(request.tasks_per_node) if exact else None,
@@ -213,12 +230,27 @@ def encode_launch_spec(
     environment: Mapping[str, str],
     directory: str,
     umask: int = 0o022,
+    limits: str = "",
 ) -> bytes:
     """Encode the launch specification that `srun --part` reads on the step's node with index `node_index`."""
     texts = "".join(f"{text}\0" for text in _texts(parsed, request, step, node_index, environment))
-    texts += f"d{parsed.get('chdir', directory)}\0u{umask:o}\0"
+    texts += f"d{parsed.get('chdir', directory)}\0u{umask:o}\0R{limits}\0"
     content = texts.encode("utf-8", "surrogateescape")
     return b"%d\n%b" % (len(content), content)
+
+
+def binding_directives(parsed: ParsedOptions, request: StepRequest) -> Iterator[str]:
+    """Yield the directives that node/containers/runtime/srun_binding.c needs to bind a step's tasks to cores."""
+    yield f"c{request.cpus_per_task}"
+    for letter, name in (("b", "cpu-bind"), ("h", "hint")):
+        if name in parsed:
+            yield letter + parsed.get(name)
+    if threads := _number(parsed, "threads-per-core"):
+        yield f"T{threads}"
+    if any(name in parsed for name in EXACT_OPTIONS):
+        yield "x"
+    if "overlap" in parsed or "oversubscribe" in parsed:
+        yield "O"
 
 
 def _texts(
@@ -227,13 +259,14 @@ def _texts(
     yield from (f"V{name}={value}" for name, value in environment.items())
     yield from (f"r{rank}" for rank in request.ranks[node_index])
     yield from (f"W{word}" for word in parsed.words)
-    yield from (f"n{request.tasks}", f"s{step}", f"N{node_index}")
+    yield from (f"n{request.rank_count}", f"s{step}", f"N{node_index}")
     for letter, name in (("i", "input"), ("o", "output"), ("e", "error"), ("w", "wait")):
         if name in parsed:
             yield letter + parsed.get(name)
     for letter, name in (("l", "label"), ("q", "quiet")):
         if name in parsed:
             yield letter
+    yield from binding_directives(parsed, request)
     if kills_on_bad_exit(parsed):
         yield "k"
     if (parsed.get("open-mode") or environment.get("SLURM_OPEN_MODE", "")).startswith("a"):

@@ -7,7 +7,14 @@ from dataclasses import dataclass
 from scheduler.core.effects import Effects
 from scheduler.core.records import AllocationRecord, put_allocation
 from scheduler.model.condition import NO_CONDITION, Condition, FreezeTotals, FrozenFor
-from scheduler.model.task import NO_ENDPOINT, Allocation, Endpoint, Result
+from scheduler.model.messages import Admit
+from scheduler.model.task import NO_ENDPOINT, Allocation, AllocationId, Endpoint, Result
+
+
+def allocation_for(id_: AllocationId, home: str, request: Admit) -> Allocation:
+    """Return the allocation of one task of an admission request."""
+    restarts = dict(request.restarts).get(id_.index)
+    return Allocation(id_, home, request.owner, request.spec, request.gang_nodes, request.timeline, restarts)
 
 
 @dataclass(slots=True)

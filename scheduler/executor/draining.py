@@ -43,6 +43,7 @@ class DrainState(NodePart):
     def __init__(self, node: NodeShared) -> None:
         super().__init__(node)
         self._deadline_unix_s: float | None = None
+        self._is_cordoned = False
         self._clock = WallClock()
         self._evictions = self._retransmitter("evictions", self._send_pending)
         self._timers.handle(drain=self.on_timer)
@@ -66,6 +67,8 @@ class DrainState(NodePart):
 
     def on_drain(self, fx: Effects, event: Drain) -> None:
         """Stop accepting tasks, and evict services now and batch tasks at the deadline."""
+        if event.only_if_accepting and self._is_cordoned:
+            return
         self._clock.sync(fx.now, event.unix_s)
         deadline = None if event.deadline_s is None else self._clock.unix_s(fx.now) + event.deadline_s
         self._reporter.cordon_reason = _reason(event)
@@ -126,7 +129,7 @@ class DrainState(NodePart):
 
     def _set(self, fx: Effects, accepting: bool, draining: bool, deadline_unix_s: float | None) -> None:
         self._timers.cancel(("drain", None))
-        self._deadline_unix_s = deadline_unix_s
+        self._deadline_unix_s, self._is_cordoned = deadline_unix_s, not accepting
         self._reporter.set_accepting(accepting, draining=draining)
         if deadline_unix_s is not None:
             self._timers.set(("drain", None), max(fx.now, self._clock.to_monotonic(deadline_unix_s)))

@@ -18,7 +18,7 @@ from scheduler.core.counts import Count
 from scheduler.core.effects import Effects
 from scheduler.core.records import ALLOCATIONS, AllocationRecord, Rows, delete_allocation, read_table
 from scheduler.executor.admission import Admission, Refusal
-from scheduler.executor.allocation import LocalAllocation
+from scheduler.executor.allocation import LocalAllocation, allocation_for
 from scheduler.executor.capacity import NodeCapacity
 from scheduler.executor.cpu_guard import CpuGuard
 from scheduler.executor.disk_guard import DiskGuard
@@ -506,8 +506,7 @@ class Executor(Component):
                 return None
         self.admission.raise_fence(id_)
         if refusal is None:
-            allocation = Allocation(id_, home, request.owner, request.spec, request.gang_nodes, request.timeline)
-            self._admit(fx, LocalAllocation(allocation))
+            self._admit(fx, LocalAllocation(allocation_for(id_, home, request)))
         return refusal
 
     def _belongs_to(self, home: str, local: LocalAllocation) -> bool:

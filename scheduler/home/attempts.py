@@ -13,6 +13,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from scheduler.core.effects import Effects
+from scheduler.home.home_only_fields import without_home_only_fields
 from scheduler.home.job_ids import JobIds
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
@@ -20,7 +21,7 @@ from scheduler.model.config import QUICK_RETRY_S, expected_run_s
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import BATCH_MAX, Admit, Reconcile, Stop, Tasks
 from scheduler.model.spec.script import as_sent
-from scheduler.model.task import AllocationId
+from scheduler.model.task import AllocationId, count_restarts
 from scheduler.placement.affinity import tags_in_flight
 from scheduler.placement.node import Membership
 from scheduler.settings.shared import Component, Shared
@@ -109,9 +110,11 @@ class Attempts(Component):
         epoch, directive_id, rank, reserve_s, gang_nodes = options
         if job.spec.gang is not None and not reserve_s:
             gang_nodes = gang_nodes or _gang_nodes(job)
+        retried = ((index, job.task(index).previous) for index, attempt in tasks if attempt > 1)
+        restarts = tuple((index, count_restarts([each.attempt for each in previous])) for index, previous in retried)
         return Admit(
             job.id, job.record.owner, _as_sent(job.spec), tasks, boot_epoch,
-            epoch, directive_id, rank, reserve_s, gang_nodes, self._job_ids.timeline_of(job.id),
+            epoch, directive_id, rank, reserve_s, gang_nodes, self._job_ids.timeline_of(job.id), restarts,
         )  # fmt: skip
 
     def _response_deadline_s(self, fx: Effects) -> float:
@@ -230,6 +233,7 @@ class Attempts(Component):
 
 
 def _as_sent(spec: JobSpec) -> JobSpec:
+    spec = without_home_only_fields(spec)
     return spec if spec.script is None else replace(spec, script=as_sent(spec.script))
 
 

@@ -98,7 +98,8 @@ def combine(states: Iterable[DependencyState], alternatives: bool) -> Dependency
 
 def format_dependency(dependency: Dependency) -> str:
     """Format a dependency in command-line syntax, such as `afterok:1001`."""
-    return f"{dependency.kind.value}:{dependency.job}" + (f"+{dependency.delay_s:g}s" if dependency.delay_s else "")
+    target = dependency.job if dependency.task is None else f"{dependency.job}_{dependency.task}"
+    return f"{dependency.kind.value}:{target}" + (f"+{dependency.delay_s:g}s" if dependency.delay_s else "")
 
 
 def explain_dependency(dependency: Dependency, progress: JobProgress | None, absence: str = "") -> str:

@@ -60,11 +60,11 @@ class Eligibility(Component):
     def check(self, owner: str, after: Iterable[Dependency]) -> None:
         """Raise InvalidSpec if a dependency refers to an ID of this home that is not a job of `owner`."""
         for each in after:
-            named = self._jobs.resolve(each.job)
+            named = self._jobs.resolve(*each.target)
             if self._view.home_of(each.job) == self._me and (named is None or named[0].record.owner != owner):
                 raise InvalidSpec(
                     "queueing.after.job",
-                    each.job,
+                    each.job if each.task is None else f"{each.job}_{each.task}",
                     "You have no job with this ID, or it is no longer in the job history.",
                 )
 
@@ -108,7 +108,7 @@ class Eligibility(Component):
     def enter(self, fx: Effects, job: Job) -> None:
         for position, each in enumerate(job.spec.queueing.after):
             if position not in job.record.met and not job.finished:
-                self.job_watches.watch(fx, each.job, job.id, task_by_task=each.kind is After.CORRESPONDING)
+                self.job_watches.watch(fx, each.target, job.id, task_by_task=each.kind is After.CORRESPONDING)
         self.singletons.enter(fx, job)
         self.review(fx, job)
 
@@ -117,7 +117,7 @@ class Eligibility(Component):
         self._timers.cancel(("eligibility", job.id))
         self._to_cancel.pop(job.id, None)
         for each in job.spec.queueing.after:
-            self.job_watches.unwatch(each.job, job.record.owner, job.id)
+            self.job_watches.unwatch(each.target, job.record.owner, job.id)
 
     def review(self, fx: Effects, job: Job) -> Job:
         """Recompute the reasons that prevent a job from starting, such as holds and dependencies, and return the job.
@@ -144,7 +144,7 @@ class Eligibility(Component):
         if queueing.begin_unix_s > self._clock.unix_s(now):
             yield PendingReason("begin", f"scheduled to start at {format_time(queueing.begin_unix_s)}")
         yield from (reason for reason, _ in self._job_policy.pending_reasons(spec, now))
-        states = [evaluate(each, self.job_watches.peek(each.job, owner, now), now) for each in queueing.after]
+        states = [evaluate(each, self.job_watches.peek(each.target, owner, now), now) for each in queueing.after]
         if states and (outcome := combine(states, queueing.after_any)) is not DependencyState.MET:
             prefix = "a dependency can never be satisfied:" if outcome is DependencyState.NEVER else "depends on"
             unmet = (each for each, state in zip(queueing.after, states, strict=True) if state is outcome)
@@ -201,7 +201,7 @@ class Eligibility(Component):
         jobs = [self._jobs[each] for each in self.job_watches.on_watched_job_status(fx, sender, status)]
         for job in jobs:
             corresponding = job.spec.queueing.corresponding
-            if corresponding is not None and corresponding.job == status.job:
+            if corresponding is not None and corresponding.target == (status.job, status.task):
                 self._release(fx, job, corresponding, status)
             self.review(fx, job)
         return jobs
@@ -245,7 +245,7 @@ class Eligibility(Component):
             return
         texts = [
             explain_dependency(
-                each, self.job_watches.progress(each.job, job.record.owner), self.unavailable_reason(each)
+                each, self.job_watches.progress(each.target, job.record.owner), self.unavailable_reason(each)
             )
             for each, state in states.items()
             if state is outcome
@@ -265,7 +265,7 @@ class Eligibility(Component):
         """
         if position in job.record.met:
             return DependencyState.MET
-        progress = self.job_watches.progress(dependency.job, job.record.owner)
+        progress = self.job_watches.progress(dependency.target, job.record.owner)
         state = evaluate(dependency, progress, fx.now)
         if (
             progress is not None
@@ -286,8 +286,8 @@ class Eligibility(Component):
         """
         self._update_record(fx, job, met=(*job.record.met, position), **fields)
         after = job.spec.queueing.after
-        other = after[position].job
-        if all(at in job.record.met for at, each in enumerate(after) if each.job == other):
+        other = after[position].target
+        if all(at in job.record.met for at, each in enumerate(after) if each.target == other):
             self.job_watches.unwatch(other, job.record.owner, job.id)
 
     def _release(self, fx: Effects, job: Job, dependency: Dependency, status: WatchedJobStatus) -> None:

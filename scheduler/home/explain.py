@@ -34,6 +34,7 @@ from scheduler.placement.diagnosis import (
     ReservedNodeMap,
 )
 from scheduler.placement.requirements import describe_missing, failover_host, requirements
+from scheduler.placement.topology import rule_in, topology_constraints
 from scheduler.settings.quotas import describe_exceeded_quotas, describe_limit
 from scheduler.settings.store import ClusterSettings
 
@@ -243,7 +244,7 @@ def _describe_unschedulable(job: Job, diagnosis: Diagnosis) -> str:
         return ""
     if diagnosis.able:
         now = " now" if disabled else ""
-        return f"the job needs {_format_node_count(needed)}, and only {diagnosis.able} can run it{now}"
+        return f"the job needs {_describe_needed_nodes(job)}, and only {diagnosis.able} can run it{now}"
     node = "available node" if disabled else "node"
     if not candidates:
         # Constraints on the location of other tasks can become true without a change to the nodes.
@@ -332,7 +333,7 @@ def describe_causes(job: Job, diagnosis: Diagnosis) -> list[str]:
     causes += [describe_excluded(count, text) for text, count in _excluded(job, diagnosis)]
     causes += map(str, diagnosis.disabled())
     if job.spec.gang is not None and diagnosis.fitting < job.spec.gang.nodes:
-        needed, able = f"the job needs {_format_node_count(job.spec.gang.nodes)} at once", diagnosis.able
+        needed, able = f"the job needs {_describe_needed_nodes(job)} at once", diagnosis.able
         now = f"but only {diagnosis.fitting} can fit its tasks now"
         causes.append(f"{needed}, {f'but only {able} could run its tasks' if able < job.spec.gang.nodes else now}")
     if job.queue_status.preempting_nodes:
@@ -342,6 +343,12 @@ def describe_causes(job: Job, diagnosis: Diagnosis) -> list[str]:
     elif diagnosis.fitting >= (job.spec.gang.nodes if job.spec.gang is not None else 1):
         causes.append(f"capacity is free on {_format_node_count(diagnosis.fitting)} now")
     return causes
+
+
+def _describe_needed_nodes(job: Job) -> str:
+    gang = job.spec.gang
+    count, rule = _format_node_count(gang.nodes if gang else 1), rule_in(topology_constraints(gang))
+    return f"{count} {rule.describe()}" if rule.domains_max else count
 
 
 def _corresponding(job: Job) -> int:

@@ -15,7 +15,6 @@ member has finished yet.
 
 from __future__ import annotations
 
-import heapq
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -32,6 +31,7 @@ from scheduler.model.messages import DirectiveDeclined, PlaceGang
 from scheduler.model.spec.gang import Gang
 from scheduler.model.task import AllocationId, Result
 from scheduler.placement.fit import first_unmet, fits
+from scheduler.placement.topology import choose_nodes, rule_in, topology_constraints
 
 REPLACEMENTS_MAX = 2
 NO_RESULTS: Mapping[int, Result | None] = {}
@@ -74,11 +74,14 @@ class Gangs(HomeComponent):
             self._begin(fx, job, nodes, "by its home node", "", AdmitOptions())
 
     def place_as_directed(self, fx: Effects, job: Job, leader: str, directive: PlaceGang) -> None:
-        if len(set(directive.nodes)) != _gang(job).nodes:
+        nodes = list(directive.nodes)
+        if _gang(job).within and not self._satisfies_topology(job, nodes):  # An earlier release ignores the rule.
+            nodes = self._choose(job, _gang(job).nodes, ())
+        if len(set(nodes)) != _gang(job).nodes:
             fx.send(leader, DirectiveDeclined(directive.epoch, directive.directive_id, 1))
             return
         options = AdmitOptions(directive.epoch, directive.directive_id, directive.rank)
-        self._begin(fx, job, list(directive.nodes), f"by queue leader {leader}{directive.reason}", leader, options)
+        self._begin(fx, job, nodes, f"by queue leader {leader}{directive.reason}", leader, options)
 
     def _begin(
         self, fx: Effects, job: Job, nodes: list[str], placed_by: str, leader: str, options: AdmitOptions
@@ -137,7 +140,8 @@ class Gangs(HomeComponent):
         state.refused_by.update(dict.fromkeys(state.nodes[position] for position in positions))
         if state.replacements < REPLACEMENTS_MAX and not job.pending_reasons:  # The job may have been held since.
             substitutes = self._choose(job, len(positions), (*state.nodes, *state.refused_by))
-        if len(substitutes) < len(positions):
+        kept = [node for position, node in enumerate(state.nodes) if position not in positions]
+        if len(substitutes) < len(positions) or (gang.within and not self._satisfies_topology(job, kept + substitutes)):
             self._abort_placement(fx, job, reason)
             return
         state.replacements += 1
@@ -263,19 +267,24 @@ class Gangs(HomeComponent):
         self._attempts.stop(record.node, AllocationId(job.id, index, record.attempt))
 
     def _choose(self, job: Job, count: int, exclude: Iterable[str]) -> list[str]:
-        """Choose up to `count` nodes from the local view, each with capacity for `tasks_per_node` members."""
+        """Choose `count` nodes from the local view, each with capacity for `tasks_per_node` members, or none."""
         amount = job.spec.request * _gang(job).tasks_per_node
         constraints = (*self._job_policy.constraints(job.spec, self._wall.now), *exclude_unfit_nodes(job))
         taken = frozenset(exclude)
         candidates = [
-            (self._view.sort_key(amount, node, job.id), node.name)
+            node
             for node in self._view.nodes()
             if node.usable
             and fits(amount, node.free)
             and node.name not in taken
             and first_unmet(constraints, node.labels) is None
         ]
-        return [name for _, name in heapq.nsmallest(count, candidates)]
+        candidates.sort(key=lambda node: (self._view.sort_key(amount, node, job.id), node.name))
+        return [node.name for node in choose_nodes(candidates, count, rule_in(constraints))]
+
+    def _satisfies_topology(self, job: Job, names: Sequence[str]) -> bool:
+        nodes = [node for name in names if (node := self._view.get(name)) is not None]
+        return bool(choose_nodes(nodes, len(names), rule_in(topology_constraints(job.spec.gang))))
 
 
 def may_restart(job: Job, never_started: Sequence[int]) -> bool:

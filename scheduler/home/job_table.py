@@ -29,9 +29,15 @@ class JobTable(dict[int, Job]):
             del ids[bisect_right(ids, job_id) - 1]
         return job
 
-    def resolve(self, id_: int) -> tuple[Job, int | None] | None:
-        """Resolve an ID to (job, None), or to (array, index) for an array element. Return None if the ID is unknown."""
-        if (job := self.get(id_)) is not None:
+    def resolve(self, id_: int, task: int | None = None) -> tuple[Job, int | None] | None:
+        """Resolve an ID to (job, None), or to (array, index) for an array element. Return None if the ID is unknown.
+
+        `task` selects an element of the array `id_` by its index.
+        """
+        job = self.get(id_)
+        if task is not None:
+            return (job, task) if job is not None and task in job.indices else None
+        if job is not None:
             return job, None
         ids = self._arrays.get(home_number(id_), [])
         if not (before := bisect_right(ids, id_)):

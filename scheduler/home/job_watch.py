@@ -4,7 +4,8 @@ The watching home repeats its request for as long as the status can change. The 
 watch, after a restart or a lost message, without harm. It also pushes changes, so that a dependent job does not have to
 wait for the next poll.
 
-Only a job's owner may see its status, so watches are keyed by (job, owner). `dependencies.py` evaluates the status.
+Only a job's owner may see its status, so watches are keyed by (job, element, owner). `dependencies.py` evaluates the
+status.
 """
 
 from __future__ import annotations
@@ -20,21 +21,24 @@ from scheduler.home.jobs import Job
 from scheduler.model.job_id import home_number
 from scheduler.model.messages import BATCH_MAX, WatchedJobStatus, WatchJob
 from scheduler.model.ranges import Ranges
+from scheduler.placement.requirements import ELEMENT_DEPENDENCIES, LIMITS
 from scheduler.settings.shared import Component, Shared
 
 STATUS_DELAY_S = 0.02
 STATUS_DELAY_PER_TASK_S = 1e-5
 NOTHING_YET = -1
-WatchKey = tuple[int, str]
-"""A watched job's ID, and the owner of the jobs that depend on it."""
+Target = tuple[int, int | None]
+"""A job's ID, and the index of one of its array elements or None for the whole job."""
+WatchKey = tuple[int, int | None, str]
+"""A watched target, and the owner of the jobs that depend on it."""
 
 
 @dataclass(slots=True)
 class _WatchedJob:
     """The watchers of a local job, and the status that they last received."""
 
-    homes: dict[tuple[str, int], bool] = field(default_factory=dict)
-    """Maps (home, requested ID) to whether that home needs per-task status. The ID can be that of an array element."""
+    homes: dict[tuple[str, Target], bool] = field(default_factory=dict)
+    """Maps (home, target) to whether that home needs per-task status. The target's ID can be an array element's."""
     sent: tuple[bool, int, int] = (False, 0, 0)
 
 
@@ -54,36 +58,36 @@ class JobWatches(Component):
 
     # --- The watching side
 
-    def progress(self, job_id: int, owner: str) -> JobProgress | None:
+    def progress(self, target: Target, owner: str) -> JobProgress | None:
         """Return the known status of a job that one of this owner's local jobs depends on."""
-        return self._progress.get((job_id, owner))
+        return self._progress.get((*target, owner))
 
-    def peek(self, job_id: int, owner: str, now: float) -> JobProgress | None:
+    def peek(self, target: Target, owner: str, now: float) -> JobProgress | None:
         """Return the status of a local or already watched job, without starting to watch it."""
-        resolved = self._resolve_for_owner(job_id, owner)
-        return self.progress(job_id, owner) if resolved is None else _progress(*resolved, now)
+        resolved = self._resolve_for_owner(*target, owner)
+        return self.progress(target, owner) if resolved is None else _progress(*resolved, now)
 
     def is_final(self, job_id: int, owner: str) -> bool:
         """Return whether the status of a watched job is complete and can no longer change."""
-        return (job_id, owner) in self._progress and (job_id, owner) not in self._open
+        return (job_id, None, owner) in self._progress and (job_id, None, owner) not in self._open
 
-    def watch(self, fx: Effects, job_id: int, dependent: int, *, task_by_task: bool) -> None:
-        """Start tracking the status of the job `job_id`, because the local job `dependent` depends on it.
+    def watch(self, fx: Effects, target: Target, dependent: int, *, task_by_task: bool) -> None:
+        """Start tracking the status of `target`, because the local job `dependent` depends on it.
 
         `task_by_task` also requests which of its tasks have succeeded, which an `aftercorr` dependency needs.
         """
-        key = job_id, self._jobs[dependent].record.owner
+        key = *target, self._jobs[dependent].record.owner
         self._dependents.setdefault(key, {})[dependent] = task_by_task
         self._open[key] = NOTHING_YET
-        if self._view.home_of(job_id) == self._me:
+        if self._view.home_of(target[0]) == self._me:
             resolved = self._resolve_for_owner(*key)
             self._progress[key] = JobProgress(False) if resolved is None else _progress(*resolved, fx.now)
         self._poll(fx, [key])
         self._timers.set_if_unset(("job_watches", None), fx.now + self._config.follow_interval_s)
 
-    def unwatch(self, job_id: int, owner: str, dependent: int) -> None:
-        """Stop watching `job_id` on behalf of `dependent`."""
-        key = job_id, owner
+    def unwatch(self, target: Target, owner: str, dependent: int) -> None:
+        """Stop watching `target` on behalf of `dependent`."""
+        key = *target, owner
         dependents = self._dependents.get(key, {})
         dependents.pop(dependent, None)
         if not dependents:
@@ -95,11 +99,18 @@ class JobWatches(Component):
         """Merge a status from the watched job's home, and return the local jobs that depend on that job."""
         if self._view.home_of(status.job) != sender:
             return []
-        # Earlier releases do not name the owner of the request.
-        owners = (
-            [status.owner] if status.owner else [owner for job_id, owner in self._dependents if job_id == status.job]
-        )
-        return [each for owner in owners for each in self._merge_status(fx, (status.job, owner), status)]
+        keys: list[WatchKey] = [(status.job, status.task, status.owner)]
+        if not status.owner:  # Earlier releases do not name the owner of the request.
+            keys = [key for key in self._dependents if key[0] == status.job]
+        elif status.task is None and not self._supports_elements(sender):
+            keys = [key for key in self._dependents if key[0] == status.job and key[2] == status.owner]
+        return [each for key in keys for each in self._merge_status(fx, key, status)]
+
+    def _supports_elements(self, home: str) -> bool:
+        """Return whether a home reports on single elements. An earlier release reports on the whole array instead."""
+        node = self._view.get(home)
+        features = node.labels.get(LIMITS) if node is not None else None
+        return features is None or ELEMENT_DEPENDENCIES in features.split(",")
 
     def _merge_status(self, fx: Effects, key: WatchKey, status: WatchedJobStatus) -> list[int]:
         if key not in self._dependents:
@@ -141,22 +152,22 @@ class JobWatches(Component):
             home = self._view.home_of(key[0])
             if home is not None and self._view.alive(home):
                 task_by_task = any(self._dependents[key].values())
-                fx.send(home, WatchJob(*key, task_by_task, self._open[key]))
+                fx.send(home, WatchJob(key[0], key[2], task_by_task, self._open[key], key[1]))
 
     # --- The watched side
 
     def on_watch_job(self, fx: Effects, home: str, watch: WatchJob) -> None:
         """Send a job's status now, and again when it changes. Another owner's job is reported as unknown."""
-        resolved = self._resolve_for_owner(watch.job, watch.owner)
+        resolved = self._resolve_for_owner(watch.job, watch.task, watch.owner)
         if resolved is None:
             if not self._may_run(watch.job, fx.now):
-                fx.send(home, WatchedJobStatus(watch.job, False, owner=watch.owner))
+                fx.send(home, WatchedJobStatus(watch.job, False, owner=watch.owner, task=watch.task))
             return
-        job = resolved[0]
+        job, target = resolved[0], (watch.job, watch.task)
         if not job.finished:
             watched = self._watched.setdefault(job.id, _WatchedJob(sent=self._status_fingerprint(job)))
-            watched.homes[home, watch.job] = watch.task_by_task
-        self._send(fx, watch.job, resolved, home, watch.task_by_task, watch.past)
+            watched.homes[home, target] = watch.task_by_task
+        self._send(fx, target, resolved, home, watch.task_by_task, watch.past)
 
     def job_changed(self, fx: Effects, job: Job) -> None:
         """Send a changed job's status to its watchers, immediately if the job has finished and otherwise after a short
@@ -178,12 +189,12 @@ class JobWatches(Component):
         if job is None or watched is None:
             return
         watched.sent = self._status_fingerprint(job)
-        for (home, watched_id), task_by_task in watched.homes.items():
-            if (resolved := self._jobs.resolve(watched_id)) is not None:
-                self._send(fx, watched_id, resolved, home, task_by_task)
+        for (home, target), task_by_task in watched.homes.items():
+            if (resolved := self._resolve_for_owner(*target, job.record.owner)) is not None:
+                self._send(fx, target, resolved, home, task_by_task)
 
-    def _resolve_for_owner(self, id_: int, owner: str) -> tuple[Job, int | None] | None:
-        resolved = self._jobs.resolve(id_)
+    def _resolve_for_owner(self, id_: int, task: int | None, owner: str) -> tuple[Job, int | None] | None:
+        resolved = self._jobs.resolve(id_, task)
         return resolved if resolved is not None and resolved[0].record.owner == owner else None
 
     @staticmethod
@@ -193,7 +204,7 @@ class JobWatches(Component):
     @staticmethod
     def _send(
         fx: Effects,
-        watched_id: int,
+        target: Target,
         resolved: tuple[Job, int | None],
         home: str,
         task_by_task: bool,
@@ -208,7 +219,7 @@ class JobWatches(Component):
         ranges: Ranges = succeeded_ranges(job, past) if task_by_task else ()
         page, more = ranges[:BATCH_MAX], len(ranges) > BATCH_MAX
         status = WatchedJobStatus(
-            watched_id, True, ago_s, progress.ended, progress.succeeded, page, past, more, job.record.owner
+            target[0], True, ago_s, progress.ended, progress.succeeded, page, past, more, job.record.owner, target[1]
         )
         fx.send(home, status)
 

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from scheduler.core.effects import Effects
 from scheduler.core.records import JOBS, delete_task
+from scheduler.home.home_only_fields import without_home_only_fields
 from scheduler.home.jobs import Job
 from scheduler.model.job import JobSpec
 from scheduler.model.options import OPTIONS
@@ -45,6 +46,10 @@ def strip_newer_fields(spec: JobSpec) -> JobSpec:
         if getattr(value, field) != (default := getattr(type(value)(), field)):
             originals.setdefault(part, value)
             spec = replace(spec, **{part: replace(value, **{field: default})})
+    original, spec = spec, without_home_only_fields(spec)
+    for part in ("gang", "queueing"):
+        if getattr(spec, part) != getattr(original, part):
+            originals.setdefault(part, getattr(original, part))
     return replace(spec, stripped=msgspec.msgpack.encode(originals)) if originals else spec
 
 

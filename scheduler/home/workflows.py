@@ -17,7 +17,7 @@ from scheduler.home.jobs import Job
 from scheduler.home.retention import restore_newer_fields
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.job import JobKind, JobSpec, State
-from scheduler.model.ranges import index_ranges
+from scheduler.model.ranges import Ranges, index_ranges, ranges_contain
 from scheduler.model.spec.queueing import After, Dependency
 from scheduler.model.spec.transfers import Input
 
@@ -32,14 +32,17 @@ def with_needs(spec: JobSpec, needed: Sequence[tuple[int, JobSpec]]) -> JobSpec:
     return replace(spec, queueing=replace(spec.queueing, after=after), files=replace(spec.files, inputs=inputs))
 
 
-def plan_rerun(jobs: JobTable, job: Job, *, failed_only: bool, new_workflow: str) -> list[Step]:
+def plan_rerun(jobs: JobTable, job: Job, *, failed_only: bool, new_workflow: str, tasks: Ranges = ()) -> list[Step]:
     """Return the jobs that repeat `job`, or the workflow that it belongs to, in dependency order.
 
     With `failed_only`, tasks that succeeded are not repeated. Otherwise a workflow is repeated as `new_workflow`.
+    `tasks` selects the elements to repeat from an array outside a workflow, whether or not they succeeded.
     Raises OperationNotAllowed if there is nothing to repeat, or if a job to repeat has not finished.
     """
     if job.spec.kind is not JobKind.BATCH or job.spec.service is not None:
         raise OperationNotAllowed(f"Cannot rerun job {job.id}, because it is not a batch job.")
+    if tasks:
+        return [(_selected_tasks(jobs, job, tasks), ())]
     workflow, owner = job.spec.workflow, job.record.owner
     members = [each for each in jobs.values() if each.spec.workflow == workflow] if workflow else [job]
     members = sorted((each for each in members if each.record.owner == owner), key=lambda each: each.id)
@@ -91,7 +94,23 @@ def _repetition(jobs: JobTable, step: Job, stale: set[int], failed_only: bool) -
 def _without_succeeded_tasks(spec: JobSpec, step: Job) -> JobSpec:
     if spec.array is None or not (succeeded := set(step.succeeded())):
         return spec
-    listed = tuple(index_ranges([index for index in step.indices if index not in succeeded]))
+    return _with_indices(spec, [index for index in step.indices if index not in succeeded])
+
+
+def _selected_tasks(jobs: JobTable, job: Job, tasks: Ranges) -> JobSpec:
+    indices = [index for index in job.indices if ranges_contain(tasks, index)]
+    if job.spec.array is None or job.spec.workflow or not indices:
+        raise OperationNotAllowed(
+            f"Cannot rerun these tasks of job {job.id}. Select existing tasks of an array outside a workflow."
+        )
+    if not all(job.is_cancelled(index) or job.task(index).state.final for index in indices):
+        raise OperationNotAllowed(f"Cannot rerun these tasks of job {job.id}, because some have not finished.")
+    return _with_indices(_repetition(jobs, job, set(), False), indices)
+
+
+def _with_indices(spec: JobSpec, indices: list[int]) -> JobSpec:
+    assert spec.array is not None
+    listed = tuple(index_ranges(indices))
     return replace(spec, array=replace(spec.array, first=listed[0][0], last=listed[-1][1], step=1, listed=listed))
 
 

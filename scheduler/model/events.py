@@ -118,6 +118,8 @@ class Drain(Event, frozen=True, gc=False):
     unix_s: float
     by: str = ""
     reason: str = ""
+    only_if_accepting: bool = False
+    """Whether an existing cordon or drain keeps its reason and deadline."""
 
 
 class StopOrphans(Event, frozen=True, gc=False):

@@ -68,6 +68,8 @@ class Admit(Item, frozen=True, tag="admit"):
     """See `Allocation.gang_nodes`."""
     timeline: Text = ""
     """The timeline that issued the job ID (see scheduler/model/timeline.py)."""
+    restarts: Tasks = ()
+    """The (index, `Allocation.restarts`) pairs of the tasks that had earlier attempts."""
 
 
 class Reserved(Item, frozen=True, tag="reserved"):
@@ -347,6 +349,8 @@ class WatchJob(Item, frozen=True, tag="follow"):
     task_by_task: bool = False
     """Whether the response should list the succeeded task indices above `past`."""
     past: int = -1
+    task: int | None = None
+    """The index of the array element to watch, or None for the whole job."""
 
 
 class WatchedJobStatus(Item, frozen=True, tag="news"):
@@ -366,6 +370,8 @@ class WatchedJobStatus(Item, frozen=True, tag="news"):
     """Whether another request would return more ranges."""
     owner: Text = ""
     """The owner named in the request. Earlier releases send ""."""
+    task: int | None = None
+    """The array element named in the request. Earlier releases report on the whole job instead."""
 
 
 class SingletonQuery(Item, frozen=True, tag="rival?"):

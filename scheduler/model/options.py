@@ -483,6 +483,14 @@ GANG = (
     Option("tasks-per-node", "gang.tasks_per_node", number(1), "Number of gang tasks on each node.",
            "A gang can have up to 4096 tasks in total. `cpu` and `memory` apply to each task.",
            slurm="ntasks-per-node"),
+    Option("within", "gang.within", text("LABEL"),
+           "Run the gang on nodes that have the same value of this label, such as rack.",
+           "The gang waits until enough of these nodes are free."),
+    Option("domains", "gang.domains_max", number(1),
+           "Number of different values of the --within label that the gang's nodes may have.", slurm="switches"),
+    Option("prefer-within", "gang.prefer_within", text("LABEL"),
+           "Run the gang on nodes with as few different values of this label as possible, without waiting.",
+           default="switch"),
 )  # fmt: skip
 
 QUEUEING = (

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import msgspec
 
 from scheduler.model.condition import FreezeTotals
@@ -36,6 +38,8 @@ class Allocation(msgspec.Struct, frozen=True, gc=False):
     """The nodes of the gang in rank order. Empty if the task is not part of a gang."""
     timeline: str = ""
     """The timeline that issued the job ID. Empty if the home did not report it."""
+    restarts: int | None = None
+    """The number of earlier attempts that were not refused. None means all of them."""
 
     @property
     def single(self) -> bool:
@@ -148,6 +152,15 @@ class PreviousAttempt(msgspec.Struct, frozen=True, gc=False):
     node: str
     reason: str = ""
     result: Result | None = None
+
+
+def count_restarts(previous_attempts: Sequence[int]) -> int:
+    """Return how often a task was restarted, given the numbers of the attempts in `TaskRecord.previous`.
+
+    Attempt numbers are also used up by refused requests and by ranges on failed nodes, which started nothing.
+    """
+    dropped = previous_attempts[0] - 1 if len(previous_attempts) >= ATTEMPT_HISTORY_MAX else 0
+    return dropped + len(previous_attempts)
 
 
 class Failure(msgspec.Struct, frozen=True, gc=False):

@@ -6,7 +6,8 @@ until about one percent of the nodes have changed. In a small cluster, it is alw
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping
 
 import msgspec
 
@@ -16,6 +17,7 @@ from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.fit import Shortage, first_unmet, shortages
 from scheduler.placement.node import Node
 from scheduler.placement.requirements import FAILOVER_LABEL, describe_missing
+from scheduler.placement.topology import rule_in
 
 CACHE_MAX = 1000
 STALE_SHARE = 100
@@ -91,6 +93,18 @@ class Diagnosis:
         """For each insufficient resource, the most that one of the affected nodes could provide when empty."""
         self.too_small: dict[str, list[Shortage]] = {}
         """For each resource, the shortages of the cordoned and reserved nodes that lack it even when empty."""
+
+    def add_nodes(self, nodes: Iterable[Node]) -> None:
+        """Classify the nodes. Under a topology rule, `able` and `fitting` count only the largest allowed domains."""
+        rule, able, fitting = rule_in(self._constraints), Counter[str | None](), Counter[str | None]()
+        for node in nodes:
+            able_before, fitting_before = self.able, self.fitting
+            self.add_node(node)
+            if rule.domains_max:
+                able[rule.domain_of(node.labels)] += self.able - able_before
+                fitting[rule.domain_of(node.labels)] += self.fitting - fitting_before
+        if rule.domains_max:
+            self.able, self.fitting = rule.capacity(able), rule.capacity(fitting)
 
     def add_node(self, node: Node) -> None:
         self.nodes += 1
@@ -169,8 +183,7 @@ class DiagnosisCache:
             ):
                 return diagnosis
         diagnosis = Diagnosis(request, constraints, reserved)
-        for node in self.view.nodes():
-            diagnosis.add_node(node)
+        diagnosis.add_nodes(self.view.nodes())
         if len(self._cache) >= CACHE_MAX:
             self._cache.clear()
         self._cache[key] = (self.view.capacity_version, self.view.changes, diagnosis)

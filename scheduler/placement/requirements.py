@@ -20,6 +20,7 @@ from scheduler.model.task_range import RANGES
 from scheduler.model.volume_jobs import pinned_volumes
 from scheduler.placement import affinity
 from scheduler.placement.affinity import affinity_constraints
+from scheduler.placement.topology import topology_constraints
 
 LIMITS, DISKS, DEVICES, MAXIMUM = "limits", "disks", "devices", "max."
 PULLS, REGISTRY = "pulls", "registry"
@@ -33,6 +34,10 @@ PROCESSES = "processes"
 """The label in which a node advertises the process options that it supports."""
 SERVICES, INSTANCES = "services", "instances"
 """The label and value of nodes that announce their service instances. Earlier releases do not."""
+CPU_BINDING, DEDICATED, SHARED = "cpu-binding", "dedicated", "shared"
+"""The label of nodes that bind batch scripts to cores, and its values. A node that offers more cores than its host has
+reports SHARED.
+"""
 VERSION = "fofoca"
 """The label with a node's Fofoca version. Earlier releases do not have it."""
 RUNTIME, PLAIN_PROCESSES = "runtime", "process"
@@ -62,6 +67,9 @@ ACCOUNTING = "qos"
 """The `limits` feature of decoding QOS, associations and their limits. Earlier releases reject such messages."""
 HAS_ACCOUNTING = Constraint(LIMITS, Operator.HAS, (ACCOUNTING,), others=(Constraint(RUNTIME, Operator.ABSENT),))
 """Selects the nodes that support accounting. Simulated nodes have no runtime label, and always support it."""
+
+ELEMENT_DEPENDENCIES = "element-deps"
+"""The `limits` feature of reporting the status of one array element to the home node of a dependent job."""
 
 MISSING_LIMITS = {
     **{option.needs[1]: option.missing_reason for option in OPTIONS if option.needs and option.missing_reason},
@@ -93,7 +101,7 @@ MISSING_GRANTS = {
 
 def is_capability_label(label: str) -> bool:
     """Return whether a label advertises a node's features, as opposed to being set by an operator for placement."""
-    return label in (LIMITS, DISKS, DEVICES, RANGES) or label in MISSING_GRANTS or label.startswith(MAXIMUM)
+    return label in (LIMITS, DISKS, DEVICES, RANGES, CPU_BINDING, *MISSING_GRANTS) or label.startswith(MAXIMUM)
 
 
 def failover_host(report: Report | None) -> str:
@@ -108,7 +116,7 @@ def operator_labels(labels: Mapping[str, str]) -> dict[str, str]:
 
 def requirements(spec: JobSpec) -> tuple[Constraint, ...]:
     """Return a spec's explicit constraints, and the constraints that its options imply."""
-    affinity_rules = affinity_constraints(spec)
+    affinity_rules = affinity_constraints(spec) + topology_constraints(spec.gang)
     if spec.queueing.qos:
         affinity_rules = (*affinity_rules, HAS_ACCOUNTING)
     shared = spec.network == networking.SHARED

@@ -17,7 +17,7 @@ flight.
 
 from __future__ import annotations
 
-import heapq
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from math import inf
 from operator import attrgetter
@@ -32,6 +32,7 @@ from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.fit import first_unmet, fits
 from scheduler.placement.node import Node
 from scheduler.placement.reasons import RUNNERS_UP
+from scheduler.placement.topology import choose_nodes, rule_in, shortest_prefix
 from scheduler.queue.priority_queue import EquivalenceClass
 from scheduler.queue.rank import Rank
 from scheduler.queue.releases import ReleaseEstimates
@@ -120,6 +121,25 @@ class BackfillReservation:
         end = self._slots.bisect_right((due_s + SIMULTANEOUS_S, _LAST))
         selected = self._slots[end - self.needed : end]
         return selected[-1][0], [name for _, name in selected]
+
+
+class TopologyReservation(BackfillReservation):
+    """The reservation of a gang that may span only a limited number of racks or switches."""
+
+    def __init__(self, queued: QueuedJob, view: ClusterView) -> None:
+        super().__init__(queued)
+        self._view = view
+        self._rule = rule_in(queued.eq_class.constraints)
+
+    @property
+    def due_s(self) -> float:
+        return self.shadow_window()[0]
+
+    def _find_window(self) -> tuple[float, list[str]]:
+        nodes = (node for _, name in self._slots if (node := self._view.get(name)) is not None)
+        prefix = shortest_prefix(nodes, self.needed, self._rule)
+        chosen = [node.name for node in choose_nodes(prefix[::-1], self.needed, self._rule)]
+        return max((self._times[name] for name in chosen), default=inf), chosen
 
 
 class BackfillPlan:
@@ -212,7 +232,11 @@ class BackfillPlan:
         count = self._feasible_counts.get(key)
         if count is None:
             eligible = self._eligible_nodes(eq_class.constraints).values()
-            count = self._feasible_counts[key] = sum(fits(eq_class.amount, node.largest) for node in eligible)
+            able, rule = [node for node in eligible if fits(eq_class.amount, node.largest)], rule_in(key[1])
+            count = (
+                rule.capacity(Counter(rule.domain_of(node.labels) for node in able)) if rule.domains_max else len(able)
+            )
+            self._feasible_counts[key] = count
         return count >= eq_class.nodes
 
     # --- Reservations
@@ -271,7 +295,9 @@ class BackfillPlan:
         eligible = self._eligible_nodes(queued.eq_class.constraints)
         names: Iterable[str] = self._changed
         if reservation is None or reservation.queued.eq_class != queued.eq_class:
-            reservation, names = BackfillReservation(queued), eligible
+            is_confined = queued.eq_class.nodes and rule_in(queued.eq_class.constraints).domains_max
+            reservation = TopologyReservation(queued, self._view) if is_confined else BackfillReservation(queued)
+            names = eligible
         elif reservation.beside != taken:
             names = self._changed.union(name for name, _ in reservation.beside.items() ^ taken.items())
         reservation.queued, reservation.beside = queued, taken.copy()
@@ -318,9 +344,11 @@ class BackfillPlan:
             return self._fill(queued, candidates, count)
         if len(candidates) < eq_class.nodes:
             return {}
-        best = heapq.nsmallest(eq_class.nodes + RUNNERS_UP, candidates, key=lambda each: each[0])
-        self.considered = [node.name for _, node, _ in best]
-        return dict.fromkeys(self.considered[: eq_class.nodes], 1)
+        best = [node for _, node, _ in sorted(candidates, key=lambda each: each[0])]
+        chosen = {node.name: 1 for node in choose_nodes(best, eq_class.nodes, rule_in(eq_class.constraints))}
+        others = [node.name for node in best[: eq_class.nodes + RUNNERS_UP] if node.name not in chosen]
+        self.considered = [*chosen, *others[:RUNNERS_UP]]
+        return chosen
 
     def _candidates(self, queued: QueuedJob, end_s: float) -> list[tuple[tuple[bool, int, int], Node, Resources]]:
         """Return (sort key, node, usable capacity) for each node that can run its part of a job from now until `end_s`.

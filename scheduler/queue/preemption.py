@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import islice
 from math import inf
 
 from scheduler.core.effects import Effects
@@ -21,6 +22,7 @@ from scheduler.model.report import PreemptibleCapacity
 from scheduler.model.settings import PreemptMode
 from scheduler.placement.fit import first_unmet, fits
 from scheduler.placement.node import Node
+from scheduler.placement.topology import choose_nodes, rule_in, shortest_prefix
 from scheduler.queue.backfill import BackfillPlan, QueuedJob
 from scheduler.queue.placement_directives import PlacementDirectives
 from scheduler.settings.shared import Component, Shared
@@ -165,8 +167,12 @@ class PreemptionPlanner(Component):
         needed = queued.eq_class.nodes or 1
         if len(candidates) < needed:
             return {}
-        limit = needed if queued.eq_class.nodes else min(count, NODES_MAX)
-        return {name: key[0] >= 0 for key, name in sorted(candidates)[:limit]}
+        must_preempt = {name: key[0] >= 0 for key, name in sorted(candidates)}
+        if not queued.eq_class.nodes:
+            return dict(islice(must_preempt.items(), min(count, NODES_MAX)))
+        rule, nodes = rule_in(queued.eq_class.constraints), filter(None, map(self._view.get, must_preempt))
+        chosen = choose_nodes(shortest_prefix(nodes, needed, rule), needed, rule)
+        return {node.name: must_preempt[node.name] for node in chosen}
 
     def _cost(self, queued: QueuedJob, tier: int, node: Node) -> tuple[int, int] | None:
         """Return the cost of using a node, as (highest tier to preempt, CPU shortfall).

@@ -387,6 +387,9 @@ class Checkers:
                 "tasks run on the node of their volume", f"{id_} starts on {node}, which does not have its volume"
             )
         queueing = allocation.spec.queueing
+        if queueing.after and (raw := self._world.hosts[allocation.home].disk[JOBS].get(str(id_.job))) is not None:
+            stored = _job.decode(raw).spec.queueing  # Only the home's record names array elements.
+            queueing = stored if any(each.task is not None for each in stored.after) else queueing
         met = [self._is_satisfied(each, id_.index) for each in queueing.after]
         if met and not (any(met) if queueing.after_any else all(met)):
             self.report_violation(
@@ -464,9 +467,9 @@ class Checkers:
         if raw is None or dependency.job in self._rolled_back or home_number(dependency.job) in self.clashed:
             return True
         job = _job.decode(raw)
-        rows = {i: disk[TASKS].get(f"{job.id}.{i}") for i in job.spec.indices()}
+        rows = {i: disk[TASKS].get(f"{job.id}.{i}") for i in job.spec.indices() if dependency.task in (None, i)}
         tasks = {i: _task.decode(row) for i, row in rows.items() if row is not None}
-        is_complete = job.cancelled or len(tasks) + size(job.cancelled_tasks) == len(rows)
+        is_complete = job.cancelled or len(tasks) + size(job.cancelled_tasks) >= len(rows)
         ended = is_complete and all(task.state.final for task in tasks.values())
         succeeded = len(tasks) == len(rows) and all(task.state is State.SUCCEEDED for task in tasks.values())
         match dependency.kind:

@@ -20,7 +20,10 @@ from tests.upgrade import released
 SWITCH = Path(__file__).with_name("switch")
 NODES = ("n1", "n2", "n3")
 START_TIMEOUT_S = 60.0
-LATER_SETTINGS = ("[host]", "admin_uid =", "socket =", "network =", "orphan_grace_s =", "overcommit =")
+LATER_SETTINGS = (
+    "[host]", "admin_uid =", "socket =", "network =", "orphan_grace_s =", "overcommit =",
+    "[limits]", "dedicated_cores =",
+)  # fmt: skip
 """Lines in a current lab's configuration that the released agent rejects."""
 
 

@@ -20,6 +20,7 @@ from node.api.jobs.warnings import WARNINGS_MAX, warnings_of
 from node.api.schema.job_schema import JOBS_PER_REQUEST_MAX, JobBody, body_field, job_spec
 from node.api.storage.files import require_uploads
 from node.base.errors import InvalidValue
+from node.base.notation.task_ranges import parse_ranges
 from scheduler.home.workflows import plan_rerun
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.formatting import did_you_mean
@@ -41,10 +42,14 @@ class WorkflowBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RerunBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """`failed` repeats only what did not succeed. `key` is an idempotency key, which makes the request repeatable."""
+    """`failed` repeats only what did not succeed. `key` is an idempotency key, which makes the request repeatable.
+
+    `tasks` repeats only these finished tasks of an array, such as `3` or `0-9,20`.
+    """
 
     failed: bool = False
     key: str = ""
+    tasks: str = ""
 
 
 class NamedJobsDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -111,12 +116,12 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
         raise InvalidValue("key", body.key, f"Use at most {KEY_LENGTH_MAX} characters.")
     if context.job.id != int(context.path("id")):
         raise InvalidValue("id", context.path("id"), f"This is a task of array {context.job.id}. Use the array's ID.")
-    machine = services.jobs.machine
+    machine, tasks = services.jobs.machine, parse_ranges(body.tasks, "tasks") if body.tasks else ()
 
     def plan() -> list[tuple[JobSpec, tuple[int, ...]]]:
         home = machine.parts.home
         return plan_rerun(
-            home.jobs, home.job(context.job.id), failed_only=body.failed, new_workflow=secrets.token_hex(8)
+            home.jobs, home.job(context.job.id), failed_only=body.failed, new_workflow=secrets.token_hex(8), tasks=tasks
         )
 
     ids = await services.jobs.submitted_with(owner, body.key)

@@ -17,6 +17,7 @@ from typing import Any
 from node.base.config.addresses import host_name, is_loopback, split_address
 from node.base.config.api import ApiSection
 from node.base.config.gateway import GatewaySection
+from node.base.config.hooks import HooksSection
 from node.base.config.host import USERS_SOCKET, HostSection
 from node.base.config.ledger import LedgerSection
 from node.base.config.limits import LimitsSection
@@ -36,6 +37,7 @@ from node.base.config.sections import (
     SchedulingSection,
     SecuritySection,
 )
+from node.base.config.topology_file import read_topology_labels
 from node.base.errors import InvalidConfig
 from node.base.notation.toml_files import read_toml
 from node.base.security.keys import ClusterKeys, read_keys
@@ -61,6 +63,7 @@ class AgentConfig:
     notify: NotifySection = field(default_factory=NotifySection)
     security: SecuritySection = field(default_factory=SecuritySection)
     limits: LimitsSection = field(default_factory=LimitsSection)
+    hooks: HooksSection = field(default_factory=HooksSection)
     door: GatewaySection = field(default_factory=GatewaySection)
     events: EventsSection = field(default_factory=EventsSection)
     log: LoggingSection = field(default_factory=LoggingSection)
@@ -82,6 +85,11 @@ class AgentConfig:
     @property
     def node_name(self) -> str:
         return self.node.name or host_name()
+
+    def node_labels(self) -> dict[str, str]:
+        """Return the operator's labels for this node. Raises InvalidConfig if the topology file is invalid."""
+        path = self.node.topology_file
+        return {**(read_topology_labels(path, self.node_name) if path else {}), **self.node.labels}
 
     def with_node_name(self, name: str) -> AgentConfig:
         return replace(self, node=replace(self.node, name=name))

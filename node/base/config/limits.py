@@ -31,6 +31,13 @@ class LimitsSection(
         low=0,
         high=4_096,
     )
+    dedicated_cores: bool | None = setting(
+        None,
+        "Whether each batch script runs on CPU cores of its own. `fofoca cluster create` and `fofoca lab up` enable "
+        "this setting, and `fofoca cluster join` copies it from the inviting node.",
+        trade_off="A script cannot use idle cores beyond its request.",
+        unset="false",
+    )
     disks: dict[str, str] = setting(  # noqa: RUF009 (a field with a default factory)
         dict,
         'Disks on which jobs can request I/O rate limits, by name, such as { fast = "/dev/nvme0n1" }. '

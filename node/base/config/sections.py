@@ -58,6 +58,13 @@ class NodeSection(Section, name="node", about="This node's name, address and dat
         pattern=LABEL,
         expected="labels of at most 63 letters, digits and the characters _./-",
     )
+    topology_file: str | None = setting(
+        None,
+        "Slurm's topology.conf. The node gets the label `switch` with the name of its leaf switch, and `switch2`, "
+        "`switch3` and so on with the switches above it. `labels` takes precedence.",
+        unset="no topology labels",
+        **PATH,
+    )
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -84,11 +84,9 @@ def _dependency(kind: str, target: str, text: str, unit: str) -> dict[str, Any]:
     from node.base.notation.task_ranges import parse_job
 
     job, elements = parse_job(match[1], "dependency")
-    if elements and kind not in ("after", "afterany"):
-        raise InvalidValue(
-            "dependency", text, f"An {kind} dependency must refer to a whole job, not to an array element."
-        )
-    dependency: dict[str, Any] = {"kind": kind, "job": job}
+    if elements and kind == "aftercorr":
+        raise InvalidValue("dependency", text, "An aftercorr dependency must refer to a whole array.")
+    dependency: dict[str, Any] = {"kind": kind, "job": job, **({"task": elements[0][0]} if elements else {})}
     if match[2]:
         from node.base.notation.quantities import parse_duration  # rarely needed and slow to import
 

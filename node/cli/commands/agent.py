@@ -30,6 +30,7 @@ def agent(path: Path, check: bool, first_start: Path | None) -> None:
 
     settings = config.load(path)
     settings.cluster_keys()
+    settings.node_labels()
     if settings.api.tls_cert:
         from node.api.framework.tls import server_context
 

@@ -114,9 +114,10 @@ def configure_first_host(
     from node.peers.joining.invitation import Welcome
     from node.peers.joining.invitations import free_pool
 
+    is_new = not keys
     keys = keys or base64.b64encode(secrets.token_bytes(32)).decode() + "\n"
     pool = network or previous.runtime.address_pool
     if pool == (default_pool := AgentConfig().runtime.address_pool):
         pool = free_pool(default_pool, host_setup.networks())
-    host_setup.write(path, previous, name, address, Welcome(cluster, keys, (), *ports, pool, routed))
+    host_setup.write(path, previous, name, address, Welcome(cluster, keys, (), *ports, pool, routed, is_new))
     return pool

@@ -16,8 +16,10 @@ from node.command_support.umask import current_umask
 from node.slurm.directives import check_script, is_script, script_components
 from node.slurm.host_files import expand_host_files
 from node.slurm.option_parser import OptionError, check_support
+from node.slurm.option_warnings import ignored_options
 from node.slurm.request import Submission, job_body, submission_warnings
 from node.slurm.sbatch_options import SBATCH
+from node.slurm.ulimits import current_limits
 from scheduler.text_encoding import SAMPLE_BYTES
 
 
@@ -60,6 +62,7 @@ def script_body(
         umask=current_umask(),
         environment=dict(os.environ),
         login=login_environment,
+        limits=current_limits(),
     )
     return job_body(expand_host_files(options), submission, [expand_host_files(each.values) for each in others])
 
@@ -95,6 +98,7 @@ def _warn(path: Path, directives: Mapping[str, str], overrides: Mapping[str, Any
         for each in submission_warnings(options, os.getcwd())
         if "output" in directives or not each.startswith("--output")  # The script has no such directive to correct.
     ]
+    ignored = ignored_options(directives, SBATCH)
     if warnings and strict:
         raise click.UsageError(f"{'; '.join(warnings)}. Correct the script, or omit --strict.")
-    output.print_warnings({"warnings": warnings})
+    output.print_warnings({"warnings": [*warnings, *(f"{path}: {each}" for each in ignored)]})

@@ -14,6 +14,7 @@ from node.base.host.devices.device_instances import DevicesUnavailable
 from node.base.host.errors import HostError
 from node.base.host.mounts.mount_calls import MountError
 from node.base.host.user_ranges import RangeTaken
+from node.containers.allocations.hooks import PrologFailed
 from node.containers.images.errors import FetchInterrupted, ImageUnreachable
 from node.containers.network.bridges import NetworkError, NetworkMissing, PoolExhausted, RulesRefused
 from node.containers.runtime.errors import ContainerError
@@ -30,6 +31,7 @@ _NODE_ERRORS = (
     DevicesUnavailable,
     AccountMismatch,
     PeerError,
+    PrologFailed,
     RangeTaken,
     RulesRefused,
     VolumeUnavailable,

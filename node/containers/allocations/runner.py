@@ -31,6 +31,7 @@ from node.containers.allocations.container_spec import (
 )
 from node.containers.allocations.faults import EXPECTED_ERRORS, is_node_fault
 from node.containers.allocations.freezer import Freezer
+from node.containers.allocations.hooks import NodeHooks
 from node.containers.allocations.monitoring.conditions import Conditions
 from node.containers.allocations.monitoring.health import LOOPBACK, HealthChecker
 from node.containers.allocations.ranges.range_runner import RangeRunner
@@ -83,6 +84,7 @@ class _LiveContainer:
     started: bool = False
     stop_grace_s: float | None = None
     lease_until_s: float | None = None
+    needs_epilog: bool = False
 
 
 class AllocationRunner:
@@ -258,6 +260,9 @@ class AllocationRunner:
         if not ended.success and live.stop_grace_s is None:
             ended = msgspec.structs.replace(ended, last_lines=self._last_lines(str(id)))
         live.watching.cancel()
+        if live.needs_epilog and (hooks := self._services.hooks) is not None and hooks.apply_to(live.allocation.spec):
+            live.started = False  # there is no container left to stop
+            await hooks.epilog(live.allocation, self._services.devices.gpu_numbers(str(id)), ended)
         self._exited.add(id)
         del self._live[id]
         self.logs.forget(id)
@@ -299,6 +304,7 @@ class AllocationRunner:
         if recovered is None:
             await self._set_up(live)
         else:
+            live.needs_epilog = True
             self._hold_images(live.allocation)
             await self._take_over(live.allocation, recovered)
         if recovered is not None and recovered.exit is not None:
@@ -312,6 +318,7 @@ class AllocationRunner:
         """
         if not container.running or container.spec is None:
             return
+        self._services.limiter.reclaim(container.spec, allocation.spec)
         await self._services.limiter.started(container.spec, allocation.spec.limits)
         if reason := await self._change(allocation):
             log.warning("cannot apply a job's limits to its container", container=container.name, why=reason)
@@ -349,6 +356,7 @@ class AllocationRunner:
         limits = base_limits(allocation.spec, services.settings, services.offered)
         try:
             spec = replace(current, labels=labels_of(allocation), time_limit_s=allocation.spec.time_limit_s, **limits)
+            services.limiter.reclaim(spec, allocation.spec)
             await services.limiter.change(without_unsupported(spec, services.runtime.features), allocation.spec.limits)
         except EXPECTED_ERRORS as error:
             return str(getattr(error, "reason", error))
@@ -417,13 +425,16 @@ class AllocationRunner:
         image = await self._image(live)
         if live.allocation.spec.files.has_work_directory:
             await self._fill_work_directory(live, image)
+        job = live.allocation.spec
+        if services.hooks is not None and services.hooks.apply_to(job):
+            await self._run_prolog(live, services.hooks)
         async with self._starting:
             if live.stop_grace_s is not None:
                 raise NodeError("stopped before it started")
             spec = await self._spec(live.allocation, image)
             owner_mark = await services.ranges.base(live.allocation.owner)
-            job = live.allocation.spec
             spec = await services.devices.add(spec, job.request, all_gpus=has_all_gpus(job))
+            spec = services.limiter.dedicate(spec, job)
             await services.runtime.reserve(spec)
             started_s = time.monotonic()
             if services.network is not None and (network_spec := services.network.attach(live.allocation, owner_mark)):
@@ -438,6 +449,20 @@ class AllocationRunner:
         if job.files.volumes:
             await services.grants.volumes_mounted(live.allocation.owner, job)
 
+    async def _run_prolog(self, live: _LiveContainer, hooks: NodeHooks) -> None:
+        """Run the prolog once the allocation is durable, so that the epilog follows even after an agent restart."""
+        await live.committed.wait()
+        if live.stop_grace_s is not None:
+            return
+        name, job, devices = str(live.allocation.id), live.allocation.spec, self._services.devices
+        live.needs_epilog = True
+        await devices.assign(name, job.request, all_gpus=has_all_gpus(job))
+        self.conditions.set(live.allocation.id, activity="running the node's prolog")
+        try:
+            await hooks.prolog(live.allocation, devices.gpu_numbers(name))
+        finally:
+            self.conditions.set(live.allocation.id, activity="")
+
     async def _spec(self, allocation: Allocation, image: ImageStack | None) -> ContainerSpec:
         """Return an allocation's container spec, without devices and network."""
         services = self._services
@@ -450,7 +475,7 @@ class AllocationRunner:
             user_base=await self._user_base(allocation),
             cluster=services.cluster,
         )
-        spec = await services.host.add(spec, allocation)
+        spec = services.limiter.announce_cores(await services.host.add(spec, allocation), allocation.spec)
         spec = await services.grants.add(spec, allocation, services.runtime.name, services.runtime.features)
         spec = services.work.add(spec) if allocation.spec.files.has_work_directory else spec
         return without_unsupported(await services.limiter.add(spec, allocation.spec.limits), services.runtime.features)

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from node.base.config.sections import RuntimeSection as RuntimeSettings
 from node.base.host.user_ranges import UserRanges
 from node.containers.allocations.container_spec import OfferedResources
+from node.containers.allocations.hooks import NodeHooks
 from node.containers.allocations.resources.device_grants import DeviceGrants
 from node.containers.allocations.resources.grants import Grants
 from node.containers.allocations.resources.host_grants import HostGrants
@@ -33,6 +34,7 @@ class RunnerServices:
     settings: RuntimeSettings
     offered: OfferedResources
     host: HostGrants
+    hooks: NodeHooks | None = None
     cluster: str = ""
     address: str = ""
     """The address at which other nodes reach this node's containers.

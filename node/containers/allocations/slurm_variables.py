@@ -67,7 +67,7 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         "TOPOLOGY_ADDR": node,
         "TOPOLOGY_ADDR_PATTERN": "node",
         **({} if has_client_variables else _inferred_variables(allocation, members_here, len(nodes))),
-        "RESTART_COUNT": allocation.id.attempt - 1 or None,
+        "RESTART_COUNT": (allocation.id.attempt - 1 if allocation.restarts is None else allocation.restarts) or None,
         **_user_variables(allocation),
         **_array_variables(allocation),
     }

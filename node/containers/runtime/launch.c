@@ -38,6 +38,7 @@
 #include <sys/ipc.h>
 #include <sys/msg.h>
 #include <sys/prctl.h>
+#include <sys/resource.h>
 #include <sys/sem.h>
 #include <sys/sendfile.h>
 #include <sys/shm.h>
@@ -61,6 +62,7 @@ static struct {
 } self = {.umask = 022, .directory = "/", .input = "", .output = "", .errors = ""};
 
 #include "sockets.c"
+#include "ulimits.c"
 #include "writer.c"
 
 static void print_error(const char *format, ...) {
@@ -145,6 +147,13 @@ static void reset_task_state(const char *file) {
     for (char **each = self.environment; *each; each++) if (!strncmp(*each, number, 15)) *each = number;
 }
 
+/* Apply the submitter's soft limits, which node/slurm/ulimits.py encodes as "RESOURCE:VALUE,...". */
+static void inherit_limits(void) {
+    static const char name[] = "FOFOCA_ULIMITS=";
+    for (char **each = self.environment; *each; each++)
+        if (!strncmp(*each, name, sizeof name - 1)) set_soft_limits(*each + sizeof name - 1);
+}
+
 static int run(const char *file, char **command) {
     read_file(file);
     prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0);
@@ -158,6 +167,7 @@ static int run(const char *file, char **command) {
     if (!command) command = self.command;
     environ = self.environment;
     syscall(SYS_close_range, 3, ~0U, 0);
+    inherit_limits();
     if (*command) execvp(*command, command);
     int code = errno == ENOENT ? NOT_FOUND : NOT_EXECUTED;
     die(code, *command ? *command : "no command");
@@ -308,6 +318,7 @@ static void execute_request(int *files) {
 /* Receive and run one command, then clean up. Return whether the container can accept another command. */
 static int serve_request(int link, int children, char **directories) {
     struct signalfd_siginfo info;
+    struct rusage used = {0};
     struct pollfd fds[] = {{children, POLLIN, 0}, {link, POLLIN, 0}};
     int files[FILES_MAX] = {-1, -1, -1, -1}, status = 0, code, next;
     receive_fds(link, files, FILES_MAX, 0);
@@ -318,7 +329,7 @@ static int serve_request(int link, int children, char **directories) {
     pid_t child = fork();
     if (child == 0) execute_request(files);
     for (int i = 0; i < FILES_MAX; i++) if (files[i] >= 0) close(files[i]);
-    while (child > 0 && waitpid(child, &status, WNOHANG) != child) {
+    while (child > 0 && wait4(child, &status, WNOHANG, &used) != child) {
         if (poll(fds, 2, -1) < 0 && errno != EINTR) return 0;
         if (fds[0].revents && read(children, &info, sizeof info) < 0) { /* the signal was already consumed */ }
         if (fds[1].revents) act_as(host_user.uid), kill(-1, SIGKILL), act_as(0), fds[1].fd = -1;    /* the supervisor is gone, so nothing enforces the limits */
@@ -326,7 +337,7 @@ static int serve_request(int link, int children, char **directories) {
     code = WIFEXITED(status) ? WEXITSTATUS(status) : 128 + WTERMSIG(status);
     next = act_as(host_user.uid) && reset_container(directories) && act_as(0) && child > 0;     /* clean up first, because the next command follows the reply immediately */
     if (!next) code |= NOT_REUSABLE;
-    if (child > 0 && send(link, &code, sizeof code, MSG_NOSIGNAL) < 0) { /* the supervisor was killed too */ }
+    if (child > 0 && send(link, &(struct reply){code, used.ru_maxrss}, sizeof(struct reply), MSG_NOSIGNAL) < 0) { /* the supervisor was killed too */ }
     return next;
 }
 

@@ -1,5 +1,6 @@
 /* Part of launch.c and supervise.c: Unix sockets and descriptor passing. */
 
+struct reply { int code, largest_kb; };             /* a warm container's reply: the exit code, and the RSS of the command's largest process */
 enum { NOT_REUSABLE = 0x100 };                      /* a flag in an exit code: the warm container accepts no more commands */
 enum { OUTPUT, ERRORS, SESSION, OPENED, FILES_MAX };        /* the descriptors sent with a command: stdout, stderr and, optionally, the⏎                                                    * input of `launch run` and the socket for the output files that it opens */
 enum { PASSED_FDS_MAX = 5 };                           /* per message: the writer's socket, two input pipes and two output pipes */

@@ -20,10 +20,12 @@
  * node/containers/runtime/steps.py reads for sacct. One lock protects the table. A second lock selects the next step, so only
  * one waiting step polls, even if thousands wait. If an srun process dies, its resources become free. */
 #define _GNU_SOURCE
+#include <ctype.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <getopt.h>
 #include <poll.h>
+#include <sched.h>
 #include <signal.h>
 #include <stdarg.h>
 #include <stdint.h>
@@ -42,6 +44,9 @@
 
 #ifndef STEPS
 #define STEPS "/run/job/steps"
+#endif
+#ifndef CPU_DIRECTORY
+#define CPU_DIRECTORY "/sys/devices/system/cpu"
 #endif
 #define FULL_SRUN "fofoca-slurm"
 #define LAUNCHER_VARIABLE "FOFOCA_MPI_LAUNCHER"           /* set for the launcher of `srun --mpi`, whose daemons belong to that step */
@@ -206,11 +211,15 @@ struct task { pid_t pid; int rank, ended, unreported, status, fds[2], to[2], inp
 static struct {
     int step, node, tasks, local, label, quiet, kill_on_bad_exit, wait_s, limit_s, first_end, killed, is_part, append, first_local;
     const char *directory, *input, *output, *errors, *node_name;
+    char *limits;                                    /* the soft resource limits of the srun that started the step */
     char **command;
     struct task *here;
     int signals;
     int64_t report_at_ms;                            /* when to report failed tasks; 0 if there are none */
 } self = {.input = "all", .output = "all", .errors = ""};
+
+#include "srun_binding.c"
+#include "ulimits.c"
 
 static void set_number(const char *name, int value) {
     char text[16];
@@ -315,6 +324,8 @@ static void start(struct task *task, int local) {
     dup2(input < 0 ? pipes[0][0] : input, 0);
     dup2(self.label ? pipes[1][1] : task->to[0], 1), dup2(self.label ? pipes[2][1] : task->to[1], 2);
     if (self.directory && chdir(self.directory) < 0) print_message("error: cannot change to %s: %s; going to /tmp instead", self.directory, strerror(errno));
+    bind_task(task->rank, local);
+    if (self.limits) set_soft_limits(self.limits);
     _exit(exec_command());
 }
 
@@ -471,27 +482,33 @@ static int run(const int *ranks) {
     if (self.limit_s) alarm(self.limit_s);
     for (int each = 0; each < self.local; each++)
         self.here[each] = (struct task){.rank = ranks ? ranks[each] : each, .input = -1, .fds = {-1, -1}}, start(&self.here[each], self.first_local + each);
-    wait_for_tasks(), report_failures();
+    wait_for_tasks(), release_cpus(), report_failures();
     return highest_code();
 }
 
 /* ---- single-node steps ---- */
 
-enum { IGNORED = 1000, OTHER, OVERLAP, MPI, EXACT };
+enum { IGNORED = 1000, OTHER, OVERLAP, MPI, EXACT, CPU_BIND, HINT, THREADS_PER_CORE };
 
 static const struct option options[] = {           /* any other option is delegated to fofoca-slurm */
     {"ntasks", 1, 0, 'n'}, {"nodes", 1, 0, 'N'}, {"cpus-per-task", 1, 0, 'c'}, {"label", 0, 0, 'l'}, {"unbuffered", 0, 0, 'u'},
     {"output", 1, 0, 'o'}, {"error", 1, 0, 'e'}, {"input", 1, 0, 'i'}, {"kill-on-bad-exit", 2, 0, 'K'}, {"wait", 1, 0, 'W'},
     {"job-name", 1, 0, 'J'}, {"quiet", 0, 0, 'Q'}, {"chdir", 1, 0, 'D'}, {"open-mode", 1, 0, OTHER}, {"overlap", 2, 0, OVERLAP},
-    {"oversubscribe", 0, 0, 's'}, {"exact", 0, 0, EXACT}, {"exclusive", 2, 0, EXACT}, {"mpi", 1, 0, MPI}, {"cpu-bind", 1, 0, IGNORED},
-    {"cpu_bind", 1, 0, IGNORED}, {"mem-bind", 1, 0, IGNORED}, {"hint", 1, 0, IGNORED}, {"distribution", 1, 0, 'm'}, {"mem", 1, 0, IGNORED},
-    {"mem-per-cpu", 1, 0, IGNORED}, {"threads-per-core", 1, 0, IGNORED}, {"ntasks-per-core", 1, 0, IGNORED},
+    {"oversubscribe", 0, 0, 's'}, {"exact", 0, 0, EXACT}, {"exclusive", 2, 0, EXACT}, {"mpi", 1, 0, MPI}, {"cpu-bind", 1, 0, CPU_BIND},
+    {"cpu_bind", 1, 0, CPU_BIND}, {"mem-bind", 1, 0, IGNORED}, {"hint", 1, 0, HINT}, {"distribution", 1, 0, 'm'}, {"mem", 1, 0, IGNORED},
+    {"mem-per-cpu", 1, 0, IGNORED}, {"threads-per-core", 1, 0, THREADS_PER_CORE}, {"ntasks-per-core", 1, 0, IGNORED},
     {"immediate", 2, 0, 'I'}, {"verbose", 0, 0, 'v'}, {"disable-status", 0, 0, 'X'}, {"no-kill", 2, 0, 'k'}, {"overcommit", 0, 0, 'O'},
     {"partition", 1, 0, 'p'}, {"account", 1, 0, 'A'}, {"comment", 1, 0, IGNORED}, {0, 0, 0, 0}};
 
 #define ELF_NAMES_WITHIN (4 << 20)
 static int overlaps, cpus, cpus_given, exact, nodes_requested, mpi_given;
 static const char *step_name;
+static char ignored[sizeof options / sizeof *options];      /* whether each option was given although it has no effect */
+
+static void note_ignored(int found, int index) {
+    if (index < 0) for (index = 0; options[index].val != found;) index++;
+    ignored[index] = 1;
+}
 
 /* Return whether the program links to libmpi. MPI steps need a launcher, so fofoca-slurm runs them. */
 static int links_mpi(const char *name) {
@@ -518,7 +535,7 @@ static int links_mpi(const char *name) {
 static int is_simple(int count, char **arguments) {
     int verbose = 0, passed = 0;
     opterr = 0, self.tasks = env_number("SLURM_NTASKS", 0), cpus = env_number("SLURM_CPUS_PER_TASK", 1);
-    for (int found; (found = getopt_long(count, arguments, "+n:N:c:luo:e:i:K::W:J:QD:sm:I::vXk::Op:A:", options, NULL)) != -1;)
+    for (int found, index; index = -1, (found = getopt_long(count, arguments, "+n:N:c:luo:e:i:K::W:J:QD:sm:I::vXk::Op:A:", options, &index)) != -1;)
         switch (found) {
             case 'n': self.tasks = atoi(optarg); break;
             case 'N': nodes_requested = atoi(optarg); if (strchr(optarg, '-')) return 0; break;
@@ -530,7 +547,12 @@ static int is_simple(int count, char **arguments) {
             case 's': case OVERLAP: overlaps = 1; break; case MPI: if (strcmp(optarg, "none")) return 0; mpi_given = 1; break;
             case OTHER: case '?': case ':': return 0;
             case 'v': verbose = 1; break; case EXACT: exact = passed = 1; break;
-            default: passed = 1;                   /* an ignored option; with --verbose, fofoca-slurm reports it */
+            case CPU_BIND: binding.option = optarg; break;
+            case THREADS_PER_CORE: if ((binding.threads_per_core = atoi(optarg)) < 1) return 0; break;
+            case HINT: if (strstr(optarg, "multithread") || !strcmp(optarg, "compute_bound")) binding.hint = optarg; else note_ignored(found, index); break;
+            case 'm': if (strcmp(optarg, "block") && strcmp(optarg, "cyclic") && strcmp(optarg, "block:block")) note_ignored(found, index); break;
+            case 'u': case 'X': case 'O': passed = 1; break;       /* a step always behaves this way */
+            default: note_ignored(found, index), passed = 1;
         }
     if (!self.tasks && cpus_given && cpus > 0) {    /* start as many tasks as fit */
         if (count_nodes() > 1) return 0;
@@ -584,6 +606,10 @@ static int run_here(int count, char **arguments) {
     if (node != here) cancel_claim(step), exec_full_srun(arguments);
     self.step = step ? step->id : 0, self.node_name = getenv("SLURMD_NODENAME") ? getenv("SLURMD_NODENAME") : "localhost";
     set_step_environment();
+    for (size_t each = 0; each < sizeof ignored; each++)
+        if (ignored[each] && !self.quiet) print_message("--%s is ignored: a step uses its job's settings", options[each].name);
+    binding.per_task = cpus, binding.exact = exact;
+    if (!getenv(LAUNCHER_VARIABLE)) plan_binding(self.tasks, !overlaps, 1);        /* an MPI launcher's daemons stay unbound */
     int code = run(NULL);
     struct rusage usage;
     getrusage(RUSAGE_CHILDREN, &usage);
@@ -609,6 +635,8 @@ static void find_node_index(char *positions) {
         if ((int)strtol(positions, &positions, 10) == own) { self.node = each; return; }
 }
 
+static int tasks_per_node;                         /* the highest number of MPI ranks on one node */
+
 /* Apply one directive. Its first letter identifies the field. */
 static void apply_directive(char *at) {
     switch (*at) {
@@ -618,7 +646,10 @@ static void apply_directive(char *at) {
         case 'u': umask(strtol(at + 1, NULL, 8)); break; case 'w': self.wait_s = atoi(at + 1); break;
         case 't': self.limit_s = atoi(at + 1); break; case 'n': self.tasks = atoi(at + 1); break;
         case 's': self.step = atoi(at + 1); break; case 'N': self.node = atoi(at + 1); break;
-        case 'm': find_node_index(at + 1); break;
+        case 'm': find_node_index(at + 1); break; case 'R': self.limits = at + 1; break;
+        case 'b': binding.option = at + 1; break; case 'h': binding.hint = at + 1; break; case 'x': binding.exact = 1; break;
+        case 'c': binding.per_task = atoi(at + 1); break; case 'T': binding.threads_per_core = atoi(at + 1); break;
+        case 'O': overlaps = 1; break; case 'L': tasks_per_node = atoi(at + 1); break;
     }
 }
 
@@ -650,6 +681,7 @@ static int run_part(void) {
     self.is_part = 1;
     prctl(PR_SET_PDEATHSIG, SIGTERM);
     if (!read_directives(ranks)) return 2;
+    if (!getenv(LAUNCHER_VARIABLE)) plan_binding(self.local, !overlaps, 1);
     return run(ranks);
 }
 
@@ -671,7 +703,10 @@ static int run_rank(char **directives) {               /* --rank DIRECTIVE... --
     self.node_name = getenv("SLURMD_NODENAME") ? getenv("SLURMD_NODENAME") : "localhost";
     set_number("SLURM_NODEID", self.node), set_number("SLURM_PROCID", rank), set_number("SLURM_LOCALID", self.first_local);
     snprintf(own, sizeof own, "%d", rank), self.input = own;
+    if (tasks_per_node) plan_binding(tasks_per_node, 0, !self.first_local);
     if (self.label || strcmp(self.output, "all") || *self.errors) return run(&rank);
+    bind_task(rank, self.first_local);
+    if (self.limits) set_soft_limits(self.limits);
     return exec_command();
 }
 

@@ -80,6 +80,7 @@ static struct {
     pid_t child;
     int ended, status, timer, signals, ready, oom, oom_above, command, rest_tries, link, notes, cleared, connection_lost, peak;
     int64 find_at, find_slowly_at, rest_at, deadline, start_by, check_at, started_at, limit_at, warn_at, stop_at, long_running_at, ooms, started_unix_ms;
+    int64 base_memory, base_peak, largest_process; /* in a warm container: its usage and peak before this task, and the task's largest RSS */
     int64 reaped_cpu_ns, reaped_peak;              /* usage of all reaped children; the fallback without cgroups */
     int64 base_ooms, base_kills, base_cpu_ns; /* usage of earlier tasks in the same warm container */
     int warned, stop_sent, ignores_stop, only_init_left, was_empty, timed_out, lease_expired, shut_down, is_last;
@@ -416,6 +417,17 @@ static void reset_counters(void) {
     snprintf(path, sizeof path, "%s/memory.peak", config.memory);
     self.peak = open(path, O_RDWR | O_CLOEXEC);
     if (self.peak >= 0 && write(self.peak, "0", 1) < 0) close(self.peak), self.peak = -1;
+    self.base_memory = read_number(config.memory, "memory.usage_in_bytes", "");
+    if (self.base_memory >= 0) return;
+    self.base_memory = read_number(config.memory, "memory.current", "");
+    if (self.peak < 0) self.base_peak = read_number(config.memory, "memory.peak", "");
+}
+
+/* Return a task's own part of a warm container's peak, without the page cache of earlier tasks. The kernel may have
+ * reclaimed that cache for this task, so the task's largest process is the lower bound. */
+static int64 own_peak(int64 peak) {
+    int64 growth = peak > self.base_peak ? peak - self.base_memory : 0;
+    return growth > self.largest_process ? growth : self.largest_process;
 }
 
 static int64 read_peak(void) {
@@ -495,6 +507,7 @@ static int finish(void) {
     int64 peak = read_peak(), cpu_ns = read_cpu_ns();
     int64 ended_unix_ms = now_ms(CLOCK_REALTIME);
     if (peak < 0) peak = read_number(config.memory, "memory.max_usage_in_bytes", "");
+    if (config.guest && peak >= 0 && self.base_memory >= 0) peak = own_peak(peak);
     if (cpu_ns >= 0) cpu_ns -= self.base_cpu_ns;
     int64 kills = count_kills(), ooms = count_ooms();
     int own = ooms > 0 && (kills > 0 || self.oom >= 0);

@@ -47,7 +47,9 @@ static void disconnect(void) {
 
 /* Receive the exit code (128 + N for signal N). The server sends it after it has cleaned up the container. */
 static void on_guest_exit(void) {
-    int code, received = recv(self.link, &code, sizeof code, MSG_WAITALL) == sizeof code;
+    struct reply reply = {0};
+    int received = recv(self.link, &reply, sizeof reply, MSG_WAITALL) == sizeof reply, code = reply.code;
+    self.largest_process = reply.largest_kb * 1024LL;
     if (!received || code & NOT_REUSABLE) self.is_last = 1, unlink(server_path);     /* the agent checks whether the socket exists */
     disconnect();
     if (received) self.cleared = 1, self.status = (code & 0xff) << 8;

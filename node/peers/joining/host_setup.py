@@ -112,6 +112,8 @@ def write(path: Path, existing: AgentConfig, name: str | None, address: str, wel
         runtime=replace(existing.runtime, address_pool=welcome.address_pool),
         network=replace(existing.network, mode="routed" if welcome.routed else "nat"),
     )
+    if welcome.dedicated_cores and existing.limits.dedicated_cores is None:
+        config = replace(config, limits=replace(existing.limits, dedicated_cores=True))
     write_key(key_file, welcome.keys)
     _save_former(path)
     write_durably(path, (HEADER + reference.to_toml(config)).encode(), mode=0o644)

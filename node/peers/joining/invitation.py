@@ -45,6 +45,7 @@ class Welcome(msgspec.Struct, frozen=True):
     api_port: int
     address_pool: str
     routed: bool
+    dedicated_cores: bool = False
 
 
 Message = TypeVar("Message", Newcomer, Welcome)

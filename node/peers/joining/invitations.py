@@ -39,6 +39,7 @@ class ClusterFacts(msgspec.Struct, frozen=True, kw_only=True):
     pools: Callable[[], Iterable[str]]
     local_pool: str
     routed: bool
+    dedicated_cores: bool = False
     api_port: int
 
 
@@ -116,7 +117,7 @@ class Invitations:
         pool = self._free_pool(newcomer.networks)
         port = int(members[0]["port"])
         facts = self._facts
-        return Welcome(facts.name, facts.keys(), seeds, port, facts.api_port, pool, facts.routed)
+        return Welcome(facts.name, facts.keys(), seeds, port, facts.api_port, pool, facts.routed, facts.dedicated_cores)
 
     def _free_pool(self, networks: Iterable[str]) -> str:
         """Return a pool near this node's and of the same size that overlaps no other pool and none of `networks`."""

@@ -21,13 +21,15 @@ from node.command_support.exec_session import ExecSession
 from node.command_support.umask import current_umask
 from node.command_support.waiting import is_retryable
 from node.slurm.commands.agent_client import with_retries
-from node.slurm.commands.submission import SendRequest, dry_run, on_enough_nodes, submit, submit_line
+from node.slurm.commands.submission import SendRequest, dry_run, on_enough_nodes, print_warnings, submit, submit_line
 from node.slurm.host_files import expand_host_files
 from node.slurm.option_parser import OptionError, OptionTable, ParsedOptions, check_support
+from node.slurm.option_warnings import ignored_options
 from node.slurm.request import Submission, job_body
 from node.slurm.sbatch_options import from_environment
-from node.slurm.steps import PROGRAM, SlurmAllocation
+from node.slurm.steps import PROGRAM, SlurmAllocation, describe_options
 from node.slurm.submission_messages import SubmissionRejected
+from node.slurm.ulimits import current_limits
 
 HOLD = f"#!/bin/sh\nexec {PROGRAM} --hold\n"
 SLEEP_SCRIPT = "#!/bin/sh\nexec sleep infinity\n"
@@ -65,10 +67,12 @@ def allocation_request(
     program: str, parsed: ParsedOptions, table: OptionTable, name: str, text: str = HOLD
 ) -> AllocationRequest:
     """Build the request for nodes from the options. Raises OptionError for an unsupported option."""
-    for warning in check_support(parsed, table):
-        if "verbose" in parsed:
-            print(f"{program}: {warning}", file=sys.stderr)
-    options = {**from_environment(program.upper(), table, os.environ), **parsed.values, "output": "/dev/null"}
+    options = {**from_environment(program.upper(), table, os.environ), **parsed.values}
+    check_support(parsed, table)
+    print_warnings(program, ignored_options(options, table), options)
+    if "verbose" in parsed:
+        print("\n".join(f"{program}: {line}" for line in describe_options(parsed)), file=sys.stderr)
+    options["output"] = "/dev/null"
     for of_step in ("error", "input", "open-mode"):
         options.pop(of_step, None)
     submission = Submission(
@@ -78,6 +82,7 @@ def allocation_request(
         umask=current_umask(),
         environment=dict(os.environ),
         line=submit_line(),
+        limits=current_limits(),
     )
     return AllocationRequest(program, expand_host_files(options), submission)
 

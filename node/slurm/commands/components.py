@@ -1,6 +1,6 @@
 """Run srun on the components of a heterogeneous job, as in `srun A : B` or `srun --het-group=0-1 A`.
 
-Each component runs its own step.
+Each component runs its own step, and the steps share one rank space.
 """
 
 from __future__ import annotations
@@ -8,14 +8,14 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from node.base.notation.job_components import VARIABLE, component_variables
 from node.base.notation.task_ranges import parse_ranges
 from node.slurm.commands.step import FORWARDED_SIGNALS
 from node.slurm.option_parser import OptionError, ParsedOptions
 from node.slurm.sbatch_options import SRUN
-from node.slurm.steps import PROGRAM, kills_on_bad_exit
+from node.slurm.steps import PROGRAM, RANKS_VARIABLE, SlurmAllocation, kills_on_bad_exit, step_request
 
 GROUP = ("--het-group", "--pack-group")
 
@@ -30,14 +30,22 @@ def run_on_components(arguments: Sequence[str], parsed: ParsedOptions) -> int | 
         return None
     runs = list(_runs(arguments))
     if len(runs) > 1:
-        return _run_concurrently(
-            [[PROGRAM, f"{GROUP[0]}={index}", *words] for index, words in runs], kills_on_bad_exit(parsed)
-        )
-    try:
-        os.environ.update(component_variables(os.environ, runs[0][0]))
-    except KeyError:
-        raise OptionError(f"error: Attempt to run a job step with het group value of {runs[0][0]}") from None
+        counts = [step_request(SRUN.parse(words), SlurmAllocation.read(_variables(at))).tasks for at, words in runs]
+        commands = [
+            ([PROGRAM, f"{GROUP[0]}={index}", *words], {RANKS_VARIABLE: f"{sum(counts[:position])},{sum(counts)}"})
+            for position, (index, words) in enumerate(runs)
+        ]
+        return _run_concurrently(commands, kills_on_bad_exit(parsed))
+    os.environ.update(_variables(runs[0][0]))
     return None
+
+
+def _variables(component: int) -> dict[str, str]:
+    """Return the environment for a step on one component. Raises OptionError if the component does not exist."""
+    try:
+        return {**os.environ, **component_variables(os.environ, component)}
+    except KeyError:
+        raise OptionError(f"error: Attempt to run a job step with het group value of {component}") from None
 
 
 def _runs(arguments: Sequence[str]) -> Iterator[tuple[int, list[str]]]:
@@ -62,11 +70,16 @@ def _without_group(words: Sequence[str]) -> Iterator[str]:
         is_value = word in GROUP
 
 
-def _run_concurrently(commands: Sequence[Sequence[str]], kill_on_failure: bool) -> int:
-    """Run the commands concurrently. They receive terminal signals directly, and only the first one reads stdin."""
+def _run_concurrently(commands: Sequence[tuple[Sequence[str], Mapping[str, str]]], kill_on_failure: bool) -> int:
+    """Run the commands concurrently, each with its additional variables.
+
+    They receive terminal signals directly, and only the first one reads stdin.
+    """
     running: dict[int, subprocess.Popen[bytes]] = {}
-    for command in commands:
-        process = subprocess.Popen(command, stdin=subprocess.DEVNULL if running else None)
+    for command, variables in commands:
+        process = subprocess.Popen(
+            command, stdin=subprocess.DEVNULL if running else None, env={**os.environ, **variables}
+        )
         running[process.pid] = process
 
     def forward_signal(number: int, _frame: object) -> None:

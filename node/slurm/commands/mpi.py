@@ -12,7 +12,7 @@ import shutil
 from collections.abc import Mapping, Sequence
 
 from node.slurm.option_parser import OptionError, ParsedOptions
-from node.slurm.steps import PROGRAM, StepRequest
+from node.slurm.steps import PROGRAM, StepRequest, binding_directives
 
 OPENMPI = ("mpirun", "--bind-to", "none", "-n")
 HYDRA = ("mpiexec.hydra", "-genvnone", "-n")
@@ -68,6 +68,8 @@ def wrap_in_launcher(
     }
     rank_spec = [
         f"n{request.tasks}",
+        f"L{max(request.tasks_per_node)}",
+        *binding_directives(parsed, request),
         "m" + ",".join(map(str, node_indices)),
         *(f"V{name}={variables[name]}" for name in variables),
     ]

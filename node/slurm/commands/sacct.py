@@ -102,7 +102,7 @@ def _select_records(parsed: ParsedOptions) -> Iterable[AccountingRecord]:
     given = filters(parsed)
     if "user uid" not in given and not wanted and "allusers" not in parsed and os.geteuid():
         given["user uid"] = [current_user()]
-    for record in records(jobs, steps_of):
+    for record in records(jobs, steps_of, duplicates="duplicates" in parsed):
         if "allocations" in parsed and record.step:
             continue
         if (

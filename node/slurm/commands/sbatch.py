@@ -13,14 +13,23 @@ from node.base.host.login_environment import login_environment
 from node.command_support.task_pages import with_all_tasks
 from node.command_support.umask import current_umask
 from node.slurm.commands.agent_client import AgentClient
-from node.slurm.commands.submission import dry_run, on_enough_nodes, submit, submit_line
+from node.slurm.commands.submission import (
+    dry_run,
+    on_enough_nodes,
+    print_warnings,
+    submit,
+    submit_line,
+    supported_by_nodes,
+)
 from node.slurm.directives import SCRIPT_BYTES_MAX, check_script, script_components
 from node.slurm.host_files import expand_host_files
 from node.slurm.job_id_ports import port_warning
 from node.slurm.option_parser import HelpRequested, OptionError, ParsedOptions, check_support
+from node.slurm.option_warnings import ignored_options
 from node.slurm.request import Submission, job_body, submission_warnings
 from node.slurm.sbatch_options import SBATCH, from_environment
 from node.slurm.submission_messages import BATCH_FAILED
+from node.slurm.ulimits import current_limits
 
 BAD_OPTION = 255
 
@@ -38,7 +47,8 @@ def main(arguments: Sequence[str]) -> int:
         print(f"sbatch: {error}", file=sys.stderr)
         print('Try "sbatch --help" for more information', file=sys.stderr)
         return BAD_OPTION
-    ignored_warnings = [line for each in (*given, *lines) for line in check_support(each, SBATCH)]
+    for each in (*given, *lines):
+        check_support(each, SBATCH)
     environment_options = from_environment("SBATCH", SBATCH, os.environ)
     options, *others = (
         expand_host_files(
@@ -46,8 +56,11 @@ def main(arguments: Sequence[str]) -> int:
         )
         for of_script, typed in zip_longest(lines, given)
     )
+    print_warnings("sbatch", [line for each in (options, *others) for line in ignored_options(each, SBATCH)], options)
     if "verbose" in options:
-        print("\n".join(f"sbatch: {each}" for each in ignored_warnings), file=sys.stderr)
+        from node.slurm.steps import describe_options
+
+        print("\n".join(f"sbatch: {line}" for line in describe_options(parsed)), file=sys.stderr)
     submission = _submission(text, parsed.words, options)
     for warning in submission_warnings(options, submission.directory):
         print(f"sbatch: {warning}", file=sys.stderr)
@@ -55,6 +68,7 @@ def main(arguments: Sequence[str]) -> int:
     if not has_own_ports and (warning := port_warning(text)):
         print(f"sbatch: {warning}", file=sys.stderr)
     if others:
+        options = supported_by_nodes(AgentClient().request, options)
         return _submit(job_body(options, submission, others), options)
     return on_enough_nodes(AgentClient().request, options, lambda chosen: _submit(job_body(chosen, submission), chosen))
 
@@ -102,6 +116,7 @@ def _submission(text: str, words: Sequence[str], options: Mapping[str, str]) -> 
         environment=dict(os.environ),
         login=login_environment,
         line=submit_line(),
+        limits=current_limits(),
     )
 
 

@@ -12,6 +12,7 @@ from node.base.notation.host_lists import expand_hosts
 from node.base.notation.task_ranges import format_ranges, parse_job
 from node.base.terminal.streams import print_file
 from node.slurm import job_changes
+from node.slurm.commands import scontrol_reservations
 from node.slurm.commands.agent_client import AgentClient, target
 from node.slurm.commands.scontrol_show import show
 from node.slurm.job_selection import matches_selector, resolve_element_ids
@@ -33,7 +34,8 @@ MORE_HELP = (
     "\n\nValid <COMMAND> values are:\n  show <ENTITY> [<ID>]                    job, step, node, partition, "
     "reservation, license, config, hostnames, hostlist\n  hold, release, requeue, requeuehold, suspend, resume "
     "<JOB_LIST>\n  update <SPECIFICATIONS>                 JobId=, NodeName= or PartitionName=, followed by the new "
-    "values\n  wait_job <JOB>\n  write batch_script <JOB> [<FILE>]\n  ping, reconfigure, version\n"
+    "values\n  create reservation <SPECIFICATIONS>\n  delete ReservationName=<NAME>\n"
+    "  wait_job <JOB>\n  write batch_script <JOB> [<FILE>]\n  ping, reconfigure, version\n"
 )
 
 
@@ -55,6 +57,8 @@ def main(arguments: Sequence[str]) -> int:
         "resume": lambda words: _each_job(words, "thaw"),
         "wait_job": _wait,
         "update": _update,
+        "create": scontrol_reservations.create,
+        "delete": scontrol_reservations.delete,
         "ping": lambda _: _ping("json" in parsed),
         "write": _write,
         "reconfigure": lambda _: 0,  # settings take effect immediately
@@ -88,6 +92,8 @@ def _each_job(words: Sequence[str], action: str) -> int:
         try:
             if action in ("freeze", "thaw"):
                 _set_frozen(AgentClient(), job, ranges, action)
+            elif action == "requeue":
+                _requeue(AgentClient(), word, job, ranges)
             else:
                 AgentClient().request("POST", f"/v1/jobs/{job}{tasks}/{action}")
         except ApiProblem as problem:
@@ -98,6 +104,21 @@ def _each_job(words: Sequence[str], action: str) -> int:
             )
             code = 1
     return code
+
+
+def _requeue(agent: AgentClient, word: str, job: int, ranges: Ranges) -> None:
+    """Requeue running tasks. Results are final, so a finished job is submitted again under a new ID instead."""
+    try:
+        agent.request("POST", f"/v1/jobs/{job}{f'.{format_ranges(ranges)}' if ranges else ''}/requeue")
+    except ApiProblem as problem:
+        jobs = agent.jobs(ids=job, tasks="all") if problem.status == 409 else []
+        ((job, ranges),) = resolve_element_ids(jobs, [(job, ranges)])
+        selected = [line for each in jobs for line in lines(each) if matches_selector(line, job, ranges)]
+        if not selected or any(line.state in ("PENDING", "RUNNING", "SUSPENDED") for line in selected):
+            raise
+        created = agent.request("POST", f"/v1/jobs/{job}/rerun", {"tasks": format_ranges(ranges)})["jobs"]
+        ids = ", ".join(map(str, created.values()))
+        print(f"scontrol: Job {word} has finished, so it was submitted again as job {ids}", file=sys.stderr)
 
 
 def _set_frozen(agent: AgentClient, job: int, ranges: Ranges, action: str) -> None:

@@ -14,6 +14,7 @@ from fofoca.transport.agents import Agents, parse_address
 from node.base.notation.task_ranges import parse_job
 from node.slurm.commands.components import run_on_components
 from node.slurm.commands.step import print_messages, run_step
+from node.slurm.commands.submission import print_warnings
 from node.slurm.host_files import expand_host_files
 from node.slurm.option_parser import OptionError, ParsedOptions
 from node.slurm.programs import command as programs
@@ -45,9 +46,9 @@ def main(arguments: Sequence[str]) -> int:
         )
     if not job:
         return _in_new_job(parsed)
-    warnings = ignored_option_warnings(parsed, SRUN)
+    print_warnings("srun", ignored_option_warnings(parsed, SRUN), parsed.values)
     if "verbose" in parsed:
-        print_messages([*warnings, *describe_options(parsed)])
+        print_messages(describe_options(parsed))
     agents, is_current_job = _agents(), "jobid" not in parsed or parsed.get("jobid") == os.environ.get("SLURM_JOB_ID")
     if is_current_job and "SLURM_JOB_NODELIST" in os.environ:
         allocation = SlurmAllocation.read(os.environ)
@@ -145,8 +146,6 @@ def _in_new_job(parsed: ParsedOptions) -> int:
     agents = _agents()
     if "test-only" in parsed:
         return print_expected_start(agents, nodes)
-    if "verbose" in parsed:
-        print_messages(describe_options(parsed))
     placeholder = NewAllocation(agents, nodes, quiet="quiet" in parsed, within_s=immediate_timeout_s(parsed))
     code = 1
     try:

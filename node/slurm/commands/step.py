@@ -20,7 +20,7 @@ from types import FrameType
 from typing import Protocol
 
 from fofoca.transport.agents import Agents
-from node.base.errors import ClientError, NodeError
+from node.base.errors import ApiProblem, ClientError, NodeError
 from node.command_support.exec_session import ExecSession
 from node.command_support.umask import current_umask
 from node.slurm.commands.mpi import detect_mpi, launcher, wrap_in_launcher
@@ -37,6 +37,7 @@ from node.slurm.steps import (
     step_request,
     step_variables,
 )
+from node.slurm.ulimits import current_limits, encode_limits
 
 STEPS_FILE = "/run/job/steps"
 """This file exists only inside a job (node/containers/runtime/srun.c)."""
@@ -51,6 +52,7 @@ PRESERVED_VARIABLES = frozenset({"SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NNODES"}
 """The variables that `--preserve-env` leaves unchanged."""
 NO_LAUNCHER_TYPES = ("none", "openmpi", "")
 """The `--mpi` types that need no launcher."""
+STARTING_POLL_S = 0.5
 ABORT_S = 1.0
 """Pressing Ctrl-C twice within this time aborts the step."""
 FORWARDED_SIGNALS = {
@@ -73,11 +75,25 @@ class JobContainers:
         """The index of the current node if this process runs inside the job, or else None."""
 
     def session(self, node_index: int, words: Sequence[str], **more: object) -> ExecSession:
-        """Run a command on the job's node with index `node_index`."""
+        """Run a command on the job's node with index `node_index`.
+
+        The script starts as soon as its own node is ready, so this method waits for a node that is still starting.
+        """
         task = self._first + node_index * self._per_node
-        return ExecSession(
-            self._agents, self._job, {"argv": list(words), "task": task, "idle_s": SESSION_IDLE_S, **more}
-        )
+        request = {"argv": list(words), "task": task, "idle_s": SESSION_IDLE_S, **more}
+        while True:
+            try:
+                return ExecSession(self._agents, self._job, request)
+            except ApiProblem as problem:
+                if problem.status != 404 or not node_index or self.local_index is None:
+                    raise
+                if self._state_of(task) != "pending":
+                    return ExecSession(self._agents, self._job, request)
+            time.sleep(STARTING_POLL_S)
+
+    def _state_of(self, task: int) -> str:
+        tasks = self._agents.get(f"/v1/jobs/{self._job}", first=task).json()["tasks"]
+        return str(tasks[0]["state"]) if tasks else ""
 
 
 class StepPart(Protocol):
@@ -216,6 +232,13 @@ def run_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions,
         launcher(kind)
         if containers.local_index is not None and "chdir" not in parsed and not shutil.which(parsed.words[0]):
             kind = ""  # let each task report it (a launcher stops at the first)
+    if kind and request.all_tasks:
+        if not request.first_rank:
+            print_messages(["each component of this step gets an MPI_COMM_WORLD of its own"])
+        request = request._replace(first_rank=0, all_tasks=0)
+    # A step in a job gets all of its script's limits, as a local child process would.
+    propagate = parsed.values.get("propagate", None if containers.local_index is None else "ALL")
+    limits = encode_limits(current_limits(), propagate)
     overlaps = "overlap" in parsed or "oversubscribe" in parsed or "SLURM_STEP_ID" in os.environ
     gpus = step_gpus(parsed.values, allocation.variables, request.node_count, request.tasks)
     claim = StepClaim(containers, request, name, overlaps=overlaps, whole="whole" in parsed, gpus=gpus.wanted or 0)
@@ -248,6 +271,7 @@ def run_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions,
             environment=environment,
             directory=os.getcwd(),
             umask=current_umask(),
+            limits=limits,
         )
         _feed(parts, [launch_spec_for(node_index) for node_index in range(len(parts))])
         code = _wait_for_parts(

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from node.base.errors import ApiProblem
+from node.slurm.option_warnings import NEED_NODE_SUPPORT, node_warnings
 from node.slurm.sizes import describe_node_need, nodes_for
 from node.slurm.submission_messages import (
     NEVER_MET,
@@ -31,6 +32,21 @@ def submit_line() -> str:
     return " ".join((os.path.basename(sys.argv[0]), *sys.argv[1:]))
 
 
+def print_warnings(program: str, warnings: Iterable[str], options: Mapping[str, str]) -> None:
+    """Print each warning about ignored options once, unless the options include --quiet."""
+    for warning in () if "quiet" in options else dict.fromkeys(warnings):
+        print(f"{program}: {warning}", file=sys.stderr)
+
+
+def supported_by_nodes(send_request: SendRequest, options: Mapping[str, str]) -> dict[str, str]:
+    """Warn about options that the nodes are not configured for. Return the options without a pointless --switches."""
+    if options.keys().isdisjoint(NEED_NODE_SUPPORT):
+        return dict(options)
+    warnings = dict(node_warnings(options, send_request("GET", "/v1/nodes", None)))
+    print_warnings(os.path.basename(sys.argv[0]), warnings.values(), options)
+    return {name: value for name, value in options.items() if name != "switches" or name not in warnings}
+
+
 def on_enough_nodes(
     send_request: SendRequest, options: Mapping[str, str], send: Callable[[Mapping[str, str]], int]
 ) -> int:
@@ -38,6 +54,7 @@ def on_enough_nodes(
 
     Raises SubmissionRejected.
     """
+    options = supported_by_nodes(send_request, options)
     try:
         return send(options)
     except SubmissionRejected:

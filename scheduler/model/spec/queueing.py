@@ -47,6 +47,12 @@ class Dependency(Part, frozen=True):
     job: int
     delay_s: float = 0.0
     """A delay that counts from the start of the other job. It is allowed only with `after`."""
+    task: int | None = None
+    """The index of the array element that the dependency refers to, or None for the whole job."""
+
+    @property
+    def target(self) -> tuple[int, int | None]:
+        return self.job, self.task
 
 
 class Queueing(Part, frozen=True):
@@ -133,6 +139,10 @@ def _check_dependency(dependency: Dependency) -> None:
     require(dependency.job > 0, "queueing.after.job", dependency.job, "Use a job ID.")
     valid = math.isfinite(dependency.delay_s) and 0 <= dependency.delay_s <= DELAY_MAX_S
     require(valid, "queueing.after.delay_s", dependency.delay_s, "Use a duration from 0 seconds to one year.")
+    if (task := dependency.task) is not None:
+        require(0 <= task < 1 << 32, "queueing.after.task", task, "Use the index of an array element.")
+        expected = "An aftercorr dependency must refer to a whole array."
+        require(dependency.kind is not After.CORRESPONDING, "queueing.after.task", task, expected)
     delayed = dependency.delay_s > 0
     require(
         not delayed or dependency.kind is After.AFTER,

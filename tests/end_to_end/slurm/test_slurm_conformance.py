@@ -4,6 +4,7 @@ tests/node/slurm/reference.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -51,9 +52,11 @@ DEPENDS_ON_OTHER_JOBS = {
 def comparable_lines(question: str, answer: str) -> list[str]:
     """Return the lines of a command's output.
 
-    Sorted output is sorted again, because its order depends on the length of this lab's job IDs.
+    Sorted output is sorted again, because its order depends on the length of this lab's job IDs. Warnings about
+    ignored options, which Slurm does not print, are left out.
     """
-    return sorted(answer.splitlines()) if "| sort" in question else answer.splitlines()
+    lines = [line for line in answer.splitlines() if not re.match(r"(sbatch|srun|salloc): --\S+ is ignored", line)]
+    return sorted(lines) if "| sort" in question else lines
 
 
 @pytest.fixture

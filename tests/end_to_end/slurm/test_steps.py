@@ -101,7 +101,7 @@ srun true : false || echo code $?
 """,
     )
     lines = [line for line in out.splitlines() if "error" not in line]
-    assert sorted(lines) == ["code 1", "other 1", "own 2", "own 2", "there"]
+    assert sorted(lines) == ["code 1", "other 3", "own 3", "own 3", "there"]
 
 
 def test_job_requeues_itself_on_time_limit_warning(ana: User) -> None:

@@ -71,8 +71,9 @@ def test_amounts_and_times_use_slurm_units() -> None:
 def test_features_follow_slurm_and_unsupported_forms_are_rejected_with_hint() -> None:
     assert body("-C", "sky|lake")["constraints"] == ["sky|lake"]
     assert body("-C", "[sky|lake]")["constraints"] == ["(sky|lake)"]  # one node always matches itself
-    with pytest.raises(InvalidValue, match=r"constraint: '\[sky\|lake\]' is not valid\. .* allow a mix with a\|b"):
-        body("-N", "2", "-C", "[sky|lake]")
+    assert body("-N", "2", "-C", "[sky|lake]")["gang"] == {"nodes": 2, "within": "sky|lake"}
+    with pytest.raises(InvalidValue, match="only one list of single features"):
+        body("-N", "2", "-C", "[sky|lake]&[a|b]")
     with pytest.raises(InvalidValue, match="A job has only one kind of node"):
         body("-N", "2", "-C", "sky*2")
 
@@ -172,18 +173,20 @@ def test_variables_of_enclosing_job_are_not_exported() -> None:
     assert environment("NONE", submitter_env) == environment("NIL", submitter_env) == {}
 
 
-def test_dependency_on_array_elements_waits_for_whole_array() -> None:
+def test_dependency_can_name_array_elements() -> None:
     element = str(element_number(1001, 4))
-    assert body(f"-d afterany:{element}:1001_8")["queueing"]["after"] == [{"kind": "afterany", "job": 1001}]
-    with pytest.raises(InvalidValue, match="whole job"):
-        body("--dependency=afterok:1001_4")
+    assert body(f"-d afterany:{element}:1001_8")["queueing"]["after"] == [
+        {"kind": "afterany", "job": 1001, "task": task} for task in (4, 8)
+    ]
+    with pytest.raises(InvalidValue, match="whole array"):
+        body("--dependency=aftercorr:1001_4")
 
 
 def test_options_that_affect_result_are_rejected_and_others_ignored() -> None:
     with pytest.raises(OptionError, match="--uid is not supported: jobs run as the submitting user"):
         check_support(SBATCH.parse(["--uid=0"]), SBATCH)
-    (warning,) = check_support(script_components("#!/bin/sh\n#SBATCH --hint=nomultithread -n 2\n")[0], SBATCH)
-    assert warning.startswith("--hint is ignored")
+    (warning,) = check_support(script_components("#!/bin/sh\n#SBATCH --mem-bind=local -n 2\n")[0], SBATCH)
+    assert warning.startswith("--mem-bind is ignored")
 
 
 @pytest.mark.parametrize("words", ["-n x", "--mem=lots", "--time=soon", "--nice=a", "-x n[3-1]"])

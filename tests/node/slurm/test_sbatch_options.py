@@ -23,10 +23,12 @@ from node.slurm.option_parser import (
     ValueMode,
     check_support,
 )
+from node.slurm.option_warnings import ignored_options, node_warnings
 from node.slurm.request import Submission, job_body
 from node.slurm.sbatch_options import SALLOC, SBATCH, SRUN
 from node.slurm.step_gpus import StepGpus, step_gpus, with_visible_gpus
 from node.slurm.steps import STEP_OPTIONS, SlurmAllocation, encode_launch_spec, ignored_option_warnings, step_request
+from node.slurm.ulimits import encode_limits
 
 TABLES = {"sbatch": SBATCH, "srun": SRUN, "salloc": SALLOC}
 IN_JOBS = {
@@ -40,7 +42,8 @@ IN_JOBS = {
     "nodefile": "FILE", "nodelist": "n1", "nodes": "3", "ntasks": "3", "ntasks-per-gpu": "--gpus=1 3",
     "ntasks-per-node": "3", "open-mode": "append", "output": "o", "overcommit": "--ntasks=4", "partition": "long",
     "priority": "5", "qos": "short", "requeue": "--no-requeue", "reservation": "r", "signal": "USR1@60", "time": "5",
-    "tmp": "2G", "tres-per-task": "cpu=2",
+    "tmp": "2G", "tres-per-task": "cpu=2", "distribution": "cyclic", "gpu-bind": "single:1", "hint": "nomultithread",
+    "threads-per-core": "1", "switches": "--nodes=2 1", "propagate": "STACK",
 }  # fmt: skip
 """For each option, a value that changes the job. Any words before the value are also passed in the baseline."""
 IN_STEPS = {
@@ -48,7 +51,8 @@ IN_STEPS = {
     "gpu-bind": "--gpus=6 single:1", "gpus": "1", "gpus-per-node": "1", "gpus-per-socket": "1", "gpus-per-task": "1",
     "gres": "gpu:1", "input": "i", "kill-on-bad-exit": "", "label": "", "nodelist": "n2", "nodes": "1", "ntasks": "2",
     "ntasks-per-node": "4", "open-mode": "append", "output": "o", "quiet": "", "relative": "1", "time": "5",
-    "tres-per-task": "gres/gpu:1", "wait": "5",
+    "tres-per-task": "gres/gpu:1", "wait": "5", "cpu-bind": "cores", "exact": "", "exclusive": "",
+    "hint": "nomultithread", "threads-per-core": "1",
 }  # fmt: skip
 OF_PROGRAMS: dict[str, tuple[ModuleType, ...]] = {
     "sbatch": (sbatch,), "srun": (srun, step, allocation, components), "salloc": (salloc, allocation),
@@ -68,6 +72,7 @@ def words(option: Option, example: str) -> tuple[list[str], list[str]]:
 
 def body(table: OptionTable, arguments: Sequence[str]) -> dict[str, Any]:
     submission = Submission(text="#!/bin/sh\n", name="job.sh", directory="/home/ana", environment={"HOME": "/home/ana"})
+    submission = submission._replace(limits={"STACK": 8 << 20})
     return job_body(expand_host_files(table.parse(arguments).values), submission)
 
 
@@ -107,7 +112,7 @@ def test_ignored_option_is_reported_and_result_changing_option_is_rejected() -> 
     for command, table in TABLES.items():
         for option in table.options.values():
             value = {ValueMode.REQUIRED: "=1", ValueMode.OPTIONAL: "", ValueMode.NONE: ""}[option.value]
-            if option.meaning is OptionSupport.USED or option.same_as:
+            if option.meaning in (OptionSupport.USED, OptionSupport.INHERENT) or option.same_as:
                 continue
             parsed = table.parse([f"--{option.name}{value}"])
             if option.meaning is OptionSupport.REFUSED:
@@ -117,12 +122,56 @@ def test_ignored_option_is_reported_and_result_changing_option_is_rejected() -> 
                 assert check_support(parsed, table) == [f"--{option.name} is ignored: {option.why}"], command
 
 
+@pytest.mark.parametrize("command", TABLES)
+def test_every_ignored_option_prints_a_warning_without_verbose(
+    command: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    table = TABLES[command]
+    for option in table.options.values():
+        if option.meaning is OptionSupport.IGNORED:
+            parsed = table.parse([f"--{option.name}{'=1' * (option.value is ValueMode.REQUIRED)}"])
+            allocation.allocation_request(command, parsed, table, "job")
+            assert capsys.readouterr().err == f"{command}: --{option.name} is ignored: {option.why}\n"
+
+
+@pytest.mark.parametrize(
+    "option",
+    [
+        "--network=instances=2", "--hint=memory_bound", "--distribution=plane=2", "--distribution=block:cyclic",
+        "--partition=a,b", "--exclusive=user", "--switches=1@10", "--mail-type=TIME_LIMIT_80",
+    ],
+)  # fmt: skip
+def test_value_without_effect_is_reported(option: str) -> None:
+    (warning,) = ignored_options(SBATCH.parse([option]).values, SBATCH)
+    assert warning.startswith(f"{option} is ignored")
+
+
+def test_options_that_the_nodes_are_not_configured_for_are_reported() -> None:
+    options = {"hint": "nomultithread", "switches": "1"}
+    assert list(dict(node_warnings(options, [{"labels": {"node": "n1"}}]))) == ["hint", "switches"]
+    assert not list(node_warnings(options, [{"labels": {"switch": "s1", "cpu-binding": "dedicated"}}]))
+
+
+def test_job_inherits_changed_ulimits_and_those_named_by_propagate() -> None:
+    limits = {"STACK": -1, "NOFILE": 1024, "NPROC": 100}
+    assert encode_limits(limits, None) == "3:-1"
+    assert encode_limits(limits, "nproc,NOFILE") == "7:1024,6:100"
+    assert encode_limits(limits, "NONE") == ""
+    with pytest.raises(InvalidValue, match="propagate"):
+        encode_limits(limits, "HEAP")
+
+
+def test_empty_array_and_output_none_follow_slurm() -> None:
+    assert "array" not in body(SBATCH, ["--array="])
+    assert body(SBATCH, ["-o", "NONE"])["script"]["stdout"] == "/dev/null"
+
+
 def test_step_reports_options_that_apply_only_to_new_job() -> None:
     used_names = {each.name for each in used(SRUN)}
     assert set(IN_STEPS) <= STEP_OPTIONS <= used_names
-    parsed = SRUN.parse(["--begin=now", "--hint=nomultithread", "-n2", "--partition=x", "true"])
+    parsed = SRUN.parse(["--begin=now", "--mem-bind=local", "-n2", "--partition=x", "true"])
     assert [line.split(":")[0] for line in ignored_option_warnings(parsed, SRUN)] == [
-        "--hint is ignored", "--begin is ignored", "--partition is ignored",
+        "--mem-bind is ignored", "--begin is ignored", "--partition is ignored",
     ]  # fmt: skip
     with pytest.raises(OptionError, match="--image is not supported"):
         ignored_option_warnings(SRUN.parse(["--image=busybox", "true"]), SRUN)

@@ -327,3 +327,53 @@ def test_step_runs_once_per_node_when_job_sets_no_task_count() -> None:
     plain = SlurmAllocation.read({"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "n[1-3]"})
     requests = [step_request(SRUN.parse([*words.split(), "true"]), plain) for words in ("", "-N1", "-N2", "-n5")]
     assert [(each.tasks, each.node_count) for each in requests] == [(3, 3), (1, 1), (2, 2), (5, 3)]
+
+
+# --- Binding tasks to cores
+
+CPUS = sorted(os.sched_getaffinity(0))
+PRINT_CPUS = ("sh", "-c", "grep Cpus_allowed_list /proc/self/status | cut -f2")
+needs_two_cpus = pytest.mark.skipif(len(CPUS) < 2, reason="needs two CPUs")
+
+
+@pytest.fixture
+def dedicated(job: Job) -> Job:
+    job.environment["FOFOCA_DEDICATED_CORES"] = "1"
+    return job
+
+
+@needs_two_cpus
+def test_step_with_exact_cpus_is_bound_and_other_step_is_not(dedicated: Job) -> None:
+    assert dedicated("-c1", "nproc")[1] == ["1"]
+    assert dedicated("nproc")[1] == dedicated("-c1", "--cpu-bind=none", "nproc")[1] == [str(len(CPUS))]
+    assert len(set(dedicated("-n2", "--cpu-bind=threads", *PRINT_CPUS)[1])) == 2
+
+
+@needs_two_cpus
+def test_concurrent_steps_get_different_cpus(dedicated: Job) -> None:
+    running = [dedicated.start("-c1", "sh", "-c", f"{PRINT_CPUS[2]}; cat") for _ in range(2)]
+    assert len({each.stdout.readline() for each in running}) == 2
+    for each in running:
+        each.communicate(timeout=30)
+
+
+@needs_two_cpus
+def test_listed_cpus_are_assigned_in_rank_order(dedicated: Job) -> None:
+    first, second = CPUS[:2]
+    for option in (f"verbose,map_cpu:{second},{first}", f"mask_cpu:{1 << second:#x}*1,{1 << first:#x},v"):
+        _, out, err = dedicated("-n3", "-l", f"--cpu-bind={option}", *PRINT_CPUS)
+        assert out == [f"0: {second}", f"1: {first}", f"2: {second}"]
+        assert err.count("cpu-bind=") == 3
+
+
+@pytest.mark.parametrize("option", ["tiles", "map_cpu:", "map_cpu:99999", "mask_cpu:0", "map_cpu:x"])
+def test_invalid_binding_fails(dedicated: Job, option: str) -> None:
+    code, out, err = dedicated(f"--cpu-bind={option}", "echo", "ran")
+    assert (code, out) == (1, [])
+    assert "srun: error: " in err
+
+
+def test_options_without_effect_are_reported(job: Job) -> None:
+    assert "--cpu-bind is ignored: the job has no dedicated cores on n1" in job("--cpu-bind=cores", "true")[2]
+    assert job("--mem=1G", "-p", "long", "true")[2].count(" is ignored: ") == 2
+    assert job("--cpu-bind=none", "-u", "true")[2] == job("-Q", "--mem=1G", "true")[2] == ""

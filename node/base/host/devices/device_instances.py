@@ -176,6 +176,10 @@ class DevicePool:
     def holders(self) -> tuple[str, ...]:
         return tuple(self._owned)
 
+    def sources_of(self, holder: str, name: str) -> Sequence[str]:
+        """Return the paths or CDI names of a container's devices of one resource."""
+        return self._owned.get(holder, {}).get(name, ())
+
     def index_of(self, name: str, instance: DeviceInstance) -> int:
         return next(index_of for index_of, each in enumerate(self.instances[name]) if each.source == instance.source)
 

@@ -6,6 +6,7 @@ Each task is reported exactly once: as finished, long-running, never started, or
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 
 import msgspec
 
@@ -17,6 +18,7 @@ from node.containers.allocations.resources.host_grants import HostGrants
 from node.containers.allocations.task_logs.last_lines import last_lines
 from node.containers.allocations.task_logs.output import OutputStore
 from node.containers.runtime.directory import ContainerDirectory
+from node.containers.runtime.limits import AdditionalLimits
 from node.containers.runtime.range_directory import JournalEntry, JournalStep, RangeDirectory
 from node.containers.runtime.spec import ContainerSpec
 from node.containers.runtime.start_failure import start_error_for
@@ -37,6 +39,8 @@ class RangeJournal:
         self.work, self.indices = work, work.indices()
         self.directory: RangeDirectory = workers.directory(str(work.id))
         self.long_running: dict[int, ContainerSpec] = {}
+        self.worker_limits: dict[int, AdditionalLimits] = {}
+        """The limits of each worker's container, which differ in their dedicated cores."""
         self._workers, self._output, self._host = workers, output, host
         self._unstarted = set(range(len(self.indices)))
         self._running: dict[int, int] = {}
@@ -125,6 +129,7 @@ class RangeJournal:
         """
         directory = ContainerDirectory(self._workers.containers / self.name(entry.place))
         spec = full_spec(common, self.work.allocation(self.indices[entry.place]), self._host, entry.details)
+        spec = replace(spec, limits=self.worker_limits.get(entry.worker, spec.limits))
         self.long_running[entry.place] = spec
         try:
             if directory.exists() and directory.spec() is None:

@@ -17,6 +17,7 @@ from math import inf
 import trio
 
 from node.base import logs
+from node.base.errors import NodeError
 from node.containers.allocations.faults import EXPECTED_ERRORS
 from node.containers.allocations.ranges.range_journal import RangeJournal
 from node.containers.allocations.ranges.range_tasks import common_spec, range_of, task_fields
@@ -172,7 +173,9 @@ class RangeRunner:
         finally:
             run.journal.directory.close()
         for worker in run.active:
-            self._workers.leave(run.name(worker), clean=False)
+            self._leave(run.name(worker), clean=False)
+        for worker in run.journal.worker_limits:  # includes the workers whose setup was interrupted
+            self._services.limiter.release_worker(run.name(worker))
         if run.slots:
             _stop_range(run.journal.directory)
             run.journal.close(certain=certain)
@@ -180,6 +183,8 @@ class RangeRunner:
 
     async def _build_common_spec(self, run: _Run) -> ContainerSpec:
         work, runtime, images = run.journal.work, self._services.runtime, self._services.images
+        if self._services.hooks is not None and self._services.hooks.apply_to(work.spec):
+            raise NodeError("this node runs a prolog or an epilog for each task")
         if work.spec.image_digest and "rootfs" in runtime.features:
             run.images = await images.acquire(split_stack(work.spec.image_digest), str(work.id))
         first = work.allocation(run.journal.indices[0])
@@ -216,9 +221,11 @@ class RangeRunner:
         """Start these workers once they have an environment, unless the range is finished by then."""
         name = run.name(workers.start)
         try:
-            directives = await self._workers.enter(replace(common, name=name))
+            spec = self._services.limiter.dedicate(replace(common, name=name), run.journal.work.spec)
+            run.journal.worker_limits[workers.start] = spec.limits
+            directives = await self._workers.enter(spec)
             if run.is_expired:
-                self._workers.leave(name, clean=True)
+                self._leave(name, clean=True)
                 return
             run.until_s = min(run.until_s, trio.current_time() + RANGE_S)
             until_ms = int((time.clock_gettime(time.CLOCK_BOOTTIME) + run.until_s - trio.current_time()) * 1000)
@@ -226,7 +233,7 @@ class RangeRunner:
             directives += [("containers", self._workers.containers)]
             spawned = run.journal.directory.start(self._workers.program, workers, directives)
         except EXPECTED_ERRORS as error:
-            self._workers.leave(name, clean=True)
+            self._leave(name, clean=True)
             run.cause = str(getattr(error, "reason", error))
             run.expire()
             run.changed.set()
@@ -249,7 +256,7 @@ class RangeRunner:
         for worker in run.active.intersection(exited):
             run.active.remove(worker)
             journal.worker_exited(worker)
-            self._workers.leave(run.name(worker), clean=False)
+            self._leave(run.name(worker), clean=False)
         needed = len(run.active) + (0 if run.is_expired else len(run.waiting))
         if not needed:
             run.expire()
@@ -263,11 +270,12 @@ class RangeRunner:
         for entry in entries:
             name = run.name(entry.worker)
             if entry.step is JournalStep.LEFT:
-                self._workers.leave(name, clean=True)
+                self._leave(name, clean=True)
                 run.expire()
             elif entry.step is JournalStep.LASTS:
                 spec = run.journal.long_running.pop(entry.place)
                 self._workers.hand_over(name, spec.name)
+                self._services.limiter.release_worker(name, spec.name)
                 self._on_long_running(spec)
                 long_running += 1
             else:
@@ -276,6 +284,10 @@ class RangeRunner:
                 continue
             run.active.remove(entry.worker)
         return long_running
+
+    def _leave(self, worker: str, *, clean: bool) -> None:
+        self._workers.leave(worker, clean=clean)
+        self._services.limiter.release_worker(worker)
 
     def _report(self, run: _Run, slots: int) -> None:
         progress, previous_slots, run.slots = run.journal.take_progress(slots, run.cause), run.slots, slots

@@ -41,11 +41,9 @@ class DeviceGrants:
 
     async def add(self, spec: ContainerSpec, request: Resources, *, all_gpus: bool = False) -> ContainerSpec:
         """Assign exclusive devices to a container, and return the spec with them added. Raises HostError on failure."""
-        requested = dict(request.extra) | ({GPU: len(self._pool.instances.get(GPU, ()))} if all_gpus else {})
-        if not any(requested.get(name) for name in self._pool.instances):
+        assigned = await self.assign(spec.name, request, all_gpus=all_gpus)
+        if not assigned:
             return spec
-        async with self._lock:
-            assigned = await trio.to_thread.run_sync(self._pool.acquire, spec.name, requested)
         edits = sum((each.edits for instances in assigned.values() for each in instances), Edits())
         env = {
             **dict(spec.env),
@@ -64,6 +62,19 @@ class DeviceGrants:
         devices = (each for each in edits.devices if each.path not in named)
         limits = replace(spec.limits, devices=(*spec.limits.devices, *devices))
         return replace(spec, limits=limits, env=tuple(env.items()), host_files=files)
+
+    async def assign(self, container: str, request: Resources, *, all_gpus: bool) -> Instances:
+        """Assign devices to a container, or return those that it already has. Raises HostError on failure."""
+        requested = dict(request.extra) | ({GPU: len(self._pool.instances.get(GPU, ()))} if all_gpus else {})
+        if not any(requested.get(name) for name in self._pool.instances):
+            return {}
+        async with self._lock:
+            return await trio.to_thread.run_sync(self._pool.acquire, container, requested)
+
+    def gpu_numbers(self, container: str) -> str:
+        """Return the host's numbers of a container's GPUs, such as "0,3"."""
+        sources = self._pool.sources_of(container, GPU)
+        return ",".join(str(at) for at, each in enumerate(self._pool.instances.get(GPU, ())) if each.source in sources)
 
     def _device_variables(self, assigned: Mapping[str, Sequence[DeviceInstance]], is_slurm_job: bool) -> dict[str, str]:
         variables: dict[str, str] = {}

@@ -1,7 +1,8 @@
-"""Set and change the limits of this node's containers, and assign exclusive cores.
+"""Set and change the limits of this node's containers, and assign exclusive and dedicated cores.
 
 A container's exclusive cores are removed from all other containers before it starts, and returned to them after it has
-exited. Changes are serialized by a lock.
+exited. The dedicated cores of a batch script are treated in the same way, except that other containers use them if no
+other core is left. Changes are serialized by a lock.
 """
 
 from __future__ import annotations
@@ -14,10 +15,13 @@ import trio
 
 from node.base import logs
 from node.base.host.devices.cores import CorePool
+from node.base.host.devices.dedicated_cores import CoreRequest, DedicatedCores
+from node.containers.allocations.resources.core_requests import CORES_VARIABLE, core_request
 from node.containers.allocations.resources.limit_policy import LimitPolicy, NotOffered
 from node.containers.runtime.errors import ContainerError
 from node.containers.runtime.limits import AdditionalLimits
 from node.containers.runtime.spec import ContainerSpec, Feature
+from scheduler.model.job import JobSpec
 from scheduler.model.spec.limits import Limits, parse_cpu_list
 
 log = logs.get("limits")
@@ -35,6 +39,7 @@ class Limiter:
 
     `update` is the runtime's update method. `pool` is None if the host has no cpuset controller. If `swaps` is true,
     each container may swap as much as its memory limit, because the node relies on swap to overcommit memory.
+    `dedicated` is None if batch scripts do not get dedicated cores. `cpu_milli` is the node's allocatable CPU.
     """
 
     def __init__(
@@ -45,12 +50,16 @@ class Limiter:
         update: Callable[[ContainerSpec], Awaitable[None]],
         *,
         swaps: bool = False,
+        dedicated: DedicatedCores | None = None,
+        cpu_milli: int = 0,
     ) -> None:
         self._policy = policy
         self._pool = pool
         self._features = features
         self._update = update
         self._swaps = swaps
+        self._dedicated = dedicated
+        self._cpu_milli = cpu_milli
         self._running: dict[str, _Running] = {}
         self._lock = trio.Lock()
 
@@ -67,8 +76,46 @@ class Limiter:
             if requested.exclusive_cores:
                 limits = await self._with_exclusive_cores(spec.name, requested.exclusive_cores, limits)
             else:
-                limits = self._with_shared_cores(limits, requested)
+                limits = self._with_shared_cores(spec.name, limits, requested)
             return spec if limits == spec.limits else replace(spec, limits=limits)
+
+    def dedicate(self, spec: ContainerSpec, job: JobSpec) -> ContainerSpec:
+        """Return the spec of a new container with its dedicated cores, if its job gets any.
+
+        Other containers leave these cores when `started` is called. That never happens for the workers of a range,
+        which hold their cores for only about a second.
+        """
+        cores = self._assign(spec, job)
+        return replace(spec, limits=_with_cores(spec.limits, cores)) if cores else spec
+
+    def announce_cores(self, spec: ContainerSpec, job: JobSpec) -> ContainerSpec:
+        """Return the spec with the variable that marks dedicated cores, if its job gets any."""
+        has_cores = self._core_request(spec, job) is not None
+        return replace(spec, env=tuple({**dict(spec.env), CORES_VARIABLE: "1"}.items())) if has_cores else spec
+
+    def reclaim(self, spec: ContainerSpec, job: JobSpec) -> None:
+        """Register the dedicated cores of a running container that was recovered or resized."""
+        self._assign(spec, job, spec.limits.groups.cores)
+
+    def release_worker(self, worker: str, successor: str = "") -> None:
+        """Release the dedicated cores of a range's worker, or pass them on to its long-running task `successor`."""
+        if self._dedicated is not None and successor:
+            self._dedicated.transfer(worker, successor)
+        elif self._dedicated is not None:
+            self._dedicated.release(worker)
+
+    def _core_request(self, spec: ContainerSpec, job: JobSpec) -> CoreRequest | None:
+        return core_request(job, spec, self._cpu_milli) if self._dedicated is not None else None
+
+    def _assign(self, spec: ContainerSpec, job: JobSpec, current: tuple[int, ...] = ()) -> tuple[int, ...]:
+        if self._dedicated is None or self._pool is None:
+            return ()
+        if (request := self._core_request(spec, job)) is None:
+            self._dedicated.release(spec.name)
+            return ()
+        exclusive = {core for cores in self._pool.holders().values() for core in cores}
+        self._dedicated.assign(spec.name, request, current=current, avoided=exclusive)
+        return self._available_cores(spec.name)
 
     async def started(self, spec: ContainerSpec, requested: Limits) -> None:
         """Register a started or recovered container, so that later changes to the shared cores apply to it."""
@@ -77,11 +124,15 @@ class Limiter:
             return
         async with self._lock:
             self._running[spec.name] = _Running(spec, requested)
-            await self._update_shared_cores((spec.name,))
+            has_cores = self._dedicated is not None and self._dedicated.of(spec.name)
+            await self._update_shared_cores(tuple(self._running) if has_cores else (spec.name,))
 
     async def ended(self, name: str) -> None:
-        """Unregister an exited container, and return its exclusive cores to the shared set. This call is idempotent."""
+        """Unregister an exited container, and return its cores to the shared set. This call is idempotent."""
         self._running.pop(name, None)
+        if self._dedicated is not None and self._dedicated.release(name):
+            async with self._lock:
+                await self._update_shared_cores(tuple(self._running))
         if self._pool is not None and name in self._pool.holders():
             async with self._lock:
                 await trio.to_thread.run_sync(self._pool.release, name)
@@ -108,9 +159,11 @@ class Limiter:
                 groups = replace(limits.groups, cores=current.cores, memory_nodes=current.memory_nodes)
                 limits = replace(limits, groups=groups)
             else:
-                limits = self._with_shared_cores(limits, requested)
+                limits = self._with_shared_cores(spec.name, limits, requested)
             await self._apply(running, replace(spec, limits=limits))
             running.requested = requested
+            if self._dedicated is not None:
+                await self._update_shared_cores(tuple(self._running))
 
     def spec(self, name: str) -> ContainerSpec | None:
         running = self._running.get(name)
@@ -129,15 +182,31 @@ class Limiter:
         if self._pool is None:
             raise NotOffered("this node has no cpuset controller")
         requested_cores = {core for each in self._running.values() for core in parse_cpu_list(each.requested.cores)}
+        if self._dedicated is not None:
+            avoided = requested_cores | self._dedicated.used()
+            if len(set(self._pool.shared() or self._dedicated.cpus) - avoided) >= count:
+                requested_cores = avoided
         pinned = await trio.to_thread.run_sync(self._pool.acquire, name, count, requested_cores)
         await self._update_shared_cores(tuple(self._running))
         nodes = limits.groups.memory_nodes or pinned.memory_nodes
         return replace(limits, groups=replace(limits.groups, cores=pinned.cores, memory_nodes=nodes))
 
-    def _with_shared_cores(self, limits: AdditionalLimits, requested: Limits) -> AdditionalLimits:
-        """Return the limits without other containers' exclusive cores. Raises NotOffered if no core remains."""
+    def _available_cores(self, name: str) -> tuple[int, ...]:
+        """Return the cores for a container that has neither exclusive nor listed cores. () means all cores."""
         shared = self._pool.shared() if self._pool is not None else ()
+        if self._dedicated is None:
+            return shared
+        candidates = shared or self._dedicated.cpus
+        if own := self._dedicated.of(name):
+            return tuple(core for core in own if core in candidates) or candidates
+        taken = self._dedicated.used_by(self._running)
+        rest = tuple(core for core in candidates if core not in taken)
+        return rest if taken and rest else shared
+
+    def _with_shared_cores(self, name: str, limits: AdditionalLimits, requested: Limits) -> AdditionalLimits:
+        """Return the limits without the cores of other containers. Raises NotOffered if no core remains."""
         requested_cores = parse_cpu_list(requested.cores)
+        shared = self._pool.shared() if requested_cores and self._pool is not None else self._available_cores(name)
         if not shared and requested_cores == limits.groups.cores:
             return limits
         if not shared:
@@ -153,7 +222,7 @@ class Limiter:
             running = self._running.get(name)
             if running is None or running.requested.exclusive_cores or self._pool is None:
                 continue
-            limits = self._with_shared_cores(running.spec.limits, running.requested)
+            limits = self._with_shared_cores(name, running.spec.limits, running.requested)
             if limits == running.spec.limits:
                 continue
             try:
@@ -165,3 +234,7 @@ class Limiter:
         if spec != running.spec:
             await self._update(spec)
             running.spec = spec
+
+
+def _with_cores(limits: AdditionalLimits, cores: tuple[int, ...]) -> AdditionalLimits:
+    return replace(limits, groups=replace(limits.groups, cores=cores))

@@ -1,0 +1,27 @@
+"""Decide whether a task gets dedicated cores, and how many."""
+
+from __future__ import annotations
+
+from node.base.host.devices.cpu_topology import memory_nodes_of
+from node.base.host.devices.dedicated_cores import CoreRequest
+from node.containers.allocations.slurm_variables import whole_node
+from node.containers.runtime.spec import ContainerSpec
+from scheduler.model.job import JobSpec
+
+CORES_VARIABLE = "FOFOCA_DEDICATED_CORES"
+"""This variable is set in a job that has dedicated cores. srun binds tasks only in such a job."""
+
+
+def core_request(job: JobSpec, container: ContainerSpec, node_cpu_milli: int) -> CoreRequest | None:
+    """Return the request of a batch script for whole cores, or None for a task that runs on the shared cores."""
+    count, fraction = divmod(job.request.cpu_milli, 1000)
+    if not job.is_batch_script or fraction or not count or job.limits.cores or job.limits.exclusive_cores:
+        return None
+    if job.limit.cpu_milli > job.request.cpu_milli:  # the job explicitly uses idle cores
+        return None
+    if job.queueing.exclusive and whole_node(job) != "memory":
+        count = max(count, node_cpu_milli // 1000)
+    variables = dict(job.env)
+    one_per_core = variables.get("SLURM_THREADS_PER_CORE") == "1" or variables.get("SLURM_HINT") == "compute_bound"
+    near = memory_nodes_of(each.rule for each in container.limits.devices)
+    return CoreRequest(count, one_per_core, near)

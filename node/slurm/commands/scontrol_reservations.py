@@ -1,0 +1,87 @@
+"""`scontrol create reservation` and `scontrol delete ReservationName=`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from itertools import count
+from typing import Any
+from urllib.parse import quote
+
+from node.base.notation.host_lists import expand_hosts
+from node.base.notation.timestamps import parse_timestamp
+from node.slurm.commands.agent_client import AgentClient
+from node.slurm.option_parser import OptionError
+from node.slurm.syntax import parse_time
+
+FIELDS = ("ReservationName", "StartTime", "EndTime", "Duration", "Nodes", "Users", "Accounts", "Flags")
+IMPLIED_FLAGS = frozenset({"", "MAINT", "IGNORE_JOBS"})
+"""The flags that describe what every reservation does in Fofoca."""
+UNLIMITED_S = 365 * 86_400
+"""The duration of a reservation without an end, as in Slurm."""
+
+
+def create(words: Sequence[str]) -> int:
+    """Create a reservation and print its name."""
+    if words and "=" not in words[0] and "reservation".startswith(words[0].lower()):
+        words = words[1:]
+    fields, agent = _fields(words), AgentClient()
+    body = reservation_body(fields, time.time())
+    if fields["Nodes"].upper() == "ALL":
+        body["nodes"] = [node["name"] for node in agent.get("/v1/nodes")]
+    existing = _existing_names(agent)
+    generated = (f"{(body['users'] or body['accounts'])[0]}_{number}" for number in count(1))
+    name = fields.get("ReservationName") or next(each for each in generated if each not in existing)
+    if name in existing:
+        raise OptionError(f"error: Duplicate reservation name {name}. Delete that reservation first.")
+    agent.request("PUT", f"/v1/settings/reservation/{quote(name, safe='')}", body)
+    print(f"Reservation created: {name}")
+    return 0
+
+
+def delete(words: Sequence[str]) -> int:
+    """Delete a reservation, given as `ReservationName=NAME` or `reservation NAME`."""
+    name, agent = _fields(["=".join(words)]).get("ReservationName", ""), AgentClient()
+    if name not in _existing_names(agent):
+        raise OptionError(f"error: There is no reservation {name!r}. Use `scontrol delete ReservationName=NAME`.")
+    agent.request("DELETE", f"/v1/settings/reservation/{quote(name, safe='')}")
+    return 0
+
+
+def reservation_body(fields: Mapping[str, str], now_unix_s: float) -> dict[str, Any]:
+    """Return the cluster setting for a reservation. Raises OptionError or InvalidValue."""
+    for choices in (("StartTime",), ("Duration", "EndTime"), ("Nodes",), ("Users", "Accounts")):
+        if not any(fields.get(name, "").strip(",") for name in choices):
+            raise OptionError(f"error: A reservation needs {'= or '.join(choices)}=")
+    if not IMPLIED_FLAGS.issuperset(fields.get("Flags", "").upper().split(",")):
+        raise OptionError(f"error: Flags={fields['Flags']} is not supported. Use only MAINT and IGNORE_JOBS.")
+    users, accounts = (list(filter(None, fields.get(name, "").split(","))) for name in ("Users", "Accounts"))
+    start_unix_s = parse_timestamp(fields["StartTime"], "StartTime", now_unix_s)
+    if fields.get("EndTime"):
+        end_unix_s = parse_timestamp(fields["EndTime"], "EndTime", now_unix_s)
+    else:
+        duration_s = parse_time(fields["Duration"])
+        end_unix_s = start_unix_s + (UNLIMITED_S if duration_s is None else duration_s)
+    nodes = list(expand_hosts(fields["Nodes"]))
+    return {
+        "nodes": nodes,
+        "users": users,
+        "accounts": accounts,
+        "start_unix_s": start_unix_s,
+        "end_unix_s": end_unix_s,
+    }
+
+
+def _fields(words: Sequence[str]) -> dict[str, str]:
+    """Parse `Name=value` words, whose names may be abbreviated to three letters. Raises OptionError."""
+    fields = {}
+    for name, _, value in (word.partition("=") for word in words):
+        field = next((each for each in FIELDS if len(name) > 2 and each.lower().startswith(name.lower())), "")
+        if not field:
+            raise OptionError(f"error: {name!r} is not supported. Specify a reservation with {'=, '.join(FIELDS)}=")
+        fields[field] = value
+    return fields
+
+
+def _existing_names(agent: AgentClient) -> set[str]:
+    return {each["name"] for each in agent.get("/v1/settings") if each["kind"] == "reservation"}

@@ -1,0 +1,63 @@
+"""Describe the options of sbatch, srun and salloc that are accepted but have no effect, or only a partial one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from node.slurm.option_parser import OptionSupport, OptionTable
+
+NETWORKS = ("host", "bridge", "none")
+"""The --network values that Fofoca uses. Other values configure switches in Slurm."""
+HINTS = ("nomultithread", "multithread", "compute_bound")
+UNSENT_MAIL_TYPES = ("TIME_LIMIT_90", "TIME_LIMIT_80", "TIME_LIMIT_50", "STAGE_OUT", "ARRAY_TASKS")
+NEED_NODE_SUPPORT = ("hint", "threads-per-core", "switches")
+"""The options whose effect depends on the configuration of the nodes."""
+
+
+def ignored_options(options: Mapping[str, str], table: OptionTable) -> list[str]:
+    """Return a warning for each option or value of a new job that has no effect."""
+    given = (table.options[name] for name in options)
+    warnings = [
+        f"--{each.name} is ignored: {each.why}"
+        for each in given
+        if each.meaning in (OptionSupport.IGNORED, OptionSupport.REFUSED)  # only variables can set a rejected option
+    ]
+    return [*warnings, *value_warnings(options)]
+
+
+def value_warnings(options: Mapping[str, str]) -> Iterator[str]:
+    """Yield a warning for each value that is ignored completely or in part."""
+    if options.get("network", NETWORKS[0]) not in NETWORKS:
+        yield f"--network={options['network']} is ignored: the supported values are {', '.join(NETWORKS)}"
+    if options.get("hint", HINTS[0]) not in HINTS:
+        yield f"--hint={options['hint']} is ignored: the supported values are {', '.join(HINTS)}"
+    nodes, *within_node = options.get("distribution", "").lower().replace(",", ":").split(":")
+    if nodes not in ("", "*", "block", "cyclic"):
+        yield f"--distribution={options['distribution']} is ignored: tasks are distributed over nodes in blocks"
+    elif not {"*", "block"}.issuperset(within_node):
+        yield f"--distribution={options['distribution']} is ignored in part: a node's tasks get consecutive cores"
+    for name in ("partition", "reservation"):
+        first, comma, _ = options.get(name, "").partition(",")
+        if comma:
+            yield f"--{name}={options[name]} is ignored in part: the job uses only {first}"
+    if options.get("exclusive"):
+        yield f"--exclusive={options['exclusive']} is ignored in part: the job shares its nodes with no other job"
+    if "@" in options.get("switches", ""):
+        yield (
+            f"--switches={options['switches']} is ignored in part: the job waits for its switches without a time limit"
+        )
+    for word in options.get("mail-type", "").upper().split(","):
+        if word in UNSENT_MAIL_TYPES:
+            yield f"--mail-type={word} is ignored: no mail is sent for this event"
+
+
+def node_warnings(options: Mapping[str, str], nodes: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, str]]:
+    """Yield the name of each option that the cluster's nodes are not configured for, with a warning."""
+    labels = [node["labels"] for node in nodes if node.get("labels")]
+    unbound = sum("cpu-binding" not in each for each in labels)
+    for name in ("hint", "threads-per-core"):
+        if name in options and unbound:
+            yield name, f"--{name} is ignored on {unbound} of {len(labels)} nodes: they do not dedicate cores to jobs"
+    if "switches" in options and not any("switch" in each for each in labels):
+        yield "switches", "--switches is ignored: no node has the label `switch`"

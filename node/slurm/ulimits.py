@@ -1,0 +1,36 @@
+"""Pass the soft resource limits (`ulimit`) of the submitting process on to a job or a step, as `--propagate` does.
+
+node/containers/runtime/ulimits.c applies them. The hard limits on the node always cap the values.
+"""
+
+from __future__ import annotations
+
+import resource
+from collections.abc import Mapping
+
+from node.base.errors import InvalidValue
+
+VARIABLE = "FOFOCA_ULIMITS"
+NAMES = ("AS", "CORE", "CPU", "DATA", "FSIZE", "MEMLOCK", "NOFILE", "NPROC", "RSS", "STACK")
+_LOGIN_DEFAULTS = {"CORE": (0,), "MEMLOCK": (64 << 10, 8 << 20), "NOFILE": (1024,), "STACK": (8 << 20,)}
+"""The limits that a job inherits without --propagate, unless they have one of these default values.
+
+The other limits usually protect a login host, and would only obstruct the job.
+"""
+
+
+def current_limits() -> dict[str, int]:
+    """Return this process's soft limits. -1 means unlimited."""
+    return {name: resource.getrlimit(getattr(resource, f"RLIMIT_{name}"))[0] for name in NAMES}
+
+
+def encode_limits(limits: Mapping[str, int], propagate: str | None) -> str:
+    """Encode the limits that the value of --propagate selects. Raises InvalidValue for an unknown name."""
+    if propagate is None:
+        names = [name for name, defaults in _LOGIN_DEFAULTS.items() if limits.get(name) not in defaults]
+    else:
+        names = [word.removeprefix("RLIMIT_") for word in (propagate or "ALL").upper().split(",")]
+        if not {*NAMES, "ALL", "NONE"}.issuperset(names):
+            raise InvalidValue("propagate", propagate, f"Use ALL, NONE, or some of {', '.join(NAMES)}.")
+    selected = (name for name in limits if name in names or "ALL" in names)
+    return ",".join(f"{getattr(resource, f'RLIMIT_{name}')}:{limits[name]}" for name in selected)

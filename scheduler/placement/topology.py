@@ -1,0 +1,105 @@
+"""Keep a gang's nodes within few topology domains, such as racks or leaf switches.
+
+A domain is the set of nodes with the same value of a label. The home node, the queue leader, forecasts and explanations
+all choose a gang's nodes with `choose_nodes`.
+
+A job's rule travels with its constraints, as one that every node satisfies. A queue leader of an earlier release can
+therefore decode it, and the home node checks that leader's placements.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from scheduler.model.job import Constraint, Operator
+from scheduler.model.spec.gang import SWITCH, Gang
+from scheduler.placement.node import Node
+
+RULE_LABEL = "~topology"
+"""The label of the constraint that carries a rule. No node has this label."""
+
+
+class TopologyRule(NamedTuple):
+    """A limit on the number of domains that a gang spans. If `domains_max` is 0, few domains are only preferred."""
+
+    label: str = SWITCH
+    """A node label, or alternatives such as `r2|r3`, each of which is a feature that defines one domain."""
+    domains_max: int = 0
+
+    def domain_of(self, labels: Mapping[str, str]) -> str | None:
+        if "|" not in self.label:
+            return labels.get(self.label)
+        for feature in self.label.split("|"):
+            name, equals, value = feature.partition("=")
+            if name in labels and (not equals or labels[name] == value):
+                return feature
+        return None
+
+    def capacity(self, counts: Counter[str | None]) -> int:
+        """Return the size of the largest gang that this mandatory rule allows, given the node count of each domain."""
+        return sum(heapq.nlargest(self.domains_max, (count for domain, count in counts.items() if domain is not None)))
+
+    def describe(self) -> str:
+        if "|" in self.label:
+            return f"that share one of the features {self.label}"
+        if self.domains_max == 1:
+            return f"with the same {self.label}"
+        return f"with at most {self.domains_max} different values of {self.label}"
+
+
+_DEFAULT_RULE = TopologyRule()
+
+
+def topology_constraints(gang: Gang | None) -> tuple[Constraint, ...]:
+    """Return the constraints that a gang's topology options imply."""
+    if gang is None or not (label := gang.within or gang.prefer_within):
+        return ()
+    rule = Constraint(RULE_LABEL, Operator.ABSENT, (label, str(gang.domains_max if gang.within else 0)))
+    return (rule, Constraint(label)) if gang.within and "|" not in label else (rule,)
+
+
+def rule_in(constraints: Iterable[Constraint]) -> TopologyRule:
+    """Return the rule among a job's constraints. Without one, a gang prefers few switches."""
+    for each in constraints:
+        if each.label == RULE_LABEL and len(each.values) == 2 and each.values[1].isdecimal():
+            return TopologyRule(each.values[0], int(each.values[1]))
+    return _DEFAULT_RULE
+
+
+def choose_nodes(candidates: Sequence[Node], count: int, rule: TopologyRule) -> list[Node]:
+    """Choose `count` of the candidates, which are ordered best first, from as few domains as possible.
+
+    Return [] if the rule cannot be satisfied. The smallest domain that is large enough is used, which leaves larger
+    domains for larger gangs.
+    """
+    by_domain: dict[str | None, list[Node]] = {}
+    for node in candidates:
+        by_domain.setdefault(rule.domain_of(node.labels), []).append(node)
+    unlabelled = by_domain.pop(None, [])
+    domains = sorted(by_domain.values(), key=len, reverse=True)
+    if rule.domains_max and sum(map(len, domains[: rule.domains_max])) < count:
+        return []
+    chosen: list[Node] = []
+    while domains and len(chosen) < count:
+        needed = count - len(chosen)
+        sufficient = min((each for each in domains if len(each) >= needed), key=len, default=None)
+        chosen += (sufficient or domains.pop(0))[:needed]
+    chosen += unlabelled[: count - len(chosen)]
+    return chosen if len(chosen) == count else []
+
+
+def shortest_prefix(candidates: Iterable[Node], count: int, rule: TopologyRule) -> list[Node]:
+    """Return the fewest leading candidates among which a gang of `count` nodes fits, or [] if it does not fit at all.
+
+    Use this function if the order matters more than a preference does, as for the times at which nodes become free.
+    """
+    prefix, counts = list[Node](), Counter[str | None]()
+    for node in candidates:
+        prefix.append(node)
+        counts[rule.domain_of(node.labels)] += 1
+        if len(prefix) >= count and (not rule.domains_max or rule.capacity(counts) >= count):
+            return prefix
+    return []

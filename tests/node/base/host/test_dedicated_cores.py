@@ -1,0 +1,77 @@
+"""Choose dedicated cores on a two-socket machine with hyperthreads."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import pytest
+
+from node.base.host.devices.cpu_topology import memory_nodes_of, read_cores
+from node.base.host.devices.dedicated_cores import CoreRequest, DedicatedCores
+
+MEMORY_NODES = {0: "0-7,16-23", 1: "8-15,24-31"}
+"""Linux's numbering for two sockets of 8 cores. CPU n + 16 is the second thread of CPU n."""
+
+
+def write(path: Path, text: str) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(f"{text}\n")
+
+
+@pytest.fixture
+def cores(tmp_path: Path) -> DedicatedCores:
+    system = tmp_path / "sys/devices/system"
+    for node, cpus in MEMORY_NODES.items():
+        write(system / f"node/node{node}/cpulist", cpus)
+    for cpu in range(32):
+        write(system / f"cpu/cpu{cpu}/topology/thread_siblings_list", f"{cpu % 16},{cpu % 16 + 16}")
+    return DedicatedCores(read_cores(tmp_path, range(32)))
+
+
+def test_job_gets_whole_cores_and_single_cpus_fill_used_cores(cores: DedicatedCores) -> None:
+    assert cores.assign("a", CoreRequest(3)) == (0, 1, 16)
+    assert cores.assign("b", CoreRequest(2)) == (2, 18)
+    assert cores.assign("c", CoreRequest(1)) == (17,)
+
+
+def test_job_stays_on_the_fullest_numa_node_that_fits(cores: DedicatedCores) -> None:
+    cores.assign("a", CoreRequest(10))
+    assert cores.assign("b", CoreRequest(8)) == (8, 9, 10, 11, 24, 25, 26, 27)
+    assert cores.assign("c", CoreRequest(2)) == (5, 21)
+
+
+def test_job_runs_near_its_gpu(cores: DedicatedCores, tmp_path: Path) -> None:
+    write(tmp_path / "proc/driver/nvidia/gpus/0000:82:00.0/information", "Model: \t\t A100\nDevice Minor: \t 1")
+    write(tmp_path / "sys/bus/pci/devices/0000:82:00.0/numa_node", "1")
+    write(tmp_path / "sys/dev/char/226:128/device/numa_node", "-1")
+    near = memory_nodes_of(["c 195:1 rw", "c 195:255 rw", "c 226:128 rw"], tmp_path)
+    assert cores.assign("a", CoreRequest(2, near=near)) == (8, 24)
+
+
+def test_idle_siblings_of_one_thread_per_core_are_assigned_last(cores: DedicatedCores) -> None:
+    assert cores.assign("a", CoreRequest(10, one_per_core=True)) == tuple(range(10))
+    assert cores.assign("b", CoreRequest(12)) == (*range(10, 16), *range(26, 32))
+    assert cores.assign("c", CoreRequest(10)) == tuple(range(16, 26))
+
+
+def test_recovered_container_keeps_its_cpus(cores: DedicatedCores) -> None:
+    assert cores.assign("a", CoreRequest(2), current=(3, 30)) == (3, 30)
+
+
+def test_overcommitted_node_shares_the_least_used_cpus(cores: DedicatedCores) -> None:
+    assert len(cores.assign("a", CoreRequest(40))) == 32
+    assert not set(cores.assign("b", CoreRequest(16))) & set(cores.assign("c", CoreRequest(16)))
+
+
+def test_no_cpu_is_assigned_twice_while_requests_fit(cores: DedicatedCores) -> None:
+    rng, held = random.Random(1), dict[str, tuple[int, ...]]()
+    for number in range(1_000):
+        count = rng.choice((1, 1, 2, 3, 8, 17))
+        while sum(map(len, held.values())) + count > 32:
+            name = rng.choice(list(held))
+            cores.release(name)
+            del held[name]
+        used = cores.used()
+        cpus = held[str(number)] = cores.assign(str(number), CoreRequest(count, rng.random() < 0.3))
+        assert len(set(cpus) - used) == count
