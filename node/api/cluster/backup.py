@@ -75,9 +75,9 @@ async def single_copies(context: RequestContext) -> list[SingleCopyDocument]:
     """
     services, principal = context.services, context.principal
     volumes = services.volumes.registry.of("" if principal.operator else principal.name)
-    found = [SingleCopyDocument("volume", each.key, each.node) for each in volumes]
+    copies = [SingleCopyDocument("volume", each.key, each.node) for each in volumes]
     for image in await list_images(context):
         holders = [each.node for each in image.copies if each.percent == 100]
         if len(holders) == 1 and image.name and not services.images.can_pull(image.digest):
-            found.append(SingleCopyDocument("image", f"{image.name}:{image.tag}", holders[0]))
-    return found
+            copies.append(SingleCopyDocument("image", f"{image.name}:{image.tag}", holders[0]))
+    return copies
