@@ -314,7 +314,10 @@ def test_user_volume_is_found_and_removed_through_other_version(
         eventually("all nodes list the volume", lambda node=node: listed() == [[node]] * 3)
         assert output_of(lab, other, "cat /data/x", files=files) == (node, "stored\n")
         export = ("volume", "export", f"on-{node}", "--node-api", lab.url("n1"))
-        assert "stored\n" in CommandLine(lab.fofoca.lab, {"FOFOCA_TOKEN": lab.ana}).ok(*export).out
+        ana = CommandLine(lab.fofoca.lab, {"FOFOCA_TOKEN": lab.ana})
+        ana.ok("hold", work.jobs["waiting"])  # the job that exports from a released node would queue behind it
+        assert "stored\n" in ana.ok(*export).out
+        ana.ok("release", work.jobs["waiting"])
         eventually("the volume is removed", partial(remove, other, f"on-{node}"))
         eventually("no node lists the volume", lambda: listed() == [[]] * 3)
 
