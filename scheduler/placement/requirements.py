@@ -207,7 +207,8 @@ def describe_missing(constraint: Constraint) -> str:
     if constraint.label == affinity.RUNNING_TAGS:
         return affinity.describe_affinity(constraint)
     if constraint.others:
-        alternatives = constraint.alternatives[:1] if constraint == HAS_ACCOUNTING else constraint.alternatives
+        equivalent = constraint in (HAS_ACCOUNTING, _ANY_SCRIPTS)
+        alternatives = constraint.alternatives[:1] if equivalent else constraint.alternatives
         return " or ".join(map(describe_missing, alternatives))
     value = ",".join(constraint.values)
     match constraint.operator:
