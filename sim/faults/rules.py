@@ -45,9 +45,11 @@ class RuleCheckers(Checkers):
         self._settings: dict[str, AnySetting | None] = {}
         self._changed_s = 0.0
         self._submitted_s: dict[int, float] = {}
-        self._running: dict[AllocationId, tuple[str, Allocation]] = {}
+        self._running: dict[AllocationId, Allocation] = {}
         features = world.plan.features
-        is_reliable = not (features.loss or features.delays or features.duplicates or world.plan.slow)
+        is_reliable = not (
+            features.loss or features.delays or features.duplicates or world.plan.slow or world.plan.gossip
+        )
         self._until_s = min((each.at_s for each in world.plan.faults), default=float("inf")) if is_reliable else 0.0
 
     def committing(self, node: str, change: Change, disk: Disk) -> None:
@@ -67,13 +69,22 @@ class RuleCheckers(Checkers):
         id_ = allocation.id
         if self._world.kernel.now >= self._until_s:
             return
-        self._running[id_] = node, allocation
+        self._running[id_] = allocation
         if self._settings and self._is_subject(id_):
             self._check_reservations(node, allocation)
             self._check_limits(allocation)
 
     def _is_subject(self, id_: AllocationId) -> bool:
         return self._submitted_s.get(id_.job, 0.0) > self._changed_s + SETTLED_S
+
+    def _is_current(self, allocation: Allocation) -> bool:
+        """Return whether an attempt still counts. A cancelled one releases its quota before its container exits."""
+        id_, home = allocation.id, self._world.hosts.get(allocation.home)
+        job = home.agent.parts.home.jobs.get(id_.job) if home is not None and home.agent is not None else None
+        if job is None or job.finished:
+            return False
+        is_live = id_.index in job.live and job.tasks[id_.index].attempt == id_.attempt
+        return is_live or any(id_.index in each.left for each in job.ranges.values())
 
     def _check_reservations(self, node: str, allocation: Allocation) -> None:
         spec, unix_s = allocation.spec, self._world.hosts[node].unix()
@@ -91,9 +102,8 @@ class RuleCheckers(Checkers):
 
     def _check_limits(self, started: Allocation) -> None:
         used: Counter[tuple[str, str]] = Counter()
-        for id_, (node, allocation) in self._running.items():
-            agent = self._world.hosts[node].agent
-            if self._is_subject(id_) and agent is not None and not agent.is_stopping(id_):
+        for id_, allocation in self._running.items():
+            if self._is_subject(id_) and self._is_current(allocation):
                 used.update({(name, dimension): amount for name, dimension, amount, _ in self._amounts(allocation)})
         for name, dimension, amount, maximum in self._amounts(started):
             if amount and used[name, dimension] > maximum:
