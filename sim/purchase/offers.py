@@ -20,7 +20,7 @@ EXAMPLE = "cpu:cpu=64,memory=256G,price=9000"
 
 
 class Offer(NamedTuple):
-    """A node type that can be bought for `node.price`."""
+    """A node type that can be bought. The purchase price is part of `node`."""
 
     node: NodeType
     running: float = 0.0
