@@ -12,9 +12,10 @@ from scheduler.executor.orphans import ORPHANED_REASON
 from scheduler.forecast import Forecast, QuotaHeadroom, find_stranded, places_now, start_in_s
 from scheduler.held_jobs import held_jobs
 from scheduler.home.dependencies import format_dependency
-from scheduler.home.explain import explain, unschedulable_reasons
+from scheduler.home.explain import explain, main_unschedulable_reason, unschedulable_reasons
 from scheduler.home.history import EndedPage, ended_tasks
 from scheduler.home.jobs import Job
+from scheduler.home.unfit_nodes import exclude_unfit_nodes
 from scheduler.home.usage import JobUsage
 from scheduler.job_list import EVERY_JOB, JobFilter, select, select_in_batches
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed
@@ -52,6 +53,9 @@ from scheduler.views import (
     queue_view,
     startable_wait_s,
 )
+
+DIAGNOSED_SHAPES_MAX = 32
+"""The number of different requests that one batch of a job list checks against all nodes."""
 
 
 class Queries:
@@ -120,8 +124,15 @@ class Queries:
         policy, diagnoses = self.parts.job_policy, self.parts.diagnoses
         now = policy.wall.now
         blocked_by_reservation: dict[object, bool] = {}  # One node scan serves all jobs with equal requirements.
+        unschedulable: dict[object, str] = {}
         for job in jobs:
             summary, spec = job_summary(job, self.parts.node, job_filter.tasks), job.spec
+            if summary.waits_for in ("resources", "priority") and not exclude_unfit_nodes(job):
+                shape = (spec.request, requirements(spec), spec.gang, spec.placement.depends_on_siblings and job.id)
+                if shape not in unschedulable and len(unschedulable) < DIAGNOSED_SHAPES_MAX:
+                    unschedulable[shape] = main_unschedulable_reason(job, diagnoses)
+                if reason := unschedulable.get(shape):
+                    summary = replace(summary, unschedulable=reason)
             if summary.waits_for in ("resources", "priority") and (names := policy.conflicting_reservations(spec, now)):
                 key = (names, spec.request, requirements(spec), spec.gang)
                 if key not in blocked_by_reservation:

@@ -81,6 +81,8 @@ class JobSummary(JobFacts, frozen=True):
     untried: dict[str, str] = {}
     """The tasks that were never attempted, as lists such as `0-24,30`, keyed by "waiting", "held" and "cancelled"."""
     schedule: str = ""
+    unschedulable: str = ""
+    """The main reason why the waiting tasks could not start even on idle nodes, or "" if they could."""
 
 
 class JobView(JobFacts, frozen=True):

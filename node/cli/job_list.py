@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from node.base.errors import ApiProblem
 from node.cli import output
+from node.cli.compact_table import OMIT, UNLIMITED, print_compact, table_width, truncate
 
 if TYPE_CHECKING:
     from node.base.client.api_client import Agents
@@ -16,9 +17,16 @@ if TYPE_CHECKING:
 
 REQUEST_COLUMNS = ("CPU", "MEMORY", "RUNS")
 COMMAND_SHOWN_MAX = 50
+FINISHED_SHOWN_MAX = 15
+ACTIVE_STATES = ("running", "pending")
+HEAD = ("ID", "NAME", "OWNER", "HOME", "STATE", "AGE", "TASKS", *REQUEST_COLUMNS)
+REDUCTIONS = (
+    ("RUNS", 12), ("HOME", OMIT), ("RUNS", OMIT), ("OWNER", 8), ("NAME", 18), ("MEMORY", OMIT), ("CPU", OMIT),
+    ("TASKS", 16), ("NAME", 10), ("OWNER", OMIT),
+)  # fmt: skip
 
 
-def request_cells(request: dict[str, Any] | None) -> list[str]:
+def request_cells(request: dict[str, Any] | None, *, whole: bool = False) -> list[str]:
     """Return the cells for `REQUEST_COLUMNS`: a task's CPU, memory and command.
 
     The cells are empty if the request is unknown.
@@ -26,13 +34,13 @@ def request_cells(request: dict[str, Any] | None) -> list[str]:
     if not request:
         return ["", "", ""]
     command = shlex.join(request.get("command", ()))
-    if len(command) > COMMAND_SHOWN_MAX:
+    if len(command) > COMMAND_SHOWN_MAX and not whole:
         command = f"{command[: COMMAND_SHOWN_MAX - 3]}..."
     runs = ": ".join(filter(None, (request.get("image", ""), command)))
     return [output.cores(request.get("cpu_milli", 0)), output.size(request.get("memory_bytes", 0)), runs]
 
 
-def print_jobs(agents: Agents, *, as_json: bool = False, **filters: str | int | None) -> None:
+def print_jobs(agents: Agents, *, as_json: bool = False, wide: bool = False, **filters: str | int | None) -> None:
     """Print the jobs of all reachable home nodes, and list the unreachable ones on stderr."""
     response = agents.get("/v1/jobs", **filters)  # type: ignore[arg-type]
     missing, note = response.missing, "Jobs submitted there are not listed."
@@ -42,14 +50,35 @@ def print_jobs(agents: Agents, *, as_json: bool = False, **filters: str | int | 
             note = "Jobs submitted there are listed only if other nodes have a record of them."
     if as_json:
         output.print_json(response.json())
+    elif (width := table_width(wide)) is None:
+        output.print_table(HEAD, map(_job_row, response.json()))
     else:
-        rows = [_job_row(entry) for entry in response.json()]
-        output.print_table(["ID", "NAME", "OWNER", "HOME", "STATE", "AGE", "TASKS", *REQUEST_COLUMNS], rows)
+        jobs = response.json() if filters.get("order") else active_first(response.json())
+        count = sum(each["state"] in ACTIVE_STATES for each in jobs) + FINISHED_SHOWN_MAX
+        shown = jobs if wide or any(filters.values()) else jobs[:count]
+        print_compact_jobs(shown, width)
+        if len(jobs) > len(shown):
+            print(truncate(f"... and {len(jobs) - len(shown)} older finished jobs (--wide shows all)", width))
     if missing:
         print(f"fofoca: No response from {missing}. {note}", file=sys.stderr)
 
 
-def _job_row(entry: dict[str, Any]) -> list[Any]:
+def active_first(jobs: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Sort jobs into running, pending and finished ones, with the most recent first in each group."""
+
+    def key(job: dict[str, Any]) -> tuple[int, float]:
+        if job["state"] in ACTIVE_STATES:
+            return ACTIVE_STATES.index(job["state"]), -job["submitted_unix_s"]
+        return len(ACTIVE_STATES), -(job.get("ended_unix_s") or job["submitted_unix_s"])
+
+    return sorted(jobs, key=key)
+
+
+def print_compact_jobs(jobs: list[dict[str, Any]], width: int) -> None:
+    print_compact(HEAD, (_job_row(each, whole=width == UNLIMITED) for each in jobs), width, REDUCTIONS)
+
+
+def _job_row(entry: dict[str, Any], *, whole: bool = False) -> list[Any]:
     counts = {**entry["tasks"], **{name: entry.get(name, 0) for name in ("frozen", "unhealthy")}}
     tasks = ", ".join(f"{count} {state}" for state, count in counts.items() if count)
     since = output.age(entry["submitted_unix_s"])
@@ -61,5 +90,5 @@ def _job_row(entry: dict[str, Any]) -> list[Any]:
         entry["state"],
         since,
         tasks,
-        *request_cells(entry.get("asked")),
+        *request_cells(entry.get("asked"), whole=whole),
     ]

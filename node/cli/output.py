@@ -76,7 +76,7 @@ def print_table(head: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
     """
     texts = [["" if cell is None else printable(str(cell)) for cell in row] for row in rows]
     widths = [max(len(row[column]) for row in [list(head), *texts]) for column in range(len(head))]
-    right = [bool(texts) and all(_is_number(row[column]) for row in texts) for column in range(len(head))]
+    right = [bool(texts) and all(is_number(row[column]) for row in texts) for column in range(len(head))]
     if (columns := terminal_columns()) is not None:
         widths = _fit_widths(widths, columns)
     for line, row in enumerate([list(head), *texts]):
@@ -161,7 +161,8 @@ def fraction(part: Mapping[str, int], whole: Mapping[str, int], name: str) -> fl
     return part.get(name, 0) / whole[name] if whole.get(name) else 0.0
 
 
-def _is_number(text: str) -> bool:
+def is_number(text: str) -> bool:
+    """Return whether a table cell is empty or numeric, and can therefore be aligned to the right."""
     return not text or text.replace(".", "", 1).removesuffix("%").isdigit()
 
 

@@ -227,6 +227,11 @@ def unschedulable_reasons(
     return describe_causes(job, diagnosis) if diagnosis.able < needed else []
 
 
+def main_unschedulable_reason(job: Job, diagnoses: DiagnosisCache) -> str:
+    """Return the main reason why a job could not start even if the available nodes were idle, or "" if it could."""
+    return _describe_unschedulable(job, _diagnose(job, diagnoses, NO_RESERVED_NODES))
+
+
 def _describe_unschedulable(job: Job, diagnosis: Diagnosis) -> str:
     """Return the main reason why no node is suitable for a job, or "" if waiting can be enough."""
     gang = job.spec.gang

@@ -26,7 +26,7 @@ from node.api.framework.redaction import redact_for_caller
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import PAGED, ResponseType, route
 from node.api.schema import render
-from node.api.schema.documents import AskedDocument, JobSummaryDocument
+from node.api.schema.documents import JobSummaryDocument
 from node.base.errors import HomeUnreachable, InvalidValue, PeerUnreachable
 from scheduler.job_list import JobFilter, ShownTasks
 from scheduler.model.job import State
@@ -225,8 +225,8 @@ def _merge_views(one: JobSummaryDocument, other: JobSummaryDocument) -> JobSumma
     )
 
 
-async def fetch_requests(context: RequestContext, homes: Mapping[int, str]) -> dict[int, AskedDocument]:
-    """Return the submitted specifications of the first `IDS_MAX` jobs in `homes`, which maps job IDs to home nodes.
+async def fetch_summaries(context: RequestContext, homes: Mapping[int, str]) -> dict[int, JobSummaryDocument]:
+    """Return the summaries of the first `IDS_MAX` jobs in `homes`, which maps job IDs to home nodes.
 
     Jobs whose home node does not respond are omitted. The caller must be allowed to see all of the jobs.
     """
@@ -238,7 +238,7 @@ async def fetch_requests(context: RequestContext, homes: Mapping[int, str]) -> d
     responses, _ = await fan_out(context, others, get=f"{PREFIX}jobs?ids={','.join(map(str, ids))}")
     for reply in responses.values():
         summaries += _decode_summaries(reply.body)
-    return {job.id: job.asked for job in summaries}
+    return {job.id: job for job in summaries}
 
 
 def _sort_key(job: JobSummaryDocument) -> tuple[float, int]:

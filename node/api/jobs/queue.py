@@ -12,9 +12,9 @@ from node.api.framework.forward import at_leader
 from node.api.framework.parameters import YES, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
-from node.api.jobs.job_list import fetch_requests
+from node.api.jobs.job_list import fetch_summaries
 from node.api.schema import render
-from node.api.schema.documents import ForecastDocument, QueueDocument, WaitingDocument
+from node.api.schema.documents import ForecastDocument, JobSummaryDocument, QueueDocument, WaitingDocument
 from node.api.schema.job_schema import body_field
 from node.api.schema.render import to_document
 from node.base.errors import InvalidValue
@@ -47,8 +47,14 @@ async def show(context: RequestContext) -> Any:
         return result
     queue = msgspec.json.decode(result.body if isinstance(result, Response) else msgspec.json.encode(result))
     # Only the home nodes have the jobs' specifications.
-    requests = await fetch_requests(context, {row["job"]: row["home"] for row in queue["jobs"]})
-    return {**queue, "jobs": [{**row, "asked": requests.get(row["job"])} for row in queue["jobs"]]}
+    jobs = await fetch_summaries(context, {row["job"]: row["home"] for row in queue["jobs"]})
+    return {**queue, "jobs": [row | _details(jobs.get(row["job"])) for row in queue["jobs"]]}
+
+
+def _details(job: JobSummaryDocument | None) -> dict[str, Any]:
+    if job is None:
+        return {"asked": None}
+    return {"asked": job.asked, "name": job.name, "unschedulable": job.unschedulable or ""}
 
 
 @route("GET /v1/shares", responses=(ResponseType(SharesView),))

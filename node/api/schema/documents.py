@@ -205,7 +205,8 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     - `array`: the array expression as submitted.
     - `elements_have_ids`: whether the job IDs after this job's ID belong to its array elements.
     - `after`: the dependencies, such as afterok:1001.
-    - `tasks` and all later fields: the properties of a batch script and its user.
+    - `workflow`: an identifier that the steps of one workflow share.
+    - `tasks` to `gid`: the properties of a batch script and its user.
     - `whole_node`: the part of a node that the job uses exclusively: `all`, `memory`, `cores` (with the requested
       memory per core) or `cores-only`.
     - `submit_line`: the Slurm command line that submitted the job, if any.
@@ -244,6 +245,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     whole_node: str = ""
     submit_line: str = ""
     on_lost: str = "requeue"
+    workflow: str = ""
 
 
 class WaitingDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -251,7 +253,7 @@ class WaitingDocument(msgspec.Struct, frozen=True, kw_only=True):
 
     `position` is 1 for the next job, and null for a blocked job. `asked` is set if the request includes `asked=1` and
     the job's home node responds. Jobs are ordered by `tier`, and then by the sum of `waiting_s`, `priority_s` and
-    `share_s`, highest first.
+    `share_s`, highest first. `name` and `unschedulable` are set together with `asked`, and are as in the job list.
     """
 
     job: int
@@ -271,6 +273,8 @@ class WaitingDocument(msgspec.Struct, frozen=True, kw_only=True):
     priority_s: float = 0.0
     share_s: float = 0.0
     asked: AskedDocument | None = None
+    name: str | msgspec.UnsetType = msgspec.UNSET
+    unschedulable: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class QueueDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -284,7 +288,8 @@ class QueueDocument(msgspec.Struct, frozen=True, kw_only=True):
 class JobDocument(msgspec.Struct, frozen=True, kw_only=True):
     """A job as recorded by its home node, with task counts by state and up to 10,000 of the requested tasks.
 
-    `warnings` lists the parts of the specification that the nodes of these tasks do not honour.
+    `warnings` lists the parts of the specification that the nodes of these tasks do not honour. `full_command` is
+    present if the command in `asked` is truncated.
     """
 
     id: int
@@ -298,6 +303,7 @@ class JobDocument(msgspec.Struct, frozen=True, kw_only=True):
     asked: AskedDocument = AskedDocument()
     last_failure: FailureDocument | None = None
     schedule: str = ""
+    full_command: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -306,6 +312,7 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
 
     `waits_for` is a one-word code for what prevents tasks from starting, and `why` is a short explanation. `listed`
     holds the requested tasks. `untouched` holds the first and last index of the tasks that have had no attempt.
+    `unschedulable` is present if the waiting tasks could not start even on idle nodes, and gives the main reason.
     """
 
     id: int
@@ -326,6 +333,7 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     untouched: tuple[int, int] | None = None
     untried: dict[str, str] = {}
     schedule: str = ""
+    unschedulable: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -80,6 +80,7 @@ def summary(job: JobSummary) -> JobSummaryDocument:
         untouched=job.untouched,
         untried=job.untried,
         schedule=job.schedule,
+        unschedulable=job.unschedulable or msgspec.UNSET,
     )
 
 
@@ -121,16 +122,19 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         gid=user.gid if user is not None else None,
         whole_node=whole_node(spec) if queueing.exclusive else "",
         submit_line=next((line for name, line in spec.env if name == SUBMIT_LINE), "") if spec.script else "",
+        workflow=spec.workflow,
     )
 
 
 def job(view: JobView, warnings: list[str]) -> JobDocument:
+    asked, words = request_summary(view.spec), tuple(view.spec.words)
     return to_document(
         JobDocument,
         view,
         counts={state.value: count for state, count in view.counts.items() if count},
         tasks=[_task(task, view.id, view.spec.array) for task in view.tasks],
-        asked=request_summary(view.spec),
+        asked=asked,
+        full_command=msgspec.UNSET if asked.command == words else words,
         last_failure=_failure(view.last_failure),
         warnings=warnings or msgspec.UNSET,
     )

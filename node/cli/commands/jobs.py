@@ -18,6 +18,7 @@ from node.base.plain_text import printable
 from node.cli import output
 from node.cli.arguments import JOB_TASKS, JobTasks
 from node.cli.bulk import for_each
+from node.cli.compact_table import wide_option
 from node.cli.explanation import cause_lines, conclusion_lines
 from node.cli.job_list import print_jobs
 from node.command_support import connect
@@ -106,13 +107,17 @@ def _describe_request(request: dict[str, Any]) -> str:
 @click.option("--state", metavar="STATE,...", help="List only jobs in these states, such as pending,running.")
 @click.option("--name", metavar="NAME", help="List only jobs with this name.")
 @click.option("--last", "-n", type=click.IntRange(1), metavar="N", help="List only the newest N jobs, newest first.")
+@wide_option
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
-def jobs(owner: str | None, state: str | None, name: str | None, last: int | None, as_json: bool) -> None:
-    """List the jobs of all reachable home nodes. Nodes that do not respond are listed on stderr."""
+def jobs(owner: str | None, state: str | None, name: str | None, last: int | None, wide: bool, as_json: bool) -> None:
+    """List the jobs of all reachable home nodes. Nodes that do not respond are listed on stderr.
+
+    On a terminal, running and pending jobs come first, followed by the 15 jobs that finished most recently.
+    """
     order = "newest" if last else None
     agents = connect.agents()
-    print_jobs(agents, as_json=as_json, owner=owner, state=state, name=name, order=order, limit=last)
+    print_jobs(agents, as_json=as_json, wide=wide, owner=owner, state=state, name=name, order=order, limit=last)
 
 
 @click.command()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -15,6 +16,7 @@ from click.shell_completion import CompletionItem
 
 from node.base.client.api_client import Agents
 from node.base.errors import AgentUnreachable, ApiProblem, InvalidValue
+from node.base.notation.task_ranges import format_ranges
 from node.base.notation.timestamps import parse_since
 from node.base.plain_text import printable
 from node.cli.arguments import JOB_TASKS, JobTasks
@@ -25,7 +27,7 @@ from node.command_support import connect
 from node.command_support.exit_codes import INCOMPLETE, CommandError
 from node.command_support.task_pages import fetch_full_job
 from node.command_support.waiting import is_retryable
-from scheduler.model.ranges import size
+from scheduler.model.ranges import index_ranges, size
 
 EXPLAINED_MAX = 3
 ENDED_MAX = 10
@@ -98,10 +100,14 @@ def logs(
         _print_timed(options, timestamps, (SiteTasks if ":" in source else ServiceTasks)(options, source, owner))
         return
     tasks = JobTasks(source.id, ((task, task),)) if task is not None else source
+    indices, skipped = _readable_tasks(options, tasks)
+    labelled = len(indices) + skipped > 1
     if tail is not None or since is not None or timestamps:
-        no_output = _print_timed(options, timestamps, options.job_streams(tasks))
+        no_output = _print_timed(options, timestamps, options.job_streams(tasks.id, indices, labelled))
     else:
-        no_output = _print_raw(options, tasks)
+        no_output = _print_raw(options, tasks.id, indices, labelled)
+    if skipped:
+        raise click.exceptions.Exit(INCOMPLETE)
     if no_output:
         _explain_missing_output(agents, tasks)
 
@@ -117,11 +123,8 @@ class LogOptions:
     attempt: int | str
     follow: bool
 
-    def job_streams(self, job: JobTasks) -> list[TimedStream]:
-        tasks = task_indices(self.agents, job)
-        return [
-            each for index in tasks for each in self.task_streams(job.id, index, str(index) if len(tasks) > 1 else "")
-        ]
+    def job_streams(self, job_id: int, tasks: list[int], labelled: bool) -> list[TimedStream]:
+        return [each for index in tasks for each in self.task_streams(job_id, index, str(index) if labelled else "")]
 
     def task_streams(self, job_id: int, index: int, label: str) -> list[TimedStream]:
         # With --since, earlier attempts may also have output after that time.
@@ -234,12 +237,12 @@ def _print_timed(options: LogOptions, timestamps: bool, tasks: Iterable[TimedStr
     return not any(stream.offset for stream in streams)
 
 
-def _print_raw(options: LogOptions, job: JobTasks) -> bool:
+def _print_raw(options: LogOptions, job_id: int, tasks: list[int], labelled: bool) -> bool:
     """Print the raw output, stdout before stderr. Return True if there was no output."""
-    tasks, selected_attempt = task_indices(options.agents, job), options.attempt
+    selected_attempt = options.attempt
     alone = bool(selected_attempt) or not options.follow
     streams = [
-        Stream(options.agents, job.id, index, name, prefixed=len(tasks) > 1, attempt=selected_attempt, alone=alone)
+        Stream(options.agents, job_id, index, name, prefixed=labelled, attempt=selected_attempt, alone=alone)
         for index in tasks
         for name in options.outputs
     ]
@@ -290,8 +293,36 @@ def _streams(follow: bool, only_stdout: bool, only_stderr: bool) -> list[str]:
     return ["both"] if follow else ["stdout", "stderr"]
 
 
-def task_indices(agents: Agents, job: JobTasks) -> list[int]:
-    """Return the indices of the selected tasks, or of all tasks if none are selected."""
+def _readable_tasks(options: LogOptions, job: JobTasks) -> tuple[list[int], int]:
+    """Return the indices of the selected tasks whose output can be read, and the number of other selected tasks.
+
+    Prints one line for each unreachable node, because a request for each of its tasks would have to time out.
+    """
     if size(job.tasks) == 1:
-        return [job.tasks[0][0]]
-    return [int(task["index"]) for task in fetch_full_job(agents, job.path)["tasks"]]
+        return [job.tasks[0][0]], 0
+    tasks = fetch_full_job(options.agents, job.path)["tasks"]
+    # An earlier or later attempt can be on another node.
+    other_attempts = len(tasks) == 1 or options.attempt or options.since_unix_s is not None
+    unreachable = set() if other_attempts else _unreachable_nodes(options.agents)
+    skipped: dict[str, list[int]] = {}
+    readable = []
+    for task in tasks:
+        if task.get("node") in unreachable and not (options.follow and task["state"] in ("pending", "running")):
+            skipped.setdefault(task["node"], []).append(task["index"])
+        else:
+            readable.append(int(task["index"]))
+    for node, indices in sorted(skipped.items()):
+        which = f"task{'s' * (len(indices) > 1)} {format_ranges(tuple(index_ranges(sorted(indices))))}"
+        print(f"fofoca: Node {node} is unreachable, so the output of {which} is missing.", file=sys.stderr, flush=True)
+    return readable, len(tasks) - len(readable)
+
+
+def _unreachable_nodes(agents: Agents) -> set[str]:
+    """Return the unreachable nodes. A host that has been renamed is not among them, because it still has its output."""
+    with suppress(ApiProblem):  # the requests for the output then report any unreachable node
+        nodes = agents.get("/v1/nodes").json()
+        identities = {each["name"]: {each.get("number"), each.get("address")} - {None, ""} for each in nodes}
+        reachable = {each["name"] for each in nodes if each["state"] in ("alive", "suspect")}
+        in_use = {identity for name in reachable for identity in identities[name]}
+        return {name for name, known in identities.items() if name not in reachable and not known & in_use}
+    return set()

@@ -17,6 +17,7 @@ from node.base.errors import ApiProblem, ClientError
 from node.base.terminal.streams import verbatim
 from node.cli import output
 from node.cli.commands.protection import describe_fault_tolerance
+from node.cli.compact_table import OMIT, print_compact, table_width, wide_option
 from node.cli.job_list import REQUEST_COLUMNS, request_cells
 from node.cli.names import NODE
 from node.command_support import connect
@@ -25,6 +26,8 @@ from scheduler.placement.requirements import FAILOVER_LABEL, PLAIN_PROCESSES, RU
 
 WATCH_INTERVAL_S = 1.0
 BAR_WIDTH = 5  # lets a typical row fit in 80 columns
+NODE_REDUCTIONS = (("NOTE", 18), ("", OMIT), ("NOTE", 10), ("USED", OMIT), ("NODE", 12))
+TASK_REDUCTIONS = (("RUNS", 12), ("OWNER", 8), ("NAME", 16), ("RUNS", OMIT))
 
 
 @click.command()
@@ -32,23 +35,27 @@ BAR_WIDTH = 5  # lets a typical row fit in 80 columns
 @click.option("--watch", is_flag=True, help="Refresh every second until interrupted.")
 @click.option("--labels", is_flag=True, help="Show all labels instead, including each node's capabilities.")
 @click.option("--overcommit", is_flag=True, help="Show committed, used and predicted resources, and resource pressure.")
+@wide_option
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
-def nodes(name: str | None, watch: bool, labels: bool, overcommit: bool, as_json: bool) -> None:
+def nodes(name: str | None, watch: bool, labels: bool, overcommit: bool, wide: bool, as_json: bool) -> None:
     """List the nodes with their committed, used and allocatable resources. With NAME, show that node and its tasks."""
     agents = connect.agents()
     path = f"/v1/nodes/{quote(name, safe='')}" if name else "/v1/nodes"
     if as_json:
         output.print_json(agents.get(path).json())
         return
-    table = print_labels if labels else print_overcommit if overcommit else print_nodes
 
     def show() -> None:
         response = agents.get(path).json()
-        table([response] if name else response)
-        if name and table is print_nodes:
-            print_tasks(agents, name)
-        elif table is print_nodes and (note := fault_tolerance_note(agents)):
+        listed, width = [response] if name else response, table_width(wide)
+        if labels or overcommit:
+            (print_labels if labels else print_overcommit)(listed)
+            return
+        print_nodes(listed, width)
+        if name:
+            print_tasks(agents, name, width)
+        elif note := fault_tolerance_note(agents):
             click.echo(note, err=True)
 
     _print_or_watch(watch, show)
@@ -79,12 +86,22 @@ def fault_tolerance_note(agents: Agents) -> str:
     return ""
 
 
-def print_nodes(nodes: list[dict[str, Any]]) -> None:
+def print_nodes(nodes: list[dict[str, Any]], width: int | None = None) -> None:
+    """Print one row per node. See `table_width` for `width`."""
     head = ["NODE", "STATE", "CPU", "", "USED", "MEMORY", "", "USED", "TASKS", "NOTE"]
-    output.print_table(head, [_node_row(node) for node in nodes])
+    if width is None:
+        output.print_table(head, map(_node_row, nodes))
+    else:
+        print_compact(head, map(_current_node_row, nodes), width, NODE_REDUCTIONS)
 
 
-def print_tasks(agents: Agents, node: str) -> None:
+def _current_node_row(node: dict[str, Any]) -> list[Any]:
+    """Return a node's row without the amounts of an unreachable node, which are out of date."""
+    row = _node_row(node)
+    return row if node["state"] in ("alive", "suspect") else [*row[:2], "-", "", "-", "-", "", "-", "-", row[-1]]
+
+
+def print_tasks(agents: Agents, node: str, width: int | None) -> None:
     """Print the tasks on a node that the caller is allowed to see."""
     rows = [
         [f"{job['id']}.{task['index']}", job["name"], job["owner"], *request_cells(job["asked"])]
@@ -96,7 +113,11 @@ def print_tasks(agents: Agents, node: str) -> None:
     rows += [row for row in _unreachable_home_rows(agents, node) if row[0] not in listed]
     if rows:
         print()
-        output.print_table(["TASK", "NAME", "OWNER", *REQUEST_COLUMNS], rows)
+        head = ["TASK", "NAME", "OWNER", *REQUEST_COLUMNS]
+        if width is None:
+            output.print_table(head, rows)
+        else:
+            print_compact(head, rows, width, TASK_REDUCTIONS)
 
 
 def _unreachable_home_rows(agents: Agents, node: str) -> list[list[Any]]:

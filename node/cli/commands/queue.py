@@ -4,47 +4,70 @@ from __future__ import annotations
 
 import csv
 import sys
-import time
 from collections import defaultdict
-from collections.abc import Callable
-from contextlib import redirect_stdout
 from typing import Any
 
 import click
 
 from node.base.client.api_client import Agents
-from node.base.plain_text import without_controls
-from node.base.terminal.streams import unfiltered
 from node.cli import output
 from node.cli.commands.nodes import print_nodes
-from node.cli.job_list import REQUEST_COLUMNS, request_cells
+from node.cli.compact_table import OMIT, UNLIMITED, print_compact, table_width, truncate, wide_option
+from node.cli.job_list import ACTIVE_STATES, REQUEST_COLUMNS, active_first, print_compact_jobs, request_cells
 from node.command_support import connect
 
-REFRESH_INTERVAL_S = 1.0
 SHOWN_IN_TOP = 15
+TOP_FRAME_LINES = 8
+"""The lines of `top` that hold headings, gaps and the counts of omitted rows."""
+QUEUE_REDUCTIONS = (
+    ("RUNS", OMIT), ("ACCOUNT", OMIT), ("PRIORITY", OMIT), ("MEMORY", OMIT), ("CPU", OMIT), ("OWNER", 8), ("NAME", 14),
+    ("TASKS", OMIT), ("REASON", 22), ("STARTS", OMIT), ("OWNER", OMIT), ("NAME", 8),
+)  # fmt: skip
 KEYS = {"day": "day", "user": "user", "account": "account", "job": "job"}
 COUNTERS = ("attempts", "succeeded", "run_ms", "core_ms", "memory_mib_s", "charged_ms", "cpu_ms")
 
 
 @click.command()
-@output.json_option(lambda response: print_queue(response, len(response["jobs"])))
+@wide_option
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
-def queue() -> Any:
+def queue(wide: bool, as_json: bool) -> None:
     """List pending jobs in the queue leader's scheduling order.
 
     STARTS is the time at which the job's reservation begins. It is estimated from the time limits of running tasks,
     with `scheduler.estimate_s` for tasks that have no limit. Only the first jobs in the queue have a reservation.
     """
-    return connect.agents().get("/v1/queue", asked=1).json()
+    response = connect.agents().get("/v1/queue", asked=1).json()
+    if as_json:
+        output.print_json(response)
+    else:
+        print_queue(response, len(response["jobs"]), table_width(wide))
 
 
-def print_queue(response: dict[str, Any], count: int) -> None:
-    position = output.heading("POSITION", "PLACE")
-    head = [position, "JOB", "OWNER", "ACCOUNT", "PRIORITY", "WAITING", "TASKS", "STARTS", "NOTE", *REQUEST_COLUMNS]
-    output.print_table(head, [_queue_row(row) for row in response["jobs"][:count]])
-    left = response["waiting"] - min(count, len(response["jobs"]))
-    if left > 0:
-        print(f"... and {left} more in the queue of leader {response['leader']}")
+def print_queue(response: dict[str, Any], count: int, width: int | None) -> None:
+    """Print the first `count` jobs of the queue. See `table_width` for `width`."""
+    jobs = response["jobs"][:count]
+    if width is None:
+        head = ["PLACE", "JOB", "OWNER", "ACCOUNT", "PRIORITY", "WAITING", "TASKS", "STARTS", "NOTE", *REQUEST_COLUMNS]
+        output.print_table(head, map(_queue_row, jobs))
+    else:
+        head = ["POS", "JOB", "NAME", "OWNER", "ACCOUNT", "PRIORITY", "WAITING", "TASKS", "STARTS", "REASON"]
+        rows = (_compact_queue_row(row, whole=width == UNLIMITED) for row in jobs)
+        print_compact([*head, *REQUEST_COLUMNS], rows, width, QUEUE_REDUCTIONS)
+    if (left := response["waiting"] - len(jobs)) > 0:
+        print(truncate(f"... and {left} more in the queue of leader {response['leader']}", width or UNLIMITED))
+
+
+def _compact_queue_row(row: dict[str, Any], *, whole: bool) -> list[Any]:
+    position, job, owner, account, priority, age, tasks, starts, note, *_ = _queue_row(row)
+    if not whole:
+        note = note.replace("unschedulable: the job requests", "unschedulable: needs")
+        note = f"limit of {row['quota'].replace('/', ' ')}" if row["quota"] and not row.get("unschedulable") else note
+    reason = note or {None: "no suitable node yet", 1: "waiting for resources"}.get(
+        row["position"], "behind other jobs"
+    )
+    request = request_cells(row.get("asked"), whole=whole)
+    return [position, job, row.get("name"), owner, account, priority, age, tasks, starts, reason, *request]
 
 
 def _queue_row(row: dict[str, Any]) -> list[Any]:
@@ -69,6 +92,8 @@ def starts_in(start_in_s: float | None) -> str:
 
 
 def _note(row: dict[str, Any]) -> str:
+    if row.get("unschedulable"):
+        return f"unschedulable: {row['unschedulable']}"
     if row["quota"]:
         return f"the quota of {row['quota'].replace('/', ' ')} is exhausted"
     nodes = row.get("making_room", 0)
@@ -77,20 +102,49 @@ def _note(row: dict[str, Any]) -> str:
 
 @click.command()
 @click.option("--once", is_flag=True, help="Print once and exit.")
+@wide_option
 @connect.connection_options
-def top(once: bool) -> None:
-    """Monitor the nodes, the queue and the newest jobs until interrupted."""
-    agents = connect.agents()
-    if once or not sys.stdout.isatty():
-        _print_top(agents)
-        return
-    _live(lambda: _print_top(agents))
+def top(once: bool, wide: bool) -> None:
+    """Monitor the nodes, the queue and the newest jobs. Press q to quit."""
+    agents, width = connect.agents(), table_width(wide)
+    if width is None:
+        _print_top_for_pipe(agents)
+    elif once or not sys.stdout.isatty():
+        _print_top(agents, width, None)
+    else:
+        from node.cli.live_screen import show_until_quit
+
+        show_until_quit(lambda columns, lines: _print_top(agents, UNLIMITED if wide else columns, lines))
 
 
-def _print_top(agents: Agents) -> None:
+def _print_top(agents: Agents, width: int, lines: int | None) -> None:
+    """Print the three tables of `top`. If `lines` is given, they share that many lines."""
+    nodes, response = agents.get("/v1/nodes").json(), agents.get("/v1/jobs", state=",".join(ACTIVE_STATES))
+    jobs = active_first([each for each in response.json() if each["state"] in ACTIVE_STATES])
+    waiting = agents.get("/v1/queue", asked=1, count=SHOWN_IN_TOP).json()
+    node_count, queue_count, job_count = len(nodes), SHOWN_IN_TOP, SHOWN_IN_TOP
+    if lines is not None:
+        rows = max(3, lines - TOP_FRAME_LINES - bool(response.missing))
+        node_count = min(len(nodes), max(rows // 3, rows - len(jobs) - len(waiting["jobs"])))
+        queue_count = min(len(waiting["jobs"]), (rows - node_count) // 2)
+        job_count = rows - node_count - queue_count
+    if node_count < len(nodes):
+        nodes.sort(key=lambda each: each["state"] == "alive" and not each.get("trouble"))
+    print_nodes(nodes[:node_count], width)
+    print(f"... and {len(nodes) - node_count} more nodes\n" if len(nodes) > node_count else "")
+    print_queue(waiting, queue_count, width)
+    print()
+    print_compact_jobs(jobs[:job_count], width)
+    if len(jobs) > job_count:
+        print(f"... and {len(jobs) - job_count} more jobs")
+    if missing := response.missing:
+        print(truncate(f"No response from {missing}. Jobs submitted there are not listed.", width))
+
+
+def _print_top_for_pipe(agents: Agents) -> None:
     print_nodes(agents.get("/v1/nodes").json())
     print()
-    print_queue(agents.get("/v1/queue", asked=1, count=SHOWN_IN_TOP).json(), SHOWN_IN_TOP)
+    print_queue(agents.get("/v1/queue", asked=1, count=SHOWN_IN_TOP).json(), SHOWN_IN_TOP, None)
     print()
     response = agents.get("/v1/jobs")
     jobs = [each for each in response.json() if each["state"] in ("running", "pending")]
@@ -114,23 +168,6 @@ def _print_top(agents: Agents) -> None:
 
 def _counts(tasks: dict[str, int]) -> str:
     return ", ".join(f"{count} {state}" for state, count in tasks.items() if count)
-
-
-def _live(print_once: Callable[[], None]) -> None:
-    """Redraw continuously without flicker. The terminal's alternate screen is used, so no output remains afterwards."""
-    import io
-
-    from rich.console import Console
-    from rich.live import Live
-    from rich.text import Text
-
-    with Live(console=Console(file=unfiltered(sys.stdout)), screen=True, auto_refresh=False) as live:
-        while True:
-            text = io.StringIO()
-            with redirect_stdout(text):
-                print_once()
-            live.update(Text(without_controls(text.getvalue())), refresh=True)
-            time.sleep(REFRESH_INTERVAL_S)
 
 
 @click.command()

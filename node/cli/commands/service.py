@@ -19,6 +19,7 @@ from node.cli import job_body, output
 from node.cli.bulk import for_each
 from node.cli.commands import compose_volumes
 from node.cli.commands.wait import describe_outcome
+from node.cli.compact_table import OMIT, print_compact, table_width, wide_option
 from node.cli.compose.values import COMPLETED, HEALTHY, SeveralServices
 from node.cli.names import SERVICE
 from node.cli.options import job
@@ -31,6 +32,10 @@ from scheduler.services.projects import LABEL, PROJECT_LENGTH_MAX, truncate_with
 
 POLL_S = 10.0
 READ_MARGIN_S = 15.0
+LIST_REDUCTIONS = (
+    ("IMAGE", 14), ("REASON", 30), ("OWNER", 8), ("IMAGE", OMIT), ("PUBLISHED", 14), ("VERSION", OMIT), ("SERVICE", 18),
+    ("REASON", 16), ("PUBLISHED", OMIT),
+)  # fmt: skip
 EXPLAINED_MAX = 20
 """The maximum number of services for which `ls` queries each service's controller for details."""
 ROLLBACK_S_MAX = 60.0
@@ -324,27 +329,29 @@ def _run_once(agents: Agents, name: str, body: dict[str, Any]) -> None:
 
 @service.command("ls", short_help="List services.")
 @click.option("--owner", metavar="USER", help="List only this user's services.")
-@output.json_option(lambda services: _print_services(services))
+@wide_option
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
-def list_services(owner: str | None) -> Any:
+def list_services(owner: str | None, wide: bool, as_json: bool) -> None:
     """List your services. Operators see the services of all users."""
-    return connect.agents().get("/v1/services", owner=owner).json()
-
-
-def _print_services(services: list[dict[str, Any]]) -> None:
     agents = connect.agents()
-    columns: dict[str, Any] = {name.upper(): name for name in ("service", "owner", "version", "state")}
-    columns |= {
-        "SERVICE": "name",
-        "STATE": _state,
-        "READY": lambda each: f"{each['ready']}/{each['replicas']}",
-        "IMAGE": "image",
-        "PUBLISHED": lambda each: " ".join(each["publish"]),
-        output.heading("NOTE", ""): lambda each: (
-            _describe_problem(agents, each) if len(services) <= EXPLAINED_MAX else ""
-        ),
-    }
-    output.table(**columns)(services)
+    services = agents.get("/v1/services", owner=owner).json()
+    if as_json:
+        output.print_json(services)
+        return
+    head = ["SERVICE", "OWNER", "VERSION", "STATE", "READY", "IMAGE", "PUBLISHED", "REASON"]
+    rows = [
+        [
+            each["name"], each["owner"], each["version"], _state(each), f"{each['ready']}/{each['replicas']}",
+            each["image"], " ".join(each["publish"]),
+            _describe_problem(agents, each) if len(services) <= EXPLAINED_MAX else "",
+        ]
+        for each in services
+    ]  # fmt: skip
+    if (width := table_width(wide)) is None:
+        output.print_table(head, rows)
+    else:
+        print_compact(head, rows, width, LIST_REDUCTIONS)
 
 
 def _describe_problem(agents: Agents, service: dict[str, Any]) -> str:
