@@ -49,6 +49,8 @@ class Forecast(msgspec.Struct, frozen=True):
     """The partition that the job would join, or "" if none applies."""
     needs_preemption: bool = False
     """Whether the job can start as early as `start_in_s` only by preempting lower-tier tasks."""
+    expected_nodes: tuple[str, ...] = ()
+    """The nodes that are expected to have capacity for one task, or for the whole gang, after `start_in_s`."""
 
 
 class QuotaHeadroom(msgspec.Struct, frozen=True):
@@ -78,10 +80,10 @@ def places_now(
     return {node.name: gang.tasks_per_node for node in choose_nodes(candidates, gang.nodes, rule_in(constraints))}
 
 
-def start_in_s(
+def earliest_start(
     spec: JobSpec, job_policy: JobPolicy, view: ClusterView, releases: ReleaseEstimates, now: float, preempts: bool
-) -> float | None:
-    """Return the time until a job could start, or None if there is no estimate.
+) -> tuple[float | None, tuple[str, ...]]:
+    """Return the time until a job could start and the nodes that it could use, or (None, ()) without an estimate.
 
     The search considers the present and each later start or end of a reservation. If `preempts` is true, running
     tasks do not delay the start.
@@ -89,21 +91,19 @@ def start_in_s(
     from_s = max(now, job_policy.wall.to_monotonic(spec.queueing.begin_unix_s)) if spec.queueing.begin_unix_s else now
     for _ in range(BOUNDARIES_MAX):
         if not any(job_policy.pending_reasons(spec, from_s)):
-            free_s = _earliest_capacity_s(spec, job_policy.constraints(spec, from_s), view, releases, preempts)
+            free_s, nodes = _earliest_capacity(spec, job_policy.constraints(spec, from_s), view, releases, preempts)
             if free_s < inf:
-                return max(from_s, free_s) - now
+                return max(from_s, free_s) - now, nodes
         from_s = job_policy.reservations(from_s)[1] + BOUNDARY_MARGIN_S
         if from_s == inf:
             break
-    return None
+    return None, ()
 
 
-def _earliest_capacity_s(
+def _earliest_capacity(
     spec: JobSpec, constraints: tuple[Constraint, ...], view: ClusterView, releases: ReleaseEstimates, preempts: bool
-) -> float:
-    """Return the earliest time at which enough nodes are expected to have capacity for one task, or for a whole
-    gang.
-    """
+) -> tuple[float, tuple[str, ...]]:
+    """Return when and on which nodes capacity for one task, or for a whole gang, is first expected to be free."""
     amount = spec.request * (spec.gang.tasks_per_node if spec.gang else 1)
     nodes = [node for node in view.nodes() if node.usable and first_unmet(constraints, node.labels) is None]
     times = {
@@ -111,8 +111,10 @@ def _earliest_capacity_s(
         for node in nodes
     }
     nodes.sort(key=lambda node: times[node.name])
-    enough = shortest_prefix(nodes, spec.gang.nodes if spec.gang else 1, rule_in(constraints))
-    return times[enough[-1].name] if enough else inf
+    count, rule = spec.gang.nodes if spec.gang else 1, rule_in(constraints)
+    if not (enough := shortest_prefix(nodes, count, rule)):
+        return inf, ()
+    return times[enough[-1].name], tuple(node.name for node in choose_nodes(enough, count, rule))
 
 
 def find_stranded(

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from scheduler.components import Components
 from scheduler.executor.learning import TaskNeed
 from scheduler.executor.orphans import ORPHANED_REASON
-from scheduler.forecast import Forecast, QuotaHeadroom, find_stranded, places_now, start_in_s
+from scheduler.forecast import Forecast, QuotaHeadroom, earliest_start, find_stranded, places_now
 from scheduler.held_jobs import held_jobs
 from scheduler.home.dependencies import format_dependency
 from scheduler.home.explain import explain, main_unschedulable_reason, unschedulable_reasons
@@ -340,9 +340,11 @@ class Queries:
         if not blocked and not job.pending_reasons and not waiting:
             placements = places_now(job, constraints, self.parts.view, headroom.units, self._seed)
         policy, view, releases = self.parts.job_policy, self.parts.view, self.parts.releases
-        in_s = unaided_s = start_in_s(spec, policy, view, releases, now, preempts=False)
+        in_s, nodes = earliest_start(spec, policy, view, releases, now, preempts=False)
+        unaided_s = in_s
         if self.parts.settings.settings.preemption.mode is not PreemptMode.OFF and policy.tier(spec) > 0:
-            in_s = start_in_s(spec, policy, view, releases, now, preempts=True)
+            in_s, preempted_nodes = earliest_start(spec, policy, view, releases, now, preempts=True)
+            nodes = nodes if in_s == unaided_s else preempted_nodes
         return Forecast(
             placements,
             None if blocked else in_s,
@@ -358,6 +360,7 @@ class Queries:
             never,
             spec.queueing.partition,
             needs_preemption=not blocked and in_s != unaided_s,
+            expected_nodes=() if blocked else nodes,
         )
 
     def feasible_nodes(self, owner: str, spec: JobSpec, now: float) -> list[str]:

@@ -259,7 +259,9 @@ class HomeService:
         if not missing:
             return forecast
         why = msgspec.structs.replace(forecast.why, summary=f"the volume {missing}", fitting=0, unfit=(missing,))
-        return msgspec.structs.replace(forecast, places={}, start_in_s=None, why=why, needs_preemption=False)
+        return msgspec.structs.replace(
+            forecast, places={}, start_in_s=None, why=why, needs_preemption=False, expected_nodes=()
+        )
 
     def warnings(self, owner: str, spec: JobSpec) -> Sequence[str]:
         """Return the reasons why a job would stay pending even on an idle cluster."""

@@ -182,5 +182,5 @@ def expected_start(body: Mapping[str, Any], forecast: Mapping[str, Any]) -> str:
     start_time = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(time.time() + (forecast.get("start_in_s") or 0)))
     partition = forecast.get("partition") or (body.get("queueing") or {}).get("partition") or DEFAULT_PARTITION
     cpus = -(-body.get("cpu_milli", 1000) // 1000) * (body.get("gang") or {}).get("nodes", 1)
-    where = compress_hosts(forecast.get("places") or ()) or "(none)"
+    where = compress_hosts(forecast.get("places") or forecast.get("expected_nodes") or ()) or "(none)"
     return f"Job 0 to start at {start_time} using {cpus} processors on nodes {where} in partition {partition} "

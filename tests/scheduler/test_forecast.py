@@ -57,6 +57,7 @@ def test_forecast_reports_holds_dependencies_and_start_times() -> None:
     begin = Queueing(begin_unix_s=cluster.world.hosts["n2"].unix() + 600)
     predicted = forecast(cluster, replace(SPEC, queueing=begin))
     assert (predicted.places, predicted.start_in_s) == ({}, pytest.approx(600, abs=5))
+    assert len(predicted.expected_nodes) == 1
 
 
 @pytest.mark.parametrize(("cpu_milli", "fails"), [(100, False), (99_000, True)])
@@ -91,3 +92,4 @@ def test_preemption_cannot_beat_the_forecast(
     cluster.run(40)
     assert (cluster.agent("n2").job_state(job) is State.RUNNING) == predicted.needs_preemption == preempts
     assert predicted.start_in_s == (0 if preempts else pytest.approx(3600, abs=60))
+    assert len(set(predicted.expected_nodes)) == (gang.nodes if gang else 1)

@@ -385,7 +385,8 @@ class ForecastDocument(msgspec.Struct, frozen=True, kw_only=True):
     enough capacity, if known. `waiting` is the number of jobs ahead in the queue. `summary` and `reasons` explain the
     prediction. `never` is true if the job alone exceeds a quota, so that waiting would not help. `partition` is
     the partition that the job would join, or empty if none applies. `needs_preemption` is true if the job can start as
-    early as `start_in_s` only by preempting lower-tier tasks.
+    early as `start_in_s` only by preempting lower-tier tasks. `expected_nodes` lists the nodes that are expected to
+    have capacity for one task, or for the whole gang, at that time.
     """
 
     places: dict[str, int]
@@ -397,6 +398,7 @@ class ForecastDocument(msgspec.Struct, frozen=True, kw_only=True):
     never: bool = False
     partition: str = ""
     needs_preemption: bool = False
+    expected_nodes: tuple[str, ...] = ()
 
 
 class JobStateDocument(msgspec.Struct, frozen=True):

@@ -67,6 +67,8 @@ def test_forecast_shows_start_time_and_nodes() -> None:
     message = expected_start(body, {"places": ["n1", "n2"], "start_in_s": 0, "summary": ""})
     assert message.startswith("Job 0 to start at 20")
     assert message.endswith(" using 4 processors on nodes n[1-2] in partition all ")
+    later = expected_start(body, {"places": {}, "expected_nodes": ["n2", "n3"], "start_in_s": 60, "summary": ""})
+    assert later.endswith(" on nodes n[2-3] in partition all ")
     with pytest.raises(SubmissionRejected, match="allocation failure: too few"):
         expected_start(body, {"places": [], "start_in_s": None, "summary": "too few"})
 
