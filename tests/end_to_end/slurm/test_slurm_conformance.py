@@ -29,7 +29,7 @@ KNOWN_DIFFERENCES = {
         "sbatch -d afterok:999999 --wrap true",
         "sbatch -A nothere --wrap true",
     ],
-    "Unknown `--qos` or missing output directory": [
+    "`--qos` on a cluster without any QOS, or missing output directory": [
         "sbatch --qos=nothere --wrap true",
         "a folder for logs that is not there",
     ],
