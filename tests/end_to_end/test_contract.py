@@ -236,16 +236,23 @@ def test_unschedulable_job_stays_pending_with_reason(fofoca: CommandLine) -> Non
 
 
 def test_nodes_never_commit_more_than_allocatable(fofoca: CommandLine) -> None:
-    job_id = fofoca.submit(
-        "--cpu", "600m", "--memory", "100M", "--image", "busybox", "--array", "0-11", "--", "sleep", "1.5"
-    )
-    fullest = 0
+    def checked_free_cpu_milli() -> list[int]:
+        free = [node["allocatable"]["cpu_milli"] - node["committed"]["cpu_milli"] for node in fofoca.nodes().values()]
+        assert min(free) >= 0
+        return free
+
+    array = ("--cpu", "600m", "--memory", "100M", "--image", "busybox", "--array", "0-11", "--", "sleep")
+    # The short tasks can all finish between two polls, so long tasks fill the nodes first.
+    blocker = fofoca.submit(*array, "600")
+    try:
+        eventually("every node is full", lambda: max(checked_free_cpu_milli()) < 600, timeout_s=60)
+        job_id = fofoca.submit(*array, "1.5")
+        checked_free_cpu_milli()
+    finally:
+        fofoca.ok("cancel", blocker)
     while fofoca.job(job_id)["state"] not in FINAL:
-        for node in fofoca.nodes().values():
-            assert node["committed"]["cpu_milli"] <= node["allocatable"]["cpu_milli"]
-            fullest = max(fullest, node["committed"]["cpu_milli"])
+        checked_free_cpu_milli()
     assert fofoca.job(job_id)["state"] == "succeeded"
-    assert fullest > 0
 
 
 # --- Images
