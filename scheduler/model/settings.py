@@ -130,8 +130,7 @@ class User(Limited, frozen=True, tag="user"):
     """A user's default account, fair share and limits across all accounts.
 
     The user `*` applies to all other users. For `tasks_max`, `cpu_milli_max`, `memory_bytes_max` and `jobs_max`, 0
-    means
-    no limit.
+    means no limit.
     """
 
     account: str = ""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from msgspec.structs import fields, replace
+from msgspec.structs import replace
 
 from scheduler.model.resources import Resources
 from scheduler.model.settings import AnySetting, Licence, Partition
@@ -34,7 +34,9 @@ def without_limits(scenario: Scenario) -> Scenario:
     """Return the scenario without licences, and without the limits of users, accounts and other settings."""
 
     def unlimited(value: AnySetting) -> AnySetting:
-        return replace(value, **{each.name: each.default for each in fields(value) if each.name.endswith("_max")})
+        names = [name for name in value.__struct_fields__ if name.endswith("_max") or name == "job_time_max_s"]
+        defaults = type(value)() if names else value
+        return replace(value, **{name: getattr(defaults, name) for name in names})
 
     kept = [(name, unlimited(value)) for name, value in scenario.settings if not isinstance(value, Licence)]
     return scenario._replace(settings=kept)
