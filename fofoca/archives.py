@@ -11,21 +11,24 @@ import hashlib
 import io
 import os
 import stat
-import tarfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path, PurePath
-from typing import IO, cast
+from typing import IO, TYPE_CHECKING, cast
 
 from fofoca.errors import ClientError
+
+if TYPE_CHECKING:
+    import tarfile  # Imported on first use, because every agent loads this module and few handle archives.
 
 CHUNK_BYTES = 1 << 20
 DIGEST_PREFIX = "sha256:"
 ENTRIES_MAX = 1_000_000
 """The maximum number of files, directories and links in one archive."""
 _HEADER_BYTES_MAX = 4 * CHUNK_BYTES
-_END = bytes(2 * tarfile.BLOCKSIZE)
+_BLOCK_BYTES = 512
+_END = bytes(2 * _BLOCK_BYTES)
 _NO_FOLLOW = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
 
 
@@ -61,6 +64,7 @@ def pack_path(path: str | os.PathLike[str], base: str | os.PathLike[str] = ".") 
 
 def pack_bytes(files: Mapping[str, bytes]) -> Archive:
     """Pack files that exist only in memory, given as their content by relative path."""
+    import tarfile
 
     def chunks() -> Iterator[bytes]:
         for name, content in sorted(files.items()):
@@ -111,6 +115,8 @@ def _pack(roots: Sequence[tuple[Path, str]], *, skip_special: bool) -> Iterator[
 
 
 def _entries(roots: Sequence[tuple[Path, str]], skip_special: bool) -> Iterator[bytes]:
+    import tarfile
+
     pending, seen = list(reversed(roots)), set[str]()
     while pending:
         path, name = pending.pop()
@@ -133,6 +139,8 @@ def _entries(roots: Sequence[tuple[Path, str]], skip_special: bool) -> Iterator[
 
 
 def _file_entry(path: Path, name: str) -> Iterator[bytes]:
+    import tarfile
+
     with open(path, "rb", opener=lambda file, flags: os.open(file, flags | _NO_FOLLOW)) as file:
         status = os.fstat(file.fileno())
         yield _header(name, tarfile.REGTYPE, 0o755 if status.st_mode & stat.S_IXUSR else 0o644, status.st_size)
@@ -147,13 +155,15 @@ def _file_entry(path: Path, name: str) -> Iterator[bytes]:
 
 
 def _header(name: str, kind: bytes, mode: int, size_bytes: int = 0, link: str = "") -> bytes:
+    import tarfile
+
     entry = tarfile.TarInfo(name)
     entry.type, entry.mode, entry.size, entry.linkname = kind, mode, size_bytes, link
     return entry.tobuf(tarfile.PAX_FORMAT, "utf-8", "surrogateescape")
 
 
 def _padding(size_bytes: int) -> bytes:
-    return bytes(-size_bytes % tarfile.BLOCKSIZE)
+    return bytes(-size_bytes % _BLOCK_BYTES)
 
 
 class _ChunkReader:
@@ -187,6 +197,8 @@ class _ChunkReader:
 
 def _members(chunks: Iterable[bytes], digest: str) -> Iterator[tuple[tarfile.TarInfo, Iterator[bytes]]]:
     """Yield each entry of an archive with its content, and then verify the digest."""
+    import tarfile
+
     reader = _ChunkReader(chunks)
     try:
         with tarfile.open(fileobj=cast("IO[bytes]", reader), mode="r|", bufsize=1 << 16, encoding="utf-8") as archive:
@@ -203,6 +215,8 @@ def _members(chunks: Iterable[bytes], digest: str) -> Iterator[tuple[tarfile.Tar
 
 
 def _content(archive: tarfile.TarFile, entry: tarfile.TarInfo) -> Iterator[bytes]:
+    import tarfile
+
     file = archive.extractfile(entry)
     assert file is not None
     try:
