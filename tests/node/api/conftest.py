@@ -234,6 +234,9 @@ class FakeJobs:
     def warnings(self, owner: str, spec: JobSpec) -> Sequence[str]:
         return self.would_wait
 
+    async def subdirectory_warnings(self, owner: str, spec: JobSpec) -> list[str]:
+        return []
+
     def runtimes(self, spec: JobSpec) -> tuple[str, ...]:
         return self.node_runtimes
 

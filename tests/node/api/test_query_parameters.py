@@ -20,6 +20,7 @@ SHARED_READERS = {
     "tasks": r"context\.tasks",
     "task": r"chosen_task\(",
     "strict": r"warnings_of\(",
+    "home": r"at=at_requested_home",
 }
 
 

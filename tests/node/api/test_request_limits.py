@@ -72,7 +72,7 @@ def gang_of(tasks: int) -> None:
 
 
 LIMITS: dict[str, tuple[int, Callable[[int], object]]] = {
-    "settings": (1000, set_settings),
+    "settings": (10_000, set_settings),
     "partition constraint": (65_536, lambda n: setting("partition", {"constraints": ["node=a".ljust(n)]})),
     "instances": (1000, lambda n: check_service("web", replace(SPEC, kind=JobKind.SERVICE), n, 1)),
     "schedule size": (256 << 10, set_schedule),

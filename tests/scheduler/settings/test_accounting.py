@@ -153,6 +153,19 @@ def test_earlier_release_blocks_new_settings_and_never_receives_them() -> None:
     assert [entry.name for item in sent for entry in item.entries] == ["user/ana"]
 
 
+def test_earlier_release_limits_the_number_of_settings() -> None:
+    cluster = RuleCluster({})
+    host = cluster.world.hosts["n3"]
+    host.labels = (*host.labels, ("runtime", "lxc"))
+    host.post(ResourcesMeasured(host.capacity, host.capacity, Resources(), host.labels))
+    cluster.run(10)
+    replicator, fx = cluster.agent("n1").parts.settings, Effects(0.0)
+    for number in range(1000):
+        replicator.on_set(fx, SetSetting(f"user/u{number}", User(), 0.0))
+    with pytest.raises(OperationNotAllowed, match="Upgrade these nodes first: n3"):
+        replicator.on_set(fx, SetSetting("user/ana", User(), 0.0))
+
+
 def test_cost_of_a_released_quota_does_not_depend_on_the_blocked_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = RuleCluster({"user/user": User(tasks_max=1)})
     first, second, *_ = (cluster.submit("n2", TASK) for _ in range(100))

@@ -19,7 +19,7 @@ class CoreRequest(NamedTuple):
 
     cpus: int
     one_per_core: bool = False
-    """Whether each CPU should be on a different physical core, as with `--hint=nomultithread`."""
+    """Whether each CPU should be on a different physical core, as with `sbatch --hint=nomultithread`."""
     near: frozenset[int] = frozenset()
     """The NUMA nodes of the script's devices."""
 
