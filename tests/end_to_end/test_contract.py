@@ -6,7 +6,9 @@ that kill nodes come last, and each restarts the nodes that it killed.
 
 from __future__ import annotations
 
+import os
 import re
+import signal
 import subprocess
 import sys
 import tarfile
@@ -24,6 +26,7 @@ pytestmark = [pytest.mark.slow]
 
 SMALL = ("--cpu", "100m", "--memory", "32M", "--image", "busybox")
 COUNT = "i=0; while :; do i=$((i+1)); echo $i; sleep 0.2; done"
+EXIT_ON_SIGNAL = "trap 'exit 7' USR1; echo ready; while :; do sleep 0.2; done"
 FINAL = ("succeeded", "failed", "cancelled", "lost")
 
 
@@ -352,12 +355,15 @@ def test_containers_keep_running_without_agent(fofoca: CommandLine, lab: dict[st
     home = api_of(lab, "n1")
     job_ids = [start_counting(fofoca, home, cpu="1500m") for _ in range(2)]
     steady, node = find_remote_job(fofoca, "n1", job_ids)
-    short = fofoca.submit(
-        "--node-api", home, *SMALL, "--constraint", f"node={node}", "--", "sh", "-c", "sleep 2; exit 7"
-    )
+    short = fofoca.submit("--node-api", home, *SMALL, "--constraint", f"node={node}", "--", "sh", "-c", EXIT_ON_SIGNAL)
     eventually("it runs", lambda: fofoca.task(short)["state"] == "running")
+    eventually("it handles the signal", lambda: fofoca.ok("logs", short).out == "ready\n")
+    # A shell's child has the same command line between fork and exec.
+    (shell,) = eventually("its shell", lambda: len(pids := processes_of(fofoca, node, EXIT_ON_SIGNAL)) == 1 and pids)
     before = eventually("it counts", lambda: last_count(fofoca, steady))
     fofoca.ok("lab", "kill", node)
+    os.kill(shell, signal.SIGUSR1)
+    eventually("it exits without an agent", lambda: not processes_of(fofoca, node, EXIT_ON_SIGNAL))
     time.sleep(3)
     fofoca.ok("lab", "start", node)
     assert fofoca("wait", short, "--timeout", "60s").code == 1
@@ -458,15 +464,15 @@ def test_outdated_attempt_is_stopped_when_partition_heals(fofoca: CommandLine, l
     fofoca.ok("cancel", *job_ids)
 
 
-def processes_of(fofoca: CommandLine, name: str) -> list[int]:
-    """Return the host PIDs of the counter shells that run on a node."""
+def processes_of(fofoca: CommandLine, name: str, shell_script: str = COUNT) -> list[int]:
+    """Return the host PIDs of the shells that run `shell_script` on a node."""
     script = (
         "import sys; from node.lab import cleanup, status; node = status.node_of(status.running(), sys.argv[1]);"
         "print(*sorted(pid for pid in cleanup.descendants(node.keeper_pid)"
         " if sys.argv[2].encode() in cleanup.command_line(pid)[2:3]))"
     )
     done = subprocess.run(
-        [sys.executable, "-c", script, name, COUNT],
+        [sys.executable, "-c", script, name, shell_script],
         capture_output=True,
         text=True,
         env=fofoca.full_environment(),
