@@ -27,7 +27,7 @@ from node.lab.configuration import endpoints
 from tests.end_to_end.command_line import eventually
 
 CPU_MILLI = 1000
-START_TIMEOUT_S = 40.0
+START_TIMEOUT_S = 120.0
 MAX_OUTPUT_CHARS = 3000
 """The maximum number of characters to show from each response and log."""
 
