@@ -24,6 +24,9 @@ _PAIR = re.compile(r'([A-Za-z][\w/]*)\s*=\s*("[^"]*"|\S*)')
 INCLUDED_MAX = 1000
 UNAVAILABLE = ("DOWN", "DRAIN", "FAIL", "FAILING", "FUTURE")
 _GRES_GPU = re.compile(r"gpu(?::([a-z0-9][\w.-]*?))??(?::no_consume)?(?::(\d{1,4}))?", re.IGNORECASE)
+NEUTRAL_VALUES = ("none", "no", "all", "preempt/none", "0", "unlimited")
+NEUTRAL_AT_ONE = ("weight", "priorityjobfactor", "minnodes", "jobrequeue", "fairsharedampeningfactor", "fastschedule")
+"""The keys whose default in Slurm is 1. For other keys, such as MaxNodes, 1 changes the schedule."""
 NOT_IMPORTED = {
     "nodename": {"weight": "node ordering", "corespeccount": "cores reserved for the system",
                  "memspeclimit": "memory reserved for the system"},
@@ -103,7 +106,7 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
     defined = {name for each in site.nodes for name in each.names}
     site.nodes = _merge_identical(_available(site, down))
     site.name = rules.get("clustername", "")
-    site.counts_memory = "memory" in rules.get("selecttypeparameters", "").lower()
+    site.counts_memory = _counts_memory(rules)
     _note(site, "", "", rules)
     _note_algorithms(site, rules)
     members = {name: _members(pairs, site.nodes) for name, pairs in sets.items()}
@@ -114,6 +117,12 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
     site.qos_points = min(1e6, _worth_s(rules, "priorityweightqos") / Ranking().priority_s)
     site.settings += [{"kind": "ranking", "name": "default", **_ranking(rules)}, *_licences(rules)]
     return site
+
+
+def _counts_memory(rules: Mapping[str, str]) -> bool:
+    """Return whether Slurm allocates memory. The default of select/cons_res and select/cons_tres is CR_Core_Memory."""
+    default = "CR_Core_Memory" if rules.get("selecttype", "").lower().startswith("select/cons_") else ""
+    return "memory" in (rules.get("selecttypeparameters") or default).lower()
 
 
 def _lines(text: str) -> Iterator[str]:
@@ -155,7 +164,7 @@ def _note(site: SlurmSite, where: str, kind: str, pairs: Mapping[str, str]) -> N
     others = [name for name in pairs if name not in NOT_IMPORTED[kind] and not is_accounted_for(kind, name)]
     for name, meaning in (NOT_IMPORTED[kind] | dict.fromkeys(others, "not simulated")).items():
         value = pairs.get(name, "")
-        if value and value.lower() not in ("none", "no", "all", "preempt/none", "0", "1", "unlimited"):
+        if value and value.lower() not in NEUTRAL_VALUES and not (value == "1" and name in NEUTRAL_AT_ONE):
             site.not_taken.append(f"{f'{where}: ' if where else ''}{name}={value} ({meaning})")
 
 

@@ -225,7 +225,8 @@ def parse_node_type(text: str) -> NodeType:
     for pair in filter(None, rest.split(",")):
         key, equals, value = pair.partition("=")
         if not equals:
-            raise ValueError(f"{pair!r} is not valid. Use KEY=VALUE.")
+            hint = " Write numbers without commas, as in price=15000." if pair[0].isdigit() else ""
+            raise ValueError(f"{pair!r} is not valid. Use KEY=VALUE.{hint}")
         if key not in NodeType.__struct_fields__:
             raise ValueError(f"Unknown key {key!r}. Use cpu, memory, gpus, model, speed or price.")
         fields[key] = value

@@ -17,7 +17,7 @@ from sim.purchase.causes import free_changes, waiting_causes
 from sim.purchase.growth import grow
 from sim.purchase.offers import Expansion
 from sim.purchase.request import AUTO, PurchaseRequest, parse_wait_target
-from sim.purchase.result import Forecast, ModelRange, Purchase, PurchasePlan
+from sim.purchase.result import Basis, Forecast, ModelRange, Purchase, PurchasePlan
 from sim.replay.jobs import AGENTS
 from sim.replay.outages import by_rate
 from sim.results.measures import mean
@@ -118,6 +118,7 @@ class _Planner:
             end_unix_s=source.begin_unix_s and source.begin_unix_s + source.workload.submit_s[-1],
             warnings=self._warnings,
             assumptions=self._assumptions(),
+            basis=self._basis(chosen),
         )
 
     # --- Scenarios
@@ -276,11 +277,19 @@ class _Planner:
         ]
         return sum(each.score.met for each in self._forecast_all(model, inputs)), VARIATIONS
 
+    def _basis(self, fleet: Fleet) -> Basis:
+        work, hosts = self._today.source.workload, self._today.hosts
+        bought = self._expansion.apply(self._today, fleet)
+        left_out = bought.queue().refusals(work).total() if bought.policy == AGENTS else 0
+        span_s, gpus = work.submit_s[-1] - work.submit_s[0], sum(each.gpus for each in hosts)
+        return Basis(len(work), span_s, len(hosts), self._today.processors, gpus, left_out)
+
     def _warn(self, not_started: int, calibration: Calibration | None) -> None:
         if calibration is not None and calibration.delay_share > MOSTLY:
             self._warnings.append(
                 f"During {calibration.delay_share:.0%} of the recorded waiting time, enough resources were idle. "
-                "That waiting may come from limits, holds or downtime, and new nodes may not reduce it."
+                "That waiting may come from limits, holds, downtime or free resources that were scattered over nodes. "
+                "New nodes may not reduce it."
             )
         if not_started:
             self._warnings.append(
@@ -294,7 +303,8 @@ class _Planner:
         if any(request.growth.values()):
             notes.append("Growth adds copies of real jobs on other days. The copies count toward their owners' limits.")
         notes += [
-            f"New {each.node.name} nodes join the partitions {', '.join(each.partitions)}."
+            f"New {each.node.name} nodes join the partition{'s'[: len(each.partitions) > 1]} "
+            f"{', '.join(each.partitions)}."
             for each in request.offers
             if each.partitions
         ]
@@ -303,5 +313,5 @@ class _Planner:
         if self._failures is None:
             notes.append("No node fails.")
         if request.spare:
-            notes.append(f"Each purchased type includes {request.spare} spare nodes, which the forecasts do not use.")
+            notes.append("The forecasts do not use the spare nodes.")
         return notes

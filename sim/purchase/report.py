@@ -11,8 +11,10 @@ from sim.purchase.causes import CPU, FRAGMENTATION, GPUS, LIMITS, MEMORY, RESERV
 from sim.purchase.result import Forecast, Purchase, PurchasePlan
 from sim.results.measures import format_wait
 from sim.results.report import Part, page
+from sim.results.validation import UNRELIABLE
 
 MONTH_S = 365.25 * 86_400 / 12
+SHORT_HISTORY_S = 14 * 86_400.0
 SAFE_SHARE = 0.8
 NOTABLE_SHARE = 0.05
 CAUSE_LABELS = {
@@ -31,6 +33,7 @@ def summary(plan: PurchasePlan) -> list[tuple[str, str]]:
     sections = [
         ("Recommendation", _recommendation(plan)),
         ("Uncertainty", _uncertainty(plan)),
+        ("Basis", _basis(plan)),
         ("Without a purchase", _without_purchase(plan)),
         ("Causes of waiting", _causes(plan)),
         ("Alternatives to buying", _alternatives(plan)),
@@ -42,8 +45,12 @@ def _money(amount: float) -> str:
     return f"{amount:,.2f}".removesuffix(".00")
 
 
+def _count(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'s'[: number != 1]}"
+
+
 def _nodes(purchase: Purchase) -> str:
-    return " and ".join(f"{count} {name} node{'s'[: count != 1]}" for name, count in purchase.add.items()) or "nothing"
+    return " and ".join(_count(count, f"{name} node") for name, count in purchase.add.items()) or "nothing"
 
 
 def _waits(plan: PurchasePlan, forecast: Forecast) -> str:
@@ -66,8 +73,12 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
     best, request = plan.recommendation, plan.request
     if best.add:
         lines = [f"Buy {_nodes(best)} for {_money(best.price)}."]
-    elif plan.meets_targets or request.budget is not None:
+        if request.spare:
+            lines.append(f"This includes {_count(request.spare, 'spare node')} of each type.")
+    elif plan.meets_targets:
         lines = ["Buy nothing."]
+    elif request.budget is not None:
+        lines = ["No purchase within the budget meets the targets."]
     else:
         lines = ["No number of the offered nodes meets the targets."]
     if best.cost > best.price:
@@ -79,11 +90,41 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
     low, high = plan.cost_range
     if low < high and plan.meets_targets:
         lines.append(f"Depending on the model of waiting, meeting the targets costs {_money(low)} to {_money(high)}.")
+    if plan.meets_targets and (unsolved := plan.models_without_solution):
+        lines.append(f"In {len(unsolved)} of the {len(plan.models)} models of waiting, no purchase meets the targets.")
     if request.budget is not None and not (request.targets and plan.meets_targets):
         lines.append(f"It is the best result that was found within the budget of {_money(request.budget)}.")
     elif not plan.meets_targets:
         closest = min(plan.tried, key=lambda each: (each.forecast.score, each.cost))
         lines.append(f"Even after adding {_nodes(closest)}, {_waits(plan, closest.forecast)}.")
+    return [*lines, *_cautions(plan)]
+
+
+def _cautions(plan: PurchasePlan) -> list[str]:
+    """Return the reasons not to act on the recommendation, for readers who stop after the first section."""
+    lines, basis = [], plan.basis
+    if basis.jobs_left_out:
+        lines.append(
+            f"Caution: this result omits {basis.jobs_left_out:,} of {_count(basis.jobs, 'job')}, which the described "
+            "nodes and settings cannot run."
+        )
+    fitted = plan.calibration if plan.model != PLAIN else None
+    if (plan.validation if fitted is None else fitted.held_out[plan.model]).verdict == UNRELIABLE:
+        lines.append("Caution: the simulation does not reproduce past waits. Do not base a purchase on it alone.")
+    return lines
+
+
+def _basis(plan: PurchasePlan) -> list[str]:
+    basis = plan.basis
+    gpus = f" and {_count(basis.gpus, 'GPU')}" if basis.gpus else ""
+    lines = [
+        f"Today's cluster has {_count(basis.nodes, 'node')} with {_count(basis.cores, 'core')}{gpus} in total.",
+        f"The history has {_count(basis.jobs, 'job')} and covers {format_wait(basis.span_s)}.",
+    ]
+    if basis.span_s < SHORT_HISTORY_S:
+        lines.append("A history of less than two weeks may not be typical. Use several weeks if you can.")
+    if any(each.running for each in plan.request.offers):
+        lines.append(f"Each cost is the purchase price plus {plan.request.years:g} years of running costs.")
     return lines
 
 
@@ -92,8 +133,8 @@ def _uncertainty(plan: PurchasePlan) -> list[str]:
     if len(plan.models) > 1:
         values = sorted(each.forecast.waits_s[0] for each in plan.models.values())
         lines.append(
-            f"The models put the resulting {plan.metrics[0].label} between {format_wait(values[0])} and "
-            f"{format_wait(values[-1])}."
+            f"Depending on the model of waiting, the resulting {plan.metrics[0].label} is between "
+            f"{format_wait(values[0])} and {format_wait(values[-1])}."
         )
     if plan.model != PLAIN and plan.calibration is not None:
         check = plan.calibration.held_out[plan.model]
@@ -161,7 +202,7 @@ def purchase_report(plan: PurchasePlan, title: str, notes: Sequence[str] = ()) -
     headline, _, rest = texts["Recommendation"].partition("\n")
     parts: list[Part] = [
         {"kind": "headline", "title": headline, "text": rest},
-        {"kind": "answers", "pairs": [["Uncertainty", texts["Uncertainty"]]]},
+        {"kind": "answers", "pairs": [[name, texts[name]] for name in ("Uncertainty", "Basis")]},
         *_order(plan),
         *_cost_chart(plan),
         {"kind": "answers", "pairs": [["Without a purchase", texts["Without a purchase"]]]},
@@ -177,7 +218,12 @@ def purchase_report(plan: PurchasePlan, title: str, notes: Sequence[str] = ()) -
         parts.append(_table("Alternatives to buying", texts["Alternatives to buying"], _columns(plan), rows))
     parts += _evidence(plan)
     about = f"For {_load(plan)}. Costs are in the currency of the quoted prices."
-    return page(f"Capacity plan for {title}", about, parts, [*plan.assumptions, *notes])
+    return page(
+        f"Capacity plan for {title}",
+        about,
+        parts,
+        [*plan.assumptions, *(each.removeprefix("assumed: ") for each in notes)],
+    )
 
 
 def _table(title: str, text: str, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> Part:
@@ -259,7 +305,6 @@ def _evidence(plan: PurchasePlan) -> list[Part]:
             for name, each in plan.models.items()
         ]  # fmt: skip
         about = "The ratio compares predicted with recorded mean waits in the second half of the history. 1 is exact."
-        parts.append(
-            _table("The recommendation in each model", about, ["ratio", *_columns(plan), "own best cost"], rows)
-        )
+        columns = ["ratio", *_columns(plan), "best purchase in this model"]
+        parts.append(_table("The recommendation in each model", about, columns, rows))
     return parts

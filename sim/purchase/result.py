@@ -37,6 +37,19 @@ class ModelRange(NamedTuple):
     searched: bool
 
 
+class Basis(NamedTuple):
+    """The history and the existing cluster on which a plan is based."""
+
+    jobs: int
+    span_s: float
+    """The time from the first submission to the last."""
+    nodes: int
+    cores: int
+    gpus: int
+    jobs_left_out: int
+    """The number of jobs in the history that cannot run even after the recommended purchase."""
+
+
 class PurchasePlan(NamedTuple):
     """A recommended purchase and the evidence for it."""
 
@@ -67,6 +80,7 @@ class PurchasePlan(NamedTuple):
     """The time of the trace's last submission, or 0 if it has no dates."""
     warnings: list[str]
     assumptions: list[str]
+    basis: Basis
 
     @property
     def meets_targets(self) -> bool:
@@ -85,6 +99,11 @@ class PurchasePlan(NamedTuple):
         return min(costs), max(costs)
 
     @property
+    def models_without_solution(self) -> list[str]:
+        """The wait models in which the search found no purchase that meets the targets. `cost_range` omits them."""
+        return [name for name, each in self.models.items() if each.searched and each.cheapest is None]
+
+    @property
     def frontier(self) -> list[Purchase]:
         """The purchases that were tried and that improve on every cheaper one, in order of cost."""
         best: list[Purchase] = []
@@ -101,11 +120,13 @@ class PurchasePlan(NamedTuple):
             "recommendation": {
                 **self._purchase(self.recommendation),
                 "cost_range": list(self.cost_range),
+                "models_without_solution": self.models_without_solution,
                 "model": self.model,
                 "exhaustive": self.exhaustive,
                 "partitions": {each.node.name: list(each.partitions) for each in self.request.offers},
                 "variations": {"met": self.variations[0], "tried": self.variations[1]},
             },
+            "basis": self.basis._asdict(),
             "validation": self.validation.document(),
             "calibration": fitted
             and {

@@ -25,7 +25,7 @@ from node.cli.sim.agents_policy import (
 )
 from node.cli.sim.inputs import findings_document, format_findings, print_findings, strict_option
 from node.cli.sim.progress import check_writable, open_result
-from node.cli.sim.site import cluster_of, read_site
+from node.cli.sim.site import cluster_of, read_site, with_slurm_memory
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 
@@ -164,11 +164,10 @@ def _scenario(
         for each in site.not_taken:
             findings.assume(f"not imported: {each}")
     source = _live_history(strict) if trace is None else read_batch(trace, ANY_SIZE, False, strict, mapping)
-    if site is not None and not site.counts_memory and source.knows_memory:
-        findings.assume("SelectTypeParameters does not include memory, so the memory of jobs is ignored")
-        source = source.without_memory()
     rules = rules if settings is None else read_settings(settings, [AGENTS])
     rules = applicable_settings(source, rules, source.bad, on_nodes=True)
+    if site is not None:
+        source = with_slurm_memory(site, source, findings)
     fits_pool = max(source.workload.needs) <= nodes.processors and all(each.speed == 1 for each in nodes.types)
     policy = default_policy(source, on_nodes=True) if fits_pool and not rules else AGENTS
     scenario = Scenario(source, nodes, rules, policy)

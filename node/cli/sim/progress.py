@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import re
 import signal
 import sys
 import time
@@ -10,19 +12,48 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import click
+
 from node.cli import output
 from node.cli.progress import replace_line
 from node.command_support.exit_codes import CommandError
 
 REFRESH_S = 0.1
+_FILE_METAVAR = re.compile(r"TRACE|FILE|DUMP|[A-Z]\.[A-Za-z]")
 
 
 def check_writable(option: str, path: str | None) -> None:
-    """Raise CommandError if `path` is a directory or its parent is missing, so that a long replay does not fail at the
-    end.
+    """Check an output file before a long replay starts.
+
+    Raises CommandError if `path` is a directory, if its parent is missing, or if another argument names the same file.
     """
-    if path is not None and (Path(path).is_dir() or not Path(path).absolute().parent.is_dir()):
+    if path is None:
+        return
+    if Path(path).is_dir() or not Path(path).absolute().parent.is_dir():
         raise CommandError(f"{option}: Cannot write {path}. Specify a file in an existing directory.")
+    _check_not_in_use(path, option)
+
+
+def _check_not_in_use(path: str, option: str = "") -> None:
+    """Raise CommandError if an argument of the current command, other than `option`, names the same file."""
+    context = click.get_current_context(silent=True)
+    if context is None:
+        return
+    for each in context.command.params:
+        value = context.params.get(each.name or "")
+        if option in each.opts or not isinstance(value, str) or not _FILE_METAVAR.search(each.metavar or ""):
+            continue
+        if _is_same_file(path, value):
+            other = each.opts[-1] if isinstance(each, click.Option) else each.human_readable_name.strip("[]")
+            problem = f"Cannot write {path}, because that would overwrite the file of {other}. Choose another name."
+            raise CommandError(f"{option}: {problem}" if option else problem)
+
+
+def _is_same_file(first: str, second: str) -> bool:
+    """Return whether both paths refer to one regular file, which need not exist yet."""
+    if os.path.exists(first) and os.path.exists(second):
+        return os.path.isfile(first) and os.path.samefile(first, second)
+    return os.path.realpath(first) == os.path.realpath(second)
 
 
 @contextmanager
@@ -31,6 +62,7 @@ def open_result(path: str, label: str = "") -> Iterator[Any]:
     target = Path(path)
     if label:
         target = target.with_name(f"{target.stem}-{label}{target.suffix}")
+        _check_not_in_use(str(target))
     try:
         with target.open("w", encoding="utf-8") as out:
             yield out

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from sim.planning.site import Alternative
     from sim.replay.jobs import Schedule
     from sim.results.waits import Groups
+    from sim.text_files import Findings
     from sim.traces.batch_trace import BatchTrace
 
 
@@ -145,6 +146,14 @@ def cluster_of(read: SlurmSite) -> Cluster:
     )
 
 
+def with_slurm_memory(read: SlurmSite, source: BatchTrace, findings: Findings) -> BatchTrace:
+    """Return the trace without its memory data if Slurm does not allocate memory, and record that in `findings`."""
+    if read.counts_memory or not source.knows_memory:
+        return source
+    findings.assume("SelectTypeParameters does not include memory, so the memory of jobs is ignored")
+    return source.without_memory()
+
+
 def _write(directory: Path, cluster: Cluster, settings: list[dict[str, Any]]) -> None:
     from scheduler.settings.store import ENTRIES_MAX
     from sim.planning.cluster import format_types
@@ -182,10 +191,9 @@ def _replay(read: SlurmSite, cluster: Cluster, settings: Any, dump: str, strict:
     from sim.traces.batch import read_batch
 
     source = read_batch(dump, cluster.processors, strict=strict)
-    if not read.counts_memory:
-        source = source.without_memory()
-    elif not source.knows_memory:
+    if read.counts_memory and not source.knows_memory:
         source.bad.assume("the dump has no AllocTRES column, so memory and GPUs are ignored")
+    source = with_slurm_memory(read, source, source.bad)
     now, *others = build_alternatives(source, cluster, settings)
     record_rejected_jobs(now.scenario.queue(), source, source.bad)
     source.bad.assume("the nodes are empty before the first job, and no user has any past fair-share usage")

@@ -13,6 +13,7 @@ import pytest
 
 import sim
 from node.slurm.slurm_conf import read_slurm_conf
+from sim.purchase.report import summary
 
 Fofoca = Callable[..., Any]
 CONF = """\
@@ -118,6 +119,7 @@ def test_plan_attributes_waiting_to_memory_and_suggests_overcommit(fofoca: Fofoc
         ((*TARGET, "--node-type", "x:cpu=4,memory=4G"), "needs a price"),
         ((*TARGET, "--node-type", "x:cpu=4,memory=4G,price=1,partitions=no"), "Use one of batch, gpu."),
         ((*TARGET, "--model", "calibrated"), "Calibration needs"),
+        ((*TARGET, "--node-type", "x:cpu=4,memory=4G,price=1,000"), "without commas"),
         (("--budget", "nan"), "at least 0"),
     ],
 )
@@ -125,6 +127,34 @@ def test_invalid_plan_is_explained(fofoca: Fofoca, words: tuple[str, ...], messa
     done = fofoca(*PLAN, *words)
     assert done.code == 2
     assert message in done.err
+
+
+def test_recommendation_cautions_about_omitted_jobs_and_unreliable_waits(fofoca: Fofoca) -> None:
+    write_dump(WHOLE, ("gpu", "cpu=2,mem=8G,gres/gpu=8"), wait_s=7200)
+    recommendation = fofoca(*PLAN, *TARGET).out.split("\n\n")[0]
+    assert "this result omits 1 of 2 jobs" in recommendation
+    assert "does not reproduce past waits" in recommendation
+
+
+def test_report_states_its_basis_spares_and_running_costs(fofoca: Fofoca) -> None:
+    dear = ("--node-type", "dear:cpu=16,memory=64G,price=50,running=1")
+    fofoca(*PLAN, *TARGET, *dear, "--spare", "1", "--report", "plan.html")
+    page = Path("plan.html").read_text()
+    assert "3 nodes with 48 cores and 2 GPUs" in page
+    assert "less than two weeks" in page
+    assert "includes 1 spare node of each type" in page
+    assert "plus 5 years of running costs" in page
+
+
+def test_insufficient_budget_is_not_reported_as_buy_nothing(fofoca: Fofoca) -> None:
+    assert "No purchase within the budget meets" in fofoca(*PLAN, *TARGET, "--budget", "1").out
+
+
+def test_cost_range_mentions_models_in_which_no_purchase_suffices() -> None:
+    today = sim.Scenario(sim.read_batch("dump", 1000), sim.Cluster((sim.NodeType("old", 16, "64G", gpus=2),)))
+    plan = sim.plan_purchase(today, sim.PurchaseRequest([sim.parse_offer(GPU)], [sim.parse_wait_target("max_wait<2h")]))
+    plan.models["calibrated"] = plan.models["plain"]._replace(cheapest=None, searched=True)
+    assert "In 1 of the 2 models of waiting, no purchase meets" in summary(plan)[0][1]
 
 
 def test_plan_matches_exhaustive_search_on_a_mixed_site() -> None:
@@ -146,6 +176,39 @@ def test_plan_matches_exhaustive_search_on_a_mixed_site() -> None:
 
 
 # --- Inputs that all commands share
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        (*PLAN, *TARGET, "--report", "./dump"),
+        (*PLAN, *TARGET, "--report", "slurm.conf"),
+        ("sim", "site", "slurm.conf", "--sacct", "dump", "--report", "dump"),
+        ("sim", "sweep", "dump", "--out", "dump"),
+        ("sim", "run", "dump", "--csv", "log-easy"),
+        ("sim", "run", "dump", "--csv", "out", "--report", "out"),
+        ("sim", "run", "log-easy", "--processors", "64", "--policy", "easy", "--policy", "fcfs", "--csv", "log"),
+    ],
+)
+def test_output_never_overwrites_another_argument(fofoca: Fofoca, words: tuple[str, ...]) -> None:
+    Path("log-easy").symlink_to("dump")
+    before = Path("dump").read_text()
+    assert "would overwrite the file of" in fofoca(*words).err
+    assert (Path("dump").read_text(), Path("slurm.conf").read_text()) == (before, CONF)
+
+
+@pytest.mark.parametrize("words", [(*PLAN, *TARGET), ("sim", "site", "slurm.conf", "--sacct", "dump")])
+def test_ignored_memory_is_attributed_to_slurm_conf(fofoca: Fofoca, words: tuple[str, ...]) -> None:
+    Path("slurm.conf").write_text(CONF.replace("CR_Core_Memory", "CR_Core"))
+    notes = fofoca(*words).err
+    assert "SelectTypeParameters does not include memory" in notes
+    assert "no memory data" not in notes
+
+
+def test_slurm_conf_uses_slurm_defaults_and_reports_limits_of_one() -> None:
+    site = read_slurm_conf("SelectType=select/cons_tres\nNodeName=a Weight=1\nPartitionName=p MaxNodes=1\n")
+    assert site.counts_memory
+    assert site.not_taken == ["partition p: maxnodes=1 (maximum nodes per job)"]
 
 
 def test_run_uses_edited_node_counts_that_site_does_not_overwrite(fofoca: Fofoca) -> None:
