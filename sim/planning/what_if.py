@@ -175,6 +175,9 @@ def list_assumptions(live: Live, changes: Changes) -> Iterator[str]:
     if changes.jobs:
         known = "" if changes.owner in owners else ", a new user who ranks ahead of users with past usage"
         yield f"the new jobs belong to {changes.owner!r}{known}"
+    for _, kind in changes.add:
+        if kind.speed != 1 or kind.model:
+            yield f"the speed and the GPU model of node type {kind.name} are ignored"
 
 
 def check_changes(live: Live, changes: Changes) -> None:
@@ -199,6 +202,25 @@ def check_changes(live: Live, changes: Changes) -> None:
         )
     if len(changes.jobs) > NEW_JOBS_MAX:
         raise BadValue("job", f"a list of {len(changes.jobs)} jobs", f"Add at most {NEW_JOBS_MAX} jobs.")
+
+
+def added_nodes(live: Live, changes: Changes) -> Iterator[NodeSnapshot]:
+    """Yield an idle node for each addition. It has the rules of the node that it copies, or of the first node."""
+    existing = {node.node: node for node in live.nodes}
+    names = set(existing)
+    for number, kind in changes.add:
+        model = existing.get(kind.name, live.nodes[0])
+        assert model.report is not None
+        gpus = (("gpu", kind.gpus),) if kind.gpus else ()
+        extra = _without_whole(model.report.allocatable).extra if kind.name in existing else gpus
+        capacity, labels = Resources(kind.cpu_milli, kind.memory_bytes, extra), tuple(sorted(kind.labels.items()))
+        for index in range(1, number + 1):
+            name = f"{kind.name}-new-{index}"
+            while name in names:
+                name += "x"
+            names.add(name)
+            report = msgspec.structs.replace(model.report, node=name, allocatable=capacity, labels=labels)
+            yield NodeSnapshot(name, model.unix_s, report=report, rules=model.rules, settings=model.settings)
 
 
 class _Forecast(Machines):
@@ -251,27 +273,13 @@ class _Forecast(Machines):
 
     def _added(self) -> list[Host]:
         numbers = (number for number in range(1, NODE_NUMBER_MAX + 1) if number not in self._numbers())
-        names = {node.node for node in self._live.nodes}
         hosts = []
-        for number, kind in self._changes.add:
-            for index in range(1, number + 1):
-                name = f"{kind.name}-new-{index}"
-                while name in names:
-                    name += "x"
-                names.add(name)
-                model = self._nodes.get(kind.name, self._live.nodes[0])
-                capacity = Resources(kind.cpu_milli, kind.memory_bytes, self._extra(kind))
-                labels = tuple(sorted(kind.labels.items()))
-                host = Host(name, next(numbers), capacity, labels, self._config(model))
-                self._common_rows(host, msgspec.structs.replace(model, charges=()))
-                hosts.append(host)
+        for node in added_nodes(self._live, self._changes):
+            assert node.report is not None
+            host = Host(node.node, next(numbers), node.report.allocatable, node.report.labels, self._config(node))
+            self._common_rows(host, node)
+            hosts.append(host)
         return hosts
-
-    def _extra(self, kind: NodeType) -> tuple[tuple[str, int], ...]:
-        node = self._nodes.get(kind.name)
-        if node is not None and node.report is not None:
-            return _without_whole(node.report.allocatable).extra
-        return (("gpu", kind.gpus),) if kind.gpus else ()
 
     def _numbers(self) -> set[int]:
         return {node.report.number for node in self._live.nodes if node.report is not None}

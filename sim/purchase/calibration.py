@@ -32,6 +32,7 @@ JOBS_MIN = 200
 FACTOR_MIN, FACTOR_MAX, FACTOR_STEP = 0.4, 1.6, 1.12
 BISECTIONS = 4
 CLOSE_ENOUGH = 1.1
+MOSTLY = 0.5
 
 
 class WaitModel(NamedTuple):
@@ -70,6 +71,16 @@ class Calibration(NamedTuple):
     held_out: dict[str, Validation]
     delay_share: float
     """The share of the recorded waiting during which the job's resources were idle."""
+
+    def warnings(self) -> list[str]:
+        """Return a warning if most of the recorded waiting was not caused by a lack of capacity."""
+        if self.delay_share <= MOSTLY:
+            return []
+        return [
+            f"During {self.delay_share:.0%} of the recorded waiting time, enough resources were idle. That waiting may "
+            "come from limits, holds, downtime or free resources that were scattered over nodes. New nodes may not "
+            "reduce it."
+        ]
 
 
 def calibrate(

@@ -33,7 +33,6 @@ PARALLEL_JOBS_MIN = 1000
 """Smaller workloads replay faster than a process starts."""
 FIRST_GUESS = 0.1
 AMPLE_MIN = 64
-MOSTLY = 0.5
 
 Progress = Callable[[str], None]
 
@@ -285,12 +284,7 @@ class _Planner:
         return Basis(len(work), span_s, len(hosts), self._today.processors, gpus, left_out)
 
     def _warn(self, not_started: int, calibration: Calibration | None) -> None:
-        if calibration is not None and calibration.delay_share > MOSTLY:
-            self._warnings.append(
-                f"During {calibration.delay_share:.0%} of the recorded waiting time, enough resources were idle. "
-                "That waiting may come from limits, holds, downtime or free resources that were scattered over nodes. "
-                "New nodes may not reduce it."
-            )
+        self._warnings += calibration.warnings() if calibration else []
         if not_started:
             self._warnings.append(
                 f"{not_started} of {len(self._today.source.workload)} jobs cannot run on today's cluster as it was "

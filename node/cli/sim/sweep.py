@@ -26,6 +26,7 @@ from node.command_support.exit_codes import CommandError
 if TYPE_CHECKING:
     from sim.planning.cluster import Cluster
     from sim.planning.sweep import Parameters, Work
+    from sim.results.validation import Validation
 
 SHOWN_METRICS = {
     "batch": ("avg_bounded_slowdown", "mean_wait_s", "p95_wait_s", "utilisation", "fairness"),
@@ -89,12 +90,13 @@ def sweep(out: str, as_json: bool, processes: int, **options: Any) -> None:
 
     check_writable("--out", out)
     option_notes = _check_options(options)
-    kind, runs, work, assumed = _plan(**options)
+    kind, runs, work, assumed, validation = _plan(**options)
     assumed = [*option_notes, *assumed]
     complete = _sweep(out, runs, work, processes)
     results = _results(out, runs)
     if as_json:
-        output.print_json([{"run": run, "figures": figures, "assumed": assumed} for run, figures in results])
+        about = {"assumed": assumed, "validation": validation and validation.document()}
+        output.print_json([{"run": run, "figures": figures, **about} for run, figures in results])
     else:
         _print(kind, results)
     if not complete:
@@ -137,7 +139,7 @@ def _plan(
     trace: str | None, policies: str | None, processors: str | None, clairvoyant: str, cluster: str | None,
     pods: str | None, nodes: str, overcommit: str, usage: str | None, mapping: str | None, resamples: int,
     strong: str, strict: bool, settings: str | None,
-) -> tuple[str, list[Parameters], Work, list[str]]:  # fmt: skip
+) -> tuple[str, list[Parameters], Work, list[str], Validation | None]:  # fmt: skip
     if (trace is None) == (pods is None):
         raise CommandError("Specify exactly one of TRACE and --pods.")
     inputs = list(range(resamples + 1))
@@ -173,7 +175,7 @@ class _ClusterSizes(NamedTuple):
 def _batch(
     trace: str, mapping: str | None, policies: list[str], on: _ClusterSizes, clairvoyant_values: list[bool],
     inputs: list[int], strong: str, strict: bool,
-) -> tuple[str, list[Parameters], Work, list[str]]:  # fmt: skip
+) -> tuple[str, list[Parameters], Work, list[str], Validation | None]:  # fmt: skip
     from sim.planning.cluster import read_cluster
     from sim.planning.scenario import Scenario, default_policy
     from sim.planning.sweep import grid
@@ -217,7 +219,7 @@ def _batch(
         option = f"--nodes: a cluster of {min(sizes)} processors is" if clusters else f"--processors: {min(sizes)} is"
         raise CommandError(f"{option} not valid. The largest job requests {trials.largest}.")
 
-    validate_recorded_cluster(Scenario(source, full_cluster if clusters else None, settings, policies[0]))
+    validation = validate_recorded_cluster(Scenario(source, full_cluster if clusters else None, settings, policies[0]))
 
     def work(run: Parameters) -> Mapping[str, Any]:
         size: int = run["processors"]
@@ -232,13 +234,13 @@ def _batch(
     }
     contents = fingerprint(trace, mapping, on.cluster, on.settings)
     fixed = {"trace": [Path(trace).name], "contents": [contents], "filter": [strong]}
-    return "batch", grid({**fixed, **axes}), work, source.bad.assumed + cluster_findings.assumed
+    return "batch", grid({**fixed, **axes}), work, source.bad.assumed + cluster_findings.assumed, validation
 
 
 def _node_wise(
     pods: str, cluster: str, mapping: str | None, policies: list[str], shares: list[float], overcommit: str,
     usage: str | None, inputs: list[int], strict: bool,
-) -> tuple[str, list[Parameters], Work, list[str]]:  # fmt: skip
+) -> tuple[str, list[Parameters], Work, list[str], Validation | None]:  # fmt: skip
     from sim.planning.cluster import read_cluster
     from sim.planning.sweep import grid
     from sim.planning.trials import NodeInputs
@@ -269,7 +271,7 @@ def _node_wise(
         "contents": [fingerprint(pods, cluster, mapping, usage)],
     }
     axes: dict[str, Sequence[Any]] = {"policy": policies, "nodes": shares, "overcommit": list(ratios), "input": inputs}
-    return "living" if use or len(ratios) > 1 else "nodes", grid({**fixed, **axes}), work, assumed
+    return "living" if use or len(ratios) > 1 else "nodes", grid({**fixed, **axes}), work, assumed, None
 
 
 def _split_list(text: str) -> list[str]:

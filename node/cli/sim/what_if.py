@@ -12,8 +12,9 @@ from node.base.errors import InvalidValue
 from node.base.notation.quantities import parse_duration
 from node.cli import output
 from node.cli.sim import snapshot_client
-from node.cli.sim.inputs import print_findings
+from node.cli.sim.inputs import findings_document, print_findings
 from node.cli.sim.progress import watching
+from node.cli.sim.what_if_history import print_history, read_history, replay_history
 from node.command_support import connect
 from node.command_support.exit_codes import INTERRUPTED, CommandError
 
@@ -49,11 +50,14 @@ SOON_S = 10.0
     help="Also submit the jobs in FILE: one job or a list, in the JSON format of POST /v1/jobs.")  # fmt: skip
 @click.option("--owner", default="what-if", show_default=True, metavar="USER", help="Owner of the jobs in --job.")
 @click.option("--horizon", default="7d", show_default=True, metavar="TIME", help="Maximum time to simulate.")
+@click.option("--history", metavar="TRACE",
+              help="Also replay past jobs with and without the changes, and validate the replay.")  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
 def what_if(
     file: str | None, drains: tuple[str, ...], removed: tuple[str, ...], added: tuple[str, ...], types: tuple[str, ...],
     cluster: str | None, ratios: tuple[str, ...], job_files: tuple[str, ...], owner: str, horizon: str, as_json: bool,
+    history: str | None,
 ) -> None:  # fmt: skip
     """Forecast the effect of changes by simulating a snapshot of the live cluster with and without them.
 
@@ -86,6 +90,7 @@ def what_if(
         owner=owner,
     )
     horizon_s = parse_duration(horizon, "--horizon")
+    today = None if history is None else read_history(history, copy)
     with watching("what if", round(horizon_s)) as watch:
         comparison = machine.what_if(copy, changes, horizon_s, lambda now_s, _end_s: watch(round(now_s), now_s))
     assumed = list(machine.list_assumptions(copy, changes))
@@ -94,11 +99,17 @@ def what_if(
             f"assumed: {text}" + ("; set --owner to change this" if text.startswith("the new jobs") else ""),
             file=sys.stderr,
         )
+    complete = comparison.now.complete and comparison.then.complete
+    past = replay_history(today, copy, changes, comparison.then.moved) if today and complete else None
     if as_json:
-        output.print_json({**document(copy, comparison), "assumed": assumed, "horizon_s": horizon_s})
+        replayed = {**past.document(), **findings_document(today.source.bad)} if today and past else None
+        about = {"assumed": assumed, "horizon_s": horizon_s, "history": replayed}
+        output.print_json({**document(copy, comparison), **about})
     else:
         _print(copy, comparison, horizon_s)
-    if not (comparison.now.complete and comparison.then.complete):
+        if past is not None:
+            print_history(past)
+    if not complete:
         raise CommandError("The simulation was interrupted, so the results are partial.", INTERRUPTED)
 
 

@@ -220,6 +220,11 @@ def test_run_uses_edited_node_counts_that_site_does_not_overwrite(fofoca: Fofoca
     assert "validation: partition gpu: unreliable (recorded 0 s, replayed 30 min)" in done.err
 
 
+def test_sweep_json_includes_the_validation(fofoca: Fofoca) -> None:
+    done = fofoca("sim", "sweep", "dump", "--processors", "64", "--processes", "1", "--out", "out.jsonl", "--json")
+    assert json.loads(done.out)[0]["validation"]["jobs"] == 8
+
+
 def test_waits_count_from_the_eligible_time(fofoca: Fofoca) -> None:
     write_dump(*[WHOLE] * 6, eligible_s=3600, wait_s=5)
     validation = planned(fofoca, *TARGET)["validation"]

@@ -256,6 +256,51 @@ def test_command_prints_both_forecasts_as_json_and_tables(full: Cluster, tmp_pat
         assert word in text
 
 
+def replay_history(cluster: Cluster, directory: Path, jobs: list[tuple[int, int]], *words: str) -> Result:
+    """Run the command with a history of jobs that use one core for 600 s, given as (submission, wait)."""
+    rows = (f"{job}|ann|{int(UNIX_S) + at_s}|{int(UNIX_S) + at_s + wait_s}|600|10|cpu=1,mem=1G,node=1\n"
+            for job, (at_s, wait_s) in enumerate(jobs, 1))  # fmt: skip
+    (directory / "dump").write_text("JobID|User|Submit|Start|ElapsedRaw|TimelimitRaw|AllocTRES\n" + "".join(rows))
+    write_live(directory / "live.json", cluster.snapshot())
+    return command("--snapshot", directory / "live.json", "--history", directory / "dump", *words)
+
+
+@pytest.mark.parametrize(
+    ("words", "mean_wait_s", "not_started"),
+    [
+        (("--add", "2xn1"), 0, 0),
+        (("--ratio", "cpu=2"), 0, 0),
+        (("--drain", "n2"), 900, 0),
+        (("--remove", "n1", "--remove", "n2", "--add", "1xb", "--node-type", "b:cpu=7,memory=8G"), 900, 0),
+        (("--remove", "n1", "--remove", "n2", "--add", "1xb", "--node-type", "b:cpu=6.5,memory=8G"), 0, 4),
+    ],
+)
+def test_history_is_validated_and_replayed_with_the_changes(
+    tmp_path: Path, words: tuple[str, ...], mean_wait_s: float, not_started: int
+) -> None:
+    cluster = Cluster(2)
+    for node in ("n1", "n2"):
+        cluster.submit(f"web-{node}", cores=3, kind=JobKind.SERVICE)
+    done = replay_history(cluster, tmp_path, [(0, 0), (0, 0), (0, 600), (0, 600)], *words, "--json")
+    history = json.loads(done.stdout)["history"]
+    assert (history["validation"]["verdict"], history["validation"]["replayed_mean_wait_s"]) == ("good", 300)
+    then = history["models"]["plain"]["then"]
+    assert (then["mean_wait_s"], then["not_started"]) == (mean_wait_s, not_started)
+    assert bool(history["warnings"]) == bool(not_started)
+
+
+def test_history_with_unexplained_waits_gives_each_model_and_a_warning(tmp_path: Path) -> None:
+    done = replay_history(Cluster(2), tmp_path, [(job * 1000, 900) for job in range(210)], "--add", "1xn1")
+    assert "validation: unreliable" in done.stderr
+    assert "calibrated" in done.stdout
+    assert "New nodes may not reduce it" in done.stdout
+
+
+def test_ignored_keys_of_a_node_type_are_reported() -> None:
+    changes = Changes(add=[Addition(1, parse_node_type("a:cpu=1,memory=1G,speed=2"))])
+    assert "speed" in next(list_assumptions(Cluster(1).snapshot(), changes))
+
+
 INVALID_OPTIONS = [
     (("--drain", "n9"), "drain: n9 is not valid. Use one of n1, n2"),
     (("--drain", "n1:soon"), "--drain: 'soon' is not valid. Use a duration"),

@@ -14,3 +14,8 @@ def test_running_services_reduce_the_capacity_for_batch_jobs() -> None:
     cluster.submit("batch", cores=1)
     nodes, _ = batch_capacity(cluster.snapshot(), Findings("live"))
     assert nodes.processors == 5
+
+
+def test_overcommit_increases_the_capacity_for_batch_jobs() -> None:
+    nodes, _ = batch_capacity(Cluster(2, cpu_ratio_permille=1500).snapshot(), Findings("live"))
+    assert nodes.processors == 12

@@ -1,0 +1,67 @@
+"""`fofoca sim what-if --history`: show the effect of the changes on past jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from node.cli.output import print_table
+from node.cli.progress import progress_line
+from node.cli.sim.agents_policy import applicable_settings, note_split_jobs, print_validation, record_rejected_jobs
+from node.cli.sim.inputs import print_findings
+from node.cli.sim.plan import ANY_SIZE, PROGRESS_S
+
+if TYPE_CHECKING:
+    from sim.planning.live_snapshot import Live
+    from sim.planning.scenario import Scenario
+    from sim.planning.what_if import Changes, Moved
+    from sim.purchase.comparison import HistoryComparison
+
+
+def read_history(path: str, live: Live) -> Scenario:
+    """Return the scenario of a batch trace on the snapshot's nodes and settings."""
+    from sim.planning.scenario import Scenario
+    from sim.purchase.live import batch_capacity
+    from sim.traces.batch import read_batch
+
+    source = read_batch(path, ANY_SIZE)
+    nodes, settings = batch_capacity(live, source.bad)
+    scenario = Scenario(source, nodes, applicable_settings(source, settings, source.bad, on_nodes=True))
+    note_split_jobs(source, nodes.types)
+    record_rejected_jobs(scenario.queue(), source, source.bad)
+    source.bad.check_share()
+    return scenario
+
+
+def replay_history(today: Scenario, live: Live, changes: Changes, moved: Sequence[Moved]) -> HistoryComparison:
+    """Compare the history with and without the changes, and print the assumptions and the validation to stderr."""
+    from sim.purchase.comparison import compare_history
+    from sim.purchase.live import batch_capacity
+
+    findings = today.source.bad
+    changed, _ = batch_capacity(live, findings, changes, moved)
+    if changes.jobs:
+        findings.assume("the replay of the history does not include the jobs of --job")
+    print_findings(findings, rows="jobs")
+    with progress_line(PROGRESS_S) as show:
+        result = compare_history(today, changed, show)
+    print_validation(result.validation)
+    return result
+
+
+def print_history(result: HistoryComparison) -> None:
+    from sim.results.measures import format_wait
+
+    print("\nWaits of the jobs in the history (now -> then):")
+    rows = [
+        [
+            name,
+            f"{format_wait(now.mean_wait_s)} -> {format_wait(then.mean_wait_s)}",
+            f"{format_wait(now.p95_wait_s)} -> {format_wait(then.p95_wait_s)}",
+            f"{now.not_started} -> {then.not_started}",
+        ]
+        for name, (now, then) in result.models.items()
+    ]
+    print_table(["MODEL", "MEAN", "95TH PERCENTILE", "CANNOT RUN"], rows)
+    for warning in result.warnings:
+        print(warning)
