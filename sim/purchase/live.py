@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from scheduler.model.job import JobKind, State
 from scheduler.model.report import Report
+from sim.errors import BadValue
 from sim.planning.cluster import Cluster, to_cluster
 from sim.planning.live_snapshot import Live
 from sim.planning.scenario import Settings
@@ -21,7 +22,7 @@ def batch_capacity(
     """Return the live nodes and the cluster's settings, after any `changes`.
 
     A node's size is the amount that it may commit, minus the requests of its running services. `moved` lists the tasks
-    that the changes displace. Raises BadValue if no node remains.
+    that the changes displace. Raises BadValue if no whole core remains.
     """
     changes = changes or Changes()
     added = list(added_nodes(live, changes))
@@ -49,6 +50,8 @@ def batch_capacity(
         for each in nodes
         if (report := reports.get(each.node)) and min(report.allocatable.cpu_milli, report.allocatable.memory_bytes) > 0
     )
+    if not any(reports[each.node].allocatable.cpu_milli >= 1000 for each in usable):
+        raise BadValue("cluster", "a cluster in which no node has a whole core for batch jobs", "Keep or add a node.")
     settings = {name: value for each in live.nodes for name, value in each.settings}
     states = live.states | {each.node: "alive" for each in added}
     return to_cluster(replace(live, nodes=usable, states=states)), list(settings.items())

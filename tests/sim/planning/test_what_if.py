@@ -272,7 +272,7 @@ def replay_history(cluster: Cluster, directory: Path, jobs: list[tuple[int, int]
         (("--ratio", "cpu=2"), 0, 0),
         (("--drain", "n2"), 900, 0),
         (("--remove", "n1", "--remove", "n2", "--add", "1xb", "--node-type", "b:cpu=7,memory=8G"), 900, 0),
-        (("--remove", "n1", "--remove", "n2", "--add", "1xb", "--node-type", "b:cpu=6.5,memory=8G"), 0, 4),
+        (("--remove", "n1", "--remove", "n2", "--add", "1xb", "--node-type", "b:cpu=7,memory=6200M"), 0, 4),
     ],
 )
 def test_history_is_validated_and_replayed_with_the_changes(
@@ -294,6 +294,11 @@ def test_history_with_unexplained_waits_gives_each_model_and_a_warning(tmp_path:
     assert "validation: unreliable" in done.stderr
     assert "calibrated" in done.stdout
     assert "New nodes may not reduce it" in done.stdout
+
+
+def test_history_needs_a_core_for_batch_jobs(tmp_path: Path) -> None:
+    done = replay_history(Cluster(1), tmp_path, [(0, 0)], "--ratio", "cpu=0.1")
+    assert "no node has a whole core" in str(done.exception)
 
 
 def test_ignored_keys_of_a_node_type_are_reported() -> None:
