@@ -9,10 +9,12 @@ from typing import TYPE_CHECKING
 
 import click
 
+from node.base.plain_text import printable
 from node.cli import output
 from node.cli.commands.backup import backup, repair, restore
 from node.cli.local_config import config_option, find_local_config, load_local_config
 from node.command_support.exit_codes import TASK_FAILED, CommandError
+from scheduler.model.formatting import abbreviate_list
 
 if TYPE_CHECKING:
     from node.base.config.agent import AgentConfig
@@ -65,7 +67,8 @@ def check(as_json: bool, everything: bool, config: Path | None) -> None:
     "--for-good", is_flag=True, help="Also remove everything that the node created outside its data directory."
 )
 @click.option("--force", is_flag=True, help="With --for-good, do not hand over this host's etcd membership.")
-def shutdown(config: Path | None, for_good: bool, force: bool) -> None:
+@click.option("--leave-volumes", is_flag=True, help="With --for-good, continue although this host stores user volumes.")
+def shutdown(config: Path | None, for_good: bool, force: bool, leave_volumes: bool) -> None:
     """Stop all containers on this host before it shuts down. Stop the agent first.
 
     Each container gets its own grace period. Unfinished tasks count as lost and run again according to their job's
@@ -74,9 +77,12 @@ def shutdown(config: Path | None, for_good: bool, force: bool) -> None:
 
     In a highly available cluster, --for-good first hands over this host's etcd membership. It refuses if the other
     nodes would lose their quorum or their job records.
+
+    --for-good also refuses while this host stores user volumes or system containers, which exist nowhere else.
     """
-    if force and not for_good:
-        raise click.UsageError("--force requires --for-good.", click.get_current_context())
+    if (force or leave_volumes) and not for_good:
+        option = "--force" if force else "--leave-volumes"
+        raise click.UsageError(f"{option} requires --for-good.", click.get_current_context())
     import trio
 
     from node.agent.data_directory import DataDirectory
@@ -89,6 +95,8 @@ def shutdown(config: Path | None, for_good: bool, force: bool) -> None:
             "Cannot remove this node from the host (--for-good) while its agent is running. "
             "Stop and disable the agent first."
         )
+    if for_good:
+        _check_volumes(DataDirectory(settings.data_dir).user_volumes, leave=leave_volumes)
     containers = runtime.running_containers(DataDirectory(settings.data_dir).containers)
     if hidden := runtime.invisible_containers(containers):
         raise CommandError(
@@ -105,6 +113,22 @@ def shutdown(config: Path | None, for_good: bool, force: bool) -> None:
         from node.agent import removal
 
         removal.remove_from_host(settings)
+
+
+def _check_volumes(directory: Path, *, leave: bool) -> None:
+    """Raise CommandError if this host stores user volumes. With `leave`, print a warning instead."""
+    from node.containers.volumes.user_volumes import volume_paths
+
+    if not (stored := sorted(str(each.relative_to(directory)) for each in volume_paths(directory))):
+        return
+    names = printable(abbreviate_list(stored, 5))
+    if not leave:
+        raise CommandError(
+            f"Cannot remove this node from the host (--for-good): it holds the only copy of these volumes: {names}. "
+            "Start the agent, and move them with `fofoca drain NODE --move-volumes`. To leave their files in "
+            f"{directory}, where no task can use them, add --leave-volumes."
+        )
+    click.echo(f"fofoca: warning: The only copy of these volumes stays in {directory}: {names}.", err=True)
 
 
 def check_containers(host: HostView) -> list[Finding]:

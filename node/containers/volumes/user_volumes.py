@@ -414,7 +414,10 @@ class UserVolumes:
         lock = (f"{owner}/{name}", activity, exclusive)
         for key, other, is_exclusive in self._locks:
             if key == lock[0] and (exclusive or is_exclusive):
-                raise Conflict(f"The volume {name} is being {other}. Try again when that has finished.")
+                raise Conflict(
+                    f"The volume {name} is being {other}. Try again when that has finished. If its command was "
+                    "killed, the volume is released within a minute."
+                )
         self._locks.append(lock)
         try:
             yield
@@ -495,7 +498,7 @@ class UserVolumes:
         """Rename superseded volumes and measure the others, periodically and whenever a volume leaves this node."""
         while True:
             self._sleep_scope = trio.CancelScope()
-            paths = await trio.to_thread.run_sync(_volume_paths, self.directory, abandon_on_cancel=True)
+            paths = await trio.to_thread.run_sync(volume_paths, self.directory, abandon_on_cancel=True)
             for path in paths:
                 try:
                     await self._rename_if_superseded(path)
@@ -595,13 +598,14 @@ def _as_user_volume(volume: Volume, project: str) -> Volume:
     return replace(volume, name=PERSONAL_VOLUMES_ROOT, folder="/".join(filter(None, (name, volume.folder))))
 
 
-def _volume_paths(directory: Path) -> list[Path]:
+def volume_paths(directory: Path) -> list[Path]:
+    """Return the directories, OWNER/NAME, of the volumes that are stored in `directory`."""
     return list(directory.glob("[!.]*/[!.]*"))
 
 
 def _sizes(directory: Path) -> dict[str, int]:
     """Return the disk usage of each volume in bytes. Files may disappear during the scan."""
-    return {f"{each.parent.name}/{each.name}": _size(each) for each in _volume_paths(directory)}
+    return {f"{each.parent.name}/{each.name}": _size(each) for each in volume_paths(directory)}
 
 
 def _size(path: Path) -> int:
