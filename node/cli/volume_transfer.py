@@ -16,10 +16,11 @@ from node.base.client.api_client import ApiResponse
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError
 from node.base.plain_text import printable
 from node.cli import output
+from node.cli.error_handling import UNREACHABLE
 from node.cli.progress import progress_line
 from node.command_support import connect
 from node.command_support.exec_session import RETRY_S_MAX, RETRY_TIMEOUT_S, UNREACHABLE_STATUSES
-from node.command_support.exit_codes import TASK_FAILED, CommandError
+from node.command_support.exit_codes import TASK_FAILED, TEMPORARY_FAILURE, CommandError
 
 CHUNK_BYTES = 1 << 20
 KEEPALIVE_S = 15.0
@@ -41,6 +42,18 @@ def interrupt_on_termination() -> Iterator[None]:
     finally:
         for number, handler in previous.items():
             signal.signal(number, handler)
+
+
+@contextmanager
+def explain_unreachable(action: str) -> Iterator[None]:
+    """Report an unreachable node as a CommandError that names the `action`, such as "export the volume data"."""
+    try:
+        yield
+    except ApiProblem as problem:
+        if problem.type != UNREACHABLE:
+            raise
+        advice = "Run `fofoca volume ls` to see which node has the volume, and whether that node is back."
+        raise CommandError(f"Cannot {action}: {str(problem).rstrip('.')}. {advice}", TEMPORARY_FAILURE) from None
 
 
 def volume_path(name: str) -> str:
@@ -99,7 +112,7 @@ def started(name: str, owner: str | None, body: dict[str, Any]) -> Iterator[Tran
     """Start a transfer, and cancel it if the block does not complete it. Raises Unsupported on an earlier release."""
     agents, kind = connect.agents(), body["kind"]
     action = f"{kind}{' into' if kind == 'import' else ''} the volume {name}"
-    with interrupt_on_termination(), progress_line(PROGRESS_S) as report:
+    with interrupt_on_termination(), explain_unreachable(action), progress_line(PROGRESS_S) as report:
         try:
             status = agents.post(f"{volume_path(name)}/transfers", body, owner=owner).json()
         except ApiProblem as problem:

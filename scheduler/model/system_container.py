@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 _PREFIX = "container."
+ROOT_LAYER = "rootfs"
+"""The directory of a root volume that holds the changes to the image. LXC uses `work` beside it."""
 
 
 def root_volume_name(container: str) -> str:

@@ -287,7 +287,11 @@ def test_container_keeps_its_files_through_stop_snapshot_and_move(lab: CommandLi
     inside("echo kept >/note; chown 7:8 /note; rm /bin/vi; rm -r /var; mkdir /var")
     assert "only one can have the volume" in gil("service", "scale", "box", 2, "--shared-volumes").err
     assert "system container is based on it" in lab("image", "rm", "busybox").err
+    refused = transfer(gil, "import", "container.box", "--overwrite", data=bytes(tarfile.RECORDSIZE))
+    assert b"it is the root file system of box" in refused.stderr
     gil.ok("container", "stop", "box")
+    assert "holds the files of the container box" in gil("volume", "rm", "container.box").err
+    assert "NAME: 'a.b' is not valid" in gil("container", "create", "a.b", "--image", "busybox").err
     gil.ok("container", "snapshot", "box")
     gil.ok("container", "start", "box")
     inside("echo later >>/note")
@@ -296,6 +300,9 @@ def test_container_keeps_its_files_through_stop_snapshot_and_move(lab: CommandLi
     assert volumes(gil) == {"container.box": other, "container.box.snap0": other}
     assert gil.ok("container", "ls", "--json").json[0]["address"] == created["address"]
     assert inside("cat /note; stat -c %u:%g /note; ls /var; test -e /bin/vi || hostname") == "kept\nlater\n7:8\nbox\n"
+    moved = gil.ok("volume", "move", "container.box.snap0", "container.box.snap0", created["node"])
+    assert ("already on" in moved.out, "cannot be restored from its snapshots" in moved.err) == (False, True)
+    gil.ok("container", "move", "box", other)
     gil.ok("container", "restore", "box", "snap0")
     assert inside("cat /note") == "kept\n"
     assert "it is running" in gil("container", "rm", "box").err

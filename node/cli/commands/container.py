@@ -13,7 +13,7 @@ from urllib.parse import quote
 
 import click
 
-from node.base.errors import InvalidValue
+from node.base.errors import ApiProblem, InvalidValue
 from node.base.plain_text import printable
 from node.cli import job_body, output, volume_transfer
 from node.cli.bulk import for_each
@@ -80,10 +80,16 @@ def create(command: tuple[str, ...], **given: Any) -> None:
     body.setdefault("networking", {}).setdefault("hostname", name)
     if command and os.path.basename(command[0]) not in ("init", "systemd") and not given["systemd"]:
         body.setdefault("life", {}).setdefault("init", True)  # As PID 1, most programs would ignore the stop signal.
-    if root in volume.volume_nodes():
-        print(f"fofoca: {name} uses the files in the existing volume {root}.", file=sys.stderr)
+    has_files = root in volume.volume_nodes()
     with job_body.errors_with_option_names():
-        output.print_warnings(agents.put(_path(name), body).json())
+        try:
+            output.print_warnings(agents.put(_path(name), body).json())
+        except ApiProblem as problem:
+            if problem.document.get("field") != "name":
+                raise
+            raise InvalidValue("NAME", name, problem.document["expected"]) from None
+    if has_files:
+        print(f"fofoca: {name} uses the files in the existing volume {root}.", file=sys.stderr)
     if not (node := volume.volume_nodes().get(root)):
         agents.delete(_path(name))
         raise CommandError(
@@ -206,7 +212,7 @@ def remove(names: tuple[str, ...], force: bool, snapshot_name: str | None) -> No
     def delete(name: str) -> None:
         listed = _find(name)
         if snapshot_name is not None:
-            agents.delete(volume_transfer.volume_path(_snapshot_volume(listed, snapshot_name)))
+            volume.delete_volume(_snapshot_volume(listed, snapshot_name), None)
             return
         if listed["started"] and not force:
             raise CommandError(f"Cannot delete the container {name}: it is running. Stop it, or add --force.")
@@ -214,7 +220,7 @@ def remove(names: tuple[str, ...], force: bool, snapshot_name: str | None) -> No
         volume.wait_for_stopping_tasks(root_volume_name(name), None)
         snapshots = [snapshot_volume_name(name, each) for each in listed["snapshots"]]
         for each in (*([root_volume_name(name)] if listed["node"] else []), *snapshots):
-            agents.delete(volume_transfer.volume_path(each))
+            volume.delete_volume(each, None)
         agents.delete(_path(name))
 
     for_each(names, delete)
@@ -231,9 +237,12 @@ def _containers(owner: str | None) -> list[dict[str, Any]]:
         snapshots = [
             key.removeprefix(prefix) for user, key in volumes if user == each["owner"] and key.startswith(prefix)
         ]
+        state = _state(each)
+        if state == "starting" and (root.get("unreachable") or root.get("missing")):
+            state = "down"
         containers.append(
             {key: each[key] for key in ("name", "owner", "address", "image", "volumes")}
-            | {"state": _state(each), "started": bool(each["replicas"]), "snapshots": snapshots}
+            | {"state": state, "started": bool(each["replicas"]), "snapshots": snapshots}
             | {"node": root.get("node", ""), "size_bytes": root.get("size_bytes")}
         )
     return containers

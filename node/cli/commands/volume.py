@@ -19,7 +19,7 @@ from node.cli.volume_transfer import Unsupported, volume_path
 from node.command_support import connect
 from node.command_support.exit_codes import TASK_FAILED, CommandError
 from scheduler.model.formatting import abbreviate_list, did_you_mean
-from scheduler.model.system_container import describe_volume
+from scheduler.model.system_container import container_of, describe_volume, root_volume_name
 
 RELEASE_POLL_S = 0.2
 
@@ -68,7 +68,29 @@ def list_volumes(owner: str | None) -> Any:
 @connect.connection_options
 def remove(names: tuple[str, ...], owner: str | None, lost: bool) -> None:
     """Delete volumes and all their data. Fofoca never deletes a volume automatically."""
+    if not lost:
+        _refuse_container_roots(names, owner)
     for name in names:
+        delete_volume(name, owner, lost=lost)
+
+
+def _refuse_container_roots(names: tuple[str, ...], owner: str | None) -> None:
+    """Raise CommandError for the volume of an existing container, which would next start from its bare image."""
+    if not any(map(container_of, names)):
+        return
+    for service in connect.agents().get("/v1/services", owner=owner or caller()).json():
+        root = root_volume_name(service["name"])
+        if root in names and root in service.get("volumes", ()):
+            command = f"service rm {service['name']} --owner {owner}" if owner else f"container rm {service['name']}"
+            raise CommandError(
+                f"Cannot delete the volume {root}: it holds the files of the container {service['name']}. Delete the "
+                f"container with `fofoca {command}`."
+            )
+
+
+def delete_volume(name: str, owner: str | None, *, lost: bool = False) -> None:
+    """Delete a volume and its data."""
+    with volume_transfer.explain_unreachable(f"delete the volume {name}"):
         connect.agents().delete(volume_path(name), owner=owner or None, lost="yes" if lost else None)
 
 
@@ -171,7 +193,7 @@ def move(names: tuple[str, ...], node: str, owner: str | None) -> None:
     moving stays on its old node.
     """
     require_node(node)
-    for name in names:
+    for name in dict.fromkeys(names):
         if volume_nodes(owner).get(name) == node:
             print(f"{describe_volume(name)}: already on {node}")
         else:
@@ -181,6 +203,12 @@ def move(names: tuple[str, ...], node: str, owner: str | None) -> None:
         mounted = service.get("volumes", ())
         if set(names) & set(mounted) and (others := [each for each in mounted if nodes.get(each, node) != node]):
             _warn(f"{service['name']} cannot start until you also move {', '.join(others)} to {node}.")
+    for container in sorted(set(map(container_of, names)) - {""}):
+        if len({at for each, at in nodes.items() if container_of(each) == container}) > 1:
+            _warn(
+                f"The container {container} cannot be restored from its snapshots on other nodes. Run `fofoca "
+                f"container move {container} {node}` to move them all."
+            )
 
 
 def move_volume(name: str, node: str, owner: str | None) -> None:

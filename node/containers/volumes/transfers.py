@@ -26,6 +26,7 @@ from node.containers.volumes.registry import UserVolume
 from node.containers.volumes.transfer import WAIT_S, Transfer, TransferDocument, TransferState, copy, pack, unpack
 from node.containers.volumes.user_volumes import UserVolumes
 from node.peers.rpc import Peers
+from scheduler.model.system_container import ROOT_LAYER, container_of
 
 TRANSFERS_MAX, TRANSFERS_PER_OWNER_MAX = 16, 4
 IDLE_S = 60.0
@@ -98,6 +99,12 @@ class VolumeTransfers:
             if self._volumes.has_directory(owner, name):
                 raise Conflict("a task that was already starting has created the volume. Stop it, and try again")
 
+        for user in self._volumes.users(owner, name):
+            if user.spec.files.root_volume == name:  # overlayfs does not allow changes below a mounted file system
+                raise Conflict(
+                    f"Cannot import into the volume {name}: it is the root file system of {user.spec.name} (task "
+                    f"{user.id}), which is running. Stop it first."
+                )
         path = self._root / owner / name
         with ExitStack() as locks:
             locks.enter_context(self._volumes.locked(owner, name, "imported"))
@@ -185,9 +192,13 @@ class VolumeTransfers:
             raise Conflict(f"{self._peers.name} still has the files of a deleted volume {name}. Try again in a minute")
         staged = await self._stage(owner, (staging.CREATING if is_new else staging.PARTIAL) + name)
         try:
-            if (node := await volumes.register_here(owner, name)) != self._peers.name:
+            with trio.CancelScope(shield=True):  # An entry that only the arbiter has stored could not be undone.
+                node = await volumes.register_here(owner, name)
+            if node != self._peers.name:
                 raise Conflict(f"the volume {name} is on {node}")
             await write(transfer, staged)
+            if container_of(name):
+                _require_container_files(staged)
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(staging.install, staged, staged.with_name(name))
                 await volumes.mark_entries_created([volumes.registry.get(owner, name)])
@@ -317,7 +328,17 @@ class VolumeTransfers:
         await self._volumes.change(entry)
         if entry.created and not self._volumes.has_directory(entry.owner, entry.name):
             raise Conflict(f"it does not have the files of {entry.name}")
+        self._volumes.measure_soon()
         return b""
+
+
+def _require_container_files(directory: Path) -> None:
+    """Raise Conflict if a container would ignore all files in `directory`, and start from its bare image."""
+    if any(directory.iterdir()) and not (directory / ROOT_LAYER).is_dir():
+        raise Conflict(
+            f"the files are not those of a system container, because they have no directory {ROOT_LAYER}. Use an "
+            "archive from `fofoca volume export container.NAME`"
+        )
 
 
 async def _discard(path: Path) -> None:

@@ -31,10 +31,9 @@ from node.containers.runtime.lxc.paths import CONTAINER_GROUP, PROGRAM, LxcPaths
 from node.containers.runtime.lxc.shared_files import SharedFiles, image_layers, root_options
 from node.containers.runtime.lxc.supplementary_groups import groups_prefix
 from node.containers.runtime.spec import ContainerSpec, VolumeMount
+from scheduler.model.system_container import ROOT_LAYER
 
 PLANS_MAX = 64
-ROOT_LAYER = "rootfs"
-"""The directory of a root volume that holds the changes to the image. LXC uses `work` beside it."""
 
 WORLD_WRITABLE = ("/tmp", "/var/tmp")  # noqa: S108 (in the container)
 """The directories that every user of a container can write to."""

@@ -112,3 +112,36 @@ async def test_restarted_agent_removes_an_incomplete_import(tmp_path: Path, nurs
     while staged.exists():
         await trio.sleep(0.01)
     assert host.book.get("ana", "new") is None
+
+
+async def test_import_that_is_cancelled_while_it_registers_leaves_no_volume(
+    tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, source, target, _ = await cluster(tmp_path, nursery)
+    transfer = source.transfers.import_("ana", "new")
+
+    async def register_at_remote_arbiter(owner: str, name: str) -> str:
+        entry = source.book.next_entry(owner, name, "n1", 1.0)
+        target.book.merge([entry])
+        transfer.scope.cancel()
+        await trio.lowlevel.checkpoint()  # the arbiter's response is on its way
+        source.book.merge([entry])
+        return "n1"
+
+    monkeypatch.setattr(source.volumes, "register_here", register_at_remote_arbiter)
+    assert await outcome(transfer) is TransferState.FAILED
+    assert (source.files(), source.book.get("ana", "new"), target.book.get("ana", "new")) == (["rows"], None, None)
+
+
+async def test_container_files_are_not_replaced_by_an_ordinary_volume(tmp_path: Path, nursery: trio.Nursery) -> None:
+    _, source, _, ordinary = await cluster(tmp_path, nursery)
+    await source.start_task("container.box")
+    (layer := source.directory / "ana/container.box/rootfs").mkdir()
+    restore = source.transfers.copy(ordinary, "container.box")
+    assert await outcome(restore) is TransferState.FAILED
+    assert ("not those of a system container" in restore.status.error, layer.is_dir()) == (True, True)
+    snapshot = source.transfers.import_("ana", "container.box.old")
+    await snapshot.write(0, tarfile.TarInfo("a").tobuf() + bytes(tarfile.RECORDSIZE), is_last=True)
+    assert await outcome(snapshot) is TransferState.FAILED
+    assert "not those of a system container" in snapshot.status.error
+    assert source.files() == ["container.box", "rows"]
