@@ -237,7 +237,7 @@ class Assembly:
         disk = DiskSpace(self._directory.root, self._config.resources.reserve_disk_bytes, reserve)
         if self._failover_host:
             fault = f"its host is unreachable, and {self._failover_host} has taken over its jobs"
-            return NewWorkCheck(disk, self._failover_refusal, fault)
+            return NewWorkCheck(disk, record.write_error, fault, self._failover_refusal)
         return NewWorkCheck(disk, record.write_error)
 
     def _failover_refusal(self) -> NodeError:
@@ -371,6 +371,7 @@ class Assembly:
             image_required="rootfs" in build_base.runtime.features,
             volumes=build_base.volumes,
             require_space=build_base.new_work.require,
+            require_rerun_space=build_base.new_work.require_storage,
             peers=build_base.peers,
         )
 

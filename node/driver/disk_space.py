@@ -86,11 +86,18 @@ class DiskSpace:
 class NewWorkCheck:
     """Checks whether this node can take new work. Running tasks continue regardless."""
 
-    def __init__(self, disk: DiskSpace, ledger_error: Callable[[], NodeError | None], fault: str = "") -> None:
+    def __init__(
+        self,
+        disk: DiskSpace,
+        ledger_error: Callable[[], NodeError | None],
+        fault: str = "",
+        refusal: Callable[[], NodeError] | None = None,
+    ) -> None:
         """Create the check. `ledger_error` returns the error that currently blocks ledger writes, or None.
 
-        If `fault` is given, `check` always returns it.
+        If `fault` is given, `check` always returns it. If `refusal` is given, `require` always raises its error.
         """
+        self._refusal = refusal
         self._fault = fault
         self._disk = disk
         self._ledger_error = ledger_error
@@ -115,7 +122,14 @@ class NewWorkCheck:
         self._disk.require()
 
     def require(self) -> None:
+        """Raise an error if the node cannot accept a new job or service."""
+        if self._refusal is not None:
+            raise self._refusal()
+        self.require_storage()
+
+    def require_storage(self) -> None:
         """Raise an error if the disk is full or the ledger is unreachable."""
         if (ledger_error := self._ledger_error()) is not None:
             raise ledger_error
-        self._disk.require()
+        if not self._fault:  # A failover agent stores its jobs only in etcd, and has no reserved disk space.
+            self._disk.require()

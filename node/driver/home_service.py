@@ -62,9 +62,13 @@ class HomeService:
         image_required: bool,
         volumes: UserVolumes | None = None,
         require_space: Callable[[], None] = lambda: None,
+        require_rerun_space: Callable[[], None] = lambda: None,
         peers: Peers | None = None,
     ) -> None:
-        """Create the service. `require_space` must raise DiskFull if no new work can be stored."""
+        """Create the service. `require_space` must raise DiskFull if no new work can be stored.
+
+        `require_rerun_space` replaces it for reruns. A failover agent accepts those, because no other node can.
+        """
         self.machine = driver.machine
         self.request: Callable[[Event], Awaitable[Any]] = driver.request
         """Passes an event to the scheduler unchanged, and returns its result once that is durable."""
@@ -74,6 +78,7 @@ class HomeService:
         self._image_required = image_required
         self._volumes = volumes
         self._require_space = require_space
+        self._require_rerun_space = require_rerun_space
         self._waiting: dict[int, ParkingLot] = defaultdict(ParkingLot)
         self._peers = peers
         if peers is not None:
@@ -165,7 +170,8 @@ class HomeService:
 
     async def resubmit(self, owner: str, steps: Sequence[Step], key: str) -> list[int]:
         """Like `submit_all`, but for the specs of earlier jobs, whose images and secrets are already resolved."""
-        self._require_space_for(owner, _key_of(key, 0))
+        if not self.machine.has_submission(owner, _key_of(key, 0)):
+            self._require_rerun_space()
         unix_s = time.time()
         jobs = [SubmitJob(owner, spec, unix_s, _key_of(key, index), needs) for index, (spec, needs) in enumerate(steps)]
         await self._check_submission_limits(jobs)

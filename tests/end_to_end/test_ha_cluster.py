@@ -78,6 +78,7 @@ def test_lost_host_is_shown_as_failed_and_removable_only_without_jobs(fofoca: Co
     refused = fofoca("cluster", "remove", "n3")
     assert (refused.code, f"is still managing its jobs, such as {held}." in refused.err) == (1, True)
     fofoca.ok("cancel", held)
+    assert fofoca("wait", fofoca.ok("rerun", held).out.strip(), timeout_s=120).code == 0  # Only its home can rerun it.
     fofoca.ok("cluster", "remove", "n3")
     eventually("it has left", lambda: fofoca.ok("nodes", "n3", "--json").json["state"] == "left")
     eventually("all are told", lambda: "removed from the cluster" in fofoca.ok("events", "--since", "1h").out)
