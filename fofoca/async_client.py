@@ -14,6 +14,7 @@ import anyio.to_thread
 from fofoca.client import connect
 from fofoca.errors import ClientError
 from fofoca.failover import RETRY_S
+from fofoca.files import Progress
 from fofoca.job_body import Command
 from fofoca.job_options import JobOptions
 from fofoca.operations import LogPosition, Stream, event_position
@@ -37,8 +38,9 @@ class AsyncClient:
         ca_file: str | os.PathLike[str] = "",
         cluster: str = "",
         retry_timeout: float = RETRY_S,
+        progress: Progress | None = None,
     ) -> None:
-        self._operations = connect(url, token, ca_file, cluster, retry_timeout)
+        self._operations = connect(url, token, ca_file, cluster, retry_timeout, progress)
         self._agents = AsyncAgents(self._operations.cluster.agents())
 
     async def __aenter__(self) -> Self:
@@ -180,11 +182,11 @@ class AsyncJob:
         """See `Job.wait`."""
         return await self._run(self._operations.wait(self.id, timeout, check))
 
-    async def logs(self, task: int = 0, *, stream: Stream = "both") -> str:
+    async def logs(self, task: int | None = None, *, stream: Stream = "both") -> str:
         """See `Job.logs`."""
         return await self._run(self._operations.logs(self.id, task, stream))
 
-    async def follow(self, task: int = 0, *, stream: Stream = "both") -> AsyncIterator[str]:
+    async def follow(self, task: int | None = None, *, stream: Stream = "both") -> AsyncIterator[str]:
         """See `Job.follow`."""
         position, decoder = LogPosition(task, stream), codecs.getincrementaldecoder("utf-8")("replace")
         while not position.is_complete:

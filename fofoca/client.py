@@ -12,6 +12,7 @@ from typing import Any, Self, SupportsInt, Unpack
 from fofoca.discovery import Selection, select_agents, uses_lab
 from fofoca.errors import ClientError
 from fofoca.failover import RETRY_S, Failover
+from fofoca.files import Progress
 from fofoca.job_body import Command
 from fofoca.job_options import JobOptions
 from fofoca.local_lab import read_lab
@@ -21,13 +22,19 @@ from fofoca.steps import Operation, Result, Send, Sleep, Step
 
 
 def connect(
-    url: str | Sequence[str], token: str, ca_file: str | os.PathLike[str], cluster: str, retry_timeout: float
+    url: str | Sequence[str],
+    token: str,
+    ca_file: str | os.PathLike[str],
+    cluster: str,
+    retry_timeout: float,
+    progress: Progress | None,
 ) -> Operations:
     """Select a cluster and return its operations. Nothing is sent yet."""
     urls = tuple(filter(None, [url] if isinstance(url, str) else url))
     selection, lab = Selection(urls, token, os.fspath(ca_file), cluster), read_lab()
     is_container_lab = lab is not None and lab.runtime == "lxc" and uses_lab(selection)
-    return Operations(Failover(select_agents(selection, lab), retry_timeout), "busybox" if is_container_lab else "")
+    default_image = "busybox" if is_container_lab else ""
+    return Operations(Failover(select_agents(selection, lab), retry_timeout), default_image, progress)
 
 
 def run_blocking(cluster: Failover, operation: Operation[Result]) -> Result:
@@ -58,7 +65,8 @@ class Client:
 
     Without arguments, the client finds the cluster as the command line does. `url` is the address of one node or of
     several. `cluster` is the name of a stored `fofoca login`. `retry_timeout` is the number of seconds for which a
-    request is retried while nodes are unreachable.
+    request is retried while nodes are unreachable. `progress` is called during each upload and download with its
+    name, the number of bytes transferred, and the total number of bytes or 0 if that is not known yet.
 
     All methods raise subclasses of `ClientError`.
     """
@@ -71,8 +79,9 @@ class Client:
         ca_file: str | os.PathLike[str] = "",
         cluster: str = "",
         retry_timeout: float = RETRY_S,
+        progress: Progress | None = None,
     ) -> None:
-        self._operations = connect(url, token, ca_file, cluster, retry_timeout)
+        self._operations = connect(url, token, ca_file, cluster, retry_timeout, progress)
 
     def __enter__(self) -> Self:
         return self
@@ -202,11 +211,14 @@ class Job:
         """
         return self._run(self._operations.wait(self.id, timeout, check))
 
-    def logs(self, task: int = 0, *, stream: Stream = "both") -> str:
-        """Return the output that a task has written so far. Bytes that are not UTF-8 are replaced."""
+    def logs(self, task: int | None = None, *, stream: Stream = "both") -> str:
+        """Return the output that a task has written so far. The default is the job's first task.
+
+        Bytes that are not UTF-8 are replaced.
+        """
         return self._run(self._operations.logs(self.id, task, stream))
 
-    def follow(self, task: int = 0, *, stream: Stream = "both") -> Iterator[str]:
+    def follow(self, task: int | None = None, *, stream: Stream = "both") -> Iterator[str]:
         """Yield pieces of a task's output as they are written, until the task has finished."""
         position, decoder = LogPosition(task, stream), codecs.getincrementaldecoder("utf-8")("replace")
         while not position.is_complete:

@@ -9,7 +9,7 @@ from typing import Any
 
 from fofoca.archives import Archive, ArchiveError, extract, pack_path, read_files
 from fofoca.errors import AgentUnreachable, ClientError
-from fofoca.transport.agents import Agents
+from fofoca.transport.agents import Agents, target
 
 STALL_TIMEOUT_S = 120.0
 COPY_BYTES_PER_S_MIN = 1 << 20
@@ -93,7 +93,7 @@ def download(
     has_many, paths = bool(job["asked"].get("array") or job["asked"].get("nodes")), list[Path]()
     for index, digest in digests.items():
         name, below = (f"{job['id']}.{index}", str(index)) if has_many else (str(job["id"]), "")
-        chunks = _reporting(_fetch(agents, digest, job["owner"]), progress, name, 0)
+        chunks = _fetch(agents, digest, job["owner"], progress, name)
         try:
             paths += [Path(directory, each) for each in extract(chunks, directory, digest, below=below)]
         except OSError as error:
@@ -102,18 +102,29 @@ def download(
     return paths
 
 
+def unsuccessful_tasks(counts: Mapping[str, int]) -> str:
+    """Describe the tasks that have not succeeded, as in "2 failed, 1 running". Return "" if there are none."""
+    return ", ".join(f"{count} {state}" for state, count in counts.items() if count and state != "succeeded")
+
+
 def read_artifacts(agents: Agents, digest: str, owner: str | None = None) -> dict[str, bytes]:
     """Return the files of one task's artifacts in memory. `digest` is the `artifacts` field of the task's result."""
     return read_files(_fetch(agents, digest, owner), digest)
 
 
-def _fetch(agents: Agents, digest: str, owner: str | None) -> Iterator[bytes]:
+def _fetch(
+    agents: Agents, digest: str, owner: str | None, progress: Progress | None = None, name: str = ""
+) -> Iterator[bytes]:
     """Yield an archive's content. After a broken connection, continue at the same offset through any node."""
     offset, attempt = 0, 1
     while True:
         try:
-            for chunk in agents.get_stream(f"/v1/files/{digest}", STALL_TIMEOUT_S, owner=owner, offset=offset):
+            start, lengths = offset, [0]
+            path = target(f"/v1/files/{digest}", {"owner": owner, "offset": offset})
+            for chunk in agents.get_sized_stream(path, STALL_TIMEOUT_S, lengths.append):
                 offset += len(chunk)
+                if progress is not None:
+                    progress(name, offset, start + lengths[-1] if lengths[-1] else 0)
                 yield chunk
         except AgentUnreachable:
             if attempt == ATTEMPTS_MAX:

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import base64
+import json
 import os
 import re
 import shlex
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
-from fofoca import value_syntax
+from fofoca import content_syntax, job_syntax, limit_syntax, value_syntax
 from fofoca.errors import InvalidArgument
 from fofoca.job_options import FIELDS
 from fofoca.quantities import parse_cpu, parse_duration, parse_size
+from fofoca.timestamps import parse_timestamp
 
 Command = str | Sequence[str | os.PathLike[str]]
 """A program with its arguments, or one string that `sh -c` runs."""
@@ -21,20 +24,41 @@ Command = str | Sequence[str | os.PathLike[str]]
 ALIASES = {"artifacts": "artifact"}
 NAME_LENGTH_MAX = 63
 _MAPPING_FORMS = ("environment", "counts", "typed-counts", "secret", "config")
+_MULTI_FIELD_FORMS = ("statuses", "dependencies", "warning")
+"""The forms whose converters return several fields of one object."""
 
 
 def job_body(command: Command, options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the request body. Options that are None are omitted. Raises InvalidArgument."""
     body: dict[str, Any] = {}
     if command:
-        words = ["sh", "-c", command] if isinstance(command, str) else [os.fspath(word) for word in command]
+        words = ["sh", "-c", command] if isinstance(command, str) else _words(command)
         body = {"argv": words, "name": job_name(os.path.basename(words[0]))}
-    for keyword, value in options.items():
+    for keyword, value in _with_gpus(options).items():
         if keyword != "fields":
             body = merged(body, _fields_of(keyword, value))
+    if body.get("notify", {}).get("on") == []:
+        del body["notify"]
     if body.get("reuse"):
         body.setdefault("network", "none")
     return merged(body, options.get("fields") or {})
+
+
+def _words(command: Sequence[str | os.PathLike[str]]) -> list[str]:
+    try:
+        return [os.fsdecode(word) for word in command]
+    except TypeError:
+        expected = "Use a string, or a list of strings and paths. To run a Python function, use fofoca.Executor."
+        raise InvalidArgument("command", command, expected) from None
+
+
+def _with_gpus(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options with `gpus` converted into the equivalent `extra`."""
+    rest = dict(options)
+    if (gpus := rest.pop("gpus", None)) not in (None, 0):
+        extra = _fields_of("extra", rest.get("extra")).get("extra", {})
+        rest["extra"] = job_syntax.with_gpus(str(gpus), [f"{name}:{count}" for name, count in extra.items()])
+    return rest
 
 
 def job_name(text: str) -> str:
@@ -55,32 +79,34 @@ def _fields_of(keyword: str, value: Any) -> dict[str, Any]:
     if (row := FIELDS.get(ALIASES.get(keyword, keyword))) is None:
         from difflib import get_close_matches
 
-        close = get_close_matches(keyword, [*FIELDS, *ALIASES], 1)
+        close = get_close_matches(keyword, [*FIELDS, *ALIASES, "gpus"], 1)
         hint = f"Did you mean {close[0]}?" if close else "See help(fofoca.JobOptions)."
         raise InvalidArgument("option", keyword, f"There is no such job option. {hint}")
     if value is None:
         return {}
     path, form, is_collection = row
-    if form in _MAPPING_FORMS:
-        if form == "environment" and isinstance(value, list) and all("=" in str(each) for each in value):
-            value = dict(str(each).split("=", 1) for each in value)
-        if not isinstance(value, Mapping):
-            raise InvalidArgument(keyword, type(value).__name__, "Use a dictionary.")
-    elif is_collection or form == "dependencies":
+    is_mapping = form in _MAPPING_FORMS and isinstance(value, Mapping)
+    if (is_collection or form == "dependencies") and not is_mapping:
         value = list(value) if isinstance(value, Iterable) and not isinstance(value, str | Mapping) else [value]
+    if form in _MAPPING_FORMS and not is_mapping and not all(isinstance(each, str) for each in value):
+        raise InvalidArgument(keyword, "...", "Use a dictionary, or a list of strings as on the command line.")
     try:
-        fields: Any = _CONVERTERS.get(keyword, _CONVERTERS.get(form, _unchanged))(value, keyword)
+        fields: Any = _CONVERTERS.get(keyword, _CONVERTERS.get(form, _plain))(value, keyword)
+        json.dumps(fields, allow_nan=False)
+    except content_syntax.InvalidContent as error:
+        raise InvalidArgument(keyword, "...", str(error).removeprefix(f"{keyword}: ")) from None
     except (TypeError, AttributeError, ValueError):
-        raise InvalidArgument(keyword, value, "See help(fofoca.JobOptions) for the type of this option.") from None
-    if form == "statuses":  # It sets two fields of one object.
+        shown = "..." if form in ("secret", "environment") else value
+        raise InvalidArgument(keyword, shown, "See help(fofoca.JobOptions) for the type of this option.") from None
+    if form in _MULTI_FIELD_FORMS:
         path = path.rpartition(".")[0]
     for step in reversed(path.split(".")):
         fields = {step: fields}
     return dict(fields)
 
 
-def _unchanged(value: Any, _keyword: str) -> Any:
-    return value
+def _plain(value: Any, _keyword: str) -> Any:
+    return [_path_as_text(each) for each in value] if isinstance(value, list) else _path_as_text(value)
 
 
 def _text(value: float | str) -> str:
@@ -97,16 +123,61 @@ def _array(value: str | int | range, keyword: str) -> str:
     return f"{indices[0]}-{indices[-1]}" + (f":{indices.step}" if indices.step > 1 else "")
 
 
-def _files(key: str) -> Callable[[Mapping[str, str | bytes], str], list[dict[str, str]]]:
+def _files(key: str, parse: Callable[[str], Any]) -> Callable[[Any, str], list[Any]]:
+    """Return a converter for contents by name, or for a list of values in the command line's syntax."""
+
     def encode(content: str | bytes) -> str:
         return base64.b64encode(content.encode() if isinstance(content, str) else content).decode()
 
-    return lambda files, _: [{key: name, "content": encode(content)} for name, content in files.items()]
+    def convert(files: Mapping[str, str | bytes] | list[str], _keyword: str) -> list[Any]:
+        if isinstance(files, list):
+            return [parse(each) for each in files]
+        return [{key: name, "content": encode(content)} for name, content in files.items()]
+
+    return convert
+
+
+def _environment(values: Mapping[str, Any] | list[str], keyword: str) -> dict[str, Any]:
+    if isinstance(values, list):
+        for text in (each for each in values if "=" not in each):
+            raise InvalidArgument(keyword, text, "Use NAME=VALUE, or a dictionary.")
+        values = dict(each.split("=", 1) for each in values)
+    return {name: _variable(value) for name, value in values.items()}
 
 
 def _variable(value: Any) -> Any:
-    """Format a number or a Boolean from a workflow file as the command line does."""
-    return str(value).lower() if isinstance(value, int | float) else value
+    """Format a path, or a number or a Boolean from a workflow file, as the command line does."""
+    return str(value).lower() if isinstance(value, int | float) else _path_as_text(value)
+
+
+def _path_as_text(value: Any) -> Any:
+    return os.fspath(value) if isinstance(value, os.PathLike) else value
+
+
+def _counts(*, typed: bool) -> Callable[[Any, str], dict[str, int]]:
+    return lambda value, keyword: (
+        dict(value) if isinstance(value, Mapping) else job_syntax.parse_counts(tuple(value), keyword, typed=typed)
+    )
+
+
+def _timestamp(value: Any, keyword: str) -> Any:
+    if isinstance(value, str):
+        return parse_timestamp(value, keyword, time.time())
+    return value.timestamp() if isinstance(value, datetime) else value
+
+
+def _dependencies(values: list[Any], keyword: str) -> dict[str, Any]:
+    """Convert jobs, IDs, API objects and text such as `afterany:1001`. A bare ID must succeed, even as a string."""
+    fields: dict[str, Any] = {"after": []}
+    for each in values:
+        if isinstance(each, str) and not each.isdecimal():
+            parsed = job_syntax.parse_dependencies(each)
+            if parsed.get("after_any") and len(values) > 1:
+                raise InvalidArgument(keyword, each, "Do not combine alternatives ('?') with other dependencies.")
+        else:
+            parsed = {"after": [each if isinstance(each, Mapping) else {"kind": "afterok", "job": int(each)}]}
+        fields |= parsed | {"after": [*fields["after"], *parsed.get("after", ())]}
+    return fields
 
 
 def _each(parse: Callable[[str], Any]) -> Callable[[list[Any], str], list[Any]]:
@@ -119,7 +190,7 @@ _CONVERTERS: Mapping[str, Callable[[Any, str], Any]] = {
     "cores": lambda value, keyword: parse_cpu(_text(value), keyword),
     "size": lambda value, keyword: 0 if value in (0, "0") else parse_size(_text(value), keyword),
     "time": lambda value, keyword: parse_duration(_text(value), keyword),
-    "moment": lambda value, _: value.timestamp() if isinstance(value, datetime) else value,
+    "moment": _timestamp,
     "cancel": lambda value, _: "cancel" if value else "keep",
     "words": lambda value, _: shlex.split(value) if isinstance(value, str) else list(value),
     "publish": _each(value_syntax.parse_port),
@@ -130,11 +201,18 @@ _CONVERTERS: Mapping[str, Callable[[Any, str], Any]] = {
     "scratch": lambda value, _: value if isinstance(value, Mapping) else value_syntax.parse_scratch(str(value)),
     "statuses": lambda value, keyword: value_syntax.parse_statuses(str(value), keyword),
     "http": lambda value, keyword: value_syntax.parse_http_check(str(value), keyword),
-    "dependencies": lambda values, _: [
-        each if isinstance(each, Mapping) else {"kind": "afterok", "job": int(each)} for each in values
-    ],
-    "environment": lambda values, _: {name: _variable(value) for name, value in values.items()},
-    **dict.fromkeys(("counts", "typed-counts"), lambda value, _: dict(value)),
-    "secret": _files("name"),
-    "config": _files("target"),
+    "disk": _each(limit_syntax.parse_disk_limit),
+    "huge-pages": _each(limit_syntax.parse_huge_pages),
+    "rlimit": _each(limit_syntax.parse_rlimit),
+    "signal": lambda value, _: job_syntax.parse_warning(value),
+    "stop_signal": lambda value, keyword: job_syntax.normalize_signal(getattr(value, "name", value), keyword),
+    "occasions": lambda value, _: job_syntax.parse_mail_types(
+        value if isinstance(value, str) else ",".join(value) or "NONE"
+    ),
+    "dependencies": _dependencies,
+    "environment": _environment,
+    "counts": _counts(typed=False),
+    "typed-counts": _counts(typed=True),
+    "secret": _files("name", content_syntax.parse_secret),
+    "config": _files("target", content_syntax.parse_config),
 }

@@ -29,7 +29,7 @@ class JobOptions(TypedDict, total=False):
     reuse: bool
     limit_cpu: float | str
     limit_memory: int | str
-    extra: Mapping[str, int]
+    extra: Mapping[str, int] | Sequence[str]
     swap: int | str
     memory_soft: int | str
     memory_high: int | str
@@ -65,8 +65,8 @@ class JobOptions(TypedDict, total=False):
     volume_file: Sequence[str]
     tmpfs: Sequence[Any]
     scratch: Any
-    secret: Mapping[str, str | bytes]
-    config: Mapping[str, str | bytes]
+    secret: Mapping[str, str | bytes] | Sequence[str]
+    config: Mapping[str, str | bytes] | Sequence[str]
     root_size: int | str
     shm_size: int | str
     free_disk: int | str
@@ -86,7 +86,7 @@ class JobOptions(TypedDict, total=False):
     systemd: bool
     terminal: bool
     stdin_open: bool
-    signal: Any
+    signal: str
     no_healthcheck: bool
     health_command: Sequence[str]
     health_tcp: int
@@ -104,14 +104,14 @@ class JobOptions(TypedDict, total=False):
     within: str
     domains: int
     prefer_within: str
-    dependency: Sequence[SupportsInt | Mapping[str, Any]]
-    begin: float | datetime
+    dependency: Sequence[SupportsInt | str | Mapping[str, Any]]
+    begin: float | datetime | str
     nice: int
     account: str
     partition: str
     qos: str
     reservation: str
-    licence: Mapping[str, int]
+    licence: Mapping[str, int] | Sequence[str]
     exclusive: bool
     hold: bool
     kill_on_invalid_dep: bool
@@ -126,6 +126,7 @@ class JobOptions(TypedDict, total=False):
     notify: str
     mail_user: str
     mail_type: Sequence[str]
+    gpus: int | str
     artifacts: Sequence[str]
     fields: Mapping[str, Any]
 

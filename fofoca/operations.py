@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import warnings
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -12,6 +13,7 @@ from typing import Any, Literal
 from urllib.parse import quote
 
 from fofoca import files
+from fofoca.content_syntax import with_base
 from fofoca.errors import (
     AgentUnreachable,
     ClusterWarning,
@@ -42,7 +44,8 @@ Stream = Literal["both", "stdout", "stderr"]
 class LogPosition:
     """The position of a reader in a task's output."""
 
-    task: int
+    task: int | None
+    """The task's index, or None for the job's first task."""
     stream: Stream
     offset: str = "0"
     attempt: int = 0
@@ -60,7 +63,8 @@ class EventPosition:
 class Operations:
     """The operations on one cluster. `default_image` applies to jobs that specify no image."""
 
-    def __init__(self, cluster: Failover, default_image: str = "") -> None:
+    def __init__(self, cluster: Failover, default_image: str = "", progress: files.Progress | None = None) -> None:
+        self.progress = progress
         self.cluster = cluster
         self._default_image = default_image
 
@@ -99,7 +103,9 @@ class Operations:
         """Upload the local paths in a job's body, and return the body with their digests instead."""
         if not (paths := body.get("files", {}).get("uploads")):
             return dict(body)
-        digests = yield from self.cluster.transfer(partial(files.upload, paths=paths, base=base))
+        digests = yield from self.cluster.transfer(
+            partial(files.upload, paths=paths, progress=self.progress, base=base)
+        )
         return merged(body, {"files": {"uploads": digests}})
 
     def submit(self, command: Command, options: Mapping[str, Any]) -> Operation[int]:
@@ -120,6 +126,7 @@ class Operations:
         for name, step in steps.items():
             try:
                 options = {key.replace("-", "_"): value for key, value in step.options.items()}
+                options |= {key: with_base(options[key], base) for key in options.keys() & {"secret", "config"}}
                 bodies[name] = self._body(step.command, options)
             except InvalidArgument as error:
                 raise WorkflowError(f"jobs.{name}: {error}") from None
@@ -191,12 +198,19 @@ class Operations:
         return str((yield from self._get(f"/v1/jobs/{job_id}/explain")).json()["summary"])
 
     def download(self, job_id: int, directory: LocalPath) -> Operation[list[Path]]:
-        return self.cluster.transfer(partial(files.download, job_id=job_id, directory=directory))
+        counts = (yield from self.status(job_id)).counts
+        fetch = partial(files.download, job_id=job_id, directory=directory, progress=self.progress)
+        paths = yield from self.cluster.transfer(fetch)
+        if others := files.unsuccessful_tasks(counts):
+            _warn(f"The artifacts of job {job_id} may be incomplete, because of these tasks: {others}.")
+        return paths
 
     # --- Logs and events
 
     def next_output(self, job_id: int, position: LogPosition, follow: bool) -> Operation[bytes]:
         """Return the next piece of a task's output, and advance the position."""
+        if position.task is None:
+            position.task = (yield from self._get(f"/v1/jobs/{job_id}", count=1)).json()["tasks"][0]["index"]
         response = yield from self._get(
             f"/v1/jobs/{job_id}/logs",
             task=position.task,
@@ -211,7 +225,7 @@ class Operations:
             _warn(f"Part of the output of job {job_id} is missing: {gaps}")
         return response.body
 
-    def logs(self, job_id: int, task: int, stream: Stream) -> Operation[str]:
+    def logs(self, job_id: int, task: int | None, stream: Stream) -> Operation[str]:
         position, pieces = LogPosition(task, stream), []
         while not position.is_complete:
             pieces.append((yield from self.next_output(job_id, position, False)))
@@ -273,4 +287,8 @@ def _service_path(name: str) -> str:
 
 
 def _warn(text: str) -> None:
-    warnings.warn(text, ClusterWarning, stacklevel=2)
+    """Issue a warning at the first caller outside this package, so that filters and the location apply to it."""
+    frame, level = sys._getframe(), 1
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("fofoca."):
+        frame, level = frame.f_back, level + 1
+    warnings.warn(text, ClusterWarning, stacklevel=level)

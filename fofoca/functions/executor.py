@@ -150,7 +150,7 @@ class Executor(concurrent.futures.Executor):
         A future anywhere in the arguments is a dependency, and the function receives its value. If that call does not
         succeed, the returned future raises DependencyFailed.
         """
-        return self._watch(self._submit_job(fn, [[(args, kwargs)]], {}), 1, is_batch=False)[0]
+        return self._watch(self._submit_job(fn, [[(args, kwargs)]], {}), [0], is_batch=False)[0]
 
     def map(
         self,
@@ -176,16 +176,20 @@ class Executor(concurrent.futures.Executor):
         batches = [calls[start : start + size] for start in range(0, len(calls), size)]
         limit = "" if self._parallelism is None else f"%{self._parallelism}"
         job = self._submit_job(fn, batches, {"array": f"0-{len(batches) - 1}{limit}"})
-        return Results(job, self._watch(job, len(batches), is_batch=True), deadline)
+        return Results(job, self._watch(job, range(len(batches)), is_batch=True), deadline)
 
     def attach(self, job_id: SupportsInt) -> Future[Any]:
         """Return the future of a call that any process submitted earlier with `submit`."""
-        return self._watch(self._existing(job_id, is_map=False)[0], 1, is_batch=False)[0]
+        return self._watch(self._existing(job_id, is_map=False), [0], is_batch=False)[0]
 
     def attach_map(self, job_id: SupportsInt) -> Results[Any]:
-        """Return the iterator of a `map` that any process submitted earlier. Closing it does not cancel the job."""
-        job, count = self._existing(job_id, is_map=True)
-        return Results(job, self._watch(job, count, is_batch=True), None, owns_job=False)
+        """Return the iterator of a `map` that any process submitted earlier. Closing it does not cancel the job.
+
+        For a job from `rerun(failed=True)`, the iterator has only the values of the repeated batches.
+        """
+        job = self._existing(job_id, is_map=True)
+        indices = [task.index for task in job.tasks()]
+        return Results(job, self._watch(job, indices, is_batch=True), None, owns_job=False)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Stop accepting calls. Submitted jobs continue, even after this process exits.
@@ -207,15 +211,18 @@ class Executor(concurrent.futures.Executor):
         if self._is_shut_down:
             raise RuntimeError("cannot schedule new futures after shutdown")
 
-    def _existing(self, job_id: SupportsInt, *, is_map: bool) -> tuple[Job, int]:
-        """Return a job and its number of tasks. Results are unpickled, so the job must be the user's own."""
+    def _existing(self, job_id: SupportsInt, *, is_map: bool) -> Job:
+        """Return a job that calls functions. Results are unpickled, so the job must be the user's own."""
         job = self.client.job(job_id)
         status = job.status()
         if status.owner != self.client.whoami().user:
             raise InvalidArgument("job", job.id, "It belongs to another user, whose results are unsafe to unpickle.")
+        if not payload.is_command(status.raw["asked"].get("command", ())):
+            raise InvalidArgument("job", job.id, "It runs a command, not a Python function. Use Client.job instead.")
         if bool(status.raw["asked"].get("array")) != is_map:
-            raise InvalidArgument("job", job.id, "Use attach for a job of submit, and attach_map for a job of map.")
-        return job, sum(status.counts.values())
+            origin, method = ("submit", "attach") if is_map else ("map", "attach_map")
+            raise InvalidArgument("job", job.id, f"It was created by Executor.{origin}. Use {method} instead.")
+        return job
 
     def _submit_job(
         self, function: Callable[..., Any], batches: Sequence[Sequence[Call]], fields: Mapping[str, Any]
@@ -245,13 +252,15 @@ class Executor(concurrent.futures.Executor):
         self._body["image"] = "host"
         return job_id
 
-    def _watch(self, job: Job, count: int, *, is_batch: bool) -> list[Future[Any]]:
-        futures = [Future[Any](job) for _ in range(count)]
+    def _watch(self, job: Job, indices: Sequence[int], *, is_batch: bool) -> list[Future[Any]]:
+        futures = [Future[Any](job) for _ in indices]
         with self._lock:
             self._unfinished |= dict.fromkeys(futures)
         for future in futures:
             future.add_done_callback(self._forget)
-        receivers: dict[int, Receiver] = {index: _Delivery(each, is_batch) for index, each in enumerate(futures)}
+        receivers: dict[int, Receiver] = {
+            index: _Delivery(each, is_batch) for index, each in zip(indices, futures, strict=True)
+        }
         self._watcher.watch(job.id, receivers)
         return futures
 

@@ -21,7 +21,10 @@ from fofoca.functions import worker
 
 PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 WORKER = f"{worker.DIRECTORY}/worker.py"
+_TITLE = "# Python function"
+"""The start of the command, which identifies such a job even where the command is truncated."""
 _LAUNCHER = f"""\
+{_TITLE}
 for name in "$1" "$2" "$3"; do
     python=$(command -v "$name") && [ -x "$python" ] && shift 3 && exec "$python" {WORKER} "$@"
 done
@@ -45,6 +48,11 @@ def command(python: str, has_image: bool) -> list[str]:
     interpreters = [python] * 3 if python else [versioned if has_image else sys.executable, versioned, "python3"]
     paths = [] if has_image else [str(Path(each).absolute()) for each in sys.path if Path(each).is_dir()]
     return ["sh", "-c", _LAUNCHER, "sh", *interpreters, PYTHON_VERSION, *paths]
+
+
+def is_command(argv: Sequence[str]) -> bool:
+    """Return whether a job's command is one that `command` built."""
+    return any(word.startswith(_TITLE) for word in argv)
 
 
 @cache

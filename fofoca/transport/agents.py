@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import json
 import socket
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fofoca.errors import AgentUnreachable, ApiProblem, InvalidArgument, NoAgent
@@ -200,6 +200,10 @@ class Agents:
         """
         yield from self._stream("GET", target(path, query), None, read_timeout_s, {})
 
+    def get_sized_stream(self, path: str, read_timeout_s: float, on_length: Callable[[int], None]) -> Iterator[bytes]:
+        """Like `get_stream`, but first pass the body's length in bytes to `on_length`, or 0 if it is unknown."""
+        yield from self._stream("GET", path, None, read_timeout_s, {}, on_length)
+
     def post_stream(self, path: str, body: Any, read_timeout_s: float) -> Iterator[bytes]:
         """Post a JSON body and yield the response body in chunks as they arrive.
 
@@ -208,12 +212,19 @@ class Agents:
         yield from self._stream("POST", path, encode_body(body), read_timeout_s, JSON)
 
     def _stream(
-        self, method: str, path: str, body: Any, read_timeout_s: float, headers: dict[str, str]
+        self,
+        method: str,
+        path: str,
+        body: Any,
+        read_timeout_s: float,
+        headers: dict[str, str],
+        on_length: Callable[[int], None] = lambda _: None,
     ) -> Iterator[bytes]:
         connection, response, label = self._send(method, path, body, read_timeout_s, headers)
         try:
             if response.status >= 400:
                 raise problem_of(response.status, response.read(RESPONSE_BYTES_MAX))
+            on_length(int(response.fields.get("content-length", 0)))
             while chunk := response.read_some(CHUNK_BYTES):
                 yield chunk
         except (OSError, BadResponse) as error:

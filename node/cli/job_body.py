@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -12,7 +11,7 @@ from typing import Any
 import click
 
 from node.base.errors import ApiProblem, InvalidValue
-from node.base.notation.job_syntax import job_name
+from node.base.notation.job_syntax import job_name, with_gpus
 from node.cli.arguments import with_option_names
 from node.cli.options import environment, script
 from node.cli.options.forms import SELF, read
@@ -113,13 +112,7 @@ def body_of(command: tuple[str, ...], options: Mapping[str, Any]) -> dict[str, A
 def _with_gpus(options: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the options with --gpus converted into the equivalent --extra."""
     gpus, extra = options.get("gpus"), options.get("extra") or ()
-    if not gpus:
-        return options
-    if not re.fullmatch(r"([^:\s]+:)?[1-9][0-9]{0,8}", gpus):
-        raise InvalidValue("gpus", gpus, "Use a positive number, or a type and a number, such as 2 or a100:2.")
-    if any(each.partition(":")[0] == "gpu" for each in extra):
-        raise InvalidValue("gpus", gpus, "Use either --gpus or --extra gpu:N, not both.")
-    return {**options, "extra": (*extra, f"gpu:{gpus}")}
+    return {**options, "extra": with_gpus(gpus, extra)} if gpus else options
 
 
 def _resolve_image_health_check(life: dict[str, Any]) -> None:

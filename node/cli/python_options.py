@@ -27,17 +27,17 @@ class JobOptions(TypedDict, total=False):
     """The options of `fofoca submit`, with `_` instead of `-`. docs/reference/job-options.md describes each."""
 '''
 TYPES_BY_FORM = {
-    **dict.fromkeys(("text", "image", "choice", "mac", "signal"), "str"),
+    **dict.fromkeys(("text", "image", "choice", "mac", "signal", "warning"), "str"),
     **dict.fromkeys(("flag", "cancel"), "bool"),
     **dict.fromkeys(("cores", "time"), "float | str"),
-    **dict.fromkeys(("counts", "typed-counts"), "Mapping[str, int]"),
-    **dict.fromkeys(("secret", "config"), "Mapping[str, str | bytes]"),
+    **dict.fromkeys(("counts", "typed-counts"), "Mapping[str, int] | Sequence[str]"),
+    **dict.fromkeys(("secret", "config"), "Mapping[str, str | bytes] | Sequence[str]"),
     **dict.fromkeys(("words", "occasions", "capability", "apart", "host"), "Sequence[str]"),
     "number": "int",
     "size": "int | str",
-    "moment": "float | datetime",
+    "moment": "float | datetime | str",
     "environment": "Mapping[str, str]",
-    "dependencies": "Sequence[SupportsInt | Mapping[str, Any]]",
+    "dependencies": "Sequence[SupportsInt | str | Mapping[str, Any]]",
 }
 TYPES_BY_NAME = {"array": "str | int | range", "upload": "Sequence[str | PathLike[str]]"}
 COMMAND_LINE_ONLY = ("env-file",)
@@ -52,7 +52,7 @@ def _rows() -> Iterator[tuple[str, Option]]:
 
 
 def _type_of(row: Option) -> str:
-    """Return an option's annotation. An option with its own text syntax takes the JSON value of its API field."""
+    """Return an option's annotation. An option with its own text syntax takes that text or the API's value."""
     known = TYPES_BY_NAME.get(row.name) or TYPES_BY_FORM.get(row.value.form)
     if row.value.many and known in ("str", None):
         return f"Sequence[{known or 'Any'}]"
@@ -62,7 +62,7 @@ def _type_of(row: Option) -> str:
 def source() -> str:
     """Return the text of the module."""
     lines = [HEAD, *(f"    {name}: {_type_of(row)}" for name, row in _rows())]
-    lines += ["    artifacts: Sequence[str]", "    fields: Mapping[str, Any]", "", ""]
+    lines += ["    gpus: int | str", "    artifacts: Sequence[str]", "    fields: Mapping[str, Any]", "", ""]
     lines += ["FIELDS: Mapping[str, tuple[str, str, bool]] = {"]
     lines += [f'    "{name}": ("{row.field}", "{row.value.form}", {row.value.many}),' for name, row in _rows()]
     lines += ["}", '"""For each keyword: the API field, the form of the value, and whether it is a collection."""', ""]

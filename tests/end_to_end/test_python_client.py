@@ -138,6 +138,33 @@ def test_new_executor_attaches_by_job_id(pool: library.Executor) -> None:
             other.attach(sweep.id)
 
 
+def test_rerun_of_failed_batches_can_be_attached(pool: library.Executor, tmp_path: Path) -> None:
+    file = tmp_path / "input"
+    job = pool.map(lambda n: file.read_text() if n == 1 else "", range(2), chunksize=1).job
+    assert job.wait(TIMEOUT_S).state == "failed"
+    file.write_text("found")
+    (again,) = job.rerun(failed=True).values()
+    assert list(pool.attach_map(again)) == ["found"]
+    assert again.logs() == "".join(again.follow()) == ""  # The default is the first task, whose index is 1.
+
+
+def test_command_job_cannot_be_attached(client: library.Client, pool: library.Executor) -> None:
+    with pytest.raises(library.InvalidArgument, match="not a Python function"):
+        pool.attach(client.submit("true", cpu=0.1))
+
+
+def test_transfers_report_progress_and_incomplete_download_warns(client: library.Client) -> None:
+    reports: list[tuple[str, int, int]] = []
+    watched = library.Client(progress=lambda *report: reports.append(report))
+    Path("data").write_text("progress")
+    job = watched.submit("false", cpu=0.1, upload=["data"], artifacts=["data"])
+    job.wait(TIMEOUT_S)
+    with pytest.warns(library.ClusterWarning, match="1 failed") as caught:
+        job.download("out")
+    assert caught[0].filename == __file__
+    assert {name for name, count, total in reports if count == total > 0} == {"data", str(job.id)}
+
+
 def test_python_version_mismatch_is_reported(client: library.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(payload, "PYTHON_VERSION", "3.99")
     with library.Executor(client, python=sys.executable, cpu=0.1) as pool:

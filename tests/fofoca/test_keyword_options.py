@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import json
 import pickle
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 import fofoca
+from fofoca import content_syntax
 from fofoca.job_body import job_body
 from node.api.schema.job_schema import read_submission
 from node.cli import python_options
 from node.cli.job_body import body_of
+from scheduler.model.spec.files import SECRET_BYTES_MAX
 
 
 def test_generated_options_are_up_to_date() -> None:
@@ -38,6 +41,19 @@ def test_generated_options_are_up_to_date() -> None:
         ),
         ({"health_http": 80, "health_status": 200}, {"health_http": "80", "health_status": "200"}),
         ({"env": ["A=b=c"], "cap_add": "NET_RAW"}, {"env": ("A=b=c",), "cap_add": ("NET_RAW",)}),
+        ({"gpus": 2, "extra": {"fpga": 1}}, {"gpus": "2", "extra": ("fpga",)}),
+        ({"gpus": "a100:2", "licence": "matlab:3"}, {"gpus": "a100:2", "licence": ("matlab:3",)}),
+        ({"dependency": "afterany:1001_2?after:2001+5m"}, {"dependency": "afterany:1001_2?after:2001+5m"}),
+        ({"dependency": [1001, "afterany:2001", "singleton"]}, {"dependency": "afterok:1001,afterany:2001,singleton"}),
+        ({"begin": "2040-01-31T16:30"}, {"begin": "2040-01-31T16:30"}),
+        ({"signal": "B:usr1@90", "stop_signal": "SIGINT"}, {"signal": "B:usr1@90", "stop_signal": "SIGINT"}),
+        ({"mail_user": "a@b.c", "mail_type": "END,FAIL"}, {"mail_user": "a@b.c", "mail_type": "END,FAIL"}),
+        (
+            {"rlimit": "nofile=9:99", "disk_limit": ["read=1M"], "huge_pages": "2MB=4M"},
+            {"rlimit": ("nofile=9:99",), "disk_limit": ("read=1M",), "huge_pages": ("2MB=4M",)},
+        ),
+        ({"secret": "a=$PATH", "config": ["/a=text:x"]}, {"secret": ("a=$PATH",), "config": ("/a=text:x",)}),
+        ({"env": {"A": Path("/a")}, "artifacts": [Path("a")]}, {"env": ("A=/a",), "artifact": ("a",)}),
         ({"env": {"A": 1}}, {"env": ("A=1",)}),
         ({"fields": {"life": {"init": True}}, "restart": "never"}, {"init": True, "restart": "never"}),
     ],
@@ -55,6 +71,10 @@ def test_keywords_match_command_line(keywords: dict[str, Any], typed: dict[str, 
         ({"cpu": "many"}, "number of cores"),
         ({"cpu": True}, "number of cores"),
         ({"array": 0}, "number of tasks"),
+        ({"gpus": 1, "extra": {"gpu": 1}}, "not both"),
+        ({"dependency": [1001, "after:2001?after:3001"]}, "alternatives"),
+        ({"secret": "a=@/no/such/file"}, "Cannot read /no/such/file"),
+        ({"priority": object()}, "type of this option"),
         ({"env": 3}, "dictionary"),
         ({"secret": {"a": 1}}, "type of this option"),
     ],
@@ -62,6 +82,28 @@ def test_keywords_match_command_line(keywords: dict[str, Any], typed: dict[str, 
 def test_invalid_keyword_is_rejected(keywords: dict[str, Any], message: str) -> None:
     with pytest.raises(fofoca.InvalidArgument, match=message):
         job_body("true", keywords)
+
+
+@pytest.mark.parametrize("command", [["echo", 1], print])
+def test_invalid_command_is_rejected(command: Any) -> None:
+    with pytest.raises(fofoca.InvalidArgument, match="list of strings"):
+        job_body(command, {})
+
+
+@pytest.mark.parametrize("secret", ["a=hunter2", {"a": "hunter2", "b": 1}])
+def test_error_does_not_show_secret(secret: Any) -> None:
+    with pytest.raises(fofoca.InvalidArgument) as raised:
+        job_body("true", {"secret": secret})
+    assert "hunter2" not in str(raised.value)
+
+
+def test_content_files_are_relative_to_workflow_file() -> None:
+    values = ["a=@key", "b=@/key", "/c=text:x=@y"]
+    assert content_syntax.with_base(values, Path("flows")) == ["a=@flows/key", *values[1:]]
+
+
+def test_client_has_same_secret_limit_as_nodes() -> None:
+    assert content_syntax.SECRET_BYTES_MAX == SECRET_BYTES_MAX
 
 
 def test_public_names_exist_and_are_documented() -> None:

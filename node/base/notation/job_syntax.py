@@ -6,25 +6,18 @@ import re
 import unicodedata
 from typing import Any
 
+from fofoca import job_syntax
 from node.base.errors import InvalidValue
+from node.base.notation.client_parsers import adapted
 from node.base.notation.signal_names import signal_name
 
-KINDS = ("after", "afterok", "afternotok", "afterany", "aftercorr")
-DEPENDENCY_EXPECTED = (
-    f"Use KIND:ID[:ID...], where KIND is one of {', '.join(KINDS)}. "
-    "Separate several dependencies with ',' (all must be met) or '?' (any must be met)."
-)
-_TARGET = re.compile(r"(\d{1,19}(?:_\d{1,10})?)(?:\+(.+))?", re.ASCII)
-WARN_DEFAULT = "60s"
-MAIL_TYPE_EVENTS = {
-    "NONE": (), "BEGIN": ("begin",), "END": ("end",), "FAIL": ("fail",), "REQUEUE": ("requeue",),
-    "ALL": ("begin", "end", "fail", "requeue"),
-    "TIME_LIMIT": ("fail",), "INVALID_DEPEND": ("fail",),
-    **dict.fromkeys(("TIME_LIMIT_90", "TIME_LIMIT_80", "TIME_LIMIT_50", "STAGE_OUT", "ARRAY_TASKS"), ()),
-}  # fmt: skip
 NAME_LENGTH_MAX = 63
 SUBMIT_LINE = "FOFOCA_SUBMIT_LINE"
 """The environment variable that holds the job's submit command line, exactly as it was typed."""
+
+parse_counts = adapted(job_syntax.parse_counts)
+parse_mail_types = adapted(job_syntax.parse_mail_types)
+with_gpus = adapted(job_syntax.with_gpus)
 
 
 def job_name(text: str) -> str:
@@ -34,91 +27,16 @@ def job_name(text: str) -> str:
     return plain.lstrip("._-")[:NAME_LENGTH_MAX] or "job"
 
 
-def parse_counts(pairs: tuple[str, ...], field: str, *, typed: bool = False) -> dict[str, int]:
-    """Parse NAME[:COUNT] items into a count for each name. The default count is 1.
-
-    If `typed` is true, a name may include a type, as in `gpu:a100:2`.
-    """
-    by_name: dict[str, int] = {}
-    for pair in pairs:
-        name, colon, count = pair.rpartition(":") if ":" in pair else (pair, "", "1")
-        if typed and colon and not count.isdigit():
-            name, count = pair, "1"
-        if not name or name.endswith(":") or not count.isdigit() or name.count(":") > typed or name in by_name:
-            raise InvalidValue(field, pair, "Use NAME or NAME:COUNT, and give each name only once.")
-        by_name[name] = int(count)
-    return by_name
-
-
 def parse_dependencies(text: str, unit: str = "s") -> dict[str, Any]:
-    """Parse dependencies in Slurm's notation into job fields. `unit` applies to delays that have no unit.
+    """Parse dependencies, which may also refer to element numbers. Raises InvalidValue if the text is malformed."""
+    from node.base.notation.task_ranges import parse_job  # rarely needed and slow to import
 
-    Raises InvalidValue if the text is malformed.
-    """
-    if text in ("", "0"):
-        return {"after": []}
-    if "," in text and "?" in text:
-        raise InvalidValue("dependency", text, "Separate dependencies with either ',' or '?', not both.")
-    parts = [part.strip() for part in re.split(r"[,?]", text)]
-    singleton = {"singleton": True} if "singleton" in parts and "?" not in text else {}
-    dependencies = [
-        each for part in parts if not (singleton and part == "singleton") for each in _dependencies(part, text, unit)
-    ]
-    after = [each for index, each in enumerate(dependencies) if each not in dependencies[:index]]
-    if singleton:
-        return singleton | ({"after": after} if after else {})
-    return {"after": after, "after_any": True} if "?" in text else {"after": after}
-
-
-def _dependencies(part: str, text: str, unit: str) -> list[dict[str, Any]]:
-    kind, *targets = part.split(":") if not part.replace(":", "").isdecimal() else ("afterany", *part.split(":"))
-    if kind not in KINDS or not targets:
-        raise InvalidValue("dependency", text, DEPENDENCY_EXPECTED)
-    return [_dependency(kind, each, text, unit) for each in targets]
-
-
-def _dependency(kind: str, target: str, text: str, unit: str) -> dict[str, Any]:
-    match = _TARGET.fullmatch(target)
-    if match is None:
-        raise InvalidValue("dependency", text, DEPENDENCY_EXPECTED)
-    from node.base.notation.task_ranges import parse_job
-
-    job, elements = parse_job(match[1], "dependency")
-    if elements and kind == "aftercorr":
-        raise InvalidValue("dependency", text, "An aftercorr dependency must refer to a whole array.")
-    dependency: dict[str, Any] = {"kind": kind, "job": job, **({"task": elements[0][0]} if elements else {})}
-    if match[2]:
-        from node.base.notation.quantities import parse_duration  # rarely needed and slow to import
-
-        dependency["delay_s"] = parse_duration(match[2] + unit * match[2].isdecimal(), "dependency")
-    return dependency
+    return adapted(job_syntax.parse_dependencies)(text, unit, parse_job)
 
 
 def parse_warning(text: str | None) -> dict[str, Any]:
-    """Parse a warning signal such as `B:USR1@60`, as in sbatch's `--signal`. The default unit is seconds."""
-    if not text:
-        return {}
-    prefix, colon, rest = text.rpartition(":")
-    if colon and prefix != "B":
-        raise InvalidValue("signal", text, "Use NAME@TIME or B:NAME@TIME, such as USR1@60.")
-    from node.base.notation.quantities import parse_duration
-
-    name, _, time = rest.partition("@")
-    warning = {"warn_signal": parse_signal(name, "signal"), "warn_s": parse_duration(time or WARN_DEFAULT, "signal")}
-    return {**warning, "warn_alone": True} if colon else warning
-
-
-def parse_mail_types(text: str) -> list[str]:
-    """Parse a list such as `END,FAIL`, as in sbatch's `--mail-type`, into the events that trigger a notification.
-
-    NONE gives an empty list. Notifications about the elapsed share of the time limit and about staged-out data are not
-    supported.
-    """
-    words = [word.strip().upper() for word in text.split(",")]
-    for word in words:
-        if word not in MAIL_TYPE_EVENTS:
-            raise InvalidValue("mail-type", text, "Use NONE, or one or more of BEGIN, END, FAIL, REQUEUE and ALL.")
-    return list(dict.fromkeys(each for word in words for each in MAIL_TYPE_EVENTS[word]))
+    """Parse a warning signal such as `B:USR1@60`. Raises InvalidValue if it is malformed or not supported."""
+    return adapted(job_syntax.parse_warning)(text, parse_signal)
 
 
 def parse_signal(text: str, option: str) -> str:

@@ -2,36 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TypeVar
-
 from fofoca import quantities
-from fofoca.errors import InvalidArgument
-from node.base.errors import InvalidValue
+from node.base.notation.client_parsers import adapted
 
-Amount = TypeVar("Amount")
-
-
-def parse_cpu(text: str, field: str = "cpu") -> int:
-    """Parse a CPU amount into millicores. Raises InvalidValue."""
-    return _parse(quantities.parse_cpu, text, field)
-
-
-def parse_size(text: str, field: str = "memory") -> int:
-    """Parse a size into bytes. Raises InvalidValue."""
-    return _parse(quantities.parse_size, text, field)
-
-
-def parse_duration(text: str, field: str = "time") -> float:
-    """Parse a duration into seconds. Raises InvalidValue."""
-    return _parse(quantities.parse_duration, text, field)
-
-
-def _parse(parser: Callable[[str, str], Amount], text: str, field: str) -> Amount:
-    try:
-        return parser(text, field)
-    except InvalidArgument as error:
-        raise InvalidValue(error.field, error.value, error.expected) from None
+parse_cpu = adapted(quantities.parse_cpu)
+parse_size = adapted(quantities.parse_size)
+parse_duration = adapted(quantities.parse_duration)
 
 
 def format_elapsed(seconds: float) -> str:

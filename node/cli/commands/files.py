@@ -40,7 +40,7 @@ def download(job: JobTasks, directory: str, as_json: bool) -> None:
     else:
         for path in paths:
             print(printable(str(path)))
-    others = ", ".join(f"{count} {state}" for state, count in counts.items() if count and state != "succeeded")
+    others = transfers.unsuccessful_tasks(counts)
     if others and not job.tasks:
         output.print_warnings({"warnings": [f"the artifacts may be incomplete, because of these tasks: {others}"]})
 

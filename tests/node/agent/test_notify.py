@@ -17,6 +17,7 @@ import pytest
 import trio
 import trio.testing
 
+from fofoca.job_syntax import MAIL_TYPE_EVENTS
 from node.agent.notify import notifier as notifier_module
 from node.agent.notify import web
 from node.agent.notify.addresses import AddressPolicy
@@ -27,7 +28,6 @@ from node.agent.notify.texts import document
 from node.agent.notify.web import DeliveryError
 from node.base.config.notify import NotifySection
 from node.base.errors import InvalidConfig, InvalidValue
-from node.base.notation.job_syntax import MAIL_TYPE_EVENTS
 from node.base.plain_text import printable
 from scheduler.model.errors import UnknownJob
 from scheduler.model.job import JobSpec, State
