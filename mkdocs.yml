@@ -53,6 +53,7 @@ nav:
       - guides/cron-jobs.md
       - guides/slurm.md
       - guides/services.md
+      - guides/compose.md
       - guides/images.md
       - guides/volumes.md
       - guides/system-containers.md

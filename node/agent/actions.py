@@ -60,6 +60,8 @@ class ActionHandlers:
     set_timelines: Callable[[tuple[Timeline, ...]], None]
     events: EventLog
     notifier: Notifier
+    prefetch: Callable[[str], None]
+    """Fetches the images that the service with this key needs next."""
 
     def publish_events(self, notices: Sequence[Notice]) -> None:
         """Record the events in the event log, and pass them to the notifier."""
@@ -73,6 +75,10 @@ class ActionHandlers:
         """
         self._handlers_by_type.get(type(action), self.sites.perform)(action)
 
+    def _on_service_changed(self, change: ServiceChanged) -> None:
+        self.service_changed(change.key)
+        self.prefetch(change.key)
+
     @cached_property
     def _handlers_by_type(self) -> dict[type[Action], Callable[[Any], object]]:
         runner = self.runner
@@ -81,7 +87,7 @@ class ActionHandlers:
             Send: lambda action: self.outbox.send(action.to, action.message),
             Publish: lambda action: self.publish(action.key, action.value, action.load),
             JobChanged: lambda change: self.home.changed(change.job_id),
-            ServiceChanged: lambda change: self.service_changed(change.key),
+            ServiceChanged: self._on_service_changed,
             TimelinesChanged: lambda change: self.set_timelines(change.timelines),
             OrphansChanged: _log_orphans,
             StartContainer: lambda action: runner.start(action.allocation, action.lease_until_s),

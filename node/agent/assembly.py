@@ -22,6 +22,7 @@ from cluster import GossipConfig, KeyRing
 from node.agent.actions import ActionHandlers
 from node.agent.containers import NodeContainers
 from node.agent.data_directory import DataDirectory
+from node.agent.image_prefetch import ImagePrefetcher
 from node.agent.network import open_configured, settings_of
 from node.agent.notify.notifier import Notifier
 from node.agent.parts import BaseParts, SchedulerParts
@@ -282,6 +283,7 @@ class Assembly:
             self._config, driver, home, build_base.peers, sessions, nursery,
             fetch=build_base.images.ensure_content, demand=build_base.runtime.demand_of, published=published,
         )  # fmt: skip
+        prefetcher = ImagePrefetcher(machine.parts.services.upcoming_images, build_base.images.ensure_content, nursery)
         node_services = NodeServices(self._name, driver, self._service_control(home, build_base))
         handlers = ActionHandlers(
             runner=runner,
@@ -289,6 +291,7 @@ class Assembly:
             home=home,
             sites=sites.local_sites,
             service_changed=node_services.changed,
+            prefetch=prefetcher.changed if "rootfs" in build_base.runtime.features else lambda _key: None,
             outbox=Outbox(build_base.peers, driver.received, driver.wait_for_backlog, nursery),
             publish=GossipThrottle(build_base.gossip.set_state, nursery).publish,
             set_timelines=build_base.members.set_timelines,

@@ -61,6 +61,7 @@ from scheduler.placement.requirements import (
     IMAGES,
     INIT,
     INSTANCES,
+    PREFETCH,
     PULLS,
     REGISTRY,
     SERVICES,
@@ -248,7 +249,10 @@ class NodeContainers:
         built_in |= self._host_grants(base.peers).labels(runtime.features)
         built_in |= network.labels() if network is not None else {}
         built_in |= {CHECKS: supported_checks(runtime.features, addressed=network is not None), PULLS: REGISTRY}
-        built_in |= {SERVICES: INSTANCES, IMAGES: f"{ARGUMENTS},{INIT}"}
+        built_in |= {
+            SERVICES: INSTANCES,
+            IMAGES: ",".join((ARGUMENTS, INIT, *([PREFETCH] if "rootfs" in runtime.features else ()))),
+        }
         built_in |= {RANGES: RANGES_FOR_REUSE if runtime.workers.need_containers else RANGES_FOR_ALL}
         built_in |= {CPU_BINDING: mode} if (mode := self._core_mode(base)) else {}
         labels = {"node": self._name, VERSION: version(), **self._labels, **built_in}

@@ -46,6 +46,7 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "thaw": ("control", "Jobs", "Resume frozen tasks."),
     "schedule": ("schedule", "Jobs", "Manage cron jobs."),
     "service": ("service", "Services", "Deploy, list, scale and roll back services."),
+    "compose": ("compose", "Services", "Manage the services of a Compose file as one project."),
     "container": ("container", "Services", "Manage system containers, which keep their files."),
     "site": ("site", "Sites", "Manage sites (apps that start on request)."),
     "app": ("app", "Sites", "List, show and validate site applications."),

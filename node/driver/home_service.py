@@ -20,6 +20,7 @@ from node.base.security.job_secrets import JobSecrets
 from node.containers.images.errors import ImageError
 from node.containers.images.exchange import ImageExchange
 from node.containers.volumes import implied
+from node.containers.volumes.project_plan import plan_together
 from node.containers.volumes.user_volumes import UserVolumes
 from node.driver.driver import SchedulerDriver
 from node.peers.rpc import Peers
@@ -137,6 +138,16 @@ class HomeService:
         if self._volumes is None:
             return {}
         planned = await self._volumes.plan(self.machine, owner, spec, {})
+        if not dry_run:
+            await self._volumes.create(owner, planned)
+        return planned
+
+    async def place_volumes(self, owner: str, specs: Sequence[JobSpec], *, dry_run: bool) -> dict[str, str]:
+        """Create the new volumes of several services, and return the node of each. A dry run only chooses the nodes."""
+        if self._volumes is None:
+            return {}
+        resolved = [await self.resolve_spec(owner, each) for each in specs]
+        planned = await plan_together(self._volumes, self.machine, owner, resolved)
         if not dry_run:
             await self._volumes.create(owner, planned)
         return planned

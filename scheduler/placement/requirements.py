@@ -34,6 +34,8 @@ PROCESSES = "processes"
 """The label in which a node advertises the process options that it supports."""
 SERVICES, INSTANCES = "services", "instances"
 """The label and value of nodes that announce their service instances. Earlier releases do not."""
+PREFETCH = "prefetch"
+"""A value of the IMAGES label. The node fetches a service's new image while it still runs an old instance."""
 CPU_BINDING, DEDICATED, SHARED = "cpu-binding", "dedicated", "shared"
 """The label of nodes that bind batch scripts to cores, and its values. A node that offers more cores than its host has
 reports SHARED.

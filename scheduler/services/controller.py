@@ -16,7 +16,14 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from scheduler.core.effects import Effects
-from scheduler.core.rollout import FAILURES_MAX, RolloutGoal, RolloutInstance, are_on_distinct_nodes, next_step
+from scheduler.core.rollout import (
+    FAILURES_MAX,
+    RolloutGoal,
+    RolloutInstance,
+    RolloutStep,
+    are_on_distinct_nodes,
+    next_step,
+)
 from scheduler.executor.executor import Executor
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
@@ -26,12 +33,14 @@ from scheduler.model.events import SubmitJob
 from scheduler.model.job import Constraint, Operator, State
 from scheduler.model.messages import Admit, StopInstance
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
-from scheduler.model.service import Instance, Service, service_key
+from scheduler.model.service import REPLICAS_MAX, Instance, Service, service_key
 from scheduler.model.task import Allocation
+from scheduler.placement.image_locality import image_prefixes
 from scheduler.placement.node import Membership
-from scheduler.placement.requirements import requirements
+from scheduler.placement.requirements import IMAGES, PREFETCH, requirements
 from scheduler.services.completion import may_complete
 from scheduler.services.definitions import SERVICE_KIND, Definitions
+from scheduler.services.global_mode import RECOUNT_INTERVAL_S, is_global
 from scheduler.services.instance_spec import fits_in_place_of, instance_spec, share_files, spread_over
 from scheduler.services.instances import InstanceTable
 from scheduler.services.observation import ServiceObserver
@@ -43,6 +52,8 @@ RECONCILE_INTERVAL_S = 0.5
 """Interval between reconciliations of a service that has not reached its desired state."""
 START_BACKOFF_S = 5.0
 """Delay before the next start after an instance could not be submitted or failed permanently."""
+PREFETCH_S_MAX = 300.0
+"""How long an old instance keeps running because its node does not have the new version's image yet."""
 ROUNDS_MAX = 4
 
 
@@ -114,6 +125,17 @@ class ServiceController(Component):
         """Return the instances that receive requests, with their nodes."""
         service = self.definitions.get(key)
         return self.table.serving(key, service.version if service is not None else 0)
+
+    def upcoming_images(self, key: str) -> list[str]:
+        """Return the image digests of a service's desired version, if this node runs an instance with other images."""
+        service, allocations = self.definitions.get(key), self._executor.allocations()
+        spec = service.spec_of(service.version) if service is not None and service.replicas else None
+        local = (
+            allocations[id_].allocation.spec for id_ in self._executor.instances.of_service(key) if id_ in allocations
+        )
+        if spec is None or all(each.image_digest == spec.image_digest for each in local):
+            return []
+        return [each for each in spec.image_digest.split(";") if each]
 
     # --- Events
 
@@ -234,8 +256,30 @@ class ServiceController(Component):
             self.definitions.schedule_failover(fx, service)
         elif service.owner in self._job_policy.suspended:
             self._stop_all(fx, service)
-        elif self.table.settled:
+        elif self.table.settled and not self._follow_node_count(fx, service):
             self._advance_rollout(fx, service)
+
+    def _follow_node_count(self, fx: Effects, service: Service) -> bool:
+        """Give a global service one replica for each eligible node. Return whether its definition changed."""
+        spec = service.spec_of(service.version)
+        if spec is None or not service.replicas or not is_global(spec):
+            return False
+        self._timers.set(("service", service.key), fx.now + RECOUNT_INTERVAL_S)
+        if self._nodes_may_return(fx.now):
+            return False
+        spec = self._job_policy.pin_to_volumes(service.owner, instance_spec(service, service.version))
+        required = self._job_policy.constraints(spec, fx.now)
+        eligible = {
+            each.name for each in self._view.nodes() if self._view.is_feasible_on(each.name, spec.request, required)
+        }
+        if (replicas := min(max(1, len(eligible)), REPLICAS_MAX)) == service.replicas:
+            return False
+        if eligible and replicas < service.replicas:
+            instances = self.observer.instances(service, self.local_jobs(service.key), fx.now)
+            misplaced = [each for each in instances if each.node and each.node not in eligible and not each.leaving]
+            self._stop(fx, service, misplaced, "its node is no longer eligible for the global service")
+        self.definitions.write(fx, service.key, replace(service, replicas=replicas), status_only=True)
+        return True
 
     def _stop_all(self, fx: Effects, service: Service) -> None:
         """Stop every instance of a suspended user's service. The definition does not change."""
@@ -281,7 +325,7 @@ class ServiceController(Component):
             in_place=in_place,
             stuck_s=fx.now - progress.reached_s if service.proven else 0.0,
         )
-        step = next_step(goal, instances)
+        step = self._step_after_fetch(service, goal, instances, fx.now - progress.reached_s)
         progress.activity = step.activity
         if step.abort_reason:
             reason = progress.failure_reason or step.abort_reason
@@ -307,6 +351,46 @@ class ServiceController(Component):
             emit_service_event(fx, service, NoticeKind.SERVICE_HEALTHY, healthy_text)
         if not step.done:
             self._timers.set(("service", key), fx.now + RECONCILE_INTERVAL_S)
+
+    def _step_after_fetch(
+        self, service: Service, goal: RolloutGoal, instances: list[RolloutInstance], waited_s: float
+    ) -> RolloutStep:
+        """Return the next step, but do not stop an instance early while its node is fetching the new image."""
+        step, spec = next_step(goal, instances), service.spec_of(service.version)
+        if not step.stop or spec is None or waited_s >= PREFETCH_S_MAX:
+            return step
+        wanted = image_prefixes(spec.image_digest)
+        outdated = {
+            each.version
+            for each in instances
+            if (old := service.spec_of(each.version)) and old.image_digest != spec.image_digest
+        }
+        fetching = {
+            each.job: each.node
+            for each in instances
+            if each.version in outdated and self._is_fetching(each.node, wanted)
+        }
+        if not fetching:
+            return step
+        marked = [
+            dataclasses.replace(each, frees_capacity=False) if each.job in fetching else each for each in instances
+        ]
+        step = next_step(goal, marked)
+        if step.start or step.stop:
+            return step
+        activity = (
+            f"fetching the image of version {goal.version} on {min(fetching.values())} before the old instance stops"
+        )
+        return dataclasses.replace(step, activity=activity)
+
+    def _is_fetching(self, name: str, images: Sequence[bytes]) -> bool:
+        """Return whether a node lacks one of the images, and runs a release that fetches them in advance."""
+        node = self._view.get(name)
+        return (
+            node is not None
+            and PREFETCH in node.labels.get(IMAGES, "").split(",")
+            and not node.images.issuperset(images)
+        )
 
     def _mark_unusable_nodes(
         self, fx: Effects, service: Service, instances: list[RolloutInstance], *, in_place: bool

@@ -44,12 +44,14 @@ def instance_spec(
     assert spec is not None
     published, placement = spec.networking.publish, spec.placement
     service_label = f"service={service.born}"
+    is_alone = placement.per_node == 1  # Each instance is a separate job, so the limit needs a rule between jobs.
+    apart = {*apart, *([version] if is_alone else ())}
     placement = replace(
         placement,
         labels=(
             *placement.labels,
             service_label,
-            *([f"{service_label}/{version}"] if spec.files.has_writable_volume else []),
+            *([f"{service_label}/{version}"] if spec.files.has_writable_volume or is_alone else []),
         ),
         apart=(*placement.apart, *(f"label:{service_label}/{each}" for each in sorted(apart)[-IMPLICIT_RULES:])),
         prefer_apart=(*placement.prefer_apart, f"label:{service_label}"),

@@ -41,6 +41,7 @@ from scheduler.model.service import (
 from scheduler.model.spec.part import require
 from scheduler.services.completion import may_complete
 from scheduler.services.controller import ServiceController, conflicting_versions, emit_service_event
+from scheduler.services.global_mode import replicas_for_request
 from scheduler.services.instance_spec import instance_spec, share_files
 from scheduler.services.projects import (
     belongs_to_other_project,
@@ -88,6 +89,7 @@ class ServiceRequests(Component):
         replicas = event.replicas if event.replicas is not None else old.replicas if old else 1
         if event.replicas is None and may_complete(event.spec.placement.labels):
             replicas = max(1, replicas)  # run completed instances again
+        replicas = replicas_for_request(event.spec, replicas, old.replicas if old else 0)
         at_once = event.at_once if event.at_once is not None else old.at_once if old else 1
         check_service(event.name, event.spec, replicas, at_once)
         if old is not None and belongs_to_other_project(old, event.spec):
@@ -112,7 +114,7 @@ class ServiceRequests(Component):
             event.replicas,
             f"The value must be between 0 and {REPLICAS_MAX}.",
         )
-        new = replace(old, replicas=event.replicas)
+        new = replace(old, replicas=replicas_for_request(old.spec_of(old.version), event.replicas, old.replicas))
         check_writers(old, new, allowed=event.shared_volumes)
         return self._write(fx, old, new, event.by)
 

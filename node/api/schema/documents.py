@@ -578,6 +578,7 @@ class ServiceDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `failed_version`, `failed_reason`: the last failed deployment and its cause.
     - `leaving`: the number of instances that are stopping.
     - `volumes`: the user volumes that the service mounts.
+    - `project`: the Compose project that the service belongs to, or an empty string.
     - `starts`, `changes`: in a deployment plan, the number of additional instances and the fields that differ.
     - `would_fail`: in a deployment plan, the reason why the deployment would fail. It is absent if none is known.
     - `warnings`: possible mistakes in the deployment or in the placement of its instances.
@@ -600,6 +601,7 @@ class ServiceDocument(msgspec.Struct, frozen=True, kw_only=True):
     failed_reason: str
     keeper: str
     volumes: list[str] = []
+    project: str = ""
     revision: int
     leaving: int
     instances: list[InstanceDocument]

@@ -51,6 +51,8 @@ from scheduler.model.task import AllocationId
 from scheduler.views import JobView
 
 OPEN, START, USE, LIVE = "inside.open", "inside.start", "inside.use", "container.live"
+OPEN_AS, START_AS = "inside.open-as", "inside.start-as"
+"""The calls for a session with another user. Earlier releases would ignore that user in OPEN and START."""
 OFFSET_MAX = 1 << 62
 HOME_EXTRA_TIMEOUT_S = 2.0
 """Extra time for the call to the home node, so that its own call to the executing node times out first and the error
@@ -59,7 +61,7 @@ names the right node.
 
 
 class ExecBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A request to run a command in a task or to copy files."""
+    """A request to run a command in a task or to copy files. `user` is a USER[:GROUP] of the task's image."""
 
     argv: tuple[str, ...] = ()
     copy: str = ""
@@ -69,6 +71,7 @@ class ExecBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     columns: int = 80
     task: int = 0
     idle_s: int = IDLE_S
+    user: str = ""
 
 
 class ControlBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -141,13 +144,15 @@ _encode = msgspec.msgpack.Encoder().encode
 @route("POST /v1/jobs/{id}/exec", status=201)
 async def execute(context: RequestContext, body: ExecBody) -> SessionDocument:
     """Start a command in a running task and return the session ID."""
-    exec_request = ExecRequest(body.argv, body.copy, body.path, body.tty, body.rows, body.columns, body.idle_s)
+    exec_request = ExecRequest(
+        body.argv, body.copy, body.path, body.tty, body.rows, body.columns, body.idle_s, body.user
+    )
     check(exec_request)
     requested_id, services, caller = job_id(context.path("id")), context.services, context.principal
     home = known_home(services, requested_id)
     request = _Open(requested_id, body.task, caller.name, caller.role, exec_request, caller.token)
     try:
-        response = await call_node(services, home, OPEN, request, HOME_EXTRA_TIMEOUT_S)
+        response = await call_node(services, home, OPEN_AS if body.user else OPEN, request, HOME_EXTRA_TIMEOUT_S)
     except PeerUnreachable as error:
         raise (HomeUnreachable(home, requested_id, error.why) if error.node == home else error) from None
     return SessionDocument(response.decode())
@@ -288,19 +293,22 @@ def _check_account(job: JobView, caller: Principal) -> None:
         )
 
 
-@error_preserving_call(OPEN, _Open)
-async def _open_at_home(services: Services, request: _Open) -> bytes:
+async def _open(services: Services, request: _Open) -> bytes:
     caller = Principal(request.user, request.role)
     node, id = find_running(services, caller, request.job, request.index)
     _check_account(services.jobs.machine.job(id.job, 0, 0), caller)
-    token = await call_node(services, node, START, _Start(id, request.user, request.exec_request, request.access))
+    start = _Start(id, request.user, request.exec_request, request.access)
+    token = await call_node(services, node, START_AS if request.exec_request.user else START, start)
     return f"{token.decode()}~{node}".encode()
 
 
-@error_preserving_call(START, _Start)
-async def _start_here(services: Services, request: _Start) -> bytes:
+async def _start(services: Services, request: _Start) -> bytes:
     container, access = str(request.allocation), request.access
     return (await services.exec_sessions.open(request.user, container, request.exec_request, access)).encode()
+
+
+_open_at_home, _open_at_home_as = (error_preserving_call(each, _Open)(_open) for each in (OPEN, OPEN_AS))
+_start_here, _start_here_as = (error_preserving_call(each, _Start)(_start) for each in (START, START_AS))
 
 
 @error_preserving_call(LIVE, _Live)

@@ -33,6 +33,7 @@ from scheduler.settings.privilege import clamp_priority
 
 NAME_LENGTH_MAX = 100
 NAMED_MAX = 10
+PLANNED_SERVICES_MAX = 1_000
 
 
 class ServiceBody(JobBody, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -53,6 +54,18 @@ class RollBackBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The version to roll back to, or 0 for the previous version."""
 
     version: int = 0
+
+
+class VolumePlanBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The services whose user volumes are placed together."""
+
+    services: list[ServiceBody]
+
+
+class VolumePlanDocument(msgspec.Struct, frozen=True):
+    """The node of each new user volume, by the volume's name."""
+
+    nodes: dict[str, str]
 
 
 _TO_PREVIOUS_VERSION = RollBackBody()
@@ -142,6 +155,20 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
     return await at_controller(context, key, handle_locally, specs=(spec,))
 
 
+@route("POST /v1/volume-plans", OF_USER, _PLAN)
+async def place_volumes(context: RequestContext, body: VolumePlanBody) -> VolumePlanDocument:
+    """Create the new user volumes of several services, so that each service finds all its volumes on one node.
+
+    Responds with 409 if no such placement exists. With `?plan=1`, only report the nodes.
+    """
+    if len(body.services) > PLANNED_SERVICES_MAX:
+        raise InvalidValue("services", len(body.services), f"Specify at most {PLANNED_SERVICES_MAX:,} services.")
+    escaped = b"\\u" in await context.body()
+    specs = [job_spec(each, "", escaped) for each in body.services]
+    nodes = await context.services.jobs.place_volumes(context.owner_named(), specs, dry_run=context.flag("plan"))
+    return VolumePlanDocument(nodes)
+
+
 @route("DELETE /v1/services/{name}", OF_USER, responses=(ResponseType(ServiceDocument, 202),), status=202)
 async def remove(context: RequestContext) -> Any:
     """Stop all instances of a service and remove it."""
@@ -191,6 +218,7 @@ def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
         command=list(spec.words) if spec is not None else [],
         publish=[f"{each.host_port}:{each.port}/{each.protocol.value}{':local' * each.local}" for each in publish],
         volumes=stored.files.personal_volumes,
+        project=project_of(stored),
         versions=[each.number for each in service.versions],
         failed_version=service.failed or None,
         failed_reason=service.why,

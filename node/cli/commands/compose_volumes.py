@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -82,11 +82,13 @@ def copy_folders(
     always: Sequence[str],
     project: str,
     validate: Callable[[], object] | None,
+    planned: Mapping[str, str],
 ) -> None:
     """Copy local folders, each given as `VOLUME=PATH`, into the volumes of a service.
 
     The volumes in `once` are writable, so they are filled only when they are created. No service writes to those in
     `always`. `validate` runs first, because a deploy that is then refused would leave an outdated copy behind.
+    `planned` has the nodes that were chosen for new volumes.
     """
     given = [(each.partition("="), each in always) for each in dict.fromkeys((*once, *always))]
     copies = [
@@ -108,7 +110,7 @@ def copy_folders(
                 file=sys.stderr,
             )
             continue
-        nodes = volume_nodes()  # all volumes of a service must be on one node
+        nodes = {**planned, **volume_nodes()}  # all volumes of a service must be on one node
         node = next((nodes[each] for each in (name, *used) if each in nodes), "")
         copy_into_volume(name, Path(path), body.get("image", ""), node, is_new=name not in existing)
 

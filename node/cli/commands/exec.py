@@ -9,6 +9,7 @@ import click
 from node.base.errors import InvalidValue
 from node.cli.arguments import find_task
 from node.cli.names import TASK_OR_SERVICE
+from node.cli.options.environment import variables
 from node.command_support import connect
 from node.command_support.attach import attach
 from node.command_support.exec_session import ExecSession
@@ -25,11 +26,27 @@ CHANGE_DIRECTORY = 'cd -- "$1" || exit 126; shift; exec "$@"'
 @click.option(
     "--workdir", "--chdir", "-w", "workdir", metavar="DIR", help="Working directory. Requires `sh` in the image."
 )
+@click.option("--user", "-u", metavar="USER[:GROUP]", help="Run as this user of the image, given by name or ID.")
+@click.option(
+    "--env",
+    "-e",
+    multiple=True,
+    metavar="NAME[=VALUE]",
+    help="Set an environment variable. Requires `env` in the image.",
+)
 @connect.connection_options
-def exec(task: str, command: tuple[str, ...], interactive: bool, tty: bool, workdir: str | None) -> None:
+def exec(
+    task: str,
+    command: tuple[str, ...],
+    interactive: bool,
+    tty: bool,
+    workdir: str | None,
+    user: str | None,
+    env: tuple[str, ...],
+) -> None:
     """Run a command inside a running task, and return its exit code.
 
-    The command has the same limits, user and view of the system as the task.
+    The command has the same limits and view of the system as the task. It runs as the task's user by default.
 
     \b
     fofoca exec 12001 -- ls /tmp
@@ -39,13 +56,15 @@ def exec(task: str, command: tuple[str, ...], interactive: bool, tty: bool, work
     command = command[1:] if command[0] == "--" else command
     if not command:
         raise click.UsageError("No command to run. Add the command after --.", click.get_current_context())
-    if workdir == "":
-        raise InvalidValue("workdir", "", "The value must not be empty. Check for an unset shell variable.")
+    if empty := next((name for name, value in (("workdir", workdir), ("user", user)) if value == ""), None):
+        raise InvalidValue(empty, "", "The value must not be empty. Check for an unset shell variable.")
+    if env:
+        command = ("env", "--", *(f"{name}={value}" for name, value in variables((), env).items()), *command)
     if workdir:
         command = ("sh", "-c", CHANGE_DIRECTORY, "sh", workdir, *command)
     agents = connect.agents()
     job, index = find_task(agents, task)
     size = shutil.get_terminal_size()
     request = {"argv": list(command), "tty": tty, "rows": size.lines, "columns": size.columns, "task": index}
-    session = ExecSession(agents, job, request)
+    session = ExecSession(agents, job, request | ({"user": user} if user else {}))
     raise click.exceptions.Exit(attach(session, interactive=interactive, tty=tty))

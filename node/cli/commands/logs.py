@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain
 from typing import Any
 from urllib.parse import quote
 
@@ -89,7 +90,7 @@ def logs(
     agents = connect.agents()
     selected_attempt: int | str = "previous" if previous else attempt or 0
     options = LogOptions(
-        agents, _streams(follow, only_stdout, only_stderr), tail, _since(since), selected_attempt, follow
+        agents, output_names(follow, only_stdout, only_stderr), tail, since_option(since), selected_attempt, follow
     )
     if isinstance(source, str):
         if task is not None or selected_attempt:
@@ -97,13 +98,13 @@ def logs(
                 "--task, --attempt and --previous apply only to jobs. "
                 "Run `fofoca service show` to find the job IDs of a service."
             )
-        _print_timed(options, timestamps, (SiteTasks if ":" in source else ServiceTasks)(options, source, owner))
+        print_timed(options, timestamps, (SiteTasks if ":" in source else ServiceTasks)(options, source, owner))
         return
     tasks = JobTasks(source.id, ((task, task),)) if task is not None else source
     indices, skipped = _readable_tasks(options, tasks)
     labelled = len(indices) + skipped > 1
     if tail is not None or since is not None or timestamps:
-        no_output = _print_timed(options, timestamps, options.job_streams(tasks.id, indices, labelled))
+        no_output = print_timed(options, timestamps, options.job_streams(tasks.id, indices, labelled))
     else:
         no_output = _print_raw(options, tasks.id, indices, labelled)
     if skipped:
@@ -153,6 +154,8 @@ class ServiceTasks(Iterable[TimedStream]):
     options: LogOptions
     name: str
     owner: str | None
+    prefix: str = ""
+    """The text before the job ID in each line's label."""
     _seen_jobs: set[int] = field(default_factory=set)
     _last_response_at: float | None = None
 
@@ -201,7 +204,23 @@ class ServiceTasks(Iterable[TimedStream]):
     def _new_streams(self, jobs: set[int]) -> Iterator[TimedStream]:
         for job in sorted(jobs - self._seen_jobs):
             self._seen_jobs.add(job)
-            yield from self.options.task_streams(job, 0, str(job))
+            yield from self.options.task_streams(job, 0, f"{self.prefix}{job}")
+
+
+@dataclass
+class ProjectTasks(Iterable[TimedStream]):
+    """The output streams of several services, and of jobs that ran once."""
+
+    services: list[ServiceTasks]
+    job_streams: list[TimedStream]
+
+    def __iter__(self) -> Iterator[TimedStream]:
+        return chain(self.job_streams, *self.services)
+
+    def poll_new_streams(self) -> list[TimedStream] | None:
+        """Return the streams of new instances, or None if all services have been removed."""
+        polled = [streams for each in self.services if (streams := each.poll_new_streams()) is not None]
+        return list(chain.from_iterable(polled)) if polled else None
 
 
 class SiteTasks(ServiceTasks):
@@ -223,13 +242,13 @@ def _explain_missing_output(agents: Agents, job: JobTasks) -> None:
             print(f"fofoca: Task {task['index']} has no output: {printable(task['reason'])}", file=sys.stderr)
 
 
-def _print_timed(options: LogOptions, timestamps: bool, tasks: Iterable[TimedStream]) -> bool:
+def print_timed(options: LogOptions, timestamps: bool, tasks: Iterable[TimedStream]) -> bool:
     """Print the streams line by line in timestamp order. Return True if there was no output."""
     streams, printer = list(tasks), Printer(timestamps)
     for stream in streams:
         stream.others = streams
     if options.follow:
-        poll_new_streams = tasks.poll_new_streams if isinstance(tasks, ServiceTasks) else lambda: None
+        poll_new_streams = tasks.poll_new_streams if isinstance(tasks, ServiceTasks | ProjectTasks) else lambda: None
         streams = follow(streams, printer, poll_new_streams)
     else:
         print_existing(streams, printer)
@@ -279,14 +298,14 @@ def _copy_existing(streams: list[Stream], *, auto_selected: bool) -> None:
         chosen[stream.task] = stream.attempt
 
 
-def _since(text: str | None) -> float | None:
+def since_option(text: str | None) -> float | None:
     try:
         return parse_since(text, time.time()) if text is not None else None
     except InvalidValue as error:
         raise CommandError(f"--{error}") from None
 
 
-def _streams(follow: bool, only_stdout: bool, only_stderr: bool) -> list[str]:
+def output_names(follow: bool, only_stdout: bool, only_stderr: bool) -> list[str]:
     if only_stdout != only_stderr:
         return ["stdout" if only_stdout else "stderr"]
     # When following, interleave the two streams. Otherwise print stdout and then stderr.

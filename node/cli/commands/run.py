@@ -68,7 +68,11 @@ def run(command: tuple[str, ...], quiet: bool, interactive: bool, tty: bool, **g
     """
     if interactive or tty:
         _with_terminal(command, given, interactive=interactive, tty=tty)
-    accepted = job_body.submit_job(command, given, attached=1)
+    follow_job(job_body.submit_job(command, given, attached=1), quiet=quiet)
+
+
+def follow_job(accepted: dict[str, Any], *, quiet: bool) -> NoReturn:
+    """Stream the output of a job that was submitted with `attached`, and exit with its exit code."""
     if not quiet:
         print_warnings(accepted)
     job_id: int = accepted["id"]

@@ -16,7 +16,8 @@ class Keys(NamedTuple):
     """Keys that a service can run without. The deploy reports them."""
 
 
-_FILE_MOUNT = Keys("source target", "uid gid mode")
+_FILE_MOUNT = Keys("source target uid gid mode")
+"""`mounts.py` reports the owners and modes that it cannot apply."""
 SERVICE_KEYS: Mapping[str, Keys] = {
     "configs": _FILE_MOUNT,
     "depends_on.*": Keys("condition required", "restart"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import stat
 import zlib
 from collections import defaultdict
 from collections.abc import Iterator
@@ -12,13 +13,17 @@ from typing import Any, NamedTuple
 
 from node.cli.compose.keys import check_declaration
 from node.cli.compose.values import ComposeFieldError, ComposeFile, Table, interpolate, list_of, parse_bool, table_of
-from scheduler.model.spec.files import SECRET_BYTES_MAX
+from scheduler.model.spec.files import SECRET_BYTES_MAX, SECRETS_TARGET
 
 TMPFS_SIZE = "64M"
 """The size of a tmpfs for which the file specifies none."""
 _VOLUME_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,99}")
 _HONOURED_OPTIONS = ("ro", "rw", "private", "rprivate", "")
 _LEFT_OUT_OPTIONS = ("z", "Z", "nocopy", "cached", "delegated", "consistent")
+
+_ACCESS_KEYS = ("uid", "gid", "mode")
+_NOT_EARLIER_RELEASE = "fofoca"
+"""A constraint on the version label, which earlier releases do not have. They would ignore the mode of a secret."""
 
 
 class Mount(NamedTuple):
@@ -75,6 +80,26 @@ def volumes(value: Any, file: ComposeFile) -> Table:
     return dict(options)
 
 
+def disposable_volumes(file: ComposeFile, project: str) -> Iterator[str]:
+    """Yield the user volumes that `down --volumes` deletes: all but external volumes and copies of local paths."""
+    keys = set(file.document.get("volumes") or ())
+    for service, fields in file.services.items():
+        for mount in map(_mount, fields.get("volumes", ())):
+            if mount.kind == "volume" and mount.source:
+                keys.add(mount.source.partition("/")[0])
+            elif mount.kind == "volume":
+                yield f"{project}_{_private_volume_name(service, mount.target)}"
+    for key in keys:
+        declared = declaration("volumes", key, file)
+        if not _is_external(declared):
+            yield str(declared.get("name") or f"{project}_{key}")
+
+
+def _is_external(declared: Table) -> bool:
+    external = declared.get("external") or "false"
+    return isinstance(external, dict) or parse_bool(external)
+
+
 def _has_one_instance(file: ComposeFile) -> bool:
     service = file.declared
     deploy = service["deploy"] if isinstance(service.get("deploy"), dict) else {}
@@ -102,7 +127,7 @@ def _named_volume(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
         raise ComposeFieldError(f"volumes.{key}.driver: {declared['driver']!r} is not supported. Use local.")
     external = declared.get("external") or "false"
     older_name = external.get("name") if isinstance(external, dict) else None  # Compose 2 had `external: {name: x}`
-    is_external = isinstance(external, dict) or parse_bool(external)
+    is_external = _is_external(declared)
     if is_external or declared.get("name"):
         name = str(older_name or declared.get("name") or key)
         if _VOLUME_NAME.fullmatch(name) is None:
@@ -234,20 +259,52 @@ def tmpfs(value: Any, file: ComposeFile) -> Table:
 
 
 def secrets(value: Any, file: ComposeFile) -> Table:
-    """Translate `secrets`. A secret with an absolute target path becomes a config, which every user in the container
-    can read.
-    """
-    options: dict[str, list[str]] = {"secret": [], "config": []}
-    for name, target in _references(value):
+    """Translate `secrets`. A secret with a target outside /run/secrets becomes a config, which all users can read."""
+    options: dict[str, list[str]] = defaultdict(list)
+    for name, target, reference in _references(value):
         key, text = _source("secrets", name, ("file", "environment"), file)
-        source = f"@{file.directory / os.path.expanduser(text)}" if key == "file" else f"${text}"
-        options["config" if target.startswith("/") else "secret"].append(f"{target or name}={source}")
+        path = file.directory / os.path.expanduser(text)
+        source = f"@{path}" if key == "file" else f"${text}"
+        if target.startswith("/") and not (
+            os.path.dirname(target) == SECRETS_TARGET and reference.keys() & _ACCESS_KEYS
+        ):
+            options["config"].append(f"{target}={source}")
+            _report_access("secrets", reference, file)
+            continue
+        name = os.path.basename(target) if target.startswith("/") else target or name
+        is_private = key == "file" and os.path.exists(path) and not path.stat().st_mode & stat.S_IROTH
+        mode = _mode(reference.get("mode")) if reference.get("mode") else 0o400 if is_private else 0o444
+        uid = str(reference.get("uid") or "")
+        if uid and not (uid.isascii() and uid.isdecimal()):
+            raise ComposeFieldError(f"{name}: uid: {uid!r} is not valid. Use a numeric user ID.")
+        file.ignored += ["secrets.gid"] if reference.get("gid") else []
+        file.ignored += [] if mode in (0o400, 0o444) else [f"secrets.mode {mode:04o} (only 0400 and 0444 exist)"]
+        options["secret"].append(f"{name}={source}")
+        options["secret-access"].append(f"{name}:{uid}:{'all' if mode & stat.S_IROTH else 'owner'}")
+        if reference.get("mode") and mode & stat.S_IROTH and _NOT_EARLIER_RELEASE not in options["constraint"]:
+            options["constraint"].append(_NOT_EARLIER_RELEASE)
     return dict(options)
+
+
+def _mode(value: Any) -> int:
+    """Parse a file mode. As in YAML, it is octal if it begins with 0, and decimal otherwise."""
+    text = str(value)
+    if match := re.fullmatch(r"0o?([0-7]{1,4})", text):
+        return int(match[1], 8)
+    if not re.fullmatch(r"[0-9]{1,3}", text) or int(text) > 0o777:
+        raise ComposeFieldError(f"mode: {text!r} is not valid. Use an octal mode, such as 0444.")
+    return int(text)
+
+
+def _report_access(section: str, reference: Table, file: ComposeFile) -> None:
+    """Report the owner and mode of a file that becomes a config, which is always root's and readable by all."""
+    file.ignored += [f"{section}.{key}" for key in _ACCESS_KEYS if reference.get(key)]
 
 
 def configs(value: Any, file: ComposeFile) -> Table:
     contents = []
-    for name, target in _references(value):
+    for name, target, reference in _references(value):
+        _report_access("configs", reference, file)
         key, text = _source("configs", name, ("file", "content", "environment"), file)
         if key == "environment" and file.variables.get(text) is None:
             raise ComposeFieldError(f"{name}: The variable {text} is not set in the environment or in .env.")
@@ -264,16 +321,15 @@ def _source(section: str, name: str, keys: tuple[str, ...], file: ComposeFile) -
     declared = declaration(section, name, file)
     given = [key for key in keys if declared.get(key) is not None]
     expected = f"Declare it in the top-level `{section}` with exactly one of {', '.join(f'`{key}`' for key in keys)}."
-    external = declared.get("external") or "false"
-    if isinstance(external, dict) or parse_bool(external):
+    if _is_external(declared):
         raise ComposeFieldError(f"{name}: Fofoca has no store for external {section}. {expected}")
     if len(given) != 1:
         raise ComposeFieldError(f"{name}: {expected}")
     return given[0], str(declared[given[0]])
 
 
-def _references(value: Any) -> Iterator[tuple[str, str]]:
-    """Yield (name, target) for each secret or config. The target is "" if it is not set."""
+def _references(value: Any) -> Iterator[tuple[str, str, Table]]:
+    """Yield (name, target, all keys) for each secret or config. The target is "" if it is not set."""
     for each in list_of(value):
         table = each if isinstance(each, dict) else {"source": each}
-        yield str(table["source"]), str(table.get("target") or "")
+        yield str(table["source"]), str(table.get("target") or ""), table

@@ -41,7 +41,7 @@ from node.cli.options import project
 from node.cli.options.environment import read_lines, read_variables
 from node.command_support.exit_codes import CommandError
 from scheduler.model.options import OPTIONS
-from scheduler.services import completion
+from scheduler.services import completion, global_mode
 from scheduler.services.aliases import labels_of
 from scheduler.text_encoding import BadText
 
@@ -56,7 +56,8 @@ IGNORED_FIELDS = frozenset((
     "annotations", "attach", "blkio_config", "cgroup_parent", "cpu_count", "cpu_percent", "cpu_period", "cpu_quota",
     "build", "develop", "dns", "dns_opt", "dns_search", "domainname", "expose", "external_links", "ipc", "isolation",
     "label_file", "labels", "logging", "mem_swappiness", "memswap_limit", "oom_kill_disable", "oom_score_adj",
-    "platform", "profiles", "pull_policy", "runtime", "security_opt", "storage_opt", "userns_mode",
+    "platform", "profiles", "pull_policy", "pull_refresh_after", "runtime", "security_opt", "storage_opt",
+    "userns_mode",
 ))  # fmt: skip
 """Unsupported fields that a service works without, and that are ignored with a warning."""
 DOCKER_HEALTH_DEFAULTS = {
@@ -71,6 +72,10 @@ _PORT = re.compile(
 )
 _CONSTRAINT = re.compile(r"node\.(?:labels\.([\w.-]+)|(hostname))\s*(==|!=)\s*(.+)", re.ASCII)
 
+_ALWAYS_MET = re.compile(r"node\.role\s*[=!]=\s*(manager|worker)|node\.platform\.os\s*(==\s*linux|!=\s*windows)")
+"""Swarm's constraints that every node meets, because all nodes run Linux and have the same role."""
+_TEMPLATE = re.compile(r"\{\{\s*\.(Service|Node|Task)\.[\w.]+\s*\}\}")
+
 
 class ComposeService(NamedTuple):
     """A service read from a Compose file."""
@@ -82,6 +87,28 @@ class ComposeService(NamedTuple):
     """The strictest `depends_on` condition that another service has on this one, or ""."""
 
 
+class LoadedProject(NamedTuple):
+    """The merged content of a project's Compose files."""
+
+    document: Table
+    declared: Table
+    """The services as written, without interpolation."""
+    shared: Table
+    """The interpolated fields of each service that also concern other services."""
+    variables: dict[str, str | None]
+    """The variables for interpolation, which include the project's name."""
+
+
+def load_project(paths: Sequence[str], in_project: str) -> LoadedProject:
+    """Read Compose files without translating their services. Raises OSError, BadText or CommandError."""
+    path, *overrides = paths
+    document, declared = read_documents(path, overrides)
+    variables = _variables(document.get(VARIABLES) or [f"{Path(path).parent}/.env"])
+    variables[project.VARIABLE] = in_project or _project(path, document.get("name"), variables)
+    shared = {key: shared_fields(path, key, each, variables) for key, each in declared.items()}
+    return LoadedProject(document, declared, shared, variables)
+
+
 def read_compose(
     paths: Sequence[str], name: str, in_project: str = "", *, copy_directories: bool = False
 ) -> ComposeService:
@@ -90,31 +117,30 @@ def read_compose(
     If `name` differs from the name in the file, the service does not join the file's project. Raises SeveralServices,
     OSError, BadText or CommandError.
     """
-    path, *overrides = paths
-    document, services = read_documents(path, overrides)
-    original_names = {_normalize_name(each): each for each in services}
-    variables = _variables(document.get(VARIABLES) or [f"{Path(path).parent}/.env"])
-    variables[project.VARIABLE] = project_name = in_project or _project(path, document.get("name"), variables)
-    entry, services = services, {key: shared_fields(path, key, each, variables) for key, each in services.items()}
-    if twice := next((each for each in services if original_names[_normalize_name(each)] != each), None):
-        raise CommandError(f"{path}: the services {twice} and {original_names[_normalize_name(twice)]} would both be "
+    path, (document, entry, services, variables) = paths[0], load_project(paths, in_project)
+    original_names, project_name = {normalize_name(each): each for each in services}, str(variables[project.VARIABLE])
+    if twice := next((each for each in services if original_names[normalize_name(each)] != each), None):
+        raise CommandError(f"{path}: the services {twice} and {original_names[normalize_name(twice)]} would both be "
                            "named "
-                           f"{_normalize_name(twice)}. Rename one of them.")  # fmt: skip
+                           f"{normalize_name(twice)}. Rename one of them.")  # fmt: skip
     enabled = (
         services
         if name
-        else _enabled_services(path, {key: services[each] for key, each in original_names.items()}, variables)
+        else enabled_services(path, {key: services[each] for key, each in original_names.items()}, variables)
     )
     if not name and len(original_names) > 1:
-        raise SeveralServices(_sort_by_dependencies(path, enabled))
-    chosen = _normalize_name(name) if len(original_names) > 1 else next(iter(original_names))
+        raise SeveralServices(sort_by_dependencies(path, enabled))
+    chosen = normalize_name(name) if len(original_names) > 1 else next(iter(original_names))
     if chosen not in original_names:
         raise CommandError(f"{path}: Service {name!r} not found. The file defines {', '.join(original_names)}.")
     service = services[original_names[chosen]]
     file = ComposeFile(Path(path).parent, document, services, variables, str(original_names[chosen]), copy_directories)
     file.declared.update(fields if isinstance(fields := entry[original_names[chosen]], dict) else {})
     options = _options(path, str(original_names[chosen]), entry[original_names[chosen]], file)
+    own_labels = options.get("job-label", [])
     options["job-label"] = [*labels_of(_aliases(services, str(original_names[chosen]))), *_restart(service)]
+    if global_mode.LABEL in own_labels:  # Completed instances would be replaced, so they are restarted instead.
+        options["job-label"] = [*(each for each in options["job-label"] if each != completion.LABEL), *own_labels]
     conditions = {_dependency_condition(each, str(original_names[chosen])) for each in services.values()}
     awaited = next((each for each in (COMPLETED, HEALTHY, STARTED) if each in conditions), "")
     if name in ("", *services, *original_names):
@@ -131,7 +157,7 @@ def _aliases(services: Table, name: str) -> list[str]:
         aliases += list_of(each.get("aliases") or []) if isinstance(each, dict) else []
     links = (link for each in services.values() for link in _links(each))
     aliases += [alias for service, alias in links if service == name]
-    return sorted({_normalize_name(each) for each in aliases if each} - {_normalize_name(name)})
+    return sorted({normalize_name(each) for each in aliases if each} - {normalize_name(name)})
 
 
 def _links(service: Any) -> list[tuple[str, str]]:
@@ -174,7 +200,7 @@ def _read_variables(path: Path, known: Mapping[str, str | None]) -> dict[str, st
     return read_variables(str(path), fill)
 
 
-def _enabled_services(path: str, services: Table, variables: Mapping[str, str | None]) -> Table:
+def enabled_services(path: str, services: Table, variables: Mapping[str, str | None]) -> Table:
     """Return the services that have no profile or a profile listed in COMPOSE_PROFILES."""
     active_profiles = set((variables.get(PROFILES) or "").split(","))
     profiles = {name: list_of(each.get("profiles") or []) for name, each in services.items() if isinstance(each, dict)}
@@ -197,10 +223,10 @@ def _check_dependencies(path: str, services: Table, disabled: list[str]) -> None
         declared = (isinstance(each, dict) and each.get("depends_on")) or ()
         for needed in declared:
             dependency = (declared[needed] if isinstance(declared, dict) else None) or {}
-            if _normalize_name(needed) not in services and str(dependency.get("required")).lower() not in FALSE:
+            if normalize_name(needed) not in services and str(dependency.get("required")).lower() not in FALSE:
                 reason = (
                     f"has a profile that is not in {PROFILES}"
-                    if _normalize_name(needed) in disabled
+                    if normalize_name(needed) in disabled
                     else "is not defined"
                 )
                 raise CommandError(f"{path}: services.{name}.depends_on: Service {needed} {reason}.")
@@ -213,20 +239,20 @@ def _project(path: str, declared_name: Any, variables: Table) -> str:
         raise CommandError(f"{path}: name: {error}") from None
 
 
-def _normalize_name(name: Any) -> str:
+def normalize_name(name: Any) -> str:
     """Convert a Compose service name to a valid Fofoca name."""
     return str(name).replace("_", "-").lower()
 
 
-def _sort_by_dependencies(path: str, services: Table) -> list[str]:
+def dependencies_of(service: Table) -> list[str]:
+    """Return the names of the services that must start before a service."""
+    needed = (*(service.get("depends_on") or ()), *(other for other, _ in _links(service)))
+    return [normalize_name(each) for each in needed]
+
+
+def sort_by_dependencies(path: str, services: Table) -> list[str]:
     """Return the service names in dependency order."""
-    dependencies = {
-        name: [
-            *map(_normalize_name, (isinstance(each, dict) and each.get("depends_on")) or ()),
-            *(_normalize_name(other) for other, _ in _links(each)),
-        ]
-        for name, each in services.items()
-    }
+    dependencies = {name: dependencies_of(each) for name, each in services.items()}
     try:
         return [name for name in TopologicalSorter(dependencies).static_order() if name in services]
     except CycleError:
@@ -243,6 +269,7 @@ def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
         for field_name, entry in table_of(service).items():
             field = None if field_name.startswith("x-") else interpolate(entry, file.variables)
             check_field(field_name, field, file)
+            _check_templates(field_name, field, file)
             for option, value in _field(field_name, field, file).items():
                 options[option] = [*options.get(option, ()), *value] if isinstance(value, list) else value
         if str(options.get("stop-signal")).upper().removeprefix("SIG") in ("KILL", "9"):
@@ -272,6 +299,14 @@ def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
     for warning in file.warnings:
         print(printable(f"fofoca: {path}: warning: {name}: {warning}"), file=sys.stderr)
     return _combine_options({key: value for key, value in options.items() if value is not None})
+
+
+def _check_templates(name: str, value: Any, file: ComposeFile) -> None:
+    """Report Swarm's placeholders, such as {{.Task.Slot}}, which Compose and Fofoca do not expand."""
+    if name in ("environment", "hostname", "volumes") and (match := _TEMPLATE.search(str(value))):
+        if name != "environment":
+            raise ComposeFieldError(f"Swarm's template {match[0]} is not supported. Use a fixed value.")
+        file.warnings.append(f"Swarm's template {match[0]} in `environment` is passed on as text.")
 
 
 def _built_image(path: str, service: Table, file: ComposeFile) -> str:
@@ -332,7 +367,7 @@ def _combine_options(options: Table) -> Table:
     return {key: value for key, value in options.items() if value is not None}
 
 
-def _words(value: Any) -> list[str]:
+def command_words(value: Any) -> list[str]:
     try:
         return [str(each) for each in value] if isinstance(value, list) else shlex.split(str(value))
     except ValueError as error:
@@ -427,18 +462,24 @@ def _sysctls(value: Any, file: ComposeFile) -> Table:
 
 def _deploy(value: Any, file: ComposeFile) -> Table:
     declared = table_of(value)
-    if declared.get("mode", "replicated") != "replicated":
-        raise ComposeFieldError(f"Mode {declared['mode']!r} is not supported. Set `replicas` instead.")
+    is_global = one_of(declared.get("mode") or "replicated", ("replicated", "global")) == "global"
+    if is_global and (declared.get("replicas") or file.declared.get("scale")):
+        raise ComposeFieldError("A global service runs one instance on each node. Remove `replicas` and `scale`.")
     placement, update = (table_of(declared.get(name) or {}) for name in ("placement", "update_config"))
-    rules = [_constraint(str(each)) for each in placement.get("constraints") or ()]
+    constraints = [str(each).strip() for each in placement.get("constraints") or ()]
+    rules = [_constraint(each) for each in constraints if not _ALWAYS_MET.fullmatch(each)]
+    file.ignored += [f"the constraint {each}" for each in constraints if each.startswith("node.role")]
     spread = [str(each.get("spread")).removeprefix("node.labels.") for each in placement.get("preferences") or ()]
+    if placement.get("max_replicas_per_node") not in (None, "0", "1"):
+        file.ignored.append("deploy.placement.max_replicas_per_node above 1")
     at_once = update.get("parallelism")
     file.ignored += [f"the spread over {label}" for label in spread[1:]]
     return {
         "replicas": declared.get("replicas"),
         "at-once": at_once if at_once != "0" else None,
         "constraint": rules,
-        "per-node": placement.get("max_replicas_per_node"),
+        "per-node": "1" if is_global else placement.get("max_replicas_per_node"),
+        "job-label": [global_mode.LABEL] if is_global else [],
         "prefer-spread": next(iter(spread), None),
         **_resources(table_of(declared.get("resources") or {})),
     }
@@ -532,8 +573,8 @@ def _network_mode(value: Any, _: ComposeFile) -> Table:
 
 
 FIELDS: Mapping[str, Callable[[Any, ComposeFile], Table]] = {
-    "command": lambda value, _: {"command": _words(value)},
-    "entrypoint": lambda value, _: {"entrypoint": _words(value)},
+    "command": lambda value, _: {"command": command_words(value)},
+    "entrypoint": lambda value, _: {"entrypoint": command_words(value)},
     "environment": _environment,
     "env_file": _env_file,
     "ports": _ports,

@@ -17,13 +17,15 @@ from node.containers.images.errors import ImageError
 from node.containers.images.stack import ContainerUser, ImageStack
 from node.containers.runtime.launcher import SCRIPT
 from node.containers.runtime.protocol import Exit
-from node.containers.runtime.spec import DEFAULT_PATH, SYSTEMD_HALT, ContainerSpec
+from node.containers.runtime.spec import DEFAULT_PATH, OWN_ADDRESS, SYSTEMD_HALT, ContainerSpec
 from scheduler.model.job import JobSpec
 from scheduler.model.spec.limits import cpu_limit_milli_min
 from scheduler.model.spec.networking import HOST_GATEWAY
 from scheduler.model.spec.user import PIDS_PER_CORE, HostUser
 from scheduler.model.task import Allocation, Result
 from scheduler.overcommit.relief import kernel_score
+from scheduler.services.aliases import aliases_of
+from scheduler.services.projects import project_of, qualified_name
 
 TMPFS_SHARE_MAX = 2
 """A container's /tmp is charged to its memory, and can use at most 1/TMPFS_SHARE_MAX of it."""
@@ -93,7 +95,7 @@ def container_spec(
         terminal=spec.life.terminal,
         stdin_open=spec.life.stdin_open,
         hostname=_hostname(allocation),
-        hosts=tuple(map(_host, spec.networking.hosts)),
+        hosts=(*map(_host, spec.networking.hosts), *((name, OWN_ADDRESS) for name in _own_names(spec))),
         reuse=str(allocation.id.job) if spec.shares_containers else "",
         first=first,
         systemd=systemd,
@@ -121,6 +123,16 @@ def _tmpfs_bytes(settings: RuntimeSettings, memory_bytes: int) -> int:
 def _hostname(allocation: Allocation) -> str:
     id_ = allocation.id
     return allocation.spec.networking.hostname or f"job{id_.job}{'' if allocation.spec.reuse else f'-{id_.index}'}"
+
+
+def _own_names(spec: JobSpec) -> list[str]:
+    """Return the names of a project's service, on which its instances must be able to listen, as in Compose."""
+    if spec.service is None or not (project := project_of(spec)):
+        return []
+    names = (spec.service.name.removeprefix(qualified_name(project, "")), *aliases_of(spec.placement.labels))
+    taken = {each.partition("=")[0] for each in spec.networking.hosts}
+    spellings = dict.fromkeys(spelling for name in names for spelling in (name, name.replace("-", "_")))
+    return [each for each in spellings if each not in taken]
 
 
 def _host(text: str) -> tuple[str, str]:

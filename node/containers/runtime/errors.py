@@ -39,6 +39,8 @@ FEATURE_DESCRIPTIONS = {
 }
 """How error messages describe each runtime feature to a user."""
 
+NO_OTHER_USER = "only a task that has an image and no host account can run a command as another user. Omit --user"
+
 
 class ContainerError(Exception):
     """The base class of the runtimes' errors."""

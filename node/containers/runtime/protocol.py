@@ -35,6 +35,16 @@ class AttachCommand:
     env: tuple[tuple[str, str], ...] = ()
 
 
+@dataclass(frozen=True, slots=True)
+class AttachUser:
+    """The identity of a program that is started in a running container, with IDs as seen inside it."""
+
+    uid: int
+    gid: int
+    groups: tuple[int, ...]
+    home: str
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Exit:
     """The outcome of a container."""

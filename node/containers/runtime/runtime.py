@@ -29,7 +29,9 @@ from node.containers.runtime import logs, supervisor
 from node.containers.runtime.directory import ContainerDirectory, all_directories, finish_removals, strip_removal_marker
 from node.containers.runtime.directory_pool import DirectoryPool
 from node.containers.runtime.errors import (
+    NO_OTHER_USER,
     ContainerError,
+    EnterError,
     SignalError,
     SpecError,
     StartError,
@@ -40,6 +42,7 @@ from node.containers.runtime.errors import (
 from node.containers.runtime.protocol import (
     SIGNAL_TARGETS,
     AttachCommand,
+    AttachUser,
     Exit,
     LogChunk,
     RecoveredContainer,
@@ -368,6 +371,17 @@ class Runtime(ABC):
         Raises UnknownContainerError, UnsupportedError or EnterError.
         """
         raise UnsupportedError(self.name, ("enter",))
+
+    def image_roots(self, name: str) -> tuple[Path, ...]:
+        """Return the root directories of the images whose users `attach_command_as` accepts for a container.
+
+        Raises UnknownContainerError or EnterError.
+        """
+        raise EnterError(name, NO_OTHER_USER)
+
+    def attach_command_as(self, name: str, user: AttachUser, *, tty: bool = False) -> AttachCommand:
+        """Like `attach_command`, but for another user than the container's."""
+        raise EnterError(name, NO_OTHER_USER)
 
     async def kill(self, name: str) -> None:
         """Stop a container without a grace period."""

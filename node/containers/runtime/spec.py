@@ -129,6 +129,7 @@ _SURROGATE = re.compile("[\ud800-\udfff]")
 
 SYSTEMD_HALT = "RTMIN+3"
 """The signal that makes systemd stop its units and exit. SIGTERM would make it re-execute itself."""
+OWN_ADDRESS = "self"
 DEFAULT_UMASK = 0o022
 """The umask of commands in containers, regardless of the agent's umask."""
 USER_RANGE = 65536
@@ -163,7 +164,10 @@ class ContainerSpec:
     """Images below `rootfs`, topmost first."""
     hostname: str | None = None
     hosts: tuple[tuple[str, str], ...] = ()
-    """Additional (name, address) entries for /etc/hosts. An empty address means the network's default gateway."""
+    """Additional (name, address) entries for /etc/hosts. An empty address means the network's default gateway.
+
+    OWN_ADDRESS means the container's own address.
+    """
     user_base: int = 0
     """The first of the 65536 host ids of the user namespace. 0 means no user namespace."""
     memory_bytes: int = 0

@@ -284,9 +284,15 @@ class UserVolumes:
 
         Return "" if no node could run the job. The volume is then created wherever the job eventually starts.
         """
-        reason = ""
         immediate = machine.forecast(owner, spec, trio.current_time()).places
-        for node in dict.fromkeys((*immediate, *machine.feasible_nodes(owner, spec, trio.current_time()))):
+        return await self.first_with_quota(
+            owner, (*immediate, *machine.feasible_nodes(owner, spec, trio.current_time()))
+        )
+
+    async def first_with_quota(self, owner: str, nodes: Iterable[str]) -> str:
+        """Return the first node with quota for a new volume, or "" if `nodes` is empty. Raises Conflict otherwise."""
+        reason = ""
+        for node in dict.fromkeys(nodes):
             try:
                 await self._peers.call(node, CHECK_QUOTA_METHOD, owner.encode(), TIMEOUT_S)
             except PeerError as error:

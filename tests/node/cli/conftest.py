@@ -56,8 +56,12 @@ class PreparedAgent:
             yield whole[start : start + 7]
 
     def _respond(self, method: str, path: str, given: Any) -> ApiResponse:
-        self.requests.append((method, path, given))
         queue = self.responses.get((method, path))
+        if queue is None and method == "PUT" and path.endswith("?plan=1"):
+            # A project's plan finds no obstacle unless a test prepares one.
+            plan = {"name": given["name"], "version": 1, "changes": [], "instances": [], "starts": 1, "doing": ""}
+            return ApiResponse(200, {}, json.dumps(plan).encode())
+        self.requests.append((method, path, given))
         if queue is None:
             raise ApiProblem(404, {"title": "not found", "detail": f"no such thing: {path}"})
         response = queue.pop(0) if len(queue) > 1 else queue[0]

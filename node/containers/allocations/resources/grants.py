@@ -18,6 +18,7 @@ from node.containers.allocations.resources.allowances import Allowances
 from node.containers.runtime.errors import UnsupportedError
 from node.containers.runtime.spec import ContainerSpec, Feature
 from scheduler.model.job import JobSpec
+from scheduler.model.readable_secrets import readable_secrets
 from scheduler.model.spec.files import Config
 from scheduler.model.task import Allocation
 
@@ -60,7 +61,10 @@ class Grants(msgspec.Struct, frozen=True):
             readers = {each.name: spec.command_ids[0] if each.user_id is None else each.user_id for each in secrets}
             owners = {name: spec.ids.host_user(user) for name, user in readers.items()}
             self.files.discard(spec.name)  # left by an agent that exited during this setup
-            directory = await trio.to_thread.run_sync(self.files.write, spec.name, contents, owners, spec.user_base)
+            modes = dict.fromkeys(readable_secrets(list(contents), allocation.spec.placement.labels), 0o444)
+            directory = await trio.to_thread.run_sync(
+                self.files.write, spec.name, contents, owners, spec.user_base, modes
+            )
         files, privileges = self.allowances.files(allocation, directory), self.allowances.privileges(allocation)
         if configs:
             files = replace(files, configs=await self._write_configs(spec, allocation.owner, configs))

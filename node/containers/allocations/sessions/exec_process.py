@@ -37,6 +37,8 @@ class ExecRequest(msgspec.Struct, frozen=True, array_like=True):
     rows: int = 24
     columns: int = 80
     idle_s: int = IDLE_S
+    user: str = ""
+    """The USER[:GROUP] of the image that runs the command, or "" for the task's user."""
 
 
 class ExecSession(msgspec.Struct):

@@ -24,8 +24,10 @@ from node.base.keyed_locks import KeyedLocks
 from node.base.security.tokens import ID_BYTES
 from node.containers.allocations.freezer import Freezer
 from node.containers.allocations.sessions.exec_process import IDLE_S, SIGNALS, ExecRequest, ExecSession, SessionHolders
+from node.containers.images.errors import ImageError
+from node.containers.images.stack import find_user
 from node.containers.runtime.errors import ContainerError, UnknownContainerError
-from node.containers.runtime.protocol import SignalTarget
+from node.containers.runtime.protocol import AttachCommand, AttachUser, SignalTarget
 from node.containers.runtime.runtime import Runtime
 from node.containers.runtime.session_holder import CONTROL, END, METADATA, READ, RUNNING, WRITE
 
@@ -39,6 +41,7 @@ PER_USER_MAX = 64
 INPUT_BYTES_MAX = 1 << 20
 IDLE_S_MAX = 86_400
 REAP_INTERVAL_S = 5.0
+USER_LENGTH_MAX = 100
 ARGV_BYTES_MAX = 100_000
 SIZE_MAX = 10_000
 
@@ -106,11 +109,12 @@ class ExecSessions:
         check(request)
         self._check_limits(user)
         try:
-            attach = self._runtime.attach_command(container, tty=request.tty)
+            attach = await self._attach_command(container, request)
         except UnknownContainerError as error:
             raise NotFound(str(error)) from None
-        except ContainerError as error:
+        except (ContainerError, ImageError) as error:
             raise CallerError(str(error)) from None
+        self._check_limits(user)  # other sessions may have opened during the user's lookup
         arguments = [*attach.files, request.copy, request.path] if request.copy else [*attach.command, *request.argv]
         token = (access or NO_ACCESS_TOKEN) + secrets.token_hex(16)[ACCESS_LENGTH:]
         session = ExecSession(user, container, request.idle_s, trio.current_time())
@@ -123,6 +127,13 @@ class ExecSessions:
         action = f"{request.copy} {request.path}" if request.copy else " ".join(request.argv)[:200]
         log.info("exec session opened", user=user, container=container, what=action, tty=request.tty)
         return token
+
+    async def _attach_command(self, container: str, request: ExecRequest) -> AttachCommand:
+        if not request.user:
+            return self._runtime.attach_command(container, tty=request.tty)
+        found = await trio.to_thread.run_sync(find_user, self._runtime.image_roots(container), request.user)
+        user = AttachUser(found.uid, found.gid, found.groups, found.home)
+        return self._runtime.attach_command_as(container, user, tty=request.tty)
 
     def _check_limits(self, user: str) -> None:
         if len(self._sessions) >= SESSIONS_MAX:
@@ -219,6 +230,8 @@ def check(request: ExecRequest) -> None:
             raise InvalidValue("path", request.path, "Use an absolute path in the container.")
     elif not request.argv or not request.argv[0]:
         raise InvalidValue("argv", list(request.argv), "A command is required.")
+    if request.user and (request.copy or len(request.user) > USER_LENGTH_MAX):
+        raise InvalidValue("user", request.user[:USER_LENGTH_MAX], "Use USER or USER:GROUP, and only with a command.")
     if request.tty:
         _check_size(request.rows, request.columns)
     if not 1 <= request.idle_s <= IDLE_S_MAX:

@@ -6,6 +6,7 @@
     NAME.fofoca                 the ready instances of the requester's service (its own project first)
     NAME.OWNER.fofoca           the same for any owner whose instances are open to others
     job-ID.NAME.OWNER.fofoca    one instance, as named in SRV responses
+    tasks.NAME                  the addresses of a service's ready instances, as in Docker Swarm
     _http._tcp.NAME.fofoca      one published port of a service, for SRV queries (RFC 2782)
     NODE.job-ID.fofoca          a gang's first member on that node, so that node names work as host names
 
@@ -112,6 +113,12 @@ def parse_service(name: str) -> ServiceQuery | None:
         return None
     port, protocol, job, service, owner = match.groups()
     return ServiceQuery(service.replace("_", "-"), owner, int(job or 0), port or "", protocol or "")
+
+
+def parse_tasks(name: str) -> ServiceQuery | None:
+    """Parse `tasks.NAME`. It has no domain, because musl does not apply search domains to a name with a dot."""
+    match = re.fullmatch(r"tasks\.([a-z][a-z0-9_-]{0,62})", name)
+    return ServiceQuery(match[1].replace("_", "-"), None) if match else None
 
 
 def find(query: NameQuery, owner: str, tasks: Iterable[TaskAddresses]) -> list[str]:

@@ -31,6 +31,7 @@ from node.containers.network.dns.names import (
     is_cluster_name,
     parse,
     parse_service,
+    parse_tasks,
 )
 from node.containers.network.dns.search_domains import RESOLV_CONF
 from node.containers.network.dns.service_names import ServiceNames
@@ -104,7 +105,9 @@ class Resolver:
             with scope:
                 if is_cluster_name(question.name):
                     return await self._resolve_local(question, requester, bytes_max)
-                return await self._forward(question, message, bytes_max)
+                return self._resolve_instances(question, requester, bytes_max) or await self._forward(
+                    question, message, bytes_max
+                )
             return None  # preempted by another query
         finally:
             self._queries.release(slot)
@@ -118,6 +121,15 @@ class Resolver:
         return messages.build_response(
             question, messages.SERVER_FAILED if requester.is_gang_member(query) else messages.NO_NAME
         )
+
+    def _resolve_instances(self, question: Question, requester: Requester, bytes_max: int) -> bytes | None:
+        """Answer `tasks.NAME` if the requester has a service with that name. Otherwise return None."""
+        query = parse_tasks(question.name)
+        query = query and self._services.qualify(query, requester)
+        if query is None or not self._services.exists(query, requester.owner):
+            return None
+        addresses = self._services.instance_addresses(query, requester.owner)
+        return messages.build_response(question, messages.NO_ERROR, addresses, bytes_max)
 
     async def _resolve_service(self, question: Question, requester: Requester, bytes_max: int) -> bytes:
         query, owner = parse_service(question.name), requester.owner

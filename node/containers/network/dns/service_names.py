@@ -74,12 +74,15 @@ class ServiceNames:
 
     def addresses(self, query: ServiceQuery, requester_owner: str) -> list[str]:
         """Return the service's virtual address, or an instance's addresses if the query names one instance."""
-        matches = list(self._matching(query, requester_owner))
-        if not query.job:
-            return [self._address_of(service_key(owner, query.name)) for owner, _ in matches]
+        if query.job:
+            return self.instance_addresses(query, requester_owner)
+        return [self._address_of(service_key(owner, query.name)) for owner, _ in self._matching(query, requester_owner)]
+
+    def instance_addresses(self, query: ServiceQuery, requester_owner: str) -> list[str]:
+        """Return the addresses at which the requester can reach the ready instances that the query selects."""
         return [
             address
-            for _, served in matches
+            for _, served in self._matching(query, requester_owner)
             for node, each in served
             for address in self._reachable_addresses(node, each)
         ]

@@ -12,7 +12,7 @@ from pathlib import Path
 from node.base.host.durable_file import closing_fd
 from node.containers.network.interface import NetworkSpec, host_end
 from node.containers.runtime.lxc.paths import Line
-from node.containers.runtime.spec import ContainerSpec
+from node.containers.runtime.spec import OWN_ADDRESS, ContainerSpec
 
 DIRECTORY_MODE, FILE_MODE = 0o755, 0o644
 MTAB = "mtab"
@@ -78,7 +78,8 @@ def etc_files(spec: ContainerSpec) -> dict[str, str]:
     addresses = [network.address, *([network.address6] if network.address6 else [])] if network else ["127.0.1.1"]
     hosts = "".join(f"{address.partition('/')[0]} {hostname}\n" for address in addresses)
     gateway = (network and network.gateway) or "127.0.0.1"
-    hosts += "".join(f"{address or gateway} {name}\n" for name, address in spec.hosts)
+    special = {"": gateway, OWN_ADDRESS: addresses[0].partition("/")[0]}
+    hosts += "".join(f"{special.get(address, address)} {name}\n" for name, address in spec.hosts)
     hosts_file = f"127.0.0.1 localhost\n::1 localhost ip6-localhost\n{hosts}"
     files = {"hosts": hosts_file, "hostname": f"{hostname}\n"}
     if network is not None and network.nameserver:

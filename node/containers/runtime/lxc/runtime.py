@@ -33,7 +33,7 @@ from node.containers.network.interface import host_end, host_ends
 from node.containers.runtime import launcher, session_holder, steps, supervisor
 from node.containers.runtime.directory import ContainerDirectory, all_directories
 from node.containers.runtime.directory_pool import is_untouched, prevent_layer_reuse
-from node.containers.runtime.errors import EnterError, FreezeError, SpecError, StartError, UpdateError
+from node.containers.runtime.errors import NO_OTHER_USER, EnterError, FreezeError, SpecError, StartError, UpdateError
 from node.containers.runtime.limits import find_rlimit_mismatch, set_rlimits, update_oom_scores
 from node.containers.runtime.lxc import apparmor, config, exec_failure
 from node.containers.runtime.lxc import cgroup_joiner as joining
@@ -48,7 +48,7 @@ from node.containers.runtime.lxc.supplementary_groups import groups_prefix, with
 from node.containers.runtime.lxc.throttling import CgroupThrottler
 from node.containers.runtime.lxc.warm_containers import PREFIX, SOCKET, WarmContainers
 from node.containers.runtime.lxc.workers import WarmContainerWorkers, guest_files
-from node.containers.runtime.protocol import COPY_HELPER, AttachCommand, Exit, RecoveredContainer, Usage
+from node.containers.runtime.protocol import COPY_HELPER, AttachCommand, AttachUser, Exit, RecoveredContainer, Usage
 from node.containers.runtime.runtime import POLL_INTERVAL_S, Runtime, run_inline, supervisor_options
 from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec, Feature, name_taken_error
 from scheduler.model.spec.limits import Rlimit
@@ -442,7 +442,19 @@ class LxcRuntime(Runtime):
     def _steps_of(self, container: str) -> str:
         return f"{self._root}/{container}/fs/delta{launcher.JOB_DIRECTORY}/{steps.STEPS}"
 
+    def image_roots(self, name: str) -> tuple[Path, ...]:
+        spec = self._existing_directory(name).spec()
+        if spec is None:
+            raise EnterError(name, "it is not running")
+        return _image_roots(spec)
+
     def attach_command(self, name: str, *, tty: bool = False) -> AttachCommand:
+        return self._attach_command(name, None, tty=tty)
+
+    def attach_command_as(self, name: str, user: AttachUser, *, tty: bool = False) -> AttachCommand:
+        return self._attach_command(name, user, tty=tty)
+
+    def _attach_command(self, name: str, other: AttachUser | None, *, tty: bool) -> AttachCommand:
         container = self._warm.container_of(name)
         directory, spec = self._existing_directory(container), self._existing_directory(name).spec()
         first = self.first_process(container)
@@ -450,6 +462,7 @@ class LxcRuntime(Runtime):
             raise EnterError(name, "it is not running")
         if self.is_frozen(name):
             raise EnterError(name, "it is frozen. Run `fofoca thaw` to resume it")
+        spec = spec if other is None else _as_user(spec, other)
         self._warm.retire(name)
         prevent_layer_reuse(directory.path)  # a file copy may continue after the container exits
         variables = self._joiner.environment(container, spec.workdir, spec.command_host_ids[0])
@@ -553,3 +566,17 @@ def _is_command(pid: int) -> bool:
         return Path(f"/proc/{pid}/comm").read_bytes() != b"lxc-execute\n"
     except OSError:  # it has exited
         return False
+
+
+def _image_roots(spec: ContainerSpec) -> tuple[Path, ...]:
+    """Return a container's images. Raises EnterError if the container has access to the files of a host account."""
+    if spec.rootfs is None or spec.session is not None or spec.host_folders is not None:
+        raise EnterError(spec.name, NO_OTHER_USER)
+    return (spec.rootfs, *spec.bases)
+
+
+def _as_user(spec: ContainerSpec, user: AttachUser) -> ContainerSpec:
+    """Return the spec with another user. Supplementary groups need the launcher, which not all containers have."""
+    _image_roots(spec)
+    env = (*(each for each in spec.env if each[0] != "HOME"), ("HOME", user.home))
+    return replace(spec, user=(user.uid, user.gid), groups=user.groups if groups_prefix(spec) else (), env=env)

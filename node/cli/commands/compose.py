@@ -1,0 +1,324 @@
+"""`fofoca compose`: manage the services of a Compose file as one project."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Sequence
+from contextlib import redirect_stdout
+from typing import Any
+
+import click
+
+from node.base.plain_text import printable
+from node.cli import interactive as session
+from node.cli import output
+from node.cli.commands import logs as log_command
+from node.cli.commands.exec import exec as exec_command
+from node.cli.commands.run import follow_job
+from node.cli.commands.service import shared_option
+from node.cli.commands.volume import caller, volume_nodes, wait_for_stopping_tasks
+from node.cli.compose_project import Project, project_options
+from node.cli.deployment import Deployment, apply_project, plan_project
+from node.cli.options.environment import variables
+from node.cli.service_progress import display_state, service_path
+from node.cli.volume_transfer import volume_path
+from node.command_support import connect
+from node.command_support.exit_codes import CommandError
+from scheduler.services.projects import qualified_name
+
+services_argument = click.argument("services", nargs=-1, metavar="[SERVICE]...")
+orphans_option = click.option(
+    "--remove-orphans", is_flag=True, help="Also remove the project's services that the file does not define."
+)
+copy_option = click.option("--copy-folders", is_flag=True, help="Copy mounted local directories into volumes.")
+no_deps_option = click.option("--no-deps", is_flag=True, help="Do not deploy the services that these depend on.")
+env_option = click.option("--env", "-e", multiple=True, metavar="NAME[=VALUE]", help="Set an environment variable.")
+user_option = click.option("--user", "-u", metavar="USER[:GROUP]", help="Run as this user of the image.")
+workdir_option = click.option("--workdir", "-w", metavar="DIR", help="Working directory.")
+no_tty_option = click.option("--no-tty", "--no-TTY", "-T", "no_tty", is_flag=True, help="Do not allocate a pseudo-TTY.")
+
+
+@click.group()
+@project_options()
+def compose() -> None:
+    """Manage the services of a Compose file as one project.
+
+    \b
+    fofoca compose up
+    fofoca compose exec db psql -U postgres
+    fofoca compose -f shop/compose.yaml down
+    """
+
+
+@compose.command("up", short_help="Create or update the project's services.")
+@services_argument
+@project_options()
+@click.option("--detach", "-d", is_flag=True, help="Do not wait until the services are healthy.")
+@click.option("--wait", is_flag=True, help="Wait until the services are healthy, even with --detach.")
+@click.option("--plan", "--dry-run", "plan", is_flag=True, help="Show what would happen, without changing anything.")
+@click.option("--scale", multiple=True, metavar="SERVICE=N", help="Run N instances instead of the number in the file.")
+@no_deps_option
+@orphans_option
+@copy_option
+@shared_option
+def up(services: tuple[str, ...], scale: tuple[str, ...], plan: bool, remove_orphans: bool, **flags: bool) -> None:
+    """Create or update services and their dependencies, and wait until they are healthy.
+
+    The whole project is checked first. If any service would be refused, nothing changes. Services whose definition has
+    not changed keep running.
+    """
+    project = Project.selected(needs_file=True)
+    file = project.file
+    named = [file.require(each) for each in services]
+    names = [each for each in file.with_dependencies(named) if each in named or not flags["no_deps"]] or file.enabled()
+    replicas = {name: file.replicas(name) for name in names} | dict(_scale(project, names, each) for each in scale)
+    flags["detach"] &= not flags["wait"]
+    words = [f"--{each.replace('_', '-')}" for each in ("detach", "copy_folders", "shared_volumes") if flags[each]]
+    deployments = [project.deployment(name, [*words, f"--replicas={replicas[name]}"]) for name in names]
+    removed = project.orphans() if remove_orphans else []
+    full_names = [project.deployed[each]["name"] for each in removed]
+    planned = plan_project(deployments, show=plan, require_nodes=True, removed=full_names)
+    if not remove_orphans:
+        _warn_about_orphans(project)
+    if plan:
+        for name in removed:
+            print(f"{name}:\n  remove")
+        return
+    project.remove(removed)
+    apply_project(deployments, planned)
+
+
+def _scale(project: Project, names: Sequence[str], text: str) -> tuple[str, int]:
+    if (match := re.fullmatch(r"(.+)=([0-9]{1,9})", text)) is None:
+        raise CommandError(f"--scale: {text!r} is not valid. Use SERVICE=N, such as web=3.")
+    if (name := project.file.require(match[1])) not in names:
+        raise CommandError(f"--scale: This command does not deploy {name}. Add it to the list of services.")
+    return name, int(match[2])
+
+
+def _warn_about_orphans(project: Project) -> None:
+    if orphans := project.orphans():
+        _note(
+            f"warning: Project {project.name} has services that the file does not define: {', '.join(orphans)}. "
+            "Add --remove-orphans to remove them."
+        )
+
+
+@compose.command("down", short_help="Stop and remove the project's services.")
+@project_options()
+@click.option("--volumes", "-v", is_flag=True, help="Also delete the project's volumes and all their data.")
+@orphans_option
+def down(volumes: bool, remove_orphans: bool) -> None:
+    """Stop and remove the project's services, each before those that it depends on.
+
+    Volumes stay unless you add --volumes. External volumes and copies of local directories are never deleted.
+    """
+    project = Project.selected(needs_file=volumes)
+    names = [*project.select(()), *(project.orphans() if remove_orphans else ())]
+    disposable = _disposable_volumes(project, names) if volumes else []
+    if not project.deployed:
+        _note(f"Project {project.name} has no services.")
+    project.remove(names)
+    if not remove_orphans:
+        _warn_about_orphans(project)
+    for name in disposable:
+        wait_for_stopping_tasks(name, None)
+        connect.agents().delete(volume_path(name))
+        print(f"volume {name}: deleted")
+
+
+def _disposable_volumes(project: Project, names: Sequence[str]) -> list[str]:
+    """Return the existing volumes that the file declares, or that were created for a `VOLUME` of a service's image."""
+    declared = project.file.volumes(project.name)
+    of_images = {
+        volume
+        for status in (project.deployed[each] for each in names if each in project.deployed)
+        for volume in status["volumes"]
+        if re.fullmatch(rf"{re.escape(status['name'])}_[a-z0-9-]*-[0-9a-f]{{6}}", volume)
+    }
+    kept = {volume for name, status in project.deployed.items() if name not in names for volume in status["volumes"]}
+    return sorted((declared | of_images).intersection(volume_nodes()) - kept)
+
+
+@compose.command("stop", short_help="Stop services without removing them.")
+@services_argument
+@project_options()
+def stop(services: tuple[str, ...]) -> None:
+    """Stop services, each before those that it depends on. Their definitions, addresses and volumes stay."""
+    project = Project.selected()
+    project.stop(_deployed(project, services))
+
+
+@compose.command("start", short_help="Start stopped services.")
+@services_argument
+@project_options()
+@shared_option
+def start(services: tuple[str, ...], shared_volumes: bool) -> None:
+    """Start stopped services and their dependencies, with the number of instances that the file requests."""
+    project = Project.selected(needs_file=True)
+    names = project.file.with_dependencies(map(project.file.require, _deployed(project, services)))
+    for stage in project.stages(each for each in names if not project.deployed.get(each, {}).get("replicas")):
+        project.scale({each: project.file.replicas(each) for each in stage}, shared=shared_volumes)
+
+
+def _deployed(project: Project, typed: Sequence[str]) -> list[str]:
+    """Return the selected services that are deployed. Raises CommandError if a named one is not, or if none is."""
+    names = project.select(typed)
+    missing = [each for each in names if each not in project.deployed]
+    if typed and missing:
+        raise CommandError(f"Service {missing[0]} of project {project.name} is not deployed. Run `fofoca compose up`.")
+    if len(missing) == len(names):
+        raise CommandError(f"Project {project.name} has no services. Run `fofoca compose up` to deploy them.")
+    return [each for each in names if each in project.deployed]
+
+
+@compose.command("ps", short_help="List the project's services.")
+@services_argument
+@project_options()
+@click.option(
+    "--all", "-a", is_flag=True, expose_value=False, help="As in Compose. Stopped services are always listed."
+)
+@output.json_option(output.table(
+    SERVICE="service", NAME="name", VERSION="version",
+    STATE=lambda each: display_state(each) if each["replicas"] else "stopped",
+    READY=lambda each: f"{each['ready']}/{each['replicas']}",
+    NODES=lambda each: " ".join(sorted({instance["node"] for instance in each["instances"]} - {""})),
+    IMAGE="image", PUBLISHED=lambda each: " ".join(each["publish"]),
+))  # fmt: skip
+def ps(services: tuple[str, ...]) -> Any:
+    """List the project's deployed services, with their states and nodes."""
+    project, agents = Project.selected(), connect.agents()
+    names = [each for each in project.select(services) if each in project.deployed] if services else project.deployed
+    return [{"service": each, **agents.get(service_path(project.deployed[each]["name"])).json()} for each in names]
+
+
+@compose.command("logs", short_help="Print the output of the project's services.")
+@services_argument
+@project_options(short_file=False)
+@click.option("--follow", "-f", is_flag=True, help="Stream output until the services are removed.")
+@click.option("--tail", "-n", type=click.IntRange(0), metavar="N", help="Start with the last N lines of each instance.")
+@click.option("--since", metavar="WHEN", help="Show only output since this time: 10m, 16:30 or 2027-01-31T16:30.")
+@click.option("--timestamps", "-t", is_flag=True, help="Print a timestamp on each line.")
+def logs(services: tuple[str, ...], follow: bool, tail: int | None, since: str | None, timestamps: bool) -> None:
+    """Print the output of services, sorted by time. Each line begins with the service and the instance's job ID.
+
+    For a service that ran once, such as a migration, the output of its latest run is printed.
+    """
+    project, agents = Project.selected(), connect.agents()
+    outputs = log_command.output_names(follow, only_stdout=False, only_stderr=False)
+    options = log_command.LogOptions(agents, outputs, tail, log_command.since_option(since), 0, follow)
+    tasks = log_command.ProjectTasks([], [])
+    for name in project.select(services):
+        if name in project.deployed:
+            tasks.services.append(log_command.ServiceTasks(options, project.deployed[name]["name"], None, f"{name} "))
+            continue
+        query: dict[str, Any] = {
+            "name": qualified_name(project.name, name),
+            "owner": caller(),
+            "order": "newest",
+            "limit": 1,
+        }
+        for job in agents.get("/v1/jobs", **query).json():
+            tasks.job_streams += options.task_streams(job["id"], 0, f"{name} {job['id']}")
+    if not tasks.services and not tasks.job_streams:
+        _note(f"There is no output, because the selected services of project {project.name} are not deployed.")
+    log_command.print_timed(options, timestamps, tasks)
+
+
+@compose.command("exec", short_help="Run a command in a service.", context_settings={"allow_interspersed_args": False})
+@click.argument("service")
+@click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
+@project_options()
+@click.option("--index", type=click.IntRange(1), metavar="N", help="Use the Nth running instance, ordered by job ID.")
+@env_option
+@user_option
+@workdir_option
+@no_tty_option
+@click.option("--interactive", "-i", is_flag=True, expose_value=False, help="Forward standard input (the default).")
+@click.option("--tty", "-t", is_flag=True, help="Allocate a pseudo-TTY.  [default: in a terminal]")
+def execute(service: str, index: int | None, no_tty: bool, tty: bool, **given: Any) -> None:
+    """Run a command in a running instance of a service, and return its exit code. Standard input is forwarded."""
+    project = Project.selected()
+    task = project.deployed[_deployed(project, [service])[0]]["name"]
+    if index is not None:
+        instances = connect.agents().get(service_path(task)).json()["instances"]
+        jobs = sorted(each["job"] for each in instances if each["state"] == "running")
+        if index > len(jobs):
+            raise CommandError(f"--index: {service} has no instance {index}. Running instances: {len(jobs)}.")
+        task = str(jobs[index - 1])
+    tty = not no_tty and (tty or _is_terminal())
+    click.get_current_context().invoke(exec_command, task=task, interactive=True, tty=tty, **given)
+
+
+@compose.command("run", short_help="Run a service's command once.", context_settings={"allow_interspersed_args": False})
+@click.argument("service")
+@click.argument("command", nargs=-1, type=click.UNPROCESSED)
+@project_options()
+@env_option
+@user_option
+@workdir_option
+@click.option("--interactive", "-i", is_flag=True, help="Forward standard input. This bypasses the image's entrypoint.")
+@click.option("--tty", "-t", is_flag=True, help="Allocate a pseudo-TTY. This bypasses the image's entrypoint.")
+@no_tty_option
+@click.option("--rm", is_flag=True, expose_value=False, help="As in Compose. Containers are always removed.")
+@no_deps_option
+@copy_option
+def run(service: str, command: tuple[str, ...], interactive: bool, tty: bool, no_tty: bool, **given: Any) -> None:
+    """Run a job with a service's image, variables, secrets and volumes, and return its exit code.
+
+    The job publishes no ports and has no health check. Dependencies that are not running are deployed first.
+    """
+    project = Project.selected(needs_file=True)
+    name, tty = project.file.require(service), tty and not no_tty
+    command = command[1:] if command[:1] == ("--",) else command
+    if (interactive or tty) and not command:
+        raise CommandError("-i and -t require a command. Add it after the service's name, for example `sh`.")
+    copies = ["--copy-folders"] if given["copy_folders"] else []
+    words = [f"--{key}={given[key]}" for key in ("user", "workdir") if given[key] is not None]
+    deployment = project.deployment(name, [*copies, *words])
+    body = _job_body(project, deployment, command)
+    body["env"] = {**body.get("env", {}), **variables((), given["env"])}
+    if not given["no_deps"]:
+        _start_dependencies(project, name, copies)
+    deployment.copy_folders({}, validate=False)
+    agents = connect.agents()
+    if interactive or tty:
+        argv = body.pop("arguments", None) or body["argv"]
+        with deployment.errors():
+            accepted = agents.post("/v1/jobs", body | {"argv": ["sh", "-c", session.PLACEHOLDER_SCRIPT]}).json()
+        output.print_warnings(accepted)
+        raise click.exceptions.Exit(session.run(agents, accepted["id"], argv, interactive=interactive, tty=tty))
+    with deployment.errors():
+        accepted = agents.post("/v1/jobs", body, attached=1).json()
+    follow_job(accepted, quiet=False)
+
+
+def _job_body(project: Project, deployment: Deployment, command: tuple[str, ...]) -> dict[str, Any]:
+    """Return the job for `run`. As in Compose, `command` replaces the service's command but not its entrypoint."""
+    body = deployment.as_job() | {"name": qualified_name(project.name, f"{deployment.name}-run")}
+    life = {key: value for key, value in body.get("life", {}).items() if key not in ("health", "image_health")}
+    body["life"] = life
+    if command:
+        entrypoint = project.file.entrypoint(deployment.name)
+        body = {key: value for key, value in body.items() if key not in ("argv", "arguments")}
+        body["arguments" if entrypoint is None else "argv"] = [*(entrypoint or ()), *command]
+    return body
+
+
+def _start_dependencies(project: Project, name: str, words: Sequence[str]) -> None:
+    """Deploy the dependencies of a service that are not running. Their progress is printed to standard error."""
+    needed = [each for each in project.file.with_dependencies([name]) if each != name]
+    stopped = [each for each in needed if not project.deployed.get(each, {}).get("replicas")]
+    deployments = [project.deployment(each, [*words, f"--replicas={project.file.replicas(each)}"]) for each in stopped]
+    if deployments:
+        with redirect_stdout(sys.stderr):
+            apply_project(deployments, plan_project(deployments, show=False, require_nodes=True))
+
+
+def _is_terminal() -> bool:
+    return sys.stdin.isatty() and sys.stdout.isatty()
+
+
+def _note(text: str) -> None:
+    print(f"fofoca: {printable(text)}", file=sys.stderr)

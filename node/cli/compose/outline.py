@@ -1,0 +1,119 @@
+"""Read the structure of a Compose project: its name, services, dependencies and volumes.
+
+Services are not translated, so commands such as `down` work even if a secret's file no longer exists.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from graphlib import TopologicalSorter
+from pathlib import Path
+from typing import Any
+
+from node.cli.compose import service as translation
+from node.cli.compose.mounts import disposable_volumes
+from node.cli.compose.values import ComposeFieldError, ComposeFile, interpolate
+from node.cli.options import project
+from node.cli.options.service_file import COMPOSE_SUFFIXES
+from node.command_support.exit_codes import CommandError
+from scheduler.model.formatting import did_you_mean
+from scheduler.text_encoding import BadText
+
+DEFAULT_FILES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
+
+
+def find_files() -> list[str]:
+    """Return the files that Compose uses without -f, or an empty list.
+
+    These are the files in COMPOSE_FILE, or the nearest default file in this directory or above, and its override file.
+    """
+    if listed := os.environ.get("COMPOSE_FILE"):
+        return listed.split(os.environ.get("COMPOSE_PATH_SEPARATOR") or os.pathsep)
+    here = Path.cwd()
+    for path in (directory / name for directory in (here, *here.parents) for name in DEFAULT_FILES):
+        if os.path.isfile(path):
+            overrides = (path.with_suffix(f".override{suffix}") for suffix in COMPOSE_SUFFIXES)
+            return [os.path.relpath(each) for each in (path, *[each for each in overrides if each.is_file()][:1])]
+    return []
+
+
+class Outline:
+    """The structure of a project. The constructor and all methods raise CommandError for an invalid file."""
+
+    def __init__(self, paths: Sequence[str], in_project: str) -> None:
+        if other := next((each for each in paths if not each.lower().endswith(COMPOSE_SUFFIXES)), None):
+            raise CommandError(f"{other}: The name of a Compose file must end in .yaml or .yml.")
+        self.paths = list(paths)
+        with self._errors():
+            self._loaded = translation.load_project(paths, in_project)
+        self.project = str(self._loaded.variables[project.VARIABLE])
+        self._keys = {translation.normalize_name(key): key for key in self._loaded.shared}
+        self._shared = {name: self._loaded.shared[key] for name, key in self._keys.items()}
+        self.services = translation.sort_by_dependencies(paths[0], self._shared)
+        """The names of all services, in dependency order."""
+
+    def require(self, typed: str) -> str:
+        """Return the normalized name of a service that the user typed."""
+        if (name := translation.normalize_name(typed)) not in self._keys:
+            raise CommandError(
+                f"{self.paths[0]}: Service {typed!r} not found.{did_you_mean(name, self.services)} The file defines "
+                f"{', '.join(self.services)}."
+            )
+        return name
+
+    def enabled(self) -> list[str]:
+        """Return the services that the active profiles select, in dependency order."""
+        enabled = translation.enabled_services(self.paths[0], self._shared, self._loaded.variables)
+        return [each for each in self.services if each in enabled]
+
+    def with_dependencies(self, names: Iterable[str]) -> list[str]:
+        """Return the services and all that they depend on, in dependency order."""
+        selected = set(names)
+        for name in reversed(self.services):
+            if name in selected:
+                selected.update(translation.dependencies_of(self._shared[name]))
+        return [each for each in self.services if each in selected]
+
+    def stages(self) -> Iterator[tuple[str, ...]]:
+        """Yield groups of services, each of which depends only on earlier groups."""
+        sorter = TopologicalSorter({name: translation.dependencies_of(each) for name, each in self._shared.items()})
+        sorter.prepare()
+        while stage := sorter.get_ready():
+            sorter.done(*stage)
+            yield stage
+
+    def replicas(self, name: str) -> int:
+        """Return the number of instances that the file requests for a service."""
+        deploy = self._field(name, "deploy")
+        given = (deploy.get("replicas") if isinstance(deploy, dict) else None) or self._field(name, "scale") or "1"
+        if not str(given).isdecimal():
+            raise CommandError(f"{self.paths[0]}: services.{name}: {given!r} is not a valid number of instances.")
+        return int(given)
+
+    def entrypoint(self, name: str) -> list[str] | None:
+        """Return the entrypoint that the file sets for a service, or None if the image's applies."""
+        value = self._field(name, "entrypoint")
+        with self._errors():
+            return None if value is None else translation.command_words(value)
+
+    def volumes(self, in_project: str) -> set[str]:
+        """Return the project's named and anonymous volumes, except external ones."""
+        loaded = self._loaded
+        file = ComposeFile(Path(self.paths[0]).parent, loaded.document, loaded.shared, loaded.variables)
+        with self._errors():
+            return set(disposable_volumes(file, in_project))
+
+    def _field(self, name: str, key: str) -> Any:
+        with self._errors():
+            return interpolate(self._loaded.declared[self._keys[name]].get(key), self._loaded.variables)
+
+    @contextmanager
+    def _errors(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise CommandError(f"Cannot read {error.filename or self.paths[0]}: {error.strerror}.") from None
+        except (BadText, ComposeFieldError) as error:
+            raise CommandError(f"{self.paths[0]}: {error}") from None

@@ -1,0 +1,102 @@
+"""`fofoca compose` plans a project before it changes anything, and touches only what belongs to the project."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.base.errors import ApiProblem
+from scheduler.model.readable_secrets import readable_label, readable_secrets
+from tests.node.cli.test_service_commands import service
+
+Compose = Callable[..., Any]
+TWO = "services: {db: {image: x}, web: {image: x, depends_on: [db], ports: ['80:80']}}"
+
+
+@pytest.fixture
+def compose(fofoca: Callable[..., Any], agent: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Compose:
+    """Return a function that runs a command for the project `p`, in which `db`, `web` and `old` are deployed."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("COMPOSE_FILE", raising=False)
+    deployed = [service(name=f"p-{name}", project="p", volumes=[]) for name in ("db", "web", "old")]
+    agent.prepare("GET", "/v1/version", {"user": "ana"})
+    agent.prepare("GET", "/v1/services", [*deployed, service(name="p-2-db", project="p-2")])
+    for each in deployed:
+        agent.prepare("PUT", f"/v1/services/{each['name'][2:]}", each)
+        agent.prepare("POST", f"/v1/services/{each['name']}/scale", each | {"replicas": 0, "instances": []})
+        agent.prepare("DELETE", f"/v1/services/{each['name']}", each)
+
+    def run(text: str, *words: str) -> Any:
+        (tmp_path / "compose.yaml").write_text(f"name: p\n{text}")
+        return fofoca("compose", *words)
+
+    return run
+
+
+def changes(agent: Any) -> list[str]:
+    return [f"{method} {path[4:]}" for method, path, _ in agent.requests if method != "GET" and "plan=1" not in path]
+
+
+def test_up_deploys_dependencies_first_and_reports_orphans(compose: Compose, agent: Any) -> None:
+    result = compose(TWO, "up", "web", "--scale", "web=3")
+    assert (result.code, changes(agent)) == (0, ["PUT services/db", "PUT services/web"])
+    assert [body["replicas"] for method, _, body in agent.requests if method == "PUT"] == [1, 3]
+    assert "does not define: old." in result.err
+
+
+@pytest.mark.parametrize("plan", [ApiProblem(409, {"detail": "Refused."}), service(would_fail="no node fits")])
+def test_up_changes_nothing_if_the_last_service_fails_its_plan(compose: Compose, agent: Any, plan: Any) -> None:
+    agent.prepare("PUT", "/v1/services/web?plan=1", plan)
+    result = compose(TWO, "up", "--remove-orphans")
+    assert (bool(result.code), changes(agent), "Nothing was changed" in result.err) == (True, [], True)
+
+
+def test_up_refuses_a_port_that_two_services_publish(compose: Compose, agent: Any) -> None:
+    result = compose(TWO.replace("db: {", "db: {ports: ['80:81'], "), "up")
+    assert ("db and web both publish port 80/tcp" in result.err, changes(agent)) == (True, [])
+
+
+def test_port_can_move_from_an_orphan_to_another_service(compose: Compose, agent: Any) -> None:
+    agent.prepare("PUT", "/v1/services/web?plan=1", ApiProblem(409, {"detail": "Published."}), service(name="p-web"))
+    assert compose(TWO, "up", "--remove-orphans").code == 0
+    assert changes(agent)[1:] == ["DELETE services/p-old", "PUT services/db", "PUT services/web"]
+
+
+def test_down_stops_dependents_first_and_spares_orphans(compose: Compose, agent: Any) -> None:
+    assert compose(TWO, "down").code == 0
+    stops, removals = changes(agent)[:2], changes(agent)[2:]
+    assert stops == ["POST services/p-web/scale", "POST services/p-db/scale"]
+    assert removals == ["DELETE services/p-db", "DELETE services/p-web"]
+
+
+def test_down_deletes_neither_external_volumes_nor_copied_directories(compose: Compose, agent: Any) -> None:
+    names = ("p_rows", "p_outside", "outside", "p_data", "p_2_rows")
+    agent.prepare("GET", "/v1/volumes", [{"name": name, "node": "n1"} for name in names])
+    agent.prepare("DELETE", "/v1/volumes/p_rows", {})
+    text = "services: {db: {image: x, volumes: ['rows:/a', 'outside:/b', './data:/c']}}\n"
+    assert compose(text + "volumes: {rows: , outside: {external: true}}", "down", "-v").code == 0
+    assert [each for each in changes(agent) if "volumes" in each] == ["DELETE volumes/p_rows"]
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (("stop", "wbe"), "Service 'wbe' not found"),
+        (("up", "--scale", "web"), "Use SERVICE=N"),
+        (("-f", "absent.yaml", "ps"), "Cannot read absent.yaml"),
+        (("-p", "", "down"), "must not be empty"),
+        (("-p", "q", "stop"), "Project q has no services"),
+        (("run", "-i", "web"), "require a command"),
+    ],
+)
+def test_mistake_is_explained(compose: Compose, agent: Any, words: tuple[str, ...], message: str) -> None:
+    result = compose(TWO, *words)
+    assert (result.code, message in result.err, changes(agent)) == (2, True, [])
+
+
+def test_secrets_are_private_again_when_an_update_replaces_them() -> None:
+    labels = [readable_label(["a", "b"], ["b"])]
+    assert (readable_secrets(["a", "b"], labels), readable_secrets(["a", "c"], labels)) == (["b"], [])

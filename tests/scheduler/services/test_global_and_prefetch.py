@@ -1,0 +1,61 @@
+"""Global services follow the eligible nodes, and an old instance runs until its node has the new image."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from scheduler.model.events import Drain, GossipReceived, ResourcesMeasured, ScaleService, SetAccepting
+from scheduler.model.resources import Resources
+from scheduler.model.spec.files import Files, Volume
+from scheduler.model.spec.placement import Placement
+from scheduler.placement import image_locality
+from scheduler.services import global_mode
+from tests.scheduler.services.test_services import KEY, ServiceCluster, version
+
+
+def test_global_service_runs_once_on_each_eligible_node():
+    cluster = ServiceCluster()
+    spec = replace(version(1), placement=Placement(labels=(global_mode.LABEL,), per_node=1))
+
+    def runs_on(*nodes: str) -> None:
+        cluster.until(lambda: cluster.healthy(1) and sorted(each.node for each in cluster.show().instances) == [*nodes])
+
+    cluster.request(cluster.deploy_event(spec, 1))
+    runs_on("n1", "n2", "n3")
+    jobs = [each.job for each in cluster.show().instances]
+    cluster.request(cluster.deploy_event(spec, 1))
+    cluster.advance(8)
+    assert [each.job for each in cluster.show().instances] == jobs
+    host = cluster.world.hosts["n2"]
+    host.post(Drain(None, host.unix()))
+    runs_on("n1", "n3")
+    host.post(SetAccepting(True))
+    runs_on("n1", "n2", "n3")
+    cluster.request(ScaleService(KEY, 0))
+    cluster.advance(20)
+    runs_on()
+    cluster.request(ScaleService(KEY, 1))
+    runs_on("n1", "n2", "n3")
+    cluster.request(cluster.deploy_event(replace(spec, env=version(2).env), 1))
+    cluster.until(lambda: cluster.healthy(2))
+    assert sorted(each.node for each in cluster.show().instances) == ["n1", "n2", "n3"]
+
+
+@pytest.mark.parametrize("prefetches", [True, False])
+def test_instance_with_a_volume_runs_until_its_node_has_the_new_image(prefetches: bool):
+    cluster = ServiceCluster(nodes=1)
+    host = cluster.world.hosts["n1"]
+    host.labels = (*host.labels, *([("images", "prefetch")] if prefetches else []))
+    host.post(ResourcesMeasured(host.capacity, host.capacity, Resources(), host.labels))
+    files, old, new = Files(volumes=(Volume("data", "/d"),)), "sha256:" + "1" * 64, "sha256:" + "2" * 64
+    cluster.request(cluster.deploy_event(replace(version(1), files=files, image_digest=old)))
+    cluster.until(lambda: cluster.healthy(1))
+    cluster.request(cluster.deploy_event(replace(version(2), files=files, image_digest=new)))
+    cluster.advance(30)
+    if prefetches:
+        assert (cluster.serving(), cluster.agent("n1").parts.services.upcoming_images(KEY)) == ([1], [new])
+        assert "fetching the image of version 2 on n1" in cluster.show().doing
+        host.post(GossipReceived("n1", image_locality.GOSSIP_KEY, image_locality.encode([new])))
+    cluster.until(lambda: cluster.healthy(2), 20)
+    assert cluster.agent("n1").parts.services.upcoming_images(KEY) == []
