@@ -60,10 +60,11 @@ def test_project_goes_through_its_life_cycle(lab: CommandLine, tmp_path: Path) -
 
     script = """
         echo $(id -un) $A; stat -c '%a %u' /run/secrets/open /run/secrets/private
-        httpd -p app:9092 && nslookup -type=a tasks.db | grep -c '^Address: 10'
+        httpd -p "$(awk '$2 == "app" {print $1; exit}' /etc/hosts):9092" && echo listening
+        nslookup -type=a tasks.db | grep -c '^Address: 10'
     """
     inside = lab.ok(*compose, "exec", "-u", "nobody", "-e", "A=b", "app", "sh", "-c", script)
-    assert inside.out.splitlines() == ["nobody b", "444 0", "400 7", "1"]
+    assert inside.out.splitlines() == ["nobody b", "444 0", "400 7", "listening", "1"]
 
     once = lab(*compose, "run", "--no-deps", "-e", "A=b", "app", "sh", "-c", "echo $COLOUR $A; exit 3")
     assert (once.code, once.out) == (3, "red b\n")
