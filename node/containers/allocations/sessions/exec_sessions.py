@@ -131,8 +131,8 @@ class ExecSessions:
     async def _attach_command(self, container: str, request: ExecRequest) -> AttachCommand:
         if not request.user:
             return self._runtime.attach_command(container, tty=request.tty)
-        found = await trio.to_thread.run_sync(find_user, self._runtime.image_roots(container), request.user)
-        user = AttachUser(found.uid, found.gid, found.groups, found.home)
+        entry = await trio.to_thread.run_sync(find_user, self._runtime.image_roots(container), request.user)
+        user = AttachUser(entry.uid, entry.gid, entry.groups, entry.home)
         return self._runtime.attach_command_as(container, user, tty=request.tty)
 
     def _check_limits(self, user: str) -> None:
