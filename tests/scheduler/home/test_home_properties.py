@@ -47,6 +47,7 @@ from scheduler.model.resources import Resources
 from scheduler.model.spec.files import Config, Volume
 from scheduler.model.spec.health import ImageHealth
 from scheduler.model.spec.life import Life, Restart
+from scheduler.model.spec.transfers import Input
 from scheduler.model.task import AllocationId, Result
 
 MIB = 1 << 20
@@ -344,6 +345,7 @@ def test_finished_job_record_has_no_fields_unknown_to_first_release(without: str
     samples = {"configs": (Config("/etc/app.conf", sealed=b"sealed"),), "hosts": ("db=10.0.0.1",)}
     samples |= {"sysctls": ("net.core.somaxconn=1024",), "groups": ("44",), "volume_files": ("/app.db",)}
     samples |= {"image_health": ImageHealth(off=True), without: False}
+    samples |= {"uploads": ("sha256:" + "0" * 64,), "artifacts": ("out.txt",), "inputs": (Input(1001),)}
     parts = {part: getattr(SPEC, part) for part, _, _ in NEWER_FIELDS}
     parts["files"] = msgspec.structs.replace(parts["files"], volumes=(Volume("data", "/app.db", "app.db"),))
     for part, _, field in NEWER_FIELDS:
