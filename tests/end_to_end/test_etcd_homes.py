@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.agents import AgentProcess, Agents
+from tests.end_to_end.agents import START_TIMEOUT_S, AgentProcess, Agents
 from tests.end_to_end.command_line import eventually
 from tests.node.ledger.etcd_stores import ETCD, RealEtcd
 
@@ -30,12 +30,18 @@ def etcd(tmp_path: Path) -> Iterator[RealEtcd]:
 
 
 @pytest.fixture
-def agents(tmp_path: Path, etcd: RealEtcd) -> Iterator[Agents]:
+def lost_grace_s() -> float:
+    return 1.0
+
+
+@pytest.fixture
+def agents(tmp_path: Path, etcd: RealEtcd, lost_grace_s: float) -> Iterator[Agents]:
     agents = Agents(tmp_path, 2, encrypted=True)
     for node in agents.nodes.values():
         ledger = f'kind = "etcd"\netcd_urls = ["{etcd.url}"]\netcd_lease_s = 2.0\nstand_in_after_s = 1.0\n'
         gossip = "suspicion_min_s = 0.5\n"
         text = node.config.read_text().replace("[api]\n", f"{gossip}[api]\n")
+        text = text.replace("lost_grace_s = 1.0", f"lost_grace_s = {lost_grace_s}")
         node.config.write_text(text + f"[ledger]\n{ledger}")
     try:
         agents.start()
@@ -148,8 +154,12 @@ def test_failed_homes_jobs_are_readable_before_failover(agents: Agents) -> None:
     assert unknown.value.code == 404
 
 
+@pytest.mark.parametrize("lost_grace_s", [300.0])
 def test_jobs_migrate_when_home_changes_ledger_kind(agents: Agents, etcd: RealEtcd) -> None:
-    """n1 moves its ledger to a file and back to etcd, while n2's stays in etcd."""
+    """n1 moves its ledger to a file and back to etcd, while n2's stays in etcd.
+
+    After each restart, n1 must hear from n2 within the grace period, or it restarts the task.
+    """
     n1 = agents["n1"]
     runs = n1.submit(argv=["sleep", "600"])
     held = n1.submit(argv=["true"], queueing={"hold": True})
@@ -177,7 +187,7 @@ def restart(node: AgentProcess, config: str = "") -> None:
     node.kill()
     node.config.write_text(config or node.config.read_text())
     node.start()
-    eventually("it is back", node.is_responding)
+    eventually("it is back", node.is_responding, START_TIMEOUT_S)
 
 
 def count_migrations(node: AgentProcess) -> int:
