@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from scheduler.model.resources import Resources
-from scheduler.model.settings import AnySetting, Licence, Partition
+from scheduler.model.settings import AnySetting, Licence, Partition, Reservation
 from scheduler.placement.fit import fits
 from sim.planning.cluster import Cluster
 from sim.planning.scenario import Scenario
@@ -35,7 +35,7 @@ def without_limits(scenario: Scenario) -> Scenario:
 
     def unlimited(value: AnySetting) -> AnySetting:
         names = [name for name in value.__struct_fields__ if name.endswith("_max") or name == "job_time_max_s"]
-        defaults = type(value)() if names else value
+        defaults = value if not names or isinstance(value, Licence | Reservation) else type(value)()
         return replace(value, **{name: getattr(defaults, name) for name in names})
 
     kept = [(name, unlimited(value)) for name, value in scenario.settings if not isinstance(value, Licence)]
