@@ -165,6 +165,13 @@ class Browser:
         self.until(f"!!document.querySelector({json.dumps(selector)})")
         self.run(f"document.querySelector({json.dumps(selector)}).click()")
 
+    def confirm(self, name: str = "") -> None:
+        """Accept the console's confirmation dialog. A destructive action needs the `name` of its object."""
+        self.until("document.getElementById('dialog').open")
+        if name:
+            self.type(name)
+        self.click("#dialog[open] [value=yes]:enabled")
+
     def type(self, text: str) -> None:
         self.call("Input.insertText", text=text)
 

@@ -17,12 +17,25 @@ from urllib.parse import parse_qs, urlsplit
 
 from node.api.console.serving import HEADERS, INDEX, PAGE, PREFIX, TYPES
 from node.driver.trends import SPANS
+from tests.end_to_end.canned_workloads import workloads
 
 GIB = 1 << 30
 CORES, MEMORY_GIB = 64, 256
 PER_RACK = 20
 LARGE, FAILED_TASKS = 12001, (237, 40_404, 99_999)
 """The ID of an array job with 100,000 tasks, and the indices of its failed tasks."""
+WORKFLOW = 19001
+STEPS = (
+    ("download", "succeeded", ()), ("align", "succeeded", (0,)), ("quality-control", "succeeded", (0,)),
+    ("call-variants", "failed", (1,)), ("report", "cancelled", (2, 3)),
+)  # fmt: skip
+"""The name, state and needed steps of each step of the workflow."""
+VIEWS = (
+    "cluster", "cluster?as=table", "cluster?as=promises", "cluster/n1", "cluster/n3", "queue/waiting", "queue/ended",
+    f"jobs/{LARGE}", "jobs/13001", "submit", "scheduler", "workflows", f"workflows/{WORKFLOW}", "services",
+    "services/ana/crash-loop", "containers", "sites", "schedules", "volumes", "images", "usage",
+)  # fmt: skip
+"""Every page of the console, for a cluster of four nodes."""
 
 
 class CannedCluster:
@@ -56,6 +69,10 @@ class _CannedResponses:
         self.nodes = [_node(number, nodes, rng) for number in range(1, nodes + 1)]
         self.names = [node["name"] for node in self.nodes]
         self.jobs = self._make_jobs(rng)
+        self.workloads = workloads(self.names, self.now)
+        self.role = "admin"
+        self.requests: list[str] = []
+        """The paths of the API requests received so far."""
 
     def _make_jobs(self, rng: random.Random) -> list[dict[str, Any]]:
         jobs = [
@@ -65,10 +82,22 @@ class _CannedResponses:
             self._job(15001, "step-2-merge", "pending", {"pending": 1}, "dependency"),
             self._job(16001, "nightly-backup", "pending", {"pending": 1}, "hold"),
             self._job(17001, "thesis-figures", "failed", {"failed": 1}),
+            self._job(18001, "genome-assembly", "pending", {"pending": 1}, "resources"),
         ]
+        jobs[-1]["asked"]["cpu_milli"] = 128_000
+        jobs[-1]["unschedulable"] = "the job requests 128 cores, and the largest node has 64"
+        for number, (name, state, needs) in enumerate(STEPS):
+            jobs.append(self._job(WORKFLOW + number, name, state, {state: 1}))
+            jobs[-1]["asked"] |= {"workflow": "a1", "after": [f"afterok:{WORKFLOW + each}" for each in needs]}
+        free = {node["name"]: node["committed"]["cpu_milli"] for node in self.nodes if node["state"] == "alive"}
         for number in range(20, 60):
             jobs.append(self._job(number * 1000 + 1, f"simulate-{number}", "running", {"running": 1}))
-            jobs[-1]["listed"] = [{**self._task(0, "running"), "node": rng.choice(self.names)}]
+            node, started = max(free, key=free.__getitem__), self.now - rng.randrange(60, 3500)
+            cores = rng.choice((1, 2, 2, 4, 12) if number < 50 else (1,))
+            free[node] -= 1000 * cores
+            jobs[-1]["started_unix_s"] = started
+            jobs[-1]["asked"] |= {"cpu_milli": 1000 * cores, "memory_bytes": 4 * cores * GIB, "time_limit_s": 3600}
+            jobs[-1]["listed"] = [{**self._task(0, "running"), "node": node, "started_unix_s": started}]
         return jobs[::-1]
 
     def _job(self, number: int, name: str, state: str, tasks: dict[str, int], waits_for: str = "") -> dict[str, Any]:
@@ -96,18 +125,18 @@ class _CannedResponses:
 
     def answer(self, path: str, query: dict[str, str]) -> Any:
         words = path.strip("/").split("/")[1:]
+        self.requests.append(path)
+        if words[0] == "services" and len(words) > 1:
+            return next(each for each in self.workloads["services"] if each["name"] == words[1])
         if words[0] == "jobs" and len(words) > 1:
             return self._one_job(int(words[1]), words[2:], query)
         return {
-            "version": {"version": "1", "node": self.names[0], "cluster": "lab", "user": "admin", "role": "admin"},
+            "version": {"version": "1", "node": self.names[0], "cluster": "lab", "user": "admin", "role": self.role},
             "nodes": self.nodes,
             "cluster": {"protected": True, "hosts_that_may_be_lost": 1, "members": []},
             "jobs": self._filter_jobs(query),
             "queue": {"leader": self.names[0], "waiting": 4, "jobs": self._queue()},
-            "services": [{"name": "crash-loop", "state": "degraded", "ready": 0, "replicas": 1,
-                          "instances": [{"job": 13001, "index": 0}]}],
-            "schedules": [{"name": "backup", "doing": "", "runs": [{"job": 13001, "state": "failed"}]},
-                          {"name": "report", "doing": "", "runs": []}],
+            **self.workloads,
             "events": [*self._events(query)],
             "images": [],
             "trends": self._trends(query),
@@ -125,8 +154,9 @@ class _CannedResponses:
     def _queue(self) -> list[dict[str, Any]]:
         return [{
             "job": job, "home": self.names[0], "wanted": 1, "priority": 0, "position": position, "owner": "ana",
-            "account": "", "waiting_s": 3900.0, "quota": "", "start_in_s": None, "making_room": 0,
-        } for position, job in enumerate((13001, 14001), 1)]  # fmt: skip
+            "account": "", "waiting_s": 3900.0, "quota": "", "start_in_s": 900.0 * position, "making_room": 0,
+            "name": name, "asked": {"time_limit_s": 1200},
+        } for position, (job, name) in enumerate(((13001, "crash-loop"), (14001, "train-gpu")), 1)]  # fmt: skip
 
     def _events(self, query: dict[str, str]) -> list[dict[str, Any]]:
         kinds = ["task.restarted"] * 7 if "kind" in query else ["node.joined", "node.lost", "node.back", "task.started"]
@@ -177,6 +207,8 @@ class _CannedResponses:
             failure = {"task": FAILED_TASKS[0], "attempt": 1, "node": self.names[1], "reason": "exit code 1",
                        "unix_s": self.now - 600, "exit_code": 1, "signal": None,
                        "last_lines": "test_totals: expected 17, got 16\nFAILED (failures=1)\n"}  # fmt: skip
+        if verb == ["steps"]:
+            return [{"task": 0, "steps": [], "cpu_s": 0.7 * (time.time() - self.now), "memory_bytes": 3 * GIB}]
         if verb == ["explain"]:
             waits = [{"kind": "short", "text": "cpu short on 2 of 4 nodes: asks 50m, 0m free at best"}]
             return {"id": number, "state": job["state"], "pending_tasks": 1,
@@ -212,7 +244,8 @@ def _node(number: int, total: int, rng: random.Random) -> dict[str, Any]:
         "committed": _amounts(share), "used": _amounts(share * used), "overcommit": {"cpu": share, "memory": share},
         "permitted": {"cpu": 1.5, "memory": 1.0}, "containers": int(share * 20), "learns": ["cpu"], "sure": 1.0,
         "peak": _amounts(share * (1 + used) / 2), "pressure": {"cpu": used / 2, "memory": 0.0, "io": 0.0},
-        "labels": {} if few else {"rack": f"rack{rack:02}"}, "leader": number == 1, "address": f"10.78.0.{number}:8642",
+        "labels": {"arch": "x86_64", "max.pids": "4096", **({} if few else {"rack": f"rack{rack:02}"})},
+        "leader": number == 1, "address": f"10.78.0.{number}:8642",
         "accepting": number not in (4, 55, 56), "draining": False, "orphans": {},
         "trouble": "no room is left on its disk" if number == 120 else "",
     }  # fmt: skip

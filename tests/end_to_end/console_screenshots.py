@@ -3,42 +3,30 @@
 from __future__ import annotations
 
 import argparse
+import re
 from collections.abc import Mapping
 from pathlib import Path
 
 from tests.end_to_end.browser import Browser
-from tests.end_to_end.canned_cluster import LARGE, CannedCluster
+from tests.end_to_end.canned_cluster import LARGE, VIEWS, CannedCluster
 
-VIEWS = {
-    "cluster": "cluster",
-    "nodes-as-table": "cluster?as=table&sort=-CPU",
-    "waiting": "queue/waiting",
-    "ended": "queue/ended",
-    "job-failed": f"jobs/{LARGE}",
-    "job-waits": "jobs/13001",
-    "images": "images",
-    "usage": "usage",
-}
 WIDTHS = {1440: 900, 390: 844}
 COLOR_SCHEMES = ("light", "dark")
 DOCS = Path(__file__).parents[2] / "docs"
-MANUAL = {"console-cluster.png": "cluster", "console-job.png": f"jobs/{LARGE}"}
-MANUAL_SIZE = (1280, 860)
+MANUAL = {"console-cluster.png": "cluster", "console-job.png": f"jobs/{LARGE}", "console-scheduler.png": "scheduler"}
+MANUAL_SIZE = (1280, 1100)
 
 
 def capture_cluster(directory: Path, nodes: int) -> None:
     """Take screenshots of a fake cluster with this number of nodes."""
     with CannedCluster(nodes) as cluster:
-        views = {
-            "node": f"cluster/{cluster.responses.names[2]}",
-            "job-failed": f"jobs/{LARGE}",
-            "job-waits": "jobs/13001",
-        }
-        _capture_views(directory, str(nodes), cluster.url, {**VIEWS, **views})
+        names = dict(zip(("cluster/n1", "cluster/n3"), cluster.responses.names[0:3:2], strict=True))
+        views = {re.sub(r"\W", "-", view): f"cluster/{names[view]}" if view in names else view for view in VIEWS}
+        _capture_views(directory, str(nodes), cluster.url, views)
 
 
 def capture_for_manual() -> None:
-    """Take the two screenshots that docs/operations/console.md shows."""
+    """Take the screenshots that docs/operations/console.md shows."""
     with CannedCluster(200) as cluster, Browser() as browser:
         browser.resize(*MANUAL_SIZE)
         for name, view in MANUAL.items():

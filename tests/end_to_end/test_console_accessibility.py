@@ -6,11 +6,9 @@ import pytest
 
 from tests.end_to_end import axe
 from tests.end_to_end.browser import BROWSER, Browser
-from tests.end_to_end.canned_cluster import LARGE, CannedCluster
+from tests.end_to_end.canned_cluster import VIEWS, CannedCluster
 
 pytestmark = pytest.mark.skipif(BROWSER is None, reason="no chromium (on Debian: apt-get install chromium)")
-VIEWS = ("cluster", "cluster?as=table", "cluster/n3", "queue/waiting", "queue/ended", f"jobs/{LARGE}", "jobs/13001")
-VIEWS += ("images", "usage", "cluster?as=promises")
 
 
 def test_no_view_violates_wcag(pytestconfig: pytest.Config) -> None:
@@ -25,6 +23,8 @@ def test_no_view_violates_wcag(pytestconfig: pytest.Config) -> None:
                 browser.resize(width, 900)
                 browser.set_color_scheme(color_scheme)
                 violations[view, width, color_scheme] = axe.violations(browser)
+            assert browser.run("document.documentElement.scrollWidth <= innerWidth"), f"{view} scrolls sideways"
+        assert browser.console_errors == []
         assert {variant: problems for variant, problems in violations.items() if problems} == {}
         browser.run("document.querySelector('h1').style.color = '#333'")  # too little contrast on black
         assert any("color-contrast" in each for each in axe.violations(browser)), "axe would not see it"

@@ -111,7 +111,7 @@ def test_console_shows_cluster_and_controls_jobs(agents: Agents) -> None:
         browser.click("#dialog[open] [value=yes]")
         browser.until("!!document.querySelector('[data-act=hold]')")
         browser.click("[data-act=cancel]")
-        browser.click("#dialog[open] [value=yes]")
+        browser.confirm("waits")
         browser.until_text("cancelled", "h1")
         assert n1.task(waits)["state"] == "cancelled"
 
@@ -208,12 +208,12 @@ def test_user_input_is_escaped_and_injected_script_does_not_run(agents: Agents) 
 def test_overview_of_200_nodes_shows_and_links_to_problems() -> None:
     with CannedCluster(200) as cluster, Browser(width=1440) as browser:
         browser.open(cluster.url)
-        browser.until_text("6 problems found")
+        browser.until_text("7 problems found")
         findings = browser.run("Object.fromEntries([...document.querySelectorAll('.finding')].map("
                             "each => [each.dataset.key, each.querySelector('b').innerText]))")  # fmt: skip
         assert findings == {
             "nodes unreachable": "3", "node unhealthy": "1", "unhealthy service": "1", "unhealthy schedule": "1",
-            "jobs failed": "2", "job restarting": "1",
+            "jobs failed": "3", "job restarting": "1", "job unschedulable": "1",
             "nodes cordoned": "3", "jobs waiting": "4", "nodes full": "35",
         }  # fmt: skip
         colours = "[...document.querySelectorAll('.tile.is-{}')].map(each => getComputedStyle(each).backgroundColor)"
@@ -233,7 +233,12 @@ def test_overview_of_200_nodes_shows_and_links_to_problems() -> None:
         assert shares == sorted(shares, reverse=True) != sorted(shares)
         browser.click(".finding[data-key='job restarting']")
         browser.until_text("crash-loop", "tbody")
-        assert browser.run("document.querySelectorAll('tbody tr').length") == 1
+        for title in ("job restarting", "job unschedulable", "jobs waiting", "jobs failed", "unhealthy service",
+                      "unhealthy schedule"):  # fmt: skip
+            browser.run("location.hash = '#/cluster'")
+            browser.click(f".finding[data-key='{title}']")
+            rows = "document.querySelectorAll('tbody tr').length"
+            browser.until(f"!document.querySelector('.finding') && {rows} === {findings[title]}")
         assert browser.console_errors == []
 
 
@@ -259,6 +264,7 @@ def test_committed_and_used_resources_are_shown_in_total_and_per_node() -> None:
 
 def test_failed_array_shows_failed_tasks_and_their_output_first() -> None:
     with CannedCluster(4) as cluster, Browser(width=1440) as browser:
+        browser.resize(1440, 900)
         browser.open(f"{cluster.url}#/jobs/{LARGE}")
         browser.until_text("FAILED", "#log .colour-1")
         browser.until_text("3 tasks", "caption")
@@ -267,8 +273,8 @@ def test_failed_array_shows_failed_tasks_and_their_output_first() -> None:
         order = browser.run(
             "[...document.querySelectorAll('main section')].map(each => each.getAttribute('aria-label'))"
         )
-        assert order == ["Last failure", "Task output", "Definition", "Tasks"]
-        assert browser.run("document.getElementById('log').getBoundingClientRect().top < innerHeight / 2")
+        assert order == ["Last failure", "Task output", "Resource use", "Definition", "Tasks"]
+        assert browser.run("document.getElementById('log').getBoundingClientRect().bottom < innerHeight")
         browser.run("(f => { f.value = 'all'; f.dispatchEvent(new Event('change', {bubbles: true})) })"
                     "(document.querySelector('[data-act=only]'))")  # fmt: skip
         browser.until_text("1 to 100 of 100,000 tasks", "caption")
@@ -288,9 +294,28 @@ def test_hanging_node_and_age_of_data_are_shown() -> None:
         cluster.responses.silent.set()
         browser.until_text("no response for ", "#fresh")
         browser.until_text("The node is not responding. The data was last updated at ", "#status")
+        assert browser.run("document.querySelector('#elsewhere a').href") == "http://10.78.0.2:8642/console/#/cluster"
         cluster.responses.silent.clear()
         browser.until_text("as of ", "#fresh")
         browser.until("document.getElementById('status').innerText === ''")
+
+
+def test_node_page_marks_stale_figures_and_offers_actions_only_to_operators() -> None:
+    with CannedCluster(4) as cluster, Browser() as browser:
+        cluster.responses.role = "user"
+        browser.open(f"{cluster.url}#/cluster/n3")
+        browser.until_text("Stale figures.")
+        assert "x86_64" not in browser.text("main")
+        browser.run("location.hash = '#/cluster/n1'")
+        browser.until("!!document.querySelector('.segment')")
+        assert not browser.run("!!document.querySelector('[data-act=drain], [data-act=cordon]')")
+
+
+def test_scheduler_page_of_1000_nodes_needs_no_request_per_node() -> None:
+    with CannedCluster(1000) as cluster, Browser() as browser:
+        browser.open(f"{cluster.url}#/scheduler")
+        browser.until_text("nodes left")
+        assert set(cluster.responses.requests) == {"/v1/version", "/v1/nodes", "/v1/jobs", "/v1/queue"}
 
 
 def test_pending_job_is_shown_as_card_with_reason_on_phone() -> None:

@@ -23,18 +23,19 @@ export class Api {
   }
 
   /** Send a request that changes state, and return the response's JSON. */
-  async send(method, path) {
-    return (await this.request(method, path)).json();
+  async send(method, path, body) {
+    return (await this.request(method, path, { body })).json();
   }
 
   /** Send a request and return the response. Throws ApiError unless the request succeeds. */
-  async request(method, path, { signal, timeoutMs = TIMEOUT_MS } = {}) {
+  async request(method, path, { signal, body, timeoutMs = TIMEOUT_MS } = {}) {
     const signals = [AbortSignal.timeout(timeoutMs), ...(signal ? [signal] : [])];
     const headers = this.token ? { authorization: `Bearer ${this.token}` } : {};
+    if (body) headers['content-type'] = 'application/json';
     let response;
     try {
       response = await fetch(path, {
-        method, headers, signal: AbortSignal.any(signals), cache: 'no-store', credentials: 'omit', redirect: 'error',
+        method, headers, body: body && JSON.stringify(body), signal: AbortSignal.any(signals), cache: 'no-store', credentials: 'omit', redirect: 'error',
       });
     } catch (error) {
       if (signal?.aborted) throw error;

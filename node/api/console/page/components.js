@@ -1,7 +1,8 @@
 // UI components that several views share.
 
+import { link } from './url.js';
 import { h } from './dom.js';
-import { bytes, cores, timestamp, plural } from './format.js';
+import { bytes, cores, timestamp, plural, shellQuoted } from './format.js';
 
 const FINAL = ['succeeded', 'failed', 'cancelled', 'lost'];
 
@@ -12,13 +13,41 @@ export const badge = (text, state = text) => h('span', { class: `badge state-${s
 export const time = (unixS) =>
   unixS ? h('time', { datetime: new Date(unixS * 1000).toISOString() }, timestamp(unixS)) : '';
 
+export const toJob = (id) => (id ? h('a', { href: link(`jobs/${id}`) }, String(id)) : '');
+
+export const toNode = (name) => name && h('a', { href: link(`cluster/${encodeURIComponent(name)}`) }, name);
+
+export const whyLink = (id, pending) => h('a', { class: 'why-link', href: link(`jobs/${id}`, { why: 1 }) }, pending ? 'Why is this pending?' : 'Why this node?');
+
+export const reason = (text) => (text ? h('span', { class: 'why' }, text) : '');
+
+export const taskCounts = (counts) => Object.entries(counts).map(([state, count]) => `${count.toLocaleString('en')} ${state}`).join(', ');
+
+/** Build a button for the view's handler `act`. */
+export const button = (act, text, { value, critical } = {}) => h('button', { 'data-act': act, 'data-key': act, value, class: critical ? 'critical' : null }, text);
+
+/** Show a command with shell quoting and a copy button. */
+export const command = (words) => h('span', { class: 'command' }, h('code', {}, shellQuoted(words)), button('copy', 'Copy'));
+
+/** Show an object's values as a definition list, without the empty ones. */
+export const definitions = (values) => h('dl', {}, Object.entries(values).filter(([, value]) => value).map(([name, value]) => [h('dt', {}, name), h('dd', {}, value)]));
+
+/** Show a job's most recent failure with its last output lines. */
+export function failureCard(failure) {
+  if (!failure) return null;
+  const when = failure.unix_s ? [' ended ', time(failure.unix_s)] : ' ended';
+  return h('section', { class: 'card critical', 'aria-label': 'Last failure', 'data-key': 'failure' },
+    h('p', {}, h('b', { class: 'bad' }, failure.reason), `: attempt ${failure.attempt} of task ${failure.task} on `, toNode(failure.node), when),
+    failure.last_lines && h('pre', {}, failure.last_lines));
+}
+
 /** Show a job's name above its image and command. Home nodes of the first release report neither. */
 export function named(job) {
   const runs = imageAndCommand(job);
   return [job.name, runs && h('small', { class: 'runs', title: runs }, runs)];
 }
 
-export const imageAndCommand = ({ asked = {} }) => [asked.image, asked.command?.join(' ')].filter(Boolean).join(': ');
+export const imageAndCommand = ({ asked = {} }) => [asked.image, shellQuoted(asked.command ?? [])].filter(Boolean).join(': ');
 
 /** Describe the resources that each task of a job requests. */
 export function requested({ asked = {} }) {
@@ -64,7 +93,7 @@ export function sorted(items, sort, by) {
 export function events(found) {
   if (!found.length) return h('p', { class: 'note' }, 'No recent events.');
   return table(plural(found.length, 'event'), ['time', 'event', '#job', 'message'], found.toReversed().map((event) => ({ key: event.id, cells: [
-    time(event.unix_s), event.kind, event.job ? h('a', { href: `#/jobs/${event.job}` }, String(event.job)) : '', h('span', { class: 'why' }, event.text),
+    time(event.unix_s), event.kind, toJob(event.job), reason(event.text),
   ] })));
 }
 

@@ -29,7 +29,7 @@ function setAttribute(element, key, value) {
 function nodes(children) {
   return children
     .flat(Infinity)
-    .filter((child) => child !== null && child !== undefined && child !== false)
+    .filter((child) => child !== null && child !== undefined && child !== false && child !== '')
     .map((child) => (child instanceof Node ? child : document.createTextNode(String(child))));
 }
 
@@ -68,6 +68,7 @@ function update(old, node) {
     if (old.data !== node.data) old.data = node.data;
     return;
   }
+  if (old.nodeName === 'DETAILS') node.open = old.open; // the user's choice survives a refresh
   for (const { name } of [...old.attributes]) if (!node.hasAttribute(name)) old.removeAttribute(name);
   for (const { name, value } of node.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
   // The view manages the content of an element marked `data-own`, such as the log.

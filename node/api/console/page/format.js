@@ -39,6 +39,10 @@ export function timestamp(unixS) {
   return at.toDateString() === new Date().toDateString() ? time : `${at.toLocaleDateString()} ${time}`;
 }
 
+/** ['sh', '-c', 'echo a'] -> "sh -c 'echo a'": a command line that a POSIX shell splits into the same words */
+export const shellQuoted = (words) => words.map((word, index) =>
+  (/^[\w@%+=:,./-]+$/.test(word) && (index || !word.includes('=')) ? word : `'${word.replaceAll("'", "'\\''")}'`)).join(' ');
+
 export const plural = (count, one, many = `${one}s`) => `${count.toLocaleString('en')} ${count === 1 ? one : many}`;
 
 function trimmed(value, digits) {

@@ -4,6 +4,8 @@ import { link } from './url.js';
 import { h } from './dom.js';
 import { plural } from './format.js';
 import { condition } from './nodes.js';
+import { isUnhealthy } from './service_actions.js';
+import { scheduleProblem } from './views/schedules.js';
 
 const RECENT_S = 3600;
 const RESTARTS_S = 900;
@@ -12,7 +14,8 @@ const NAMED_MAX = 3;
 const REFRESH_MS = 10_000;
 
 const shortList = (names) => names.slice(0, NAMED_MAX).join(', ') + (names.length > NAMED_MAX ? ` and ${names.length - NAMED_MAX} more` : '');
-const atLeast = (jobs) => (jobs.length < JOBS_MAX ? String(jobs.length) : `${JOBS_MAX}+`);
+/** Count jobs that were selected from `loaded`. A plus sign shows that the API may have more. */
+const atLeast = (jobs, loaded = jobs) => jobs.length && `${jobs.length}${loaded.length < JOBS_MAX ? '' : '+'}`;
 
 /** Fetch jobs, services and schedules into `health`. They are polled less often than the nodes. */
 export async function loadHealth(api, health, signal) {
@@ -27,21 +30,25 @@ export async function loadHealth(api, health, signal) {
     cluster: '/v1/cluster',
   };
   health.errors = [];
-  await Promise.all(Object.entries(requests).map(async ([name, path]) => {
+  const load = async ([name, path]) => {
     try {
       health[name] = (await api.get(path, { signal })).data;
     } catch (error) {
       if (signal.aborted || error.status === 401) throw error;
       health.errors.push(`${name}: ${error.message}`);
     }
-  }));
+  };
+  await Promise.all(Object.entries(requests).map(load));
+  const restarted = [...new Set(health.restarts?.map((event) => event.job).reverse())].slice(0, JOBS_MAX);
+  if (restarted.length) await load(['restarting', `/v1/jobs?state=pending,running&ids=${restarted}`]);
+  else health.restarting = [];
   health.atMs = Date.now();
 }
 
 /**
  * Return the findings, most severe first. A 'critical' finding is a problem. A 'warning' is intentional or temporary.
  */
-function findings(nodes, { failed = [], waiting = [], restarts = [], services = [], schedules = [], cluster = {} }) {
+function findings(nodes, { failed = [], waiting = [], restarts = [], restarting = [], services = [], schedules = [], cluster = {} }) {
   const found = [];
   const add = (kind, count, title, detail, href) => { if (count !== 0) found.push({ kind, count, title, detail, href }); };
   const nodesIn = (wanted) => nodes.filter((node) => condition(node) === wanted);
@@ -57,26 +64,29 @@ function findings(nodes, { failed = [], waiting = [], restarts = [], services = 
     const unreachable = cluster.members.filter((member) => !member.well).map((member) => member.node);
     add('critical', 'no', 'further host failure tolerated', unreachable.length ? `unreachable: ${shortList(unreachable)}` : `not highly available: ${shortList(cluster.unprotected)}`, link('cluster'));
   }
-  const unhealthy = services.filter((service) => ['failed', 'degraded'].includes(service.state));
+  const unhealthy = services.filter(isUnhealthy);
   add('critical', unhealthy.length, unhealthy.length === 1 ? 'unhealthy service' : 'unhealthy services',
     shortList(unhealthy.map((service) => `${service.name}: ${service.ready} of ${service.replicas} ready`)),
-    link('queue/all', { ids: unhealthy.flatMap((service) => service.instances.map((each) => each.job)).slice(0, JOBS_MAX).join() }));
-  const late = schedules.filter(({ doing, runs }) => doing || ['failed', 'lost'].includes(runs.at(-1)?.state));
+    link('services', { is: 'unhealthy' }));
+  const late = schedules.filter(scheduleProblem);
   add('critical', late.length, late.length === 1 ? 'unhealthy schedule' : 'unhealthy schedules',
-    shortList(late.map(({ name, doing, runs }) => `${name}: ${doing || `last run ${runs.at(-1).state}`}`)),
-    link('queue/all', { ids: late.flatMap(({ runs }) => runs.flatMap((run) => run.job ?? [])).join() }));
-  add('critical', failed.length && atLeast(failed), failed.length === 1 ? 'job failed' : 'jobs failed',
-    `in the last hour: ${shortList(failed.map((job) => job.name))}`, link('queue/ended', { state: 'failed,lost' }));
+    shortList(late.map((each) => `${each.name}: ${scheduleProblem(each)}`)),
+    link('schedules', { is: 'unhealthy' }));
+  add('critical', atLeast(failed), failed.length === 1 ? 'job failed' : 'jobs failed',
+    `in the last hour: ${shortList(failed.map((job) => job.name))}`, link('queue/ended', { state: 'failed,lost', within: RECENT_S }));
   const times = new Map();
   for (const event of restarts) times.set(event.job, (times.get(event.job) ?? 0) + 1);
-  const most = [...times].sort((a, b) => b[1] - a[1]).slice(0, JOBS_MAX);
-  add('critical', times.size, times.size === 1 ? 'job restarting' : 'jobs restarting',
-    shortList(most.map(([job, count]) => `${job}: ${plural(count, 'time')} in 15 min`)), link('queue/all', { ids: most.map(([job]) => job).join() }));
+  add('critical', restarting.length, restarting.length === 1 ? 'job restarting' : 'jobs restarting',
+    shortList(restarting.map((job) => `${job.name}: ${plural(times.get(job.id) ?? 0, 'time')} in 15 min`)), link('queue/all', { ids: restarting.map((job) => job.id).join() }));
+  const stuck = waiting.filter((job) => job.unschedulable);
+  add('critical', atLeast(stuck, waiting), stuck.length === 1 ? 'job unschedulable' : 'jobs unschedulable',
+    shortList(stuck.map((job) => `${job.name}: ${job.unschedulable}`)), link('queue/waiting', { state: 'pending', group: 'unschedulable' }));
   ofNodes('warning', 'cordoned', 'cordoned', named);
+  const queued = waiting.filter((job) => !job.unschedulable);
   const reasons = new Map();
-  for (const job of waiting) reasons.set(job.waits_for || 'startup', (reasons.get(job.waits_for || 'startup') ?? 0) + 1);
-  add('warning', waiting.length && atLeast(waiting), waiting.length === 1 ? 'job waiting' : 'jobs waiting',
-    [...reasons].sort((a, b) => b[1] - a[1]).map(([reason, count]) => `${count} for ${reason}`).join(', '), link('queue/waiting'));
+  for (const job of queued) reasons.set(job.waits_for || 'startup', (reasons.get(job.waits_for || 'startup') ?? 0) + 1);
+  add('warning', atLeast(queued, waiting), queued.length === 1 ? 'job waiting' : 'jobs waiting',
+    [...reasons].sort((a, b) => b[1] - a[1]).map(([reason, count]) => `${count} for ${reason}`).join(', '), link('queue/waiting', { state: 'pending', group: 'queued' }));
   ofNodes('plain', 'full', 'full', () => `of ${nodes.length}, with at least 95 % committed`);
   return found;
 }

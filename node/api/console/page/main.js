@@ -7,32 +7,27 @@
 //   acts          event handlers, by the name in `data-act`
 //   events        optional: the filter for GET /v1/events that selects the events that trigger a reload
 //   everyMs       optional: the polling interval when no event stream is connected
+//   live          optional: if true, the view is polled even while the event stream is connected
 //   same          optional: the scroll position is preserved between views with the same value
 //   stop()        optional: called when the view is closed
 //
 // The URL fragment holds the view and its filters (url.js), and no secrets.
 
-import { read } from './url.js';
+import { link, read } from './url.js';
 import { Api, ApiError } from './api.js';
-import { confirm } from './dialog.js';
+import { copyCode } from './actions.js';
 import { h, render } from './dom.js';
 import { duration } from './format.js';
 import { Freshness } from './freshness.js';
 import { EventStream } from './event_stream.js';
 import { MIN_INTERVAL_MS, Poll } from './poll.js';
 import { Tabs } from './tabs.js';
-import { cluster } from './views/cluster.js';
-import { images } from './views/images.js';
-import { job } from './views/job.js';
+import { OtherNodes } from './other_nodes.js';
+import { PAGES } from './routes.js';
 import { login } from './views/login.js';
-import { node } from './views/node.js';
-import { queue } from './views/queue.js';
-import { usage } from './views/usage.js';
 
 const TOKEN = 'fofoca.token';
 const IDLE_INTERVAL_MS = 15_000; // the polling interval while the event stream is connected
-const VIEWS = { cluster, queue, images, usage };
-const NAMES = { cluster: 'Cluster', queue: 'Queue', images: 'Images', usage: 'Usage' };
 const main = document.getElementById('main');
 
 takeLoginToken();
@@ -43,7 +38,8 @@ let poll = null;
 let eventStream = null;
 let cache = new Map();
 let errorShown = false;
-const fresh = new Freshness(document.getElementById('fresh'), (text) => { errorShown = true; showStatus(text, true); });
+const otherNodes = new OtherNodes(document.getElementById('elsewhere'));
+const fresh = new Freshness(document.getElementById('fresh'), (text) => { errorShown = true; showStatus(text, true); otherNodes.offer(); });
 const tabs = new Tabs(() => api.token, () => api.token && showLogin(''));
 
 function startWith(token) {
@@ -73,7 +69,6 @@ async function start() {
     }
     return;
   }
-  showStatus('');
   route();
 }
 
@@ -102,9 +97,9 @@ const context = {
   get api() { return api; },
   get me() { return me; },
   get operator() { return ['operator', 'admin'].includes(me?.role); },
+  get mayChange() { return me?.role !== 'door'; },
   showStatus,
   redraw,
-  confirm,
   reload: () => poll?.now(),
   /** Return a view's cached state, which survives while other views are shown. */
   cached(name, first) {
@@ -119,25 +114,27 @@ const context = {
     sessionStorage.setItem(TOKEN, token);
     route();
   },
-  /** Request confirmation, send the request, and show the result. */
-  async confirmAndSend(question, detail, yes, method, path) {
-    if (!(await confirm(question, detail, yes))) return;
-    try {
-      await api.send(method, path);
-      showStatus(`${yes}: request accepted.`);
-    } catch (error) {
-      showStatus(error.message, true);
-    }
-    poll?.now();
+  /** Fetch all nodes. */
+  async nodes(signal) {
+    const { data } = await api.get('/v1/nodes', { signal });
+    otherNodes.remember(data, me?.node);
+    return data;
+  },
+  /** Open another view and show a message there. */
+  go(href, message) {
+    history.pushState(null, '', href);
+    route();
+    showStatus(message);
   },
 };
 
 function route() {
   if (me === null) return;
+  showStatus('');
+  if (!otherNodes.self) context.nodes().catch(() => {}); // without the list, no other node is offered
   const [name, ...args] = read().path;
-  if (name === 'jobs' && args[0]) show(job(context, args[0]), 'queue');
-  else if (name === 'cluster' && args[0]) show(node(context, args[0]), 'cluster');
-  else if (Object.hasOwn(VIEWS, name)) show(VIEWS[name](context, ...args), name);
+  const page = Object.hasOwn(PAGES, name) && PAGES[name];
+  if (page) show(args[0] && page.item ? page.item(context, ...args) : page.list(context), page.parent ?? name);
   else location.replace('#/cluster');
 }
 
@@ -154,7 +151,7 @@ function show(next, name = '') {
   redraw();
   fresh.begin();
   if (next.load) {
-    const pace = () => (eventStream?.connected ? IDLE_INTERVAL_MS : next.everyMs ?? MIN_INTERVAL_MS);
+    const pace = () => (eventStream?.connected && !next.live ? IDLE_INTERVAL_MS : next.everyMs ?? MIN_INTERVAL_MS);
     poll = new Poll(async (signal) => {
       fresh.onRequest();
       await next.load(signal);
@@ -168,9 +165,9 @@ function show(next, name = '') {
 }
 
 function drawFrame(current) {
-  const link = (name) =>
-    h('a', { href: `#/${name}`, 'aria-current': name === current ? 'page' : null, 'data-key': name }, NAMES[name]);
-  render(document.getElementById('nav'), me && Object.keys(NAMES).map(link));
+  const entry = (name) =>
+    h('a', { href: `#/${name}`, 'aria-current': name === current ? 'page' : null, 'data-key': name }, PAGES[name].label);
+  render(document.getElementById('nav'), me && Object.keys(PAGES).filter((name) => PAGES[name].label).map(entry));
   render(
     document.getElementById('who'),
     me && h('span', {}, `${me.user} (${me.role}) on ${me.node}, cluster ${me.cluster}`),
@@ -185,6 +182,7 @@ function redraw() {
 function onLoaded() {
   if (errorShown) showStatus('');
   errorShown = false;
+  otherNodes.hide();
   redraw();
 }
 
@@ -194,7 +192,8 @@ function failed(error, retryMs) {
     return;
   }
   errorShown = true;
-  showStatus(`${error.message}. Retrying in ${duration(Math.ceil(retryMs / 1000))}. The data may be out of date.`, true);
+  if (error.status === 0) otherNodes.offer();
+  showStatus(`${error.message.replace(/\.$/, '')}. Retrying in ${duration(Math.ceil(retryMs / 1000))}. The data may be out of date.`, true);
 }
 
 function showLogin(reason) {
@@ -209,6 +208,8 @@ function showStatus(text, bad = false) {
 }
 
 const common = {
+  copy: (button) => copyCode(context, button),
+  openJob: (element) => context.go(link(`jobs/${element.dataset.job}`), ''),
   logOut() {
     showLogin('');
     tabs.broadcastLogout();

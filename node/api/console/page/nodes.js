@@ -5,6 +5,16 @@ import { bar } from './components.js';
 export const CONDITIONS = { lost: 'unreachable', unfit: 'unhealthy', cordoned: 'cordoned', full: 'full', well: 'healthy' };
 export const MARKS = { lost: '✕', unfit: '!', cordoned: '⊘' };
 const FULL = 0.95;
+// A test compares this list with scheduler/placement/requirements.py.
+const BUILT_IN_LABELS = [
+  'arch', 'capabilities', 'cgroup', 'checks', 'classes', 'cpu-binding', 'devices', 'disks', 'files', 'fofoca', 'host', 'images', 'kernel', 'limits',
+  'network', 'networks', 'node', 'processes', 'pulls', 'ranges', 'runtime', 'seccomp', 'security', 'services', 'volumes', 'volumes-writable',
+];
+
+export const isBuiltInLabel = (name) => BUILT_IN_LABELS.includes(name) || name.startsWith('max.');
+
+/** Return whether the node's figures come from its last report before it became unreachable. */
+export const isStale = (node) => node.state !== 'alive';
 
 /** Return the node's most important condition, as a key of CONDITIONS. */
 export function condition(node) {

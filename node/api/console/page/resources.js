@@ -1,9 +1,9 @@
 // The table of committed, used and peak resources, for one node or for all nodes.
 
-import { link } from './url.js';
 import { h } from './dom.js';
 import { bytes, cores, percent, plural } from './format.js';
-import { sorted, table } from './components.js';
+import { badge, sorted, table, toNode } from './components.js';
+import { isStale } from './nodes.js';
 
 /** Each resource is [label, field in amounts, field in ratios, formatter]. */
 export const RESOURCES = [['CPU', 'cpu_milli', 'cpu', cores], ['memory', 'memory_bytes', 'memory', bytes]];
@@ -43,7 +43,7 @@ export function resourceTable(nodes, shown, sort, currentLink) {
   const lines = sorted(nodes.flatMap((node) => RESOURCES.map((resource) => [node, resource])), sort, BY).slice(0, shown * RESOURCES.length);
   return table(plural(nodes.length, 'node'), ['node', 'resource', ...columns], [
     ...RESOURCES.map((resource) => row(h('b', {}, 'all live nodes'), all, resource)),
-    ...lines.map(([node, resource]) => row(h('a', { href: link(`cluster/${encodeURIComponent(node.name)}`) }, node.name), node, resource)),
+    ...lines.map(([node, resource]) => row([toNode(node.name), isStale(node) && [' ', badge('stale', 'lost')]], node, resource)),
   ], { by: BY, sort, currentLink });
 }
 

@@ -3,18 +3,18 @@
 import { param } from './url.js';
 import { h } from './dom.js';
 import { bytes, cores, duration } from './format.js';
+import { HEIGHT, axisMaximum, chart, legendEntry } from './chart.js';
 import { choice } from './components.js';
 
-const HEIGHT = 40;
 const REFRESH_MS = 60_000;
 const SPANS = { hours: '3 hours', day: 'day', week: 'week' };
-const STEPS_MIN = 20;
 const STEPS = { hours: 180, day: 96, week: 168 };
 const counted = (value) => Math.round(value).toLocaleString('en');
 
 // A graph consists of areas and an optional line, largest first. Each has a colour, a label and a value function.
-const amounts = (field, format) => ({
+const amounts = (field, format, more) => ({
   format,
+  ...more,
   parts: [
     { colour: 'line', label: 'permitted', of: (step) => step.permitted[field] },
     { colour: 'outlined', label: 'committed', of: (step) => step.committed[field] },
@@ -22,10 +22,10 @@ const amounts = (field, format) => ({
   ],
 });
 const GRAPHS = {
-  CPU: amounts('cpu_milli', cores),
-  Memory: amounts('memory_bytes', bytes),
-  Queue: { format: counted, parts: [{ colour: 'filled', label: 'waiting', of: (step) => step.waiting }] },
-  'Longest wait': { format: duration, parts: [{ colour: 'filled', label: 'wait', of: (step) => step.oldest_wait_s }] },
+  CPU: amounts('cpu_milli', cores, { unit: 'cores' }),
+  Memory: amounts('memory_bytes', bytes, { base: 1024 }),
+  Queue: { format: counted, unit: 'jobs', parts: [{ colour: 'filled', label: 'waiting', of: (step) => step.waiting }] },
+  'Longest wait': { format: duration, base: 60, parts: [{ colour: 'filled', label: 'wait', of: (step) => step.oldest_wait_s }] },
   'Running tasks': { format: counted, parts: [{ colour: 'filled', label: 'running', of: (step) => step.containers }] },
   'Finished tasks': { format: counted, summed: true, parts: [
     { colour: 'outlined', label: 'finished', of: (step) => step.ended },
@@ -59,23 +59,22 @@ export function trends(past, names) {
     h('div', { class: 'graphs' }, names.map((name) => graph(name, GRAPHS[name], past.trend))));
 }
 
-function graph(name, { format, parts, summed }, { steps, step_s: stepS }) {
+function graph(name, { format, parts, summed, unit, base }, { steps, step_s: stepS }) {
   const end = Math.floor(Date.now() / 1000 / stepS) + 1;
-  const count = Math.min(STEPS[span()], Math.max(STEPS_MIN, end - steps[0].unix_s / stepS)); // a new cluster has few
+  const count = STEPS[span()];
   const placed = steps.map((step) => ({ ...step, x: step.unix_s / stepS - end + count })).filter(({ x }) => x >= 0 && x < count);
   if (!placed.length) return null;
-  const most = Math.max(...parts.flatMap(({ of }) => placed.map(of)), 1e-9);
+  const most = axisMaximum(Math.max(...parts.flatMap(({ of }) => placed.map(of))), base);
   const now = ({ of }) => (summed ? placed.reduce((sum, step) => sum + of(step), 0) : of(placed.at(-1)));
   const peak = placed.reduce((best, step) => (parts.at(-1).of(step) > parts.at(-1).of(best) ? step : best));
   const description = `${name}, last ${SPANS[span()]}: ${parts.at(-1).label} peaked at ${format(parts.at(-1).of(peak))}, ${ago(peak, end, stepS)}`;
-  return h('figure', { class: 'graph', 'data-key': name },
-    h('figcaption', {}, h('b', {}, name), parts.toReversed().map((part) =>
-      h('span', {}, h('i', { class: `key ${part.colour}` }), `${format(now(part))} ${part.label}`))),
-    h('svg:svg', { viewBox: `0 0 ${count} ${HEIGHT}`, preserveAspectRatio: 'none', role: 'img', 'aria-label': description },
-      parts.map(({ colour, of }) => h('svg:path', { class: colour, d: path(placed, (step) => HEIGHT - (HEIGHT - 2) * of(step) / most, colour !== 'line') })),
-      placed.map((step) => h('svg:rect', { class: 'touch', x: step.x, width: 1, height: HEIGHT },
-        h('svg:title', {}, `${ago(step, end, stepS)}: ${parts.toReversed().map((part) => `${format(part.of(step))} ${part.label}`).join(', ')}`)))),
-    h('small', { 'aria-hidden': 'true' }, h('span', {}, `${duration(count * stepS)} ago`), h('span', {}, 'now')));
+  const title = summed ? `${name} (per ${duration(stepS)})` : unit ? `${name} (${unit})` : name;
+  const legend = parts.toReversed().map((part) => legendEntry(part.colour, `${format(now(part))} ${part.label}`));
+  const ticks = [`${duration(count * stepS)} ago`, `${duration(count * stepS / 2)} ago`, 'now'];
+  return chart({ title, legend, description, width: count, most, format, ticks },
+    parts.map(({ colour, of }) => h('svg:path', { class: colour, d: path(placed, (step) => HEIGHT * (1 - of(step) / most), colour !== 'line') })),
+    placed.map((step) => h('svg:rect', { class: 'touch', x: step.x, width: 1, height: HEIGHT },
+      h('svg:title', {}, `${ago(step, end, stepS)}: ${parts.toReversed().map((part) => `${format(part.of(step))} ${part.label}`).join(', ')}`))));
 }
 
 /** Return the SVG path of a step graph, filled to the baseline if `closed`. Missing samples leave gaps. */

@@ -11,6 +11,7 @@ from starlette.routing import Router
 
 from node.api.console import PREFIX, routes
 from node.api.console.serving import PAGE, TYPES
+from scheduler.placement import requirements
 
 FILES = sorted(path.relative_to(PAGE).as_posix() for path in PAGE.rglob("*") if path.is_file())
 SCRIPTS = [name for name in FILES if name.endswith(".js")]
@@ -88,6 +89,13 @@ def test_page_has_no_external_resources_or_dynamic_markup() -> None:
         assert not re.search(r"innerHTML|outerHTML|insertAdjacentHTML|document\.write|eval\(|new Function", text), name
     page = (PAGE / "index.html").read_text()
     assert not re.search(r"\son[a-z]+=|\sstyle=|<script(?! type=\"module\" src=)|<style", page)
+
+
+def test_console_collapses_exactly_the_built_in_labels() -> None:
+    listed = (PAGE / "nodes.js").read_text().partition("BUILT_IN_LABELS = [")[2].partition("]")[0]
+    names = set(re.findall(r"'([^']+)'", listed))
+    assert requirements.operator_labels(dict.fromkeys(names, "")) == {}
+    assert names >= {*requirements.MEASURED_LABELS, *requirements.MISSING_GRANTS}
 
 
 def test_every_script_import_exists() -> None:

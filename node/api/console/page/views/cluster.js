@@ -3,8 +3,8 @@
 import { param, change, currentLink, link } from '../url.js';
 import { h } from '../dom.js';
 import { bytes, cores, percent, plural } from '../format.js';
-import { CONDITIONS, MARKS, amountBar, commonPrefix, condition, utilization, grouped, groupings, statusText } from '../nodes.js';
-import { badge, choice, filterField, more, sorted, table } from '../components.js';
+import { CONDITIONS, MARKS, amountBar, commonPrefix, condition, utilization, grouped, groupings, isStale, statusText } from '../nodes.js';
+import { badge, choice, filterField, more, sorted, table, toNode } from '../components.js';
 import { resourceTable } from '../resources.js';
 import { loadTrends, trends } from '../trends.js';
 import { healthSummary, loadHealth } from '../health.js';
@@ -38,7 +38,7 @@ export function cluster(context) {
   function tile(node, small, start) {
     const share = utilization(node, measure());
     const heat = Math.max(0, Math.min(HEAT_STEPS, Math.round(share * HEAT_STEPS)));
-    const description = `${node.name}: ${statusText(node)}, ${MEASURES[measure()]} ${percent(share)}${node.leader ? ', queue leader' : ''}`;
+    const description = `${node.name}: ${statusText(node)}, ${MEASURES[measure()]} ${percent(share)}${isStale(node) ? ' (stale)' : ''}${node.leader ? ', queue leader' : ''}`;
     const is = condition(node);
     return h('a', {
       href: link(`cluster/${encodeURIComponent(node.name)}`), class: `tile heat-${heat} is-${is}${small ? ' small' : ''}`,
@@ -61,7 +61,7 @@ export function cluster(context) {
 
   function rows(found) {
     return sorted(found, param('sort'), BY).map((node) => ({ key: node.name, cells: [
-      h('a', { href: link(`cluster/${encodeURIComponent(node.name)}`) }, node.name), badge(statusText(node), condition(node)),
+      toNode(node.name), badge(`${statusText(node)}${isStale(node) ? ', figures are stale' : ''}`, condition(node)),
       ...['cpu', 'memory', 'cpuUsed', 'memoryUsed'].map((each) => percent(utilization(node, each))), node.containers,
       h('span', { class: 'why' }, node.trouble),
     ] }));
@@ -104,7 +104,7 @@ export function cluster(context) {
     same: 'cluster',
     events: '',
     async load(signal) {
-      const { data } = await context.api.get('/v1/nodes', { signal });
+      const data = await context.nodes(signal);
       state.nodes = data.sort((a, b) => a.name.localeCompare(b.name, 'en', { numeric: true }));
       context.redraw();
       await Promise.all([loadHealth(context.api, state.health, signal), loadTrends(context.api, state.past, '', signal)]);

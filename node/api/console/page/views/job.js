@@ -1,17 +1,21 @@
 // The job page: the reason for waiting or failing, the output, the definition, the tasks and the actions.
 
+import { ownedPath, perform, rerun, saveFile } from '../actions.js';
 import { param, change, link } from '../url.js';
 import { h } from '../dom.js';
 import { bytes, cores, duration, plural } from '../format.js';
-import { badge, choice, isFinal, table, time } from '../components.js';
+import { badge, button, choice, command, definitions, failureCard, isFinal, table, taskCounts, time, toNode } from '../components.js';
 import { LogTail } from './log_tail.js';
+import { sampleUsage, taskUsage } from './task_usage.js';
 
 const TASKS_STEP = 100;
 const FAILED_STATES = 'failed,lost';
 const ONLY = { all: 'all', [FAILED_STATES]: 'failed or lost', running: 'running', pending: 'pending', succeeded: 'succeeded', cancelled: 'cancelled' };
+const DOWNLOAD_TIMEOUT_MS = 30 * 60_000;
+const amounts = (counts) => Object.entries(counts).map(([name, count]) => `${name}: ${count}`).join(', ');
 const FORMATTERS = {
-  cpu_milli: cores, memory_bytes: bytes, time_limit_s: duration, begin_unix_s: time, command: (words) => words.join(' '),
-  extra: (amounts) => Object.entries(amounts).map(([name, count]) => `${name}: ${count}`).join(', '),
+  cpu_milli: cores, memory_bytes: bytes, time_limit_s: duration, begin_unix_s: time, command, extra: amounts, licences: amounts,
+  workflow: (_, id) => h('a', { href: link(`workflows/${id}`) }, 'Show the graph'),
 };
 
 export function job(context, id) {
@@ -19,6 +23,7 @@ export function job(context, id) {
   let why = null;
   let script = null;
   let read = null; // the task whose output is shown
+  const history = {};
   const tail = new LogTail(context, id);
   const path = `/v1/jobs/${encodeURIComponent(id)}`;
   const first = () => Math.max(0, Math.trunc(Number(param('first'))) || 0);
@@ -32,27 +37,19 @@ export function job(context, id) {
     if (!data) return h('p', { class: 'note' }, 'Loading ...');
     queueMicrotask(() => tail.paint());
     return [
-      h('p', {}, h('a', { href: '#/queue' }, '← Queue')),
+      h('p', {}, h('a', { href: '#/queue' }, '← Jobs')),
       h('h1', {}, `Job ${data.id} `, badge(data.state)),
       h('p', { class: 'note' }, h('b', {}, data.name), `, owner ${data.owner}, home node ${data.home}, submitted `, time(data.submitted_unix_s),
-        `; ${Object.entries(data.counts).map(([state, number]) => `${number.toLocaleString('en')} ${state}`).join(', ')}`),
-      failed(),
+        `; ${taskCounts(data.counts)}`),
+      failureCard(data.last_failure),
       explained(),
       buttons(),
       output(),
+      taskUsage(history, read, data.asked),
+      artifacts(),
       definition(),
       tasks(),
     ];
-  }
-
-  /** Show the most recent failure, if any. It comes first because users defaultFilterly open the page to see it. */
-  function failed() {
-    const failure = data.last_failure;
-    if (!failure) return null;
-    const when = failure.unix_s ? [' ended ', time(failure.unix_s)] : ' ended';
-    return h('section', { class: 'card critical', 'aria-label': 'Last failure' },
-      h('p', {}, h('b', { class: 'bad' }, failure.reason), `: attempt ${failure.attempt} of task ${failure.task} on `, toNode(failure.node), when),
-      failure.last_lines && h('pre', {}, failure.last_lines));
   }
 
   function explained() {
@@ -60,48 +57,67 @@ export function job(context, id) {
     const place = why.position ? ` Position ${why.position} of ${why.waiting} in the queue (leader: ${why.leader}).` : '';
     const start = typeof why.start_in_s === 'number' ? ` It is expected to start in about ${duration(why.start_in_s)}.` : '';
     const placed = why.tasks.filter((task) => task.reason).slice(0, 20);
-    return h('section', { class: 'card', 'aria-label': 'Explanation' },
+    return h('section', { class: `card${why.unschedulable ? ' critical' : ''}`, 'aria-label': 'Explanation' },
+      why.pending_tasks > 0 && h('h2', {}, 'Why is this pending?'),
+      why.unschedulable && h('p', {}, h('b', { class: 'bad' }, `Unschedulable: ${why.unschedulable}.`)),
       h('p', {}, why.summary + (why.summary.endsWith('.') ? '' : '.') + place + start),
       why.pending_tasks > 0 && why.reasons.length > 1 && h('ul', {}, why.reasons.map((reason) => h('li', {}, reason.text))),
-      placed.length > 0 && h('details', {}, h('summary', {}, 'Task placement'),
+      why.pending_tasks > 0 && !why.unschedulable && h('p', {}, h('a', { href: '#/scheduler' }, 'Show the jobs that occupy the nodes')),
+      placed.length > 0 && h('details', { open: Boolean(param('why')) }, h('summary', {}, 'Why this node?'),
         h('ul', {}, placed.map((task) => h('li', {}, `task ${task.index} on ${task.node || 'no node yet'}: ${task.reason}`)))));
   }
 
   function buttons() {
-    if (isFinal(data.state)) return null;
+    if (isFinal(data.state)) {
+      const batch = (data.asked?.kind ?? 'batch') === 'batch';
+      return batch && h('p', { class: 'buttons', 'data-key': 'actions' },
+        data.state !== 'succeeded' && (count('all') > 1 || data.asked?.workflow) && button('rerunFailed', 'Rerun failed tasks'),
+        button('rerun', data.asked?.workflow ? 'Rerun the workflow' : 'Rerun'));
+    }
     const held = why?.reasons.some((reason) => reason.kind === 'hold');
-    const button = (act, text, critical) => h('button', { 'data-act': act, class: critical ? 'critical' : null, 'data-key': act }, text);
-    return h('p', { class: 'buttons' },
+    return h('p', { class: 'buttons', 'data-key': 'actions' },
       data.counts.pending > 0 && (held ? button('release', 'Release') : button('hold', 'Hold')),
       data.counts.running > 0 && button('requeue', 'Requeue'),
-      button('cancel', 'Cancel', true));
+      button('cancel', 'Cancel', { critical: true }));
   }
 
   function output() {
     const attempts = [...new Set([...(read?.previous ?? []).map((each) => each.attempt), read?.attempt, tail.attempt])].filter(Boolean).sort((a, b) => b - a);
-    return h('section', { 'aria-label': 'Task output' },
+    return h('section', { 'aria-label': 'Task output', 'data-key': 'output' },
       h('h2', {}, 'Output'),
-      h('div', { class: 'controls' },
+      tail.elements(
         count('all') > 1 && h('label', {}, 'Task ', h('input', { type: 'number', min: 0, value: tail.task ?? 0, 'data-act': 'task', 'data-on': 'change' })),
         attempts.length > 1 && choice('Attempt', 'attempt', { 0: 'latest', ...Object.fromEntries(attempts.map((each) => [` ${each}`, each])) }, tail.attempt ? ` ${tail.attempt}` : '0'),
-        choice('Stream', 'stream', { both: 'stdout and stderr', stdout: 'stdout', stderr: 'stderr' }, tail.stream),
-        h('label', {}, 'Filter lines ', h('input', { type: 'search', value: tail.wanted, 'data-act': 'wanted', 'data-on': 'input', autocomplete: 'off' })),
-        h('label', {}, h('input', { type: 'checkbox', 'data-act': 'follow', 'data-on': 'change', checked: tail.follow }), ' follow'),
-        h('button', { 'data-act': 'save' }, 'Download'),
-        h('span', { class: 'note', id: 'log-state', 'data-own': true })),
-      h('pre', { id: 'log', tabindex: 0, 'data-own': true, role: 'region', 'aria-label': 'Output' }));
+      ));
   }
 
   function definition() {
-    const fields = Object.entries(data.asked ?? {}).filter(([, value]) => value && (typeof value !== 'object' || Object.keys(value).length));
+    const { elements_have_ids: _, ...asked } = { ...data.asked, ...(data.full_command && { command: data.full_command }) };
+    const fields = Object.entries(asked).filter(([, value]) => value && (typeof value !== 'object' || Object.keys(value).length));
     if (!fields.length) return null;
-    return h('section', { 'aria-label': 'Definition' }, h('h2', {}, 'Definition'),
-      h('dl', {}, fields.map(([name, value]) => [
-        h('dt', {}, name.replace(/_(milli|bytes|s|unix_s)$/, '').replace('_unix', '').replaceAll('_', ' ')),
-        h('dd', {}, Object.hasOwn(FORMATTERS, name) ? FORMATTERS[name](value) : Array.isArray(value) ? value.join(', ') : String(value)),
-      ])),
-      !data.asked.command?.length && script === null && h('button', { 'data-act': 'script' }, 'Show script'),
+    const label = (name) => name.replace(/_(milli|bytes|unix_s|s)$/, '').replaceAll('_', ' ').replace('cpu', 'CPU cores');
+    const text = (name, value) => (Object.hasOwn(FORMATTERS, name) ? FORMATTERS[name](value, id) : Array.isArray(value) ? value.join(', ') : String(value));
+    return h('section', { 'aria-label': 'Definition', 'data-key': 'definition' }, h('h2', {}, 'Definition'),
+      definitions(Object.fromEntries(fields.map(([name, value]) => [label(name), text(name, value)]))),
+      !asked.command?.length && script === null && button('script', 'Show script'),
       script !== null && h('pre', { class: 'card', tabindex: 0, role: 'region', 'aria-label': 'Script' }, script));
+  }
+
+  function artifacts() {
+    const found = data.tasks.filter((task) => task.result?.artifacts);
+    return found.length > 0 && h('section', { 'aria-label': 'Artifacts', 'data-key': 'artifacts' }, h('h2', {}, 'Artifacts'),
+      h('p', { class: 'note' }, 'Each button saves a tar archive. ', h('code', {}, `fofoca download ${data.id}`), ' extracts the artifacts of all tasks.'),
+      h('p', { class: 'buttons' }, found.map((task) => h('button', { 'data-act': 'artifacts', value: task.index }, `Download from task ${task.index}`))));
+  }
+
+  async function downloadArtifacts({ value }) {
+    const digest = data.tasks.find((task) => task.index === Number(value)).result.artifacts;
+    try {
+      const response = await context.api.request('GET', ownedPath('files', { name: digest, owner: data.owner }), { timeoutMs: DOWNLOAD_TIMEOUT_MS });
+      saveFile(`job-${id}-task-${value}.tar`, await response.blob());
+    } catch (error) {
+      context.showStatus(`Cannot download the artifacts: ${error.message}`, true);
+    }
   }
 
   function tasks() {
@@ -109,7 +125,7 @@ export function job(context, id) {
     const total = count(only());
     const last = first() + data.tasks.length;
     const page = (text, to) => h('button', { 'data-act': 'page', 'data-key': text, value: to }, text);
-    return h('section', { 'aria-label': 'Tasks' },
+    return h('section', { 'aria-label': 'Tasks', 'data-key': 'tasks' },
       h('h2', {}, 'Tasks'),
       all > 1 && h('div', { class: 'controls' },
         choice('State', 'only', Object.fromEntries(Object.entries(ONLY).map(([states, text]) => [states, `${text} (${count(states).toLocaleString('en')})`])), only()),
@@ -122,7 +138,7 @@ export function job(context, id) {
   }
 
   const confirmAction = (question, detail, yes, method, verb = '') =>
-    context.confirmAndSend(question, detail, yes, method, verb ? `${path}/${verb}` : path);
+    perform(context, { question, detail, yes, method, path: verb ? `${path}/${verb}` : path, name: ['', 'requeue'].includes(verb) ? data.name : null });
 
   async function load(signal) {
     const chosen = only();
@@ -142,7 +158,8 @@ export function job(context, id) {
       .then((response) => response.data.tasks[0], () => null));
     // Start with the output of the failed attempt, unless the task is running again.
     tail.start(index, failure?.task === index && read?.state !== 'running' ? failure.attempt : 0);
-    return undefined;
+    context.redraw();
+    return sampleUsage(context.api, history, id, read, signal);
   }
 
   const again = (changes) => { change(changes); context.reload(); };
@@ -150,6 +167,7 @@ export function job(context, id) {
     title: `Job ${id}`,
     same: `job ${id}`,
     events: `job=${encodeURIComponent(id)}`,
+    get live() { return read?.state === 'running'; },
     load,
     draw,
     stop: () => tail.stop(),
@@ -163,19 +181,17 @@ export function job(context, id) {
       first: (field) => again({ first: Math.min(Number(field.max), Math.max(0, Math.trunc(field.value))) }),
       task(field) { tail.change({ task: Math.max(0, Math.trunc(field.value)), attempt: 0 }); context.reload(); },
       attempt: (field) => tail.change({ attempt: Number(field.value) }),
-      stream: (field) => tail.change({ stream: field.value }),
-      follow: (field) => tail.change({ follow: field.checked }),
-      wanted(field) { tail.wanted = field.value; tail.paint(); },
+      ...LogTail.acts(() => tail),
+      rerun: () => rerun(context, data, false),
+      rerunFailed: () => rerun(context, data, true),
+      artifacts: downloadArtifacts,
       async script() {
         script = await context.api.request('GET', `${path}/script`).then((response) => response.text(), (error) => error.message);
         context.redraw();
       },
-      save: () => tail.save(`job-${id}-task-${tail.task}.log`),
     },
   };
 }
-
-const toNode = (name) => name && h('a', { href: link(`cluster/${encodeURIComponent(name)}`) }, name);
 
 function taskRow(task) {
   const result = task.result;

@@ -1,7 +1,9 @@
 // Follows a task's output by long polling. The page keeps the most recent part, and can download the whole output.
 
 import { coloured } from '../ansi.js';
-import { render } from '../dom.js';
+import { saveFile } from '../actions.js';
+import { choice } from '../components.js';
+import { h, render } from '../dom.js';
 
 const BUFFER_CHARACTERS = 256 * 1024;
 const CHUNK_BYTES = 256 * 1024;
@@ -21,6 +23,7 @@ function missing(gaps) {
 export class LogTail {
   constructor(context, id) {
     this.context = context;
+    this.id = id;
     this.path = `/v1/jobs/${encodeURIComponent(id)}/logs`;
     this.task = null;
     this.stream = 'both';
@@ -30,6 +33,29 @@ export class LogTail {
     this.state = '';
     this.wanted = '';
     this.reading = null;
+  }
+
+  /** Return the event handlers for `elements`. `current()` returns the view's LogTail. */
+  static acts(current) {
+    return {
+      stream: (field) => current().change({ stream: field.value }),
+      follow: (field) => current().change({ follow: field.checked }),
+      wanted(field) { current().wanted = field.value; current().paint(); },
+      save: () => current().save(`job-${current().id}-task-${current().task}.log`),
+    };
+  }
+
+  /** Return the log and its controls, which begin with `controls`. */
+  elements(...controls) {
+    return [
+      h('div', { class: 'controls' }, controls,
+        choice('Stream', 'stream', { both: 'stdout and stderr', stdout: 'stdout', stderr: 'stderr' }, this.stream),
+        h('label', {}, 'Search ', h('input', { type: 'search', value: this.wanted, 'data-act': 'wanted', 'data-on': 'input', autocomplete: 'off' })),
+        h('label', {}, h('input', { type: 'checkbox', 'data-act': 'follow', 'data-on': 'change', checked: this.follow }), ' follow'),
+        h('button', { 'data-act': 'save' }, 'Download'),
+        h('span', { class: 'note', id: 'log-state', 'data-own': true })),
+      h('pre', { id: 'log', tabindex: 0, 'data-own': true, role: 'region', 'aria-label': 'Output' }),
+    ];
   }
 
   /** Start reading this task, unless a task is already shown. Attempt 0 selects the latest attempt with output. */
@@ -98,11 +124,7 @@ export class LogTail {
       this.context.showStatus(`The output could not be saved: ${error.message}`, true);
       return;
     }
-    const file = document.createElement('a');
-    file.href = URL.createObjectURL(new Blob(chunks));
-    file.download = name;
-    file.click();
-    setTimeout(() => URL.revokeObjectURL(file.href), 60_000);
+    saveFile(name, new Blob(chunks));
   }
 
   show(text, state) {

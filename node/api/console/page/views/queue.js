@@ -3,7 +3,7 @@
 import { param, change, currentLink, link } from '../url.js';
 import { h } from '../dom.js';
 import { duration, plural } from '../format.js';
-import { requested, badge, choice, filterField, missing, named, sorted, table, time, imageAndCommand } from '../components.js';
+import { requested, badge, choice, filterField, missing, named, sorted, table, taskCounts, time, toJob, imageAndCommand, whyLink } from '../components.js';
 import { loadTrends, trends } from '../trends.js';
 
 const PAGE = 200;
@@ -15,7 +15,7 @@ const TABS = { waiting: 'Waiting', running: 'Running', ended: 'Finished', all: '
 const STATES = { waiting: 'pending,running', running: 'running', ended: 'succeeded,failed,cancelled,lost', all: '' };
 const RESULTS = { '': 'any', 'failed,lost': 'failed or lost', succeeded: 'succeeded', cancelled: 'cancelled' };
 const WAITS = ['resources', 'priority', 'limit', 'hold', 'begin', 'dependency', 'partition', 'reservation'];
-const WAITING_COLUMNS = ['#position', '#job', 'name', 'reason', '#waits|wait time', 'expected start', 'requests', 'owner', 'home|home node', '#priority', '#tasks'];
+const WAITING_COLUMNS = ['#position', '#job', 'name', 'reason', '#waits|wait time', 'expected start', 'requests', 'owner', '#priority', '#tasks'];
 
 export function queue(context, tab = 'waiting') {
   const current = Object.hasOwn(TABS, tab) ? tab : 'waiting';
@@ -31,9 +31,10 @@ export function queue(context, tab = 'waiting') {
   /** Build the API request. The server filters and limits the list, so a long queue is not transferred in full. */
   function path() {
     const query = new URLSearchParams({ order: 'newest', limit });
-    const states = (current === 'ended' && param('state')) || STATES[current];
+    const states = param('state') || STATES[current];
     if (states) query.set('state', states);
     if (param('ids')) query.set('ids', param('ids'));
+    if (Number(param('within')) > 0) query.set('active_since', Math.max(0, Math.floor(Date.now() / 1000 - Number(param('within')))));
     if (param('whose') === 'mine') query.set('owner', context.me.user);
     return `/v1/jobs?${query}`;
   }
@@ -46,7 +47,8 @@ export function queue(context, tab = 'waiting') {
     // Queued jobs come first, in scheduling order. Held jobs and jobs that wait for dependencies follow.
     const positions = new Map(cache.line.map((row, index) => [row.job, index]));
     const positionOf = (job) => positions.get(job.id) ?? cache.line.length;
-    const line = jobs.filter((job) => job.tasks.pending > 0 && ['', job.waits_for].includes(param('why')))
+    const line = jobs.filter((job) => (job.tasks.pending > 0 || job.state === 'pending') && ['', job.unschedulable ? 'unschedulable' : 'queued'].includes(param('group')))
+      .filter((job) => ['', job.waits_for].includes(param('why')))
       .sort((a, b) => positionOf(a) - positionOf(b) || a.submitted_unix_s - b.submitted_unix_s);
     return sorted(line, param('sort'), BY);
   }
@@ -54,14 +56,26 @@ export function queue(context, tab = 'waiting') {
   function waitingRow(job) {
     const row = cache.line.find((each) => each.job === job.id);
     return { key: String(job.id), cells: [
-      row?.position ?? '-', toJob(job), named(job),
-      h('span', { class: 'why' }, cache.reasons.get(job.id)?.text ?? [job.waits_for, job.why].filter(Boolean).join(': ')),
-      duration(row ? row.waiting_s : Date.now() / 1000 - job.submitted_unix_s), startOf(row), requested(job), job.owner, job.home, row?.priority || '', job.tasks.pending,
+      row?.position ?? '-', toJob(job.id), named(job),
+      h('span', { class: 'why' }, cache.reasons.get(job.id)?.text ?? [job.waits_for, job.why].filter(Boolean).join(': '), ' ', whyLink(job.id, true)),
+      duration(row ? row.waiting_s : Date.now() / 1000 - job.submitted_unix_s), startOf(row), requested(job), job.owner, row?.priority || '', job.tasks.pending,
     ] };
   }
 
+  function waitingTables(jobs, order) {
+    const [stuck, queued] = [jobs.filter((job) => job.unschedulable), jobs.filter((job) => !job.unschedulable)];
+    const stuckRow = (job) => ({ key: String(job.id), cells: [
+      toJob(job.id), named(job), h('span', { class: 'why' }, job.unschedulable, ' ', whyLink(job.id, true)), requested(job), job.owner, time(job.submitted_unix_s),
+    ] });
+    return [
+      stuck.length > 0 && h('section', { class: 'card critical', 'aria-label': 'Unschedulable', 'data-key': 'unschedulable' }, h('h2', {}, 'Unschedulable'),
+        table(`${plural(stuck.length, 'job')} that could not start even on idle nodes`, ['#job', 'name', 'reason', 'requests', 'owner', 'submitted'], stuck.map(stuckRow))),
+      queued.length > 0 && table(`${plural(queued.length, 'job')} waiting, in scheduling order`, WAITING_COLUMNS, queued.map(waitingRow), order),
+    ];
+  }
+
   const otherRow = (job) => ({ key: String(job.id), cells: [
-    toJob(job), named(job), [badge(job.state), job.unhealthy > 0 && badge('unhealthy')], counts(job), requested(job), job.owner, job.home,
+    toJob(job.id), named(job), [badge(job.state), job.unhealthy > 0 && badge('unhealthy')], taskCounts(job.tasks), requested(job), job.owner, job.home,
     time(job.submitted_unix_s), time(job.ended_unix_s),
   ] });
 
@@ -71,8 +85,8 @@ export function queue(context, tab = 'waiting') {
     const rows = found();
     const order = { by: BY, sort: param('sort'), currentLink };
     return [
-      h('h1', {}, 'Queue'),
-      leader && h('p', { class: 'note' }, `Queue leader: ${leader}`),
+      h('div', { class: 'title' }, h('h1', {}, 'Jobs'), context.mayChange && h('a', { class: 'primary', href: '#/submit' }, 'Submit a job')),
+      leader && h('p', { class: 'note' }, `Queue leader: ${leader}. `, h('a', { href: '#/scheduler' }, 'Show the timeline')),
       missing(unreachable, 'jobs submitted through these nodes are not shown'),
       h('div', { class: 'controls' },
         h('nav', { class: 'tabs', 'aria-label': 'Jobs' }, Object.entries(TABS).map(([name, text]) =>
@@ -81,11 +95,12 @@ export function queue(context, tab = 'waiting') {
         current === 'waiting' && choice('Waiting for', 'why', { '': 'anything', ...Object.fromEntries(WAITS.map((word) => [word, word])) }, param('why')),
         current === 'ended' && choice('Result', 'state', RESULTS, param('state')),
         context.operator && choice('Owner', 'whose', { '': 'all users', mine: 'me' }, param('whose')),
-        param('ids') && h('a', { href: currentLink({ ids: '' }) }, `Showing ${plural(param('ids').split(',').length, 'selected job')}: show all`)),
+        param('ids') && h('a', { href: currentLink({ ids: '' }) }, `Showing ${plural(param('ids').split(',').length, 'selected job')}: show all`),
+        (param('group') || param('within')) && h('a', { href: currentLink({ group: '', within: '', state: '' }) }, 'Showing the jobs of one card: show all')),
       current === 'waiting' && trends(cache.past, ['Queue', 'Longest wait', 'Finished tasks']),
       rows.length === 0 && h('p', { class: 'note' }, 'No matching jobs.'),
       rows.length > 0 && (current === 'waiting'
-        ? table(`${plural(rows.length, 'job')} waiting, in scheduling order`, WAITING_COLUMNS, rows.map(waitingRow), order)
+        ? waitingTables(rows, order)
         : table(plural(rows.length, 'job'), ['#job', 'name', 'state', 'tasks', 'requests', 'owner', 'home|home node', 'submitted', 'ended|finished'], rows.map(otherRow), order)),
       !whole && h('p', {}, `Only the newest ${plural(jobs.length, 'job')} were loaded. `, limit < JOBS_MAX && h('button', { 'data-act': 'more' }, 'Load older jobs')),
     ];
@@ -93,7 +108,7 @@ export function queue(context, tab = 'waiting') {
 
   async function explain(signal) {
     const now = Date.now();
-    const wantedReasons = found().slice(0, REASONS_MAX).filter((job) => now - (cache.reasons.get(job.id)?.atMs ?? 0) > REASON_CACHE_MS);
+    const wantedReasons = found().filter((job) => !job.unschedulable).slice(0, REASONS_MAX).filter((job) => now - (cache.reasons.get(job.id)?.atMs ?? 0) > REASON_CACHE_MS);
     const next = async () => {
       for (let job = wantedReasons.shift(); job; job = wantedReasons.shift()) {
         const text = await context.api.get(`/v1/jobs/${job.id}/explain`, { signal })
@@ -112,7 +127,7 @@ export function queue(context, tab = 'waiting') {
     if (again) context.reload();
   };
   return {
-    title: 'Queue',
+    title: 'Jobs',
     same: 'queue',
     events: 'kind=job,task',
     async load(signal) {
@@ -134,10 +149,6 @@ export function queue(context, tab = 'waiting') {
     },
   };
 }
-
-const toJob = (job) => h('a', { href: link(`jobs/${job.id}`) }, String(job.id));
-
-const counts = (job) => Object.entries(job.tasks).map(([state, count]) => `${count.toLocaleString('en')} ${state}`).join(', ');
 
 function startOf(row) {
   if (!row) return '';

@@ -1,8 +1,9 @@
-// The usage report, grouped by day, account and user, or by job.
+// The current usage of limits, and the usage report, grouped by day, account and user, or by job.
 
 import { h } from '../dom.js';
-import { duration, plural } from '../format.js';
-import { choice, filterField, missing, more, table } from '../components.js';
+import { bytes, duration, percent, plural } from '../format.js';
+import { HEIGHT, axisMaximum, chart } from '../chart.js';
+import { bar, choice, filterField, missing, more, table } from '../components.js';
 
 const SHOWN_STEP = 200;
 const DAY_MS = 86_400_000;
@@ -12,6 +13,7 @@ const COUNTERS = ['attempts', 'succeeded', 'run_ms', 'core_ms', 'memory_mib_s', 
 export function usage(context) {
   let rows = [];
   let unreachable = [];
+  let shares = { quotas: [] };
   let loaded = false;
   let filter = '';
   let by = 'day';
@@ -24,16 +26,30 @@ export function usage(context) {
   ];
   const names = ['#attempts', '#succeeded', '#run time', '#core hours', '#CPU hours used', '#GiB hours', '#charged hours'];
 
-  function chart(found) {
+  function dailyChart(found) {
     const byDay = new Map();
-    for (const row of found) byDay.set(row.day, (byDay.get(row.day) ?? 0) + row.core_ms);
-    const bars = [...byDay].sort().slice(-90);
-    const most = Math.max(1, ...bars.map(([, ms]) => ms));
-    return h('svg:svg', { class: 'chart', viewBox: '0 0 900 90', preserveAspectRatio: 'none', role: 'img', 'aria-label': 'Core hours by day' },
-      bars.map(([day, ms], index) => h('svg:rect', {
-        x: ((900 / bars.length) * index).toFixed(1), width: Math.min(60, (900 / bars.length) * 0.8).toFixed(1),
-        y: (90 - (88 * ms) / most).toFixed(1), height: ((88 * ms) / most).toFixed(1),
-      }, h('svg:title', {}, `${day}: ${hours(ms)} core hours`))));
+    for (const row of found) byDay.set(row.day, (byDay.get(row.day) ?? 0) + row.core_ms / 3_600_000);
+    const dates = Array.from({ length: Number(days) }, (_, index) => new Date(Date.now() - (days - 1 - index) * DAY_MS).toISOString().slice(0, 10));
+    const most = axisMaximum(Math.max(...byDay.values()));
+    const title = 'Reserved core hours per day (UTC)';
+    return h('div', { class: 'graphs' }, chart({ title, description: title, width: dates.length, most, format: (value) => value.toLocaleString('en'), ticks: [dates[0], dates.at(-1)] },
+      dates.map((day, index) => byDay.has(day) && h('svg:rect', {
+        class: 'filled', x: index + 0.1, width: 0.8, y: HEIGHT * (1 - byDay.get(day) / most), height: HEIGHT * byDay.get(day) / most,
+      }, h('svg:title', {}, `${day}: ${byDay.get(day).toFixed(2)} core hours`)))));
+  }
+
+  function limits() {
+    if (shares.error) return h('p', { class: 'note bad' }, `Cannot load the limits: ${shares.error}`);
+    const share = ({ used, limit }) => (limit ? used / limit : 1);
+    const found = shares.quotas.filter((each) => each.quota.toLowerCase().includes(filter.toLowerCase())).sort((a, b) => share(b) - share(a));
+    if (!found.length) return h('p', { class: 'note' }, 'No jobs count against a limit.');
+    return table(`${plural(found.length, 'limit')}, fullest first`, ['applies to', 'limit on', '#used', '#limit', 'share'], found.slice(0, shown).map((each) => {
+      const format = each.dimension === 'memory' ? bytes : (value) => value.toLocaleString('en', { maximumFractionDigits: 2 });
+      return { key: `${each.quota} ${each.dimension}`, cells: [
+        each.quota.replace('/', ' '), each.dimension === 'cpu' ? 'CPU cores' : each.dimension, format(each.used), format(each.limit),
+        h('span', { class: 'meter' }, bar(percent(share(each)), share(each), 0, null), percent(share(each))),
+      ] };
+    }));
   }
 
   function total(found) {
@@ -47,6 +63,7 @@ export function usage(context) {
       const first = new Date(Date.now() - (Number(days) - 1) * DAY_MS).toISOString().slice(0, 10);
       const query = by === 'job' ? 'by=job' : `first=${first}`;
       ({ data: rows, missing: unreachable } = await context.api.get(`/v1/usage?${query}`, { signal }));
+      shares = await context.api.get('/v1/shares', { signal }).then(({ data }) => data, (error) => ({ error: error.message }));
       loaded = true;
     },
     draw() {
@@ -59,12 +76,14 @@ export function usage(context) {
       const body = found.toReversed().slice(0, shown).map((row) => ({ key: head(row).join('\n'), cells: [...head(row), ...counters(row)] }));
       return [
         h('h1', {}, 'Usage'),
+        h('section', { 'aria-label': 'Limits' }, h('h2', {}, 'Limits'), limits()),
+        h('h2', {}, 'Finished attempts'),
         missing(unreachable, 'jobs submitted through these nodes are not counted'),
         h('div', { class: 'controls' },
           choice('Group by', 'by', { day: 'day, account and user', job: 'job' }, by),
           !jobs && choice('Period', 'days', RANGES, days),
           filterField(filter, 'Filter')),
-        !jobs && found.length > 0 && chart(found),
+        !jobs && found.length > 0 && dailyChart(found),
         found.length > 0 ? table(plural(found.length, 'row'), [...lead, ...names], [sums, ...body]) : h('p', { class: 'note' }, 'No usage recorded.'),
         more(Math.min(shown, found.length), found.length, 'row'),
       ];

@@ -1,0 +1,56 @@
+// Actions that several views share: confirmed API requests, reruns, downloads and copying text.
+
+import { confirm } from './dialog.js';
+import { link } from './url.js';
+
+/**
+ * Request confirmation, send the request, and show the result. Resolve to the response, or to null if nothing changed.
+ *
+ * `action` has the members that `confirm` takes, `path`, and optionally `method` and `body(values of the fields)`.
+ */
+export async function perform(context, action) {
+  const values = await confirm(action);
+  if (!values) return null;
+  try {
+    const response = await context.api.send(action.method ?? 'POST', action.path, action.body?.(values));
+    context.showStatus([`${action.yes}: request accepted.`, ...(response.warnings ?? [])].join(' Warning: '));
+    return response;
+  } catch (error) {
+    context.showStatus(error.status ? error.message : `${error.message}. Check whether the request took effect before you repeat it.`, true);
+    return null;
+  } finally {
+    context.reload();
+  }
+}
+
+/** Return the API path of an object that belongs to a user, such as a service. */
+export const ownedPath = (kind, { name, owner }, verb = '') =>
+  `/v1/${kind}/${encodeURIComponent(name)}${verb && `/${verb}`}?owner=${encodeURIComponent(owner)}`;
+
+/** Submit a finished job or its workflow again, and open the new job. */
+export async function rerun(context, job, failed) {
+  const inWorkflow = Boolean(job.asked?.workflow);
+  const what = inWorkflow ? `${failed ? 'the failed steps of ' : ''}this workflow` : `${failed ? 'the failed tasks of ' : ''}job ${job.id}`;
+  const response = await perform(context, {
+    question: `Rerun ${what}?`, detail: failed ? 'Tasks that succeeded are not repeated.' : 'All tasks run again under new job IDs.',
+    yes: 'Rerun', path: `/v1/jobs/${job.id}/rerun`, body: () => ({ failed }),
+  });
+  if (!response) return;
+  const ids = Object.values(response.jobs);
+  context.go(link(`${inWorkflow ? 'workflows' : 'jobs'}/${ids[0]}`), `Submitted as job ${ids.join(', ')}.`);
+}
+
+/** Let the browser save a Blob as a file. */
+export function saveFile(name, content) {
+  const file = document.createElement('a');
+  file.href = URL.createObjectURL(content);
+  file.download = name;
+  file.click();
+  setTimeout(() => URL.revokeObjectURL(file.href), 60_000);
+}
+
+/** Copy the `code` element beside a button. The Clipboard API is not used, because it is unavailable without TLS. */
+export function copyCode(context, button) {
+  getSelection().selectAllChildren(button.parentElement.querySelector('code'));
+  context.showStatus(document.execCommand('copy') ? 'Copied the command.' : 'The command is selected. Press Ctrl+C to copy it.');
+}

@@ -1,0 +1,33 @@
+// The pages of the console, by the first segment of their URL.
+
+import { cluster } from './views/cluster.js';
+import { images } from './views/images.js';
+import { job } from './views/job.js';
+import { node } from './views/node.js';
+import { queue } from './views/queue.js';
+import { scheduler } from './views/scheduler.js';
+import { schedules } from './views/schedules.js';
+import { service } from './views/service.js';
+import { containers, services } from './views/services.js';
+import { sites } from './views/sites.js';
+import { submit } from './views/submit.js';
+import { usage } from './views/usage.js';
+import { volumes } from './views/volumes.js';
+import { workflow, workflows } from './views/workflows.js';
+
+/** Each page has a `list` view, an `item` view for URLs with more segments, and a navigation `label` or a `parent`. */
+export const PAGES = {
+  cluster: { label: 'Cluster', list: cluster, item: node },
+  queue: { label: 'Jobs', list: queue, item: queue },
+  jobs: { parent: 'queue', list: (context) => queue(context, 'all'), item: job },
+  submit: { parent: 'queue', list: submit },
+  scheduler: { label: 'Scheduler', list: scheduler },
+  workflows: { label: 'Workflows', list: workflows, item: workflow },
+  services: { label: 'Services', list: services, item: service },
+  containers: { label: 'Containers', list: containers },
+  sites: { label: 'Sites', list: sites },
+  schedules: { label: 'Schedules', list: schedules },
+  volumes: { label: 'Volumes', list: volumes },
+  images: { label: 'Images', list: images },
+  usage: { label: 'Usage', list: usage },
+};
