@@ -292,8 +292,17 @@ def test_invalid_settings_are_reported_by_name(tmp_path: Path, text: str, messag
 
 
 def test_settings_require_fofoca_policy(tmp_path: Path) -> None:
-    done = CliRunner().invoke(run, [str(SMALL), "--settings", str(tmp_path / "none")])
+    done = CliRunner().invoke(run, [str(SMALL), "--policy", "easy", "--settings", str(tmp_path / "none")])
     assert "--policy fofoca" in str(done.exception)
+
+
+def test_settings_select_fofoca_policy_by_default(tmp_path: Path) -> None:
+    settings = tmp_path / "settings.json"
+    settings.write_text("[]")
+    done = CliRunner().invoke(run, [str(SMALL), "--settings", str(settings)])
+    assert done.exception is None
+    assert "fofoca" in done.stdout
+    assert "easy" not in done.stdout
 
 
 def test_sacct_trace_provides_users_accounts_and_partitions(tmp_path: Path) -> None:

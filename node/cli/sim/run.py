@@ -58,7 +58,7 @@ SHARED_OPTIONS = ("seed", "failures")
 @filter_option
 @click.option("--settings", metavar="FILE.json",
     help="Partitions, accounts, shares and limits, as printed by `fofoca settings show --json`. "
-         "Requires --policy fofoca, or --homes and --cluster.")  # fmt: skip
+         "Selects --policy fofoca by default. With --homes, requires --cluster.")  # fmt: skip
 @click.option("--homes", type=click.IntRange(1, NODE_NUMBER_MAX), metavar="N",
               help="Simulate complete agents instead of a central planner, and submit jobs to N home nodes in "
                    "turn.")  # fmt: skip
