@@ -198,8 +198,12 @@ class AsyncJob:
         """See `Job.download`."""
         return await self._run(self._operations.download(self.id, directory))
 
-    async def rerun(self, *, failed: bool = False) -> dict[str, AsyncJob]:
+    async def rerun(self, *, failed: bool = False) -> AsyncJob:
         """See `Job.rerun`."""
+        return self._client.job(await self._run(self._operations.rerun_job(self.id, failed)))
+
+    async def rerun_workflow(self, *, failed: bool = False) -> dict[str, AsyncJob]:
+        """See `Job.rerun_workflow`."""
         ids = await self._run(self._operations.rerun(self.id, failed))
         return {name: self._client.job(job_id) for name, job_id in ids.items()}
 

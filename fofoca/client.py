@@ -230,8 +230,16 @@ class Job:
         """Download the artifacts and return their paths. Each task of an array or gang gets a subdirectory."""
         return self._run(self._operations.download(self.id, directory))
 
-    def rerun(self, *, failed: bool = False) -> dict[str, Job]:
-        """Submit this finished job or its workflow again, and return the new jobs by name.
+    def rerun(self, *, failed: bool = False) -> Job:
+        """Submit this finished job again, and return the new job. With `failed`, succeeded tasks are not repeated.
+
+        For a step of a workflow, this reruns the workflow like `rerun_workflow`. The result is the new job of this
+        step, or the first new job if this step is not repeated.
+        """
+        return self._client.job(self._run(self._operations.rerun_job(self.id, failed)))
+
+    def rerun_workflow(self, *, failed: bool = False) -> dict[str, Job]:
+        """Submit this finished job's workflow again, and return a dictionary from step names to the new jobs.
 
         With `failed`, only the tasks and steps that did not succeed are repeated, with the steps that depend on them.
         """

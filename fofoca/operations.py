@@ -141,6 +141,12 @@ class Operations:
         body = {"failed": failed, "key": os.urandom(16).hex()}
         return dict((yield from self.cluster.call(Request("POST", f"/v1/jobs/{job_id}/rerun", body))).json()["jobs"])
 
+    def rerun_job(self, job_id: int, failed: bool) -> Operation[int]:
+        """Rerun a job, and return the ID of the new job with the same name, or else of the first new job."""
+        name = (yield from self.status(job_id)).name
+        ids = yield from self.rerun(job_id, failed)
+        return ids.get(name, next(iter(ids.values())))
+
     def status(self, job_id: int) -> Operation[JobStatus]:
         return JobStatus.from_json((yield from self._get(f"/v1/jobs/{job_id}", count=0)).json())
 

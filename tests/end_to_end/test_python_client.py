@@ -74,7 +74,7 @@ def test_workflow_runs_and_reruns(client: library.Client) -> None:
     steps = {"a": {"command": "seq 5 > n", "artifacts": ["n"]}, "b": {"needs": ["a"], "command": "wc -l < n; false"}}
     jobs = client.submit_workflow({"defaults": {"cpu": 0.1}, "jobs": steps})
     assert (jobs["b"].wait(TIMEOUT_S).state, jobs["b"].logs().strip()) == ("failed", "5")
-    assert list(jobs["b"].rerun(failed=True)) == ["b"]
+    assert list(jobs["b"].rerun_workflow(failed=True)) == ["b"]
 
 
 def test_submission_repeated_through_another_node_returns_same_job(client: library.Client) -> None:
@@ -143,7 +143,7 @@ def test_rerun_of_failed_batches_can_be_attached(pool: library.Executor, tmp_pat
     job = pool.map(lambda n: file.read_text() if n == 1 else "", range(2), chunksize=1).job
     assert job.wait(TIMEOUT_S).state == "failed"
     file.write_text("found")
-    (again,) = job.rerun(failed=True).values()
+    again = job.rerun(failed=True)
     assert list(pool.attach_map(again)) == ["found"]
     assert again.logs() == "".join(again.follow()) == ""  # The default is the first task, whose index is 1.
 
