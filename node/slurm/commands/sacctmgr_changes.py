@@ -104,7 +104,9 @@ def change(verb: str, kind: str, words: Sequence[str], *, quiet: bool) -> int:
         _require_no_jobs(agent, command)
     for each in changes:
         if _send(agent, each) and not quiet:
-            print(f" {verb.capitalize()} {each.kind} {each.name}")
+            # A deletion also modifies the settings that refer to the deleted entry.
+            action = "modify" if verb == "delete" and each.fields is not None else verb
+            print(f" {action.capitalize()} {each.kind} {each.name}")
     return 0
 
 

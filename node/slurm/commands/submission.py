@@ -21,7 +21,7 @@ from node.slurm.submission_messages import (
 )
 
 TEST_ONLY = "/v1/jobs?test_only=1"
-BEYOND_LIMIT = "warning: {}. The job will stay pending until an operator raises the limit."
+BEYOND_LIMIT = "warning: {}. The job will stay pending until you reduce the request or an operator raises the limit."
 
 SendRequest = Callable[[str, str, Any], Any]
 """Sends a request with a method, a path and a body. Returns the JSON response or raises ApiProblem."""

@@ -112,6 +112,13 @@ def test_limits_are_inherited_and_can_differ_by_account(capsys: pytest.CaptureFi
     assert (run("add account lab"), run("modify account missing set MaxJobs=1")) == (1, 1)
 
 
+def test_deleting_a_qos_reports_its_associations_as_modified(capsys: pytest.CaptureFixture[str]) -> None:
+    assert (run("add qos extra"), run("modify user ana set qos+=extra")) == (0, 0)
+    capsys.readouterr()
+    assert sacctmgr.main(["-i", "delete", "qos", "extra"]) == 0
+    assert capsys.readouterr().out.splitlines() == [" Modify association lab:ana", " Delete qos extra"]
+
+
 @pytest.mark.parametrize(
     ("limit", "reason"),
     [

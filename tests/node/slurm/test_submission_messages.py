@@ -158,7 +158,7 @@ def test_dry_run_names_default_partition() -> None:
 
 def test_exceeded_quota_is_printed_as_warning(capsys: pytest.CaptureFixture[str]) -> None:
     assert submit(lambda *_: {"id": 1, "warnings": ["too many"], "warning_codes": ["beyond-limit"]}, {}, "failed") == 1
-    assert ": warning: too many. The job will stay pending until " in capsys.readouterr().err
+    assert ": warning: too many. The job will stay pending until you reduce the request or " in capsys.readouterr().err
 
 
 def test_missing_feature_is_named_if_all_nodes_are_drained() -> None:
