@@ -152,7 +152,8 @@ def test_image_health_check_gates_dependents_and_stops_nothing(lab: CommandLine,
     assert lab.ok("exec", "app", "--", "wget", "-qO-", "http://db/hello").out == "hello\n"
     assert lab.task(first["job"])["previous"] == []
 
-    ran = never_healthy("service", "deploy", "--file", file, "--project", "other", "--publish", "8090:81")
+    file.write_text(CHECKED.replace("8089:81", "8090:81"))
+    ran = never_healthy("service", "deploy", "--file", file, "--project", "other")
     assert (ran.code, "other-db is unhealthy but still running: exit code 1" in ran.err) == (1, True), ran.err
     assert "other-app" not in lab.ok("service", "ls").out
     lab.ok("service", "rm", "checked-db", "checked-app", "other-db")
