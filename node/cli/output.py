@@ -7,7 +7,8 @@ import operator
 import os
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import wraps
 from itertools import zip_longest
 from pathlib import Path
@@ -168,12 +169,19 @@ def is_number(text: str) -> bool:
 
 def write_atomically(path: Path, chunks: Iterable[bytes], mode: int = 0o666) -> None:
     """Write a file atomically, with the permissions `mode` minus the umask. Raises CommandError on failure."""
+    with atomic_writer(path, mode) as write:
+        for chunk in chunks:
+            write(chunk)
+
+
+@contextmanager
+def atomic_writer(path: Path, mode: int) -> Iterator[Callable[[bytes], int]]:
+    """Yield a write function. The data replaces `path` only if the block succeeds. Raises CommandError on failure."""
     part = path.with_name(f".{path.name}.part")
     try:
         part.unlink(missing_ok=True)
         with os.fdopen(os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
-            for chunk in chunks:
-                file.write(chunk)
+            yield file.write
         os.replace(part, path)
     except OSError as error:
         raise CommandError(f"Cannot write {path}: {error.strerror}.") from None

@@ -48,12 +48,14 @@ def backup(file: Path, passphrase_file: Path | None, partial: bool, as_json: boo
     FILE. The cluster keeps running.
 
     The file is encrypted with a passphrase, and cannot be restored without it. It does not contain images, the data in
-    volumes, or task logs. This command works with and without high availability, and requires the admin role.
+    volumes, or task logs. This command works with and without high availability, and requires the admin role. With
+    high availability, a majority of the etcd members must be reachable, even with --partial.
     """
     from node.backup import archive
 
     if not os.path.isdir(file.parent):
         raise CommandError(f"Cannot write {file}: the directory {file.parent} does not exist. Create it first.")
+    _require_replaceable(file)
     passphrase = _read_passphrase(passphrase_file, confirm=True)
     if len(passphrase) < PASSPHRASE_LENGTH_MIN:
         raise CommandError(f"The passphrase is too short. Use at least {PASSPHRASE_LENGTH_MIN} characters.")
@@ -122,6 +124,21 @@ def restore(
         )
 
 
+def _require_replaceable(file: Path) -> None:
+    """Raise CommandError if the backup would replace other data, such as its own passphrase file."""
+    from node.backup.archive import MAGIC
+
+    if not os.path.exists(file):
+        return
+    if os.path.isfile(file):
+        with _explain_failure("Cannot check the existing file."), file.open("rb") as opened:
+            if MAGIC.startswith(opened.read(len(MAGIC))):  # An empty file, as from mktemp, also matches.
+                return
+    raise CommandError(
+        f"Cannot write {file}: it exists and is not a cluster backup of this version. Choose another file name."
+    )
+
+
 def _restore_data(contents: ClusterBackup, config: AgentConfig, path: Path, part: int) -> None:
     from node.agent import removal
     from node.agent.data_directory import DataDirectory
@@ -186,19 +203,29 @@ def _read_passphrase(path: Path | None, *, confirm: bool) -> str:
 
 
 def _report(file: Path, contents: ClusterBackup, headline: str, as_json: bool) -> None:
+    from node.agent.data_directory import DataDirectory
     from node.backup.merge import count_records, parts_of
+    from node.containers.volumes import quotas, registry
 
     ledgers = list(contents.ledgers.values())
     counts, parts = {table: count_records(ledgers, table) for table in COUNTED_TABLES}, len(parts_of(ledgers))
+    layout = DataDirectory(Path())
+    volumes: list[str] = []
+    if stored := contents.files.get(layout.volume_quotas.name):
+        counts["settings"] += sum(each.quota is not None for each in quotas.decode(stored))
+    if stored := contents.files.get(layout.volume_registry.name):
+        volumes = sorted(each.key for each in registry.decode(stored) if each.node)
     if as_json:
         result: dict[str, Any] = {"file": str(file), "cluster": contents.cluster, "unix_s": contents.unix_s}
         result |= {"nodes": list(contents.ledgers), "missing": contents.missing, "images": contents.images}
-        output.print_json({**result, "parts": parts, **counts})
+        output.print_json({**result, "volumes": volumes, "parts": parts, **counts})
         return
     listed = ", ".join(f"{count:,} {table if count != 1 else table[:-1]}" for table, count in counts.items())
     print(f"{headline} It contains cluster {contents.cluster} as of {format_time(contents.unix_s)}: {listed}.")
     if contents.missing:
         print(f"The jobs submitted through {', '.join(contents.missing)} are missing.")
+    if volumes:
+        print(f"The data of these volumes is not included: {abbreviate_list(volumes, NAMES_SHOWN_MAX)}.")
     if contents.images:
         print(f"These imported images are not included: {abbreviate_list(contents.images, NAMES_SHOWN_MAX)}.")
     if parts > 1:

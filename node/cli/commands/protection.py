@@ -176,7 +176,8 @@ def _ha_summary(status: Any) -> list[str]:
         "The cluster is highly available. If a host fails, its pending jobs keep their queue positions, and its tasks "
         "restart on nodes with free capacity.",
         f"Job records are stored on {member_names}.",
-        f"If {quorum} of these hosts fail at once, no new tasks start until you run `fofoca cluster recover`.",
+        f"If {quorum} of these hosts fail at once, no new tasks start until one of them returns. "
+        "Run `fofoca cluster recover` only if they are permanently gone.",
     ]
     if len(members) < HOSTS_MIN:
         lines[3] = "More hosts with etcd will replicate the records as soon as they are available."

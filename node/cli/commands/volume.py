@@ -105,23 +105,41 @@ OWNER = click.option("--owner", metavar="NAME", help="Owner of the volume (opera
 
 @volume.command("export", short_help="Export a volume as a tar archive.")
 @click.argument("name")
+@click.option(
+    "-o",
+    "--output",
+    "file",
+    metavar="FILE",
+    type=click.Path(dir_okay=False, allow_dash=True, path_type=Path),
+    help="Write to FILE instead of standard output. An existing file is replaced only if the export succeeds.",
+)
 @IMAGE
 @OWNER
 @connect.connection_options
-def export(name: str, image: str, owner: str | None) -> None:
-    """Write a volume's contents to standard output as a tar archive: `fofoca volume export data > data.tar`."""
+def export(name: str, file: Path | None, image: str, owner: str | None) -> None:
+    """Write a volume's contents as a tar archive: `fofoca volume export data -o data.tar`."""
+    if file is None or str(file) == "-":
+        _export(name, image, owner, sys.stdout.buffer.write)
+        sys.stdout.buffer.flush()
+        return
+    if os.path.exists(file) and not os.path.isfile(file):
+        raise CommandError(f"Cannot write {file}: it is not a regular file. Omit --output and redirect the output.")
+    with output.atomic_writer(Path(os.path.realpath(file)), 0o600) as write:
+        _export(name, image, owner, write)
+
+
+def _export(name: str, image: str, owner: str | None, write: Callable[[bytes], int]) -> None:
     if users := wait_for_stopping_tasks(name, owner):
         _warn(f"The volume {name} is in use by {users}. If its files change, the archive may be inconsistent.")
     try:
         with volume_transfer.started(name, owner, {"kind": "export"}) as transfer:
-            transfer.receive(sys.stdout.buffer.write)
+            transfer.receive(write)
     except Unsupported:
         if owner not in (None, caller()):
             raise
         if name not in volume_nodes():
             raise CommandError(f"You have no volume named {name!r}. Run `fofoca volume ls` to list them.") from None
-        volume_helper.export(name, image, sys.stdout.buffer.write)
-    sys.stdout.buffer.flush()
+        volume_helper.export(name, image, write)
 
 
 @volume.command("import", short_help="Import a tar archive into a volume.")

@@ -58,11 +58,13 @@ class QuotaEntry(msgspec.Struct, frozen=True, array_like=True):
     version: int = 0
 
 
+decode = msgspec.msgpack.Decoder(list[QuotaEntry]).decode
+
+
 class VolumeQuotas(SharedMap[QuotaEntry]):
     """This node's replica of all volume quotas."""
 
     def __init__(self, path: Path) -> None:
-        decode = msgspec.msgpack.Decoder(list[QuotaEntry]).decode
         super().__init__(path, decode, lambda each: each.name, lambda each: (each.version, repr(each.quota)))
 
     def settings(self) -> dict[str, VolumeQuota]:
