@@ -38,6 +38,7 @@ NONEXISTENT = {
     "key": "b:u:{}:99",
     "token": "0" * 12,
     "session": UNKNOWN_SESSION,
+    "transfer": "0" * 32,
 }
 JOB = {"argv": ["sleep", "600"], "image": "busybox", "cpu_milli": 10, "memory_bytes": 8 << 20}
 OTHER = "eve"
@@ -163,7 +164,17 @@ def callers(fofoca: CommandLine) -> Iterator[dict[str, Caller]]:
     fofoca("lab", "down")
 
 
+def start_transfers(callers: dict[str, Caller]) -> None:
+    """Start an export of every volume. Idle transfers expire, so the fixture cannot create them in advance."""
+    for caller in callers.values():
+        for owner, resources in ((caller.name, caller.own), (OTHER, caller.others)):
+            if resources:
+                path = f"/v1/volumes/{resources['volume']}/transfers?owner={owner}"
+                resources["transfer"] = callers[Role.ADMIN].agents.post(path, {"kind": "export"}).json()["id"]
+
+
 def test_each_role_has_documented_permissions(callers: dict[str, Caller]) -> None:
+    start_transfers(callers)
     rows, mismatches = documented(), []
     requests = [each for each in REQUESTS if each != LOST]
     for request in sorted(requests, key=lambda each: any(word in each for word in LAST)):
@@ -219,7 +230,7 @@ def _send(caller: Caller, request: str, resources: dict[str, str], owner: str = 
     """Send a request for a resource. Return the status, and the response with the resource's name masked."""
     method, path = request.split()
     name = resources.get(_resource_kind(request), "nothing").format(owner or caller.name)
-    target = re.sub(r"{[\w:]+}", name, path.replace("/nodes/{name}/history", "/nodes/n1/history"))
+    target = re.sub(r"{[\w:]+}", name, re.sub("/nodes/{name}/(history|transfers)", r"/nodes/n1/\1", path))
     if NAMED_RESOURCE.search(path) and owner:
         target += f"?owner={owner}"
     if method in ("PUT", "PATCH") and "/v1/services/" in path:

@@ -14,7 +14,7 @@ from node.api.framework.request import RequestContext, read_body
 from node.api.framework.routes import BYTES, ResponseType, route
 from node.api.storage.volumes import require_volume
 from node.base.errors import Conflict, InvalidValue, NotFound
-from node.containers.volumes.transfer import CHUNK_BYTES, Transfer, TransferDocument
+from node.containers.volumes.transfer import CHUNK_BYTES, NO_TRANSFER, Transfer, TransferDocument
 from scheduler.model.formatting import did_you_mean
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ def _transfers(context: RequestContext) -> VolumeTransfers:
 def _transfer(context: RequestContext) -> Transfer:
     transfer = _transfers(context).get(context.path("transfer"))
     if transfer.status.owner != context.principal.name and not context.principal.operator:
-        raise NotFound("The transfer does not exist.")
+        raise NotFound(NO_TRANSFER)
     return transfer
 
 

@@ -15,6 +15,7 @@ import trio
 
 from node.base.errors import Conflict
 
+NO_TRANSFER = "The transfer does not exist. It has expired, or the node's agent was restarted."
 CHUNK_BYTES = 1 << 20
 WAIT_S = 5.0
 """How long a request waits for data or for the result. It is below the timeout of forwarded requests."""

@@ -23,7 +23,16 @@ from node.base import logs
 from node.base.errors import Busy, CallerError, Conflict, NotFound, PeerError, PeerRefused
 from node.containers.volumes import staging
 from node.containers.volumes.registry import UserVolume
-from node.containers.volumes.transfer import WAIT_S, Transfer, TransferDocument, TransferState, copy, pack, unpack
+from node.containers.volumes.transfer import (
+    NO_TRANSFER,
+    WAIT_S,
+    Transfer,
+    TransferDocument,
+    TransferState,
+    copy,
+    pack,
+    unpack,
+)
 from node.containers.volumes.user_volumes import UserVolumes
 from node.peers.rpc import Peers
 from scheduler.model.system_container import ROOT_LAYER, container_of
@@ -71,7 +80,7 @@ class VolumeTransfers:
     def get(self, id_: str) -> Transfer:
         """Return a transfer and postpone its expiry. Raises NotFound if there is none."""
         if (transfer := self._transfers.get(id_)) is None:
-            raise NotFound("The transfer does not exist. It has expired, or the node's agent was restarted.")
+            raise NotFound(NO_TRANSFER)
         transfer.scope.deadline = trio.current_time() + IDLE_S
         return transfer
 
