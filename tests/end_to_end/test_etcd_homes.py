@@ -137,9 +137,10 @@ def test_failed_homes_jobs_are_readable_before_failover(agents: Agents) -> None:
     agents.round_up()
     runs = n1.submit(argv=["sleep", "600"], constraints=["node=n2"])
     ended = n1.submit(argv=["true"])
-    waits = n1.submit(argv=["true"], queueing={"hold": True})
     eventually("it runs", lambda: n1.task(runs)["state"] == "running")
     n1.wait(ended)
+    # A result is visible before it is committed. Commits are ordered, so this submission waits for it.
+    waits = n1.submit(argv=["true"], queueing={"hold": True})
     n1.kill()
     states = {runs: "running", ended: "succeeded", waits: "pending"}
     for _ in range(2):  # n1 is only suspected in the first round
