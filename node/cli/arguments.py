@@ -17,7 +17,7 @@ from scheduler.model.options import option_for_field
 from scheduler.model.ranges import Ranges
 
 if TYPE_CHECKING:
-    from node.base.client.api_client import Agents
+    from fofoca.transport.agents import Agents
 
 JOB_ID_MAX = 2**63 - 1
 

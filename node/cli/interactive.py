@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from node.base.client.api_client import Agents
+from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError
 from node.base.plain_text import printable
 from node.command_support.attach import attach

@@ -12,7 +12,7 @@ from node.cli import output
 from node.cli.compact_table import OMIT, UNLIMITED, print_compact, table_width, truncate
 
 if TYPE_CHECKING:
-    from node.base.client.api_client import Agents
+    from fofoca.transport.agents import Agents
 
 
 REQUEST_COLUMNS = ("CPU", "MEMORY", "RUNS")

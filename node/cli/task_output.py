@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from node.base.client.api_client import Agents, ApiResponse
+from fofoca.transport.agents import Agents, ApiResponse
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.command_support.waiting import RETRY_S, UNAVAILABLE, is_retryable
 

@@ -12,7 +12,7 @@ from http import HTTPStatus
 from typing import Any
 from urllib.parse import quote
 
-from node.base.client.api_client import ApiResponse
+from fofoca.transport.agents import ApiResponse
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError
 from node.base.plain_text import printable
 from node.cli import output

@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 import click
 
-from node.base.client.api_client import Agents, ApiResponse
+from fofoca.transport.agents import Agents, ApiResponse
 from node.base.errors import ApiProblem
 from node.base.notation.quantities import parse_duration
 from node.cli import output

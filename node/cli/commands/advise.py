@@ -8,7 +8,7 @@ from urllib.parse import quote
 
 import click
 
-from node.base.client.api_client import Agents
+from fofoca.transport.agents import Agents
 from node.base.errors import ApiProblem
 from node.base.plain_text import printable
 from node.cli import output

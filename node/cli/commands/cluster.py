@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from node.base.client.api_client import Agents, parse_address
+from fofoca.transport.agents import Agents, parse_address
 from node.base.client.high_availability import set_high_availability
 from node.base.errors import AgentUnreachable
 from node.base.notation.quantities import parse_duration
@@ -20,7 +20,7 @@ from node.command_support import connect
 from node.command_support.exit_codes import BAD_INPUT, TEMPORARY_FAILURE, CommandError
 
 if TYPE_CHECKING:
-    from node.base.client.api_client import AgentAddress
+    from fofoca.transport.agents import AgentAddress
     from node.peers.joining.invitation import Invitation, Newcomer, Welcome
 
 

@@ -13,7 +13,7 @@ from typing import Any, cast
 
 import click
 
-from node.base.client.api_client import Agents
+from fofoca.transport.agents import Agents
 from node.base.errors import ClientError
 from node.base.plain_text import printable
 from node.cli.arguments import find_task

@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from node.base.client.api_client import Agents, iter_lines
+from fofoca.transport.agents import Agents, iter_lines
 from node.base.errors import AgentUnreachable
 from node.base.notation.task_ranges import parse_job
 from node.base.notation.timestamps import parse_since

@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 import click
 
-from node.base.client.api_client import Agents
+from fofoca.transport.agents import Agents
 from node.base.errors import ApiProblem, ClientError
 from node.cli.sim.progress import check_writable, open_result
 from node.command_support import connect

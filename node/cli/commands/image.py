@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 import click
 
-from node.base.client.api_client import Agents, iter_lines
+from fofoca.transport.agents import Agents, iter_lines
 from node.base.notation.quantities import parse_duration
 from node.base.plain_text import printable
 from node.cli import output as show

@@ -26,7 +26,7 @@ from node.command_support.task_pages import fetch_full_job, tasks_from
 from scheduler.model.ranges import index_ranges, ranges_contain
 
 if TYPE_CHECKING:
-    from node.base.client.api_client import Agents
+    from fofoca.transport.agents import Agents
 
 NOT_FOUND = 404
 TASKS_SHOWN_MAX = 1000

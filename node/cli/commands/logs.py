@@ -15,7 +15,7 @@ from urllib.parse import quote
 import click
 from click.shell_completion import CompletionItem
 
-from node.base.client.api_client import Agents
+from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem, InvalidValue
 from node.base.notation.task_ranges import format_ranges
 from node.base.notation.timestamps import parse_since

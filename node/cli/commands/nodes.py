@@ -12,7 +12,7 @@ from urllib.parse import quote
 
 import click
 
-from node.base.client.api_client import Agents
+from fofoca.transport.agents import Agents
 from node.base.errors import ApiProblem, ClientError
 from node.base.terminal.streams import verbatim
 from node.cli import output

@@ -17,7 +17,7 @@ from node.cli.names import NODE
 from node.command_support import connect
 
 if TYPE_CHECKING:
-    from node.base.client.api_client import Agents
+    from fofoca.transport.agents import Agents
 
 HOSTS_MIN = 3
 ATTEMPTS, RETRY_INTERVAL_S = 3, 2.0

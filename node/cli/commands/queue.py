@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from node.base.client.api_client import Agents
+from fofoca.transport.agents import Agents
 from node.cli import output
 from node.cli.commands.nodes import print_nodes
 from node.cli.compact_table import OMIT, UNLIMITED, print_compact, table_width, truncate, wide_option

@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 
 import click
 
-from node.base.client.api_client import Agents
+from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.notation.job_syntax import job_name
 from node.base.plain_text import printable

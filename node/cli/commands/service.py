@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from node.base.client.api_client import Agents
+from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.plain_text import printable
 from node.cli import job_body, output

@@ -12,7 +12,7 @@ from urllib.parse import quote
 
 import click
 
-from node.base.client.api_client import Agents
+from fofoca.transport.agents import Agents
 from node.base.notation.quantities import parse_cpu, parse_duration, parse_size
 from node.base.notation.timestamps import parse_timestamp
 from node.base.notation.toml_files import read_stream

@@ -8,7 +8,7 @@ from node.base.errors import ApiProblem
 from scheduler.model.formatting import abbreviate_list
 
 if TYPE_CHECKING:
-    from node.base.client.api_client import Agents
+    from fofoca.transport.agents import Agents
 
 NAMES_SHOWN_MAX = 10
 

@@ -15,7 +15,7 @@ from node.command_support import connect
 from node.command_support.exit_codes import TASK_FAILED, CommandError
 
 if TYPE_CHECKING:
-    from node.base.client.api_client import Agents
+    from fofoca.transport.agents import Agents
 
 KEY = "KEY"
 RESTART_S, POLL_INTERVAL_S = 180.0, 0.5

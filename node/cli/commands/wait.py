@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from node.base.client.api_client import Agents
+from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.notation.quantities import parse_duration
 from node.base.plain_text import printable

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from node.base.client.api_client import ApiResponse, target
+from fofoca.transport.agents import ApiResponse, target
 from node.base.errors import ApiProblem
 from node.cli.program import run
 from node.command_support import connect

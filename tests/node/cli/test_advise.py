@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable
 from typing import Any
 
-from node.base.client.api_client import ApiResponse
+from fofoca.transport.agents import ApiResponse
 
 MIB = 1 << 20
 ROW = {

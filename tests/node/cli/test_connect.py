@@ -9,7 +9,7 @@ import pytest
 
 from fofoca import discovery
 from fofoca.errors import ClientError, InvalidArgument
-from node.base.client.api_client import Agents
+from fofoca.transport.agents import Agents
 from node.command_support import connect
 from node.lab import state
 from node.lab.state import Lab, LabNode
@@ -98,7 +98,7 @@ def test_config_file_overrides_only_local_defaults(tmp_path: Path) -> None:
     "text", ["", "http://", "http://h:99999", "ftp://h", "https://h/x", "unix://run/x", "http://h/x"]
 )
 def test_invalid_address_is_rejected(text: str) -> None:
-    from node.base.client.api_client import parse_address
+    from fofoca.transport.agents import parse_address
 
     with pytest.raises(InvalidArgument):
         parse_address(text)
@@ -116,7 +116,7 @@ def test_invalid_address_is_rejected(text: str) -> None:
     ],
 )
 def test_partial_address_is_completed_with_defaults(text: str, place: tuple[str, int, str]) -> None:
-    from node.base.client.api_client import parse_address
+    from fofoca.transport.agents import parse_address
 
     address = parse_address(text)
     assert (address.host, address.port, address.socket_path) == place

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from node.base.client.api_client import ApiResponse
+from fofoca.transport.agents import ApiResponse
 
 Fofoca = Callable[..., Any]
 NOW_S = int(time.time())

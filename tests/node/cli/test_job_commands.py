@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from node.base.client.api_client import ApiResponse
+from fofoca.transport.agents import ApiResponse
 from node.base.errors import AgentUnreachable, ApiProblem, NoAgent
 from node.base.notation.job_syntax import job_name
 from node.command_support import task_pages

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from node.base.client.api_client import Agents, ApiResponse
+from fofoca.transport.agents import Agents, ApiResponse
 from node.base.config import agent as agent_config
 from node.base.errors import AgentUnreachable, InvalidValue
 from node.base.host.preflight import checks

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from node.base.client.api_client import ApiResponse
+from fofoca.transport.agents import ApiResponse
 from node.cli import local_config
 
 

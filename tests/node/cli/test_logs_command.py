@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from node.base.client.api_client import ApiResponse
+from fofoca.transport.agents import ApiResponse
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.cli import task_output, timed_output
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from node.base.client.api_client import ApiResponse
+from fofoca.transport.agents import ApiResponse
 
 EMPTY_LOG = ApiResponse(200, {"x-next-offset": "0", "x-ended": "1"}, b"")
 

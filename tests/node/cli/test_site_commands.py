@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from node.base.client.api_client import ApiResponse
+from fofoca.transport.agents import ApiResponse
 
 SITE = {
     "key": "b:u:ana:1", "owner": "ana", "phase": "awake", "hosts": ["ana.br", "www.ana.br"],

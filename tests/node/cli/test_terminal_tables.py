@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from node.base.client.api_client import ApiResponse
+from fofoca.transport.agents import ApiResponse
 from node.cli import output
 from node.cli.compact_table import truncate
 
