@@ -84,7 +84,7 @@ async def remove(context: RequestContext) -> VolumeDocument:
 
     async def delete() -> VolumeDocument:
         document = _document(context, known)
-        if lost and volumes.has_directory(owner, name):
+        if lost and volumes.is_present(owner, name):
             raise Conflict(f"Volume {name} is not lost: node {node} is running and has it. To delete it, omit --lost.")
         if document.missing and not lost:
             raise Conflict(

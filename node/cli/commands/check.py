@@ -117,7 +117,7 @@ def shutdown(config: Path | None, for_good: bool, force: bool, leave_volumes: bo
 
 def _check_volumes(directory: Path, *, leave: bool) -> None:
     """Raise CommandError if this host stores user volumes. With `leave`, print a warning instead."""
-    from node.containers.volumes.user_volumes import volume_paths
+    from node.containers.volumes.directories import volume_paths
 
     if not (stored := sorted(str(each.relative_to(directory)) for each in volume_paths(directory))):
         return

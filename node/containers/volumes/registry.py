@@ -41,6 +41,10 @@ class UserVolume(msgspec.Struct, frozen=True, array_like=True):
     """A random identifier that a move preserves. A volume of an earlier release gets one from its upgraded node."""
     moved_from: str = ""
     """The node from which the volume was last moved. Jobs that used it there continue on `node`."""
+    fingerprint: str = ""
+    """The identity of the volume's directory on its disk (see `directories.py`), or "" until `node` has recorded it."""
+    revision: int = 0
+    """How often `node` has recorded a fingerprint. It orders the entries of one version."""
 
     @property
     def key(self) -> str:
@@ -56,7 +60,7 @@ def new_id() -> str:
 
 def _rank(entry: UserVolume) -> tuple[int, object]:
     """Rank an entry above its copies from which an earlier release has dropped fields."""
-    return entry.version, (entry.node, entry.created, entry.id)
+    return entry.version, (entry.node, entry.created, entry.revision, entry.id, entry.fingerprint)
 
 
 class VolumeRegistry(SharedMap[UserVolume]):

@@ -210,7 +210,7 @@ class VolumeTransfers:
                 _require_container_files(staged)
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(staging.install, staged, staged.with_name(name))
-                await volumes.mark_entries_created([volumes.registry.get(owner, name)])
+                await volumes.mark_entries_created([volumes.registry.get(owner, name)], replaced=True)
         finally:
             with trio.CancelScope(shield=True):
                 await self._abandon(staged)

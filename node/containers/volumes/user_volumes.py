@@ -6,9 +6,10 @@ quota and could run the job. An arbiter node, chosen by hashing the name, decide
 Both sides of a network partition can create a volume with the same name, and a host that was given up can return. The
 newer registry entry then wins, and the other node renames its directory to a separate volume.
 
-Once a volume's directory exists, its node marks the entry as created on all nodes. If the directory is absent later,
-because the host was reinstalled or a disk is not mounted, the volume is missing. Its tasks then wait until the
-directory is back or the owner removes the volume.
+Once a volume's directory exists, its node marks the entry as created on all nodes. If the directory is absent later
+or an
+empty one has replaced it, because the host was reinstalled or a disk is not mounted, the volume is missing. Its tasks
+then wait until the directory is back or the owner removes the volume.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import os
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import chain
 from pathlib import Path
 
@@ -27,13 +28,12 @@ from msgspec.structs import replace
 from node.base import logs
 from node.base.aligned_sleep import aligned_sleep
 from node.base.errors import Busy, Conflict, InvalidValue, PeerError, PeerUnreachable, VolumeUnavailable
-from node.base.host.durable_file import closing_fd
 from node.base.host.mounts.directory_quota import create_with_quota, rename_in_place
 from node.base.host.mounts.volumes import NAME, VolumeError
-from node.containers.volumes import staging, subdirectories
+from node.containers.volumes import directories, staging, subdirectories
 from node.containers.volumes.destinations import candidates
 from node.containers.volumes.quotas import PER_OWNER_DIVISOR, QuotaEntry, VolumeQuota, VolumeQuotas, quota_refusal
-from node.containers.volumes.registry import UserVolume, VolumeRegistry, decode, new_id
+from node.containers.volumes.registry import UserVolume, VolumeRegistry, decode
 from node.peers.rpc import Peers, call_all
 from node.peers.shared_map import MapExchange, encode
 from scheduler.model.events import VolumesMoved
@@ -160,7 +160,7 @@ class UserVolumes:
         if names:
             with _as_unavailable():
                 self._require_disk()
-        if not all(self.registry.get(owner, name) and self.has_directory(owner, name) for name in names):
+        if not all(self.is_present(owner, name) for name in names):
             with _as_unavailable():
                 await self._refresh_unless_missing(owner, names)
         for name in names:
@@ -235,14 +235,13 @@ class UserVolumes:
         """Record on all nodes that the volumes of a task that has just started hold data."""
         await self.mark_entries_created(self.registry.get(owner, name) for name in spec.files.personal_volumes)
 
-    async def mark_entries_created(self, entries: Iterable[UserVolume | None]) -> None:
-        """Record on all nodes that the local volumes among `entries` hold data."""
+    async def mark_entries_created(self, entries: Iterable[UserVolume | None], *, replaced: bool = False) -> None:
+        """Record on all nodes which directories hold the local volumes among `entries`. See `directories.record`."""
         here = [each for each in entries if each is not None and each.node == self._peers.name]
-        new = [each for each in here if not (each.created and each.id)]
+        new = [each for each in here if not directories.is_recorded(self.directory, each)]
         if not new:
             return
-        stored = await trio.to_thread.run_sync(_flush_existing, self.directory, new)
-        if marked := [replace(each, created=True, id=each.id or new_id()) for each in stored]:
+        if marked := await trio.to_thread.run_sync(lambda: directories.record(self.directory, new, replaced=replaced)):
             await self._registry_exchange.apply(marked)
             await self._registry_exchange.broadcast(*marked)
 
@@ -384,9 +383,13 @@ class UserVolumes:
         return bool(self.sizes or self._missing or self._local_quotas())
 
     def is_missing(self, entry: UserVolume) -> bool:
-        """Return whether a volume was created on this node and its directory is absent now."""
+        """Return whether a volume was created on this node and its directory is absent or replaced by an empty one."""
         is_local = self.has_disk and entry.node == self._peers.name
-        return entry.created and is_local and not self.has_directory(entry.owner, entry.name)
+        return entry.created and is_local and not directories.is_present(self.directory, entry)
+
+    def is_present(self, owner: str, name: str) -> bool:
+        """Return whether a volume is registered and this node has its directory."""
+        return (entry := self.registry.get(owner, name)) is not None and directories.is_present(self.directory, entry)
 
     def _require_disk(self) -> None:
         if not self.has_disk:
@@ -451,7 +454,7 @@ class UserVolumes:
                 log.error("cannot install a volume that was moved here", volume=entry.key, why=str(error))
 
     def has_directory(self, owner: str, name: str) -> bool:
-        """Return whether the volume's directory exists on this node."""
+        """Return whether any directory exists at the volume's path on this node."""
         return os.path.isdir(self.directory / owner / name)
 
     def _report_if_missing(self, entry: UserVolume) -> bool:
@@ -504,35 +507,38 @@ class UserVolumes:
         """Rename superseded volumes and measure the others, periodically and whenever a volume leaves this node."""
         while True:
             self._sleep_scope = trio.CancelScope()
-            paths = await trio.to_thread.run_sync(volume_paths, self.directory, abandon_on_cancel=True)
+            paths = await trio.to_thread.run_sync(directories.volume_paths, self.directory, abandon_on_cancel=True)
             for path in paths:
                 try:
                     await self._rename_if_superseded(path)
                 except OSError as error:
                     log.warning("cannot rename a superseded volume", folder=str(path), why=str(error))
-            await self._reconcile({f"{each.parent.name}/{each.name}" for each in paths})
-            self.sizes = await trio.to_thread.run_sync(_sizes, self.directory, abandon_on_cancel=True)
+            await self._reconcile()
+            self.sizes = await trio.to_thread.run_sync(directories.sizes, self.directory, abandon_on_cancel=True)
             with self._sleep_scope:
                 await aligned_sleep(MEASURE_S)
 
-    async def _reconcile(self, existing: set[str]) -> None:
-        """Report this node's registered volumes whose directories are not in `existing`.
+    async def _reconcile(self) -> None:
+        """Report this node's missing volumes.
 
         Mark the volumes that exist as created, which also covers volumes from earlier releases.
         """
         here = [each for each in self.registry.entries() if each.node == self._peers.name]
-        for entry in {*self._missing, *(each for each in here if each.key not in existing)}:
+        changed = await trio.to_thread.run_sync(
+            lambda: [each for each in here if not directories.is_recorded(self.directory, each)]
+        )
+        for entry in {*self._missing, *changed}:
             self._report_if_missing(entry)
-        await self.mark_entries_created(here)
+        await self.mark_entries_created(changed)
 
     async def _rename_if_superseded(self, path: Path) -> None:
         """Rename a directory that is no longer the volume of its name. Tasks that have it mounted are not affected."""
         owner, name, me = path.parent.name, path.name, self._peers.name
         if self._exclusive_activity(owner, name):
             return
-        if not self.registry.is_superseded(owner, name, me) or name not in (directories := os.listdir(path.parent)):
+        if not self.registry.is_superseded(owner, name, me) or name not in (siblings := os.listdir(path.parent)):
             return
-        entry = self.registry.renamed_entry(owner, name, me, directories, time.time())
+        entry = self.registry.renamed_entry(owner, name, me, siblings, time.time())
         await self._registry_exchange.apply((entry,))  # first, or the directory could be left without an entry
         await trio.to_thread.run_sync(rename_in_place, path, entry.name)
         current_node = self.registry.node_of(owner, name)
@@ -577,21 +583,6 @@ def _describe_missing(entry: UserVolume) -> str:
     )
 
 
-def _flush_existing(root: Path, entries: Iterable[UserVolume]) -> list[UserVolume]:
-    """Return the volumes whose directories exist, after making sure that these survive a power cut."""
-    flushed = []
-    for entry in (each for each in entries if os.path.isdir(root / each.key)):
-        try:
-            for directory in (root / entry.owner, root):
-                with closing_fd(os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as opened:
-                    os.fsync(opened)
-        except OSError as error:
-            log.warning("cannot flush a volume's directory", volume=entry.key, why=str(error))
-        else:
-            flushed.append(entry)
-    return flushed
-
-
 def _as_user_volume(volume: Volume, project: str) -> Volume:
     """Return a volume as a subdirectory of the user's volumes, prefixed with its Compose project.
 
@@ -602,22 +593,3 @@ def _as_user_volume(volume: Volume, project: str) -> Volume:
         raise InvalidValue("files.volumes.name", volume.name, expected)
     name = f"{project}_{volume.name}" if project else volume.name
     return replace(volume, name=PERSONAL_VOLUMES_ROOT, folder="/".join(filter(None, (name, volume.folder))))
-
-
-def volume_paths(directory: Path) -> list[Path]:
-    """Return the directories, OWNER/NAME, of the volumes that are stored in `directory`."""
-    return list(directory.glob("[!.]*/[!.]*"))
-
-
-def _sizes(directory: Path) -> dict[str, int]:
-    """Return the disk usage of each volume in bytes. Files may disappear during the scan."""
-    return {f"{each.parent.name}/{each.name}": _size(each) for each in volume_paths(directory)}
-
-
-def _size(path: Path) -> int:
-    blocks = 0
-    for top, _, files in os.walk(path):
-        for name in files:
-            with suppress(OSError):
-                blocks += os.lstat(os.path.join(top, name)).st_blocks
-    return blocks * 512

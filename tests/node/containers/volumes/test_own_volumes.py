@@ -97,6 +97,37 @@ async def test_volume_of_a_released_version_is_protected_and_returns_with_its_di
     await host.start_task("rows")
 
 
+async def test_empty_directory_at_the_path_does_not_pass_for_the_volume(tmp_path: Path) -> None:
+    wire = Wire()
+    Host(wire, "n2", tmp_path / "n2")
+    first = Host(wire, "n1", tmp_path / "n1")
+    await first.start_task("rows")
+    await first.start_task("rows")  # The volume itself may be empty.
+    reinstalled = Host(wire, "n1", tmp_path / "reinstalled")
+    path = reinstalled.directory / "ana/rows"
+    for empty in (path, path / "lost+found"):
+        empty.mkdir(parents=True)
+        with pytest.raises(VolumeUnavailable, match="rows is missing on n1"):
+            await reinstalled.start_task("rows")
+    (path / "table").write_text("restored")
+    await reinstalled.start_task("rows")
+
+
+async def test_volume_that_moved_to_another_disk_is_missing_without_that_disk(tmp_path: Path) -> None:
+    host = Host(Wire(), "n1", tmp_path)
+    path, mount_point, disk = host.directory / "ana/rows", tmp_path / "mount-point", tmp_path / "disk"
+    await host.start_task("rows")
+    disk.mkdir()
+    (disk / "table").write_text("rows")
+    path.rename(mount_point)
+    disk.rename(path)
+    await host.start_task("rows")
+    path.rename(disk)
+    mount_point.rename(path)
+    with pytest.raises(VolumeUnavailable, match="rows is missing on n1"):
+        await host.start_task("rows")
+
+
 @asynccontextmanager
 async def home_with_volumes(root: Path) -> AsyncIterator[tuple[HomeService, VolumeRegistry]]:
     async with running(CountingLedger()) as node:
