@@ -216,7 +216,10 @@ class Assembly:
     async def _images(self, peers: Peers, members: Members, client: RegistryClient, runtime: Runtime) -> ImageExchange:
         settings = self._config.images
         store = await ImageStore.open(
-            self._directory.images, disk_bytes_max=settings.disk_bytes_max, on_remove=runtime.forget_rootfs
+            self._directory.images,
+            disk_bytes_max=settings.disk_bytes_max,
+            on_remove=runtime.forget_rootfs,
+            share_files=settings.share_files,
         )
         names = ImageNames(self._directory.root / "image_names")
         return ImageExchange(store, names, peers, members.alive, settings, client)

@@ -535,6 +535,11 @@ class ImagesSection(Section, name="images", about="How this node stores and buil
         low=1 << 20,
         high=1 << 50,
     )
+    share_files: bool = setting(
+        True,
+        "Whether a new image reuses the identical files of stored images, as hard links.",
+        trade_off="Containers see a link count above 1 for shared files, which a few programs refuse.",
+    )
     unnamed_keep_s: float = setting(
         86_400.0,
         "How long an image that has lost its name is kept after its last use.",

@@ -5,7 +5,7 @@
         <64 hex digits>/            one image, complete as soon as it has this name
             image.json              size, import time and run configuration (mtime: last use)
             entries.msgpack         sorted entries, with the archive's owners and modes
-            rootfs/                 the files
+            rootfs/                 the files, which can be hard links into other images (`shared_files.py`)
         incoming/                   unfinished work, cleared on startup except for partial downloads
         pulls/<digest>-<platform>/  blobs from a registry, removed once imported or stale
 
@@ -21,18 +21,18 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
 from node.base.host.durable_file import closing_fd, sync_directory
 from node.base.host.mounts.mount_calls import list_mount_points
 from node.containers.images import config as image_config
+from node.containers.images import shared_files
 from node.containers.images.archive.canonical_tar import CanonicalTar
-from node.containers.images.archive.entries import RootfsEntry
 from node.containers.images.config import EMPTY, ImageConfig
 from node.containers.images.errors import ImageError, ImageInUse, storage_error
 from node.containers.images.reference import DIGEST_PREFIX
@@ -60,6 +60,15 @@ class ImageMetadata(msgspec.Struct, frozen=True):
     stop_signal: str = ""
 
 
+class BuiltImage(NamedTuple):
+    """An image that is complete but not yet published."""
+
+    metadata: ImageMetadata
+    content: UnpackedImage
+    saved_bytes: int
+    """The size of the files that it shares with stored images."""
+
+
 def build(
     directory: Path,
     source: Source,
@@ -67,8 +76,12 @@ def build(
     *,
     fetched: bool = False,
     pulled: tuple[str, ...] = (),
-) -> tuple[ImageMetadata, UnpackedImage]:
-    """Build an image in a new directory and sync it, without publishing it. Raises ArchiveError on failure."""
+    share_with: Sequence[Path] = (),
+) -> BuiltImage:
+    """Build an image in a new directory and sync it, without publishing it. Raises ArchiveError on failure.
+
+    `share_with` lists the directories of the stored images whose identical files the new image reuses.
+    """
     with _wrap_os_errors("Cannot store the image"):
         directory.mkdir(mode=0o700)
         content = source(directory / "rootfs", check_cancelled)
@@ -83,8 +96,11 @@ def build(
         )
         (directory / "entries.msgpack").write_bytes(msgspec.msgpack.encode(content.entries))
         (directory / "image.json").write_bytes(msgspec.json.encode(metadata))
+        saved_bytes = 0
+        if share_with and all(each.name != hex_of(metadata.digest) for each in share_with):
+            saved_bytes = shared_files.link_identical_files(directory, share_with, check_cancelled)
         _sync_file_system(directory)
-    return metadata, content
+    return BuiltImage(metadata, content, saved_bytes)
 
 
 def publish(directory: Path, images: Path, metadata: ImageMetadata) -> ImageMetadata:
@@ -134,7 +150,7 @@ def mark_used(directory: Path) -> None:
 
 def read_canonical_tar(directory: Path, metadata: ImageMetadata) -> CanonicalTar:
     try:
-        entries = msgspec.msgpack.decode((directory / "entries.msgpack").read_bytes(), type=list[RootfsEntry])
+        entries = shared_files.read_entries(directory)
     except (OSError, msgspec.DecodeError) as error:
         raise ImageError(
             f"The stored image is damaged: cannot read {directory.name}/entries.msgpack: {error}."

@@ -86,7 +86,8 @@ async def _never(digest: str) -> bool:
 class ImageSpace:
     """Enforces the limit on the total size of all images.
 
-    `idle` lists the unused images, least recently used first. `remove` removes one of them.
+    `idle` lists the unused images, least recently used first. `remove` removes one of them. `measure` is called
+    before images are evicted, because `stored_bytes` may be an overestimate until then.
     """
 
     def __init__(
@@ -95,11 +96,13 @@ class ImageSpace:
         stored_bytes: Callable[[], int],
         idle: Callable[[], Sequence[UnusedImage]],
         remove: Callable[[str], Awaitable[bool]],
+        measure: Callable[[], Awaitable[None]],
     ) -> None:
         self._bytes_max = bytes_max
         self._stored_bytes = stored_bytes
         self._idle = idle
         self._remove = remove
+        self._measure = measure
         self._expected_bytes = 0
         self._eviction_lock = trio.Lock()
         self.expendable: Callable[[str], Awaitable[bool]] = _never
@@ -117,6 +120,8 @@ class ImageSpace:
             self._expected_bytes -= size_bytes
 
     async def _evict_for(self, size_bytes: int) -> None:
+        if not self._fits(size_bytes):
+            await self._measure()
         for idle in self._idle():
             if self._fits(size_bytes):
                 return

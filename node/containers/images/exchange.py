@@ -14,8 +14,6 @@ from functools import partial
 from itertools import cycle
 from pathlib import Path
 
-import msgspec
-
 from node.base import logs
 from node.base.config.sections import ImagesSection
 from node.base.errors import Busy, Conflict, NotFound, PeerError, UnknownImage
@@ -39,25 +37,15 @@ from node.containers.images.registry.cluster_pulls import ClusterPulls, pull_key
 from node.containers.images.registry.errors import RegistryRefused
 from node.containers.images.stack import ImageStack
 from node.containers.images.store import Image, ImageStore
+from node.containers.images.transfer import ImageTransfers
 from node.peers.rpc import Peers, call_all
 from node.peers.shared_map import MapExchange
 from scheduler.model.formatting import did_you_mean
 from scheduler.placement.image_locality import encode as holdings
 
 CALL_TIMEOUT_S = 2.0
-READ_TIMEOUT_S = 60.0
-READ_BYTES_MAX = 4 << 20
 
 log = logs.get("images")
-
-
-class _ReadRequest(msgspec.Struct, frozen=True, array_like=True):
-    digest: str
-    offset: int
-    bytes_max: int
-
-
-_decode_read = msgspec.msgpack.Decoder(_ReadRequest).decode
 
 
 class ImageExchange:
@@ -77,6 +65,7 @@ class ImageExchange:
         self._is_container_base: Callable[[str], bool] = lambda _digest: False
         self._names = names
         self._peers = peers
+        self._transfers = ImageTransfers(store, peers)
         self._alive = alive
         self._sources: dict[str, str] = {}
         self.settings = settings or ImagesSection()
@@ -89,7 +78,6 @@ class ImageExchange:
         """Synchronizes image names with a node that has joined."""
         self.retry_forever = self._name_exchange.retry_forever
         peers.register("image.has", self._on_has)
-        peers.register("image.read", self._on_read)
 
     def announce(self, publish: Callable[[bytes], None]) -> None:
 
@@ -335,19 +323,10 @@ class ImageExchange:
             next(filter(None, (self.store.metadata(digest).stop_signal for digest in digests)), ""),
         )
 
-    async def _stream(self, holders: Iterator[str], digest: str, offset: int) -> AsyncIterator[bytes]:
-        """Yield the canonical tar from `offset` onward. Each call uses the next node in `holders`."""
+    def _stream(self, holders: Iterator[str], digest: str, offset: int) -> AsyncIterator[bytes]:
+        """Return the canonical tar from `offset` onward. Each call uses the next node in `holders`."""
         holder = self._sources[digest] = next(holders)
-        while True:
-            read = _ReadRequest(digest, offset, READ_BYTES_MAX)
-            try:
-                chunk = await self._peers.call(holder, "image.read", msgspec.msgpack.encode(read), READ_TIMEOUT_S)
-            except (PeerError, Busy) as error:
-                raise FetchInterrupted(str(error)) from error
-            if not chunk:
-                return
-            offset += len(chunk)
-            yield chunk
+        return self._transfers.stream(holder, digest, offset)
 
     async def _holders(self, digest: str) -> dict[str, int]:
         """Return the other reachable nodes that store the image, each with the size that it reports."""
@@ -416,16 +395,6 @@ class ImageExchange:
     async def _on_has(self, sender: str, payload: bytes) -> bytes:
         image = self.store.resolve(payload.decode(errors="replace"))
         return b"%d" % image.size_bytes if image is not None else b""
-
-    async def _on_read(self, sender: str, payload: bytes) -> bytes:
-        read = _decode_read(payload)
-        data, bytes_max = bytearray(), min(max(read.bytes_max, 0), READ_BYTES_MAX)
-        async with aclosing(self.store.export(read.digest, read.offset)) as pieces:
-            async for piece in pieces:
-                data += piece
-                if len(data) >= bytes_max:
-                    break
-        return bytes(data[:bytes_max])
 
     async def _call(self, node: str, method: str, payload: bytes) -> bytes:
         return await self._peers.call(node, method, payload, CALL_TIMEOUT_S)

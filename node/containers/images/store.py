@@ -29,7 +29,7 @@ from node.base.config.sections import ImagesSection
 from node.base.errors import Busy
 from node.base.lazy_module import lazy_module
 from node.containers.images import build as image_build
-from node.containers.images import disk_layout
+from node.containers.images import disk_layout, shared_files
 from node.containers.images.archive.canonical_tar import CanonicalTar
 from node.containers.images.archive.entries import ArchiveLimits
 from node.containers.images.archive.image_archive import ArchiveFile
@@ -52,6 +52,8 @@ EXPORT_CHUNK_BYTES = 1024 * 1024
 DISK_BYTES_MAX = 64 << 30
 TAR_ENTRY_BYTES_MAX = 4 << 10
 """The maximum overhead of a tar entry, including long names."""
+SHARING_IMAGES_MAX = 32
+"""The number of recently used images that are searched for the files of a new image."""
 EXPORT = "an export"
 PARTIAL_PULLS_MAX = 4
 """The number of interrupted pulls whose blobs are retained for a retry."""
@@ -95,6 +97,8 @@ class ImageStore:
         bounds: ArchiveLimits | None = None,
         disk_bytes_max: int = DISK_BYTES_MAX,
         on_remove: Callable[[Path], None] = lambda _rootfs: None,
+        *,
+        share_files: bool = True,
     ) -> None:
         self._directory = directory
         self._incoming = directory / "incoming"
@@ -106,7 +110,10 @@ class ImageStore:
         self._stored: dict[str, ImageMetadata] = {}
         self._names: dict[ImageName, str] = {}
         self._uses = ImageUseCounts(lambda digest: disk_layout.mark_used(self._directory / disk_layout.hex_of(digest)))
-        self.space = ImageSpace(disk_bytes_max, lambda: self.stored_bytes, self.idle, self.remove_idle)
+        self.space = ImageSpace(disk_bytes_max, lambda: self.stored_bytes, self.idle, self.remove_idle, self._measure)
+        self._share_files = share_files
+        self._saved_bytes: int | None = None
+        """The space that shared files save. It is first measured when space is insufficient, which reads all inodes."""
         self._building = False
         self.on_remove = on_remove
         """Called in a thread before an image's files are removed."""
@@ -132,9 +139,11 @@ class ImageStore:
         bounds: ArchiveLimits | None = None,
         disk_bytes_max: int = DISK_BYTES_MAX,
         on_remove: Callable[[Path], None] = lambda _rootfs: None,
+        *,
+        share_files: bool = True,
     ) -> ImageStore:
         """Open or create the store in `directory`, and clean up after any crash."""
-        store = cls(directory, bounds, disk_bytes_max, on_remove)
+        store = cls(directory, bounds, disk_bytes_max, on_remove, share_files=share_files)
         await trio.to_thread.run_sync(store._load)
         return store
 
@@ -195,7 +204,19 @@ class ImageStore:
 
     @property
     def stored_bytes(self) -> int:
-        return sum(metadata.size_bytes for metadata in self._stored.values())
+        """The size of all images. A shared file counts once if the store has been measured."""
+        return sum(metadata.size_bytes for metadata in self._stored.values()) - (self._saved_bytes or 0)
+
+    async def _measure(self) -> None:
+        async with self._index_lock:
+            if self._saved_bytes is None:
+                directories = [self.rootfs(digest).parent for digest in self._stored]
+                self._saved_bytes = await trio.to_thread.run_sync(shared_files.measure_saved_bytes, directories)
+
+    def recent_directories(self) -> list[Path]:
+        """Return the directories of the most recently used images, the latest first."""
+        digests = sorted(self._stored, key=self._uses.last_unix_s, reverse=True)
+        return [self.rootfs(digest).parent for digest in digests[:SHARING_IMAGES_MAX]]
 
     def fetching(self) -> dict[str, tuple[int, int]]:
         """Return the bytes received and the total bytes (0 if unknown) for each image that is being fetched."""
@@ -313,19 +334,22 @@ class ImageStore:
             raise
         self._uses.forget(digest)
         self._notify_subscribers()
+        if self._saved_bytes is not None:
+            retained_bytes = await _run_in_thread_shielded(partial(shared_files.measure_retained_bytes, trash_path))
+            self._saved_bytes -= retained_bytes
         await _run_in_thread_shielded(partial(shutil.rmtree, trash_path, ignore_errors=True))  # retried on startup
 
     async def export(self, digest: str, offset: int = 0) -> AsyncGenerator[bytes, None]:
         """Yield the canonical tar from `offset` onward, in chunks of about 1 MiB. The image is acquired meanwhile."""
         self.acquire(digest, EXPORT)
         try:
-            pieces = (await self._canonical_tar(digest)).stream(offset)
+            pieces = (await self.canonical_tar(digest)).stream(offset)
             while chunk := await trio.to_thread.run_sync(_next_chunk, pieces):
                 yield chunk
         finally:
             self.release(digest, EXPORT)
 
-    async def _canonical_tar(self, digest: str) -> CanonicalTar:
+    async def canonical_tar(self, digest: str) -> CanonicalTar:
         # A peer reads one chunk per request, so cache the list of entries between requests.
         if self._exporting is None or self._exporting[0] != digest:
             directory = self.rootfs(digest).parent
@@ -367,19 +391,28 @@ class ImageStore:
         directory = self._new_path("image")
         fetched = expected_digest is not None
         check = trio.from_thread.check_cancelled
-        build = partial(disk_layout.build, directory, source, check, fetched=fetched, pulled=pulled)
+        others = self.recent_directories() if self._share_files else []
+        build = partial(disk_layout.build, directory, source, check, fetched=fetched, pulled=pulled, share_with=others)
+        saved_bytes = 0
         try:
-            metadata, content = await trio.to_thread.run_sync(build, limiter=self._builders)
+            metadata, content, saved_bytes = await trio.to_thread.run_sync(build, limiter=self._builders)
             if expected_digest not in (None, metadata.digest):
                 raise ArchiveError(f"The image has the digest {metadata.digest}, but {expected_digest} was expected.")
             async with (
-                self.space.reserve(0 if metadata.digest in self._stored else metadata.size_bytes),
+                self.space.reserve(0 if metadata.digest in self._stored else metadata.size_bytes - saved_bytes),
                 self._index_lock,
             ):
+                is_new = metadata.digest not in self._stored
                 metadata = await self._publish(directory, metadata)
+                if is_new and self._saved_bytes is not None:
+                    self._saved_bytes, saved_bytes = self._saved_bytes + saved_bytes, 0
                 await self._set_name(name, metadata.digest)
         finally:
             await _run_in_thread_shielded(partial(shutil.rmtree, directory, ignore_errors=True))
+            if saved_bytes:  # An image that was removed meanwhile may have counted these links as retained files.
+                with trio.CancelScope(shield=True):
+                    async with self._index_lock:
+                        self._saved_bytes = None
         return replace(
             self._image(metadata, name), stop_signal=content.stop_signal, notes=content.notes, volumes=content.volumes
         )

@@ -47,6 +47,14 @@ class CanonicalTar:
     def size_bytes(self) -> int:
         return self._starts[-1] + len(END_MARK)
 
+    def file_offsets(self, first: int, count: int) -> list[tuple[RootfsEntry, int]]:
+        """Return `count` non-empty files, beginning with number `first`, each with the offset of its content."""
+        files = (each for each in zip(self._entries, self._starts[1:], strict=True) if each[0].size_bytes)
+        return [
+            (entry, end - entry.size_bytes - len(_padding(entry.size_bytes)))
+            for entry, end in itertools.islice(files, first, first + count)
+        ]
+
     def stream(self, offset: int = 0) -> Iterator[bytes]:
         """Yield the archive's bytes from `offset` onward, in chunks of at most 256 KiB.
 

@@ -16,7 +16,7 @@ import pytest
 import trio
 
 from node.base.errors import NotFound, PeerRefused, UnknownImage
-from node.containers.images import downloads, exchange
+from node.containers.images import downloads
 from node.containers.images.errors import ImageError
 from node.containers.images.exchange import ImageExchange
 from node.containers.images.names import ImageNames
@@ -146,7 +146,7 @@ async def test_fetch_fails_over_to_next_holder(cluster: Cluster) -> None:
 
 
 async def test_fetch_progress_reports_source_and_percentage(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(exchange, "READ_BYTES_MAX", 1024)
+    monkeypatch.setattr("node.containers.images.transfer.READ_BYTES_MAX", 1024)
     digest = await cluster.put("n1", text="x" * 20_000)
     source, fetching = cluster.nodes["n1"], cluster.nodes["n2"]
     reads, stalled, resume = iter(range(1000)), trio.Event(), trio.Event()
@@ -155,7 +155,7 @@ async def test_fetch_progress_reports_source_and_percentage(cluster: Cluster, mo
         if next(reads) == 3:
             stalled.set()
             await resume.wait()
-        return await source._on_read(sender, payload)
+        return await source._transfers._on_read(sender, payload)
 
     monkeypatch.setitem(cluster.wire.nodes["n1"]._methods, "image.read", slow)
     async with trio.open_nursery() as nursery:
@@ -227,7 +227,7 @@ async def test_image_chunk_requested_by_peer_is_capped_in_size(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     digest = await cluster.put("n1", text="x" * 100_000)
-    monkeypatch.setattr("node.containers.images.exchange.READ_BYTES_MAX", 1000)
+    monkeypatch.setattr("node.containers.images.transfer.READ_BYTES_MAX", 1000)
     request = msgspec.msgpack.encode((digest, 0, 1 << 40))
     assert len(await cluster.wire.nodes["n2"].call("n1", "image.read", request, 5.0)) == 1000
 
