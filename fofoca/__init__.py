@@ -37,7 +37,8 @@ if TYPE_CHECKING:
         Unavailable,
         WaitTimeout,
     )
-    from fofoca.functions.executor import Executor, Future, Results
+    from fofoca.functions.executor import Executor, Results
+    from fofoca.functions.future import Future
     from fofoca.job_options import JobOptions
     from fofoca.results import Event, Identity, JobStatus, Node, Resources, Service, Task, Volume
     from fofoca.workflows import WorkflowError

@@ -120,7 +120,8 @@ class JobFailed(ClientError):
     """A job finished without succeeding. `job_id` identifies it, and `state` is its final state."""
 
     def __init__(self, job_id: int, state: str, reason: str) -> None:
-        super().__init__(f"Job {job_id} did not succeed (state: {state}). {reason}".rstrip())
+        subject = f"Job {job_id}" if job_id else "A call without a job"
+        super().__init__(f"{subject} did not succeed (state: {state}). {reason}".rstrip())
         self.job_id = job_id
         self.state = state
 

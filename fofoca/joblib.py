@@ -14,7 +14,8 @@ from typing import Any
 from joblib import register_parallel_backend
 from joblib.parallel import AutoBatchingMixin, ParallelBackendBase
 
-from fofoca.functions.executor import Executor, Future
+from fofoca.functions.executor import Executor
+from fofoca.functions.future import Future
 
 
 class FofocaBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]

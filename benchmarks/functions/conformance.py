@@ -19,7 +19,6 @@ NOT_APPLICABLE = {
     "test_interpreter_shutdown": "jobs outlive the client, and their output goes to their logs",
     "test_hang_gh83386": "jobs outlive the client, and their output goes to their logs",
     "test_submit_after_interpreter_shutdown": "submitting from an atexit handler works",
-    "test_cancel_futures": "it expects a backlog, but submit blocks and the cluster runs the calls as they arrive",
     "test_max_workers_negative": "there is no max_workers",
 }
 

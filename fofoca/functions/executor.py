@@ -1,24 +1,28 @@
-"""A `concurrent.futures.Executor` that runs each call as a job."""
+"""A `concurrent.futures.Executor` that runs function calls as jobs."""
 
 from __future__ import annotations
 
 import concurrent.futures
+import re
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any, ParamSpec, SupportsInt, TypeVar, Unpack
 
 from fofoca.archives import Archive
 from fofoca.client import Client, Job
-from fofoca.errors import DependencyFailed, InvalidArgument, InvalidRequest
+from fofoca.errors import InvalidArgument, InvalidRequest
 from fofoca.files import upload_archive
 from fofoca.functions import payload, worker
-from fofoca.functions.payload import Call, Outcome
+from fofoca.functions.dispatcher import Call, Dispatcher
+from fofoca.functions.future import Future, can_resolve, has_own_job, resolve
+from fofoca.functions.payload import Outcome
 from fofoca.functions.watcher import Receiver, Watcher
 from fofoca.job_body import job_body, job_name, merged
 from fofoca.job_options import JobOptions
+from fofoca.operations import LogPosition
 
 Value = TypeVar("Value")
 Arguments = ParamSpec("Arguments")
@@ -26,63 +30,108 @@ Arguments = ParamSpec("Arguments")
 BATCHES_PER_SLOT = 2
 """More batches would balance uneven calls better, but each batch costs a container and an interpreter."""
 BATCHES_MAX = 10_000
-DEPENDENCIES_MAX = 100
 CPU_MILLI_DEFAULT, MEMORY_BYTES_DEFAULT = 1_000, 256 << 20
 RESERVED_OPTIONS = ("array", "nodes", "tasks_per_node", "kind", "reuse", "dependency", "kill_on_invalid_dep")
+PER_CALL_OPTIONS = ("retries", "time", "artifact", "artifacts", "hold", "begin", "fields")
+"""The options whose meaning would change if calls shared a job."""
 
 
-class Future(concurrent.futures.Future[Value]):
-    """The result of a call. `job` is the job that runs it.
+class _BatchReceiver:
+    """Passes the whole outcome of one batch of `map` to a future, as its value."""
 
-    Unlike a standard future, it can also be cancelled while it is running, which stops the job.
-    """
-
-    def __init__(self, job: Job) -> None:
-        super().__init__()
-        self.job = job
-        self._is_started = False
-        self._cancel_lock = threading.Lock()
-        self._is_cancel_claimed = False
-
-    def running(self) -> bool:
-        return self._is_started and not self.done()
-
-    def cancel(self) -> bool:
-        """Cancel the job, and return False if the call has already finished. This sends a request."""
-        if not self.done():
-            self.job.cancel()
-        return self._mark_cancelled()
-
-    def _mark_cancelled(self) -> bool:
-        if not super().cancel():
-            return False
-        with self._cancel_lock:
-            if not self._is_cancel_claimed:
-                self._is_cancel_claimed = True
-                self.set_running_or_notify_cancel()  # wakes `wait` and `as_completed`
-        return True
-
-
-class _Delivery:
-    """Passes a task's outcome to a future. The future of a batch receives the whole outcome as its value."""
-
-    def __init__(self, future: Future[Any], is_batch: bool) -> None:
+    def __init__(self, future: Future[Outcome]) -> None:
         self._future = future
-        self._is_batch = is_batch
 
     def mark_started(self) -> None:
         self._future._is_started = True
 
-    def deliver(self, outcome: Outcome | None) -> None:
+    def deliver(self, outcomes: list[Outcome]) -> None:
         with suppress(concurrent.futures.InvalidStateError):  # The future was cancelled in the meantime.
-            if outcome is None:
-                self._future._mark_cancelled()
-            elif self._is_batch:
-                self._future.set_result(outcome)
-            elif outcome.error is not None:
-                self._future.set_exception(outcome.error)
-            else:
-                self._future.set_result(outcome.values[0])
+            self._future.set_result(outcomes[0])
+
+    def fail(self, error: BaseException | None) -> None:
+        self._future._mark_cancelled() if error is None else self.deliver([Outcome([], error)])
+
+
+class _CallReceiver:
+    """Passes the outcome of one call to the future from `attach`."""
+
+    def __init__(self, future: Future[Any]) -> None:
+        self._future = future
+
+    def mark_started(self) -> None:
+        self._future._is_started = True
+
+    def deliver(self, outcomes: list[Outcome]) -> None:
+        future, position = self._future, self._future._position
+        if (position is None and len(outcomes) > 1) or (position or 0) >= len(outcomes):
+            expected = f"The job ran {len(outcomes)} calls. Pass the `id` of a call's future."
+            self.fail(InvalidArgument("call", future.id, expected))
+        else:
+            future._finish(outcomes[position or 0])
+
+    def fail(self, error: BaseException | None) -> None:
+        self._future._finish(None if error is None else Outcome([], error))
+
+
+class _Jobs:
+    """Creates and watches the jobs of one executor. `body` has the fields that all of them share."""
+
+    def __init__(self, client: Client, body: dict[str, Any]) -> None:
+        self._client, self._body = client, body
+        self._operations, self._run = client._operations, client._run
+        self.watcher = Watcher(self._operations)
+
+    @cached_property
+    def user_uploads(self) -> list[str]:
+        """The digests of the user's files. They are read once, at the first call."""
+        return list(self._run(self._operations.upload(self._body)).get("files", {}).get("uploads", ()))
+
+    @cached_property
+    def _runtime(self) -> str:
+        return self._upload(payload.runtime_archive())
+
+    def _upload(self, archive: Archive) -> str:
+        return self._run(self._operations.cluster.transfer(partial(upload_archive, archive=archive)))
+
+    def capacity(self) -> int:
+        cpu: int = self._body.get("cpu_milli", CPU_MILLI_DEFAULT)
+        memory: int = self._body.get("memory_bytes") or MEMORY_BYTES_DEFAULT
+        sizes = (node.allocatable for node in self._client.nodes() if node.state == "alive" and node.accepting)
+        return max(1, sum(min(size.cpu_milli // cpu, size.memory_bytes // memory) for size in sizes))
+
+    def submit_calls(self, name: str, calls: Sequence[tuple[bytes, list[int | bytes]]]) -> Job:
+        return self.submit(name, payload.calls_archive(calls), [each for _, needs in calls for each in needs], {})
+
+    def submit(self, name: str, archive: Archive, needs: list[int | bytes], fields: Mapping[str, Any]) -> Job:
+        files: dict[str, Any] = {
+            "uploads": [*self.user_uploads, self._runtime, self._upload(archive)],
+            "artifacts": [*self._body.get("files", {}).get("artifacts", ()), worker.RESULT],
+        }
+        body = {"name": name, **self._body, **fields}
+        if jobs := dict.fromkeys(each for each in needs if isinstance(each, int)):
+            files["inputs"] = [{"job": each, "directory": f"{worker.NEEDS}/{each}"} for each in jobs]
+            after = [{"kind": "afterok", "job": each} for each in jobs]
+            body = merged(body, {"queueing": {"after": after, "unmet": "cancel"}})
+        return self._client.job(self._submit_body(merged(body, {"files": files})))
+
+    def _submit_body(self, body: dict[str, Any]) -> int:
+        try:
+            return self._run(self._operations.submit_body(body))
+        except InvalidRequest as problem:
+            if "image" in body or problem.document.get("field") != "image":
+                raise
+        # The nodes run containers, which get the nodes' file system only on request.
+        job_id = self._run(self._operations.submit_body({**body, "image": "host"}))
+        self._body = {**self._body, "image": "host"}
+        return job_id
+
+    def watch(self, job: Job, receiver: Receiver) -> None:
+        self.watcher.watch(job.id, {0: receiver})
+
+    def stderr_reader(self, job: Job) -> Callable[[], bytes]:
+        position = LogPosition(0, "stderr")
+        return lambda: self._run(self._operations.next_output(job.id, position, False))
 
 
 class Executor(concurrent.futures.Executor):
@@ -108,12 +157,12 @@ class Executor(concurrent.futures.Executor):
         if parallelism is not None and parallelism < 1:
             raise InvalidArgument("parallelism", parallelism, "Use a number of at least 1.")
         self.client = client or Client()
-        self._operations, self._run = self.client._operations, self.client._run
-        self._body = job_body(payload.command(python, options.get("image") not in (None, "host")), options)
+        body = job_body(payload.command(python, options.get("image") not in (None, "host")), options)
         if options.get("name") is None:
-            del self._body["name"]
+            del body["name"]
         self._parallelism = parallelism
-        self._watcher = Watcher(self._operations)
+        self._jobs = _Jobs(self.client, body)
+        self._dispatcher = Dispatcher(self._jobs, may_share=not any(map(options.get, PER_CALL_OPTIONS)))
         self._lock = threading.Lock()
         self._unfinished: dict[Future[Any], None] = {}
         self._is_shut_down = False
@@ -121,36 +170,28 @@ class Executor(concurrent.futures.Executor):
     @cached_property
     def parallelism(self) -> int:
         """The number of tasks that `map`, Dask and joblib run at once."""
-        if self._parallelism is not None:
-            return self._parallelism
-        cpu: int = self._body.get("cpu_milli", CPU_MILLI_DEFAULT)
-        memory: int = self._body.get("memory_bytes") or MEMORY_BYTES_DEFAULT
-        sizes = (node.allocatable for node in self.client.nodes() if node.state == "alive" and node.accepting)
-        return max(1, sum(min(size.cpu_milli // cpu, size.memory_bytes // memory) for size in sizes))
+        return self._parallelism or self._jobs.capacity()
 
     @property
     def _max_workers(self) -> int:
         """The attribute that Dask reads."""
         return self.parallelism
 
-    @cached_property
-    def _shared_uploads(self) -> list[str]:
-        """The digests of the files that every job needs. They are read once, at the first call."""
-        uploads = self._run(self._operations.upload(self._body)).get("files", {}).get("uploads", ())
-        return [*uploads, self._upload(payload.runtime_archive())]
-
-    def _upload(self, archive: Archive) -> str:
-        return self._run(self._operations.cluster.transfer(partial(upload_archive, archive=archive)))
-
     def submit(
         self, fn: Callable[Arguments, Value], /, *args: Arguments.args, **kwargs: Arguments.kwargs
     ) -> Future[Value]:
-        """Submit one call as a job, and return when the cluster has stored it.
+        """Pickle a call and return its future. A background thread submits it, and short calls can share a job.
 
         A future anywhere in the arguments is a dependency, and the function receives its value. If that call does not
-        succeed, the returned future raises DependencyFailed.
+        succeed, the returned future raises DependencyFailed. The first call blocks while it uploads the user's files.
         """
-        return self._watch(self._submit_job(fn, [[(args, kwargs)]], {}), [0], is_batch=False)[0]
+        self._require_open()
+        needs: dict[Future[Any], int] = {}
+        data = payload.dumps((fn, args, kwargs), needs, Future)
+        _ = self._jobs.user_uploads  # The caller may change these files afterwards.
+        future = self._track(Future[Value]())
+        self._dispatcher.add(Call(future, _name_of(fn), _key_of(fn), data, list(needs)))
+        return future
 
     def map(
         self,
@@ -175,12 +216,22 @@ class Executor(concurrent.futures.Executor):
         size = chunksize or -(-len(calls) // min(BATCHES_MAX, BATCHES_PER_SLOT * self.parallelism))
         batches = [calls[start : start + size] for start in range(0, len(calls), size)]
         limit = "" if self._parallelism is None else f"%{self._parallelism}"
-        job = self._submit_job(fn, batches, {"array": f"0-{len(batches) - 1}{limit}"})
-        return Results(job, self._watch(job, range(len(batches)), is_batch=True), deadline)
+        needs: dict[Future[Any], int] = {}
+        sections = [payload.dumps(each, needs, Future) for each in (fn, *batches)]
+        resolved = _resolve_blocking(list(needs))
+        archive, fields = payload.batches_archive(resolved, sections), {"array": f"0-{len(batches) - 1}{limit}"}
+        job = self._jobs.submit(_name_of(fn), archive, resolved, fields)
+        return Results(job, self._watch_batches(job, range(len(batches))), deadline)
 
-    def attach(self, job_id: SupportsInt) -> Future[Any]:
-        """Return the future of a call that any process submitted earlier with `submit`."""
-        return self._watch(self._existing(job_id, is_map=False), [0], is_batch=False)[0]
+    def attach(self, call_id: str | SupportsInt) -> Future[Any]:
+        """Return the future of a call that any process submitted earlier. `call_id` is the `id` of its future."""
+        text = call_id if isinstance(call_id, str) else str(int(call_id))
+        if not (match := re.fullmatch(r"([0-9]+)(?::([0-9]+))?", text.strip())):
+            raise InvalidArgument("call", call_id, "Pass the `id` of a call's future, such as '12001' or '12001:7'.")
+        job = self._existing(int(match[1]), is_map=False)
+        future = self._track(Future[Any](job, int(match[2]) if match[2] else None))
+        self._jobs.watch(job, _CallReceiver(future))
+        return future
 
     def attach_map(self, job_id: SupportsInt) -> Results[Any]:
         """Return the iterator of a `map` that any process submitted earlier. Closing it does not cancel the job.
@@ -189,20 +240,22 @@ class Executor(concurrent.futures.Executor):
         """
         job = self._existing(job_id, is_map=True)
         indices = [task.index for task in job.tasks()]
-        return Results(job, self._watch(job, indices, is_batch=True), None, owns_job=False)
+        return Results(job, self._watch_batches(job, indices), None, owns_job=False)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Stop accepting calls. Submitted jobs continue, even after this process exits.
+        """Stop accepting calls. All calls are submitted before this process exits, and their jobs continue.
 
-        With `cancel_futures`, the jobs that have not started are cancelled.
+        With `cancel_futures`, the calls that have not been placed on a node are cancelled.
         """
         with self._lock:
             self._is_shut_down = True
             unfinished = list(self._unfinished)
         if cancel_futures:
-            started = {future.job.id for future in unfinished if future._is_started}
+            self._dispatcher.wait_until_idle()
+            started = {future._job.id for future in unfinished if future._is_started and future._job}
             for future in reversed(unfinished):
-                if future.job.id not in started:
+                job = future._job
+                if not future.done() and (job is None or (job.id not in started and _is_waiting(job))):
                     future.cancel()
         if wait:
             concurrent.futures.wait(unfinished)
@@ -224,60 +277,49 @@ class Executor(concurrent.futures.Executor):
             raise InvalidArgument("job", job.id, f"It was created by Executor.{origin}. Use {method} instead.")
         return job
 
-    def _submit_job(
-        self, function: Callable[..., Any], batches: Sequence[Sequence[Call]], fields: Mapping[str, Any]
-    ) -> Job:
-        self._require_open()
-        needs: dict[int, None] = {}
-        calls = payload.calls_archive(function, batches, partial(_reference, needs), Future)
-        files: dict[str, Any] = {
-            "uploads": [*self._shared_uploads, self._upload(calls)],
-            "artifacts": [*self._body.get("files", {}).get("artifacts", ()), worker.RESULT],
-        }
-        body = {"name": job_name(getattr(function, "__name__", "call")), **self._body, **fields}
-        if needs:
-            files["inputs"] = [{"job": each, "directory": f"{worker.NEEDS}/{each}"} for each in needs]
-            after = [{"kind": "afterok", "job": each} for each in needs]
-            body = merged(body, {"queueing": {"after": after, "unmet": "cancel"}})
-        return self.client.job(self._submit_body(merged(body, {"files": files})))
+    def _watch_batches(self, job: Job, indices: Sequence[int]) -> list[Future[Outcome]]:
+        futures = {index: self._track(Future[Outcome](job)) for index in indices}
+        self._jobs.watcher.watch(job.id, {index: _BatchReceiver(each) for index, each in futures.items()})
+        return list(futures.values())
 
-    def _submit_body(self, body: dict[str, Any]) -> int:
-        try:
-            return self._run(self._operations.submit_body(body))
-        except InvalidRequest as problem:
-            if "image" in body or problem.document.get("field") != "image":
-                raise
-        # The nodes run containers, which get the nodes' file system only on request.
-        job_id = self._run(self._operations.submit_body({**body, "image": "host"}))
-        self._body["image"] = "host"
-        return job_id
-
-    def _watch(self, job: Job, indices: Sequence[int], *, is_batch: bool) -> list[Future[Any]]:
-        futures = [Future[Any](job) for _ in indices]
+    def _track(self, future: Future[Value]) -> Future[Value]:
         with self._lock:
-            self._unfinished |= dict.fromkeys(futures)
-        for future in futures:
-            future.add_done_callback(self._forget)
-        receivers: dict[int, Receiver] = {
-            index: _Delivery(each, is_batch) for index, each in zip(indices, futures, strict=True)
-        }
-        self._watcher.watch(job.id, receivers)
-        return futures
+            self._unfinished[future] = None
+        future.add_done_callback(self._forget)
+        return future
 
     def _forget(self, future: Any) -> None:
         with self._lock:
             del self._unfinished[future]
 
 
-def _reference(needs: dict[int, None], future: Future[Any]) -> int | list[Any]:
-    """Return the job ID of a future and add it to `needs`. If a job can have no more dependencies, return its value."""
-    if future.job.id in needs or len(needs) < DEPENDENCIES_MAX:
-        needs[future.job.id] = None
-        return future.job.id
-    concurrent.futures.wait([future])
-    if future.cancelled() or future.exception() is not None:
-        raise DependencyFailed(future.job.id, future.job.state, "Its future is an argument of the call.")
-    return [future.result()]
+def _name_of(function: Callable[..., Any]) -> str:
+    return job_name(str(getattr(function, "__name__", "call")))
+
+
+def _key_of(function: Any) -> Hashable:
+    """Return a value that is equal for calls that probably take equally long, and that references no user object."""
+    while isinstance(function, partial):
+        function = function.func
+    name = getattr(function, "__qualname__", None) or type(function).__qualname__
+    return getattr(function, "__code__", None) or (getattr(function, "__module__", ""), name)
+
+
+def _is_waiting(job: Job) -> bool:
+    """Return whether no task of the job has been placed on a node."""
+    return not any(task.node for task in job.tasks())
+
+
+def _resolve_blocking(needs: list[Future[Any]]) -> list[int | bytes]:
+    """Wait until a job can depend on these futures, and return their job IDs or pickled values."""
+    for future in needs:
+        future._hurry()
+    for future in needs:
+        future._stored.wait()
+    concurrent.futures.wait([each for each in needs if not has_own_job(each)])
+    while not can_resolve(needs):
+        concurrent.futures.wait([each for each in needs if not each.done()], return_when="FIRST_COMPLETED")
+    return resolve(needs)
 
 
 class Results(Iterator[Value]):
@@ -301,7 +343,7 @@ class Results(Iterator[Value]):
             try:
                 if self._error is None and self._batches:
                     timeout = None if self._deadline is None else self._deadline - time.monotonic()
-                    values, self._error = self._batches[-1].result(timeout)
+                    values, self._error, *_ = self._batches[-1].result(timeout)
                     self._values = values[::-1]
                     self._batches.pop()
                     continue

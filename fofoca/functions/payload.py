@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import binascii
 import io
 import marshal
 import pickle
+import re
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import cache
 from importlib.util import MAGIC_NUMBER
 from itertools import accumulate
@@ -32,7 +34,7 @@ echo "Cannot find $1. Pass an image that contains Python $4 to the Executor." >&
 exit 127"""
 _PYC_HEADER = MAGIC_NUMBER + bytes(12)
 
-Call = tuple[Sequence[Any], dict[str, Any]]
+SMALL_BYTES = 64 << 10
 
 
 class Outcome(NamedTuple):
@@ -40,6 +42,10 @@ class Outcome(NamedTuple):
 
     values: list[Any]
     error: BaseException | None = None
+    seconds: float | None = None
+    """The duration of the calls, if they started."""
+    small_values: bytes = b""
+    """The pickled values, if they are small enough to be sent along with a dependent call."""
 
 
 def command(python: str, has_image: bool) -> list[str]:
@@ -65,28 +71,55 @@ def runtime_archive() -> Archive:
     return pack_bytes(contents)
 
 
-def calls_archive(
-    function: Callable[..., Any], batches: Sequence[Sequence[Call]], reference: Callable[[Any], Any], kind: type
-) -> Archive:
-    """Pickle a function and its calls. Each instance of `kind` is replaced with `reference(instance)`."""
+def dumps(value: Any, needs: dict[Any, int] | None = None, kind: type | tuple[()] = ()) -> bytes:
+    """Pickle a value. Each instance of `kind` is added to `needs`, and replaced with its position there."""
+    buffer = io.BytesIO()
+    _Pickler(buffer, {} if needs is None else needs, kind).dump(value)
+    return buffer.getvalue()
 
-    class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-        def persistent_id(self, value: Any) -> Any:
-            return reference(value) if isinstance(value, kind) else None
 
-    sections = []
-    for value in (function, *batches):
-        buffer = io.BytesIO()
-        Pickler(buffer, pickle.HIGHEST_PROTOCOL).dump(value)
-        sections.append(buffer.getvalue())
+class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    def __init__(self, file: io.BytesIO, needs: dict[Any, int], kind: type | tuple[()]) -> None:
+        super().__init__(file, pickle.HIGHEST_PROTOCOL)
+        self._needs, self._kind = needs, kind
+
+    def persistent_id(self, value: Any) -> int | None:
+        return self._needs.setdefault(value, len(self._needs)) if isinstance(value, self._kind) else None
+
+
+def batches_archive(needs: list[int | bytes], function_and_batches: Sequence[bytes]) -> Archive:
+    """Return the input of a `map` job."""
+    sections = [pickle.dumps(needs), *function_and_batches]
     offsets = accumulate(map(len, sections), initial=worker.OFFSET_BYTES * (len(sections) + 1))
     table = b"".join(offset.to_bytes(worker.OFFSET_BYTES, "big") for offset in offsets)
-    return pack_bytes({worker.CALLS: b"".join((table, *sections))})
+    return pack_bytes({worker.BATCHES: b"".join((table, *sections))})
 
 
-def decode_result(data: bytes) -> Outcome:
-    """Decode the result file of a task. Raises whatever unpickling a returned value raises."""
-    values, exception, traceback = pickle.loads(data)  # noqa: S301 (the result of the user's own job)
+def calls_archive(calls: Sequence[tuple[bytes, list[int | bytes]]]) -> Archive:
+    """Return the input of a job that runs calls of `submit`."""
+    return pack_bytes({worker.CALLS: pickle.dumps(list(calls), pickle.HIGHEST_PROTOCOL)})
+
+
+def decode_results(data: bytes) -> tuple[list[Outcome], bool]:
+    """Return the outcomes in a task's result file, and whether the worker wrote the file to its end."""
+    file, outcomes = io.BytesIO(data), list[Outcome]()
+    try:
+        while (record := pickle.load(file)) is not None:  # noqa: S301 (the result of the user's own job)
+            outcomes.append(_decode_record(*record))
+    except (EOFError, pickle.UnpicklingError):
+        return outcomes, False
+    return outcomes, True
+
+
+def decode_report(stderr: bytes) -> tuple[int, list[Outcome]] | None:
+    """Find the report of a slow call. Return the number of started calls, and the outcomes of the first ones."""
+    if not (match := re.search(rb"(?m)^%b(\d+) (\d+) (.*)$" % re.escape(worker.REPORT), stderr)):
+        return None
+    is_intact = binascii.crc32(match[3]) == int(match[2])  # The call's own output can interrupt a long line.
+    return int(match[1]), decode_results(binascii.a2b_base64(match[3]))[0] if is_intact else []
+
+
+def _decode_record(values: bytes, exception: bytes, traceback: str, seconds: float | None) -> Outcome:
     error: BaseException | None = None
     if traceback:
         try:
@@ -95,4 +128,7 @@ def decode_result(data: bytes) -> Outcome:
             error = RemoteError(f"The call raised an exception that cannot be pickled: {traceback.splitlines()[-1]}")
         assert error is not None
         error.__cause__ = RemoteTraceback(f'\n"""\n{traceback}"""')
-    return Outcome(pickle.loads(values), error)  # noqa: S301
+    try:
+        return Outcome(pickle.loads(values), error, seconds, values if len(values) <= SMALL_BYTES else b"")  # noqa: S301
+    except Exception as failure:  # noqa: BLE001 (unpickling can raise anything, and only this record is affected)
+        return Outcome([], failure, seconds)

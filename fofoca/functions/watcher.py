@@ -18,7 +18,7 @@ from fofoca import files
 from fofoca.client import run_blocking
 from fofoca.errors import ClientError, DependencyFailed, JobFailed, PythonMismatch
 from fofoca.functions import worker
-from fofoca.functions.payload import Outcome, decode_result
+from fofoca.functions.payload import Outcome, decode_results
 from fofoca.operations import EventPosition, Operations
 from fofoca.results import FINAL_STATES, JobStatus, Task
 from fofoca.steps import Operation
@@ -37,8 +37,11 @@ class Receiver(Protocol):
 
     def mark_started(self) -> None: ...
 
-    def deliver(self, outcome: Outcome | None) -> None:
-        """Accept the task's outcome, or None if the task was cancelled."""
+    def deliver(self, outcomes: list[Outcome]) -> None:
+        """Accept the outcome of the task's batch, or of each call that the task started."""
+
+    def fail(self, error: BaseException | None) -> None:
+        """Accept the reason why the task has no results, or None if it was cancelled."""
 
 
 @dataclass
@@ -118,7 +121,7 @@ class Watcher:
                     self._read(job_id, receivers)
                 except Exception as error:  # noqa: BLE001 (the futures must not wait forever)
                     while receivers:
-                        receivers.popitem()[1].deliver(Outcome([], error))
+                        receivers.popitem()[1].fail(error)
             with self._lock:
                 state.reading.remove(job_id)
                 if remaining := [each for each in state.receivers.pop(job_id, ()) if each]:
@@ -131,34 +134,30 @@ class Watcher:
                 receivers[task.index].mark_started()
             elif task.index in receivers and task.state in FINAL_STATES:
                 outcome = run_blocking(self._operations.cluster, self._outcome(status, task))
-                receivers.pop(task.index).deliver(outcome)
+                receiver = receivers.pop(task.index)
+                receiver.deliver(outcome) if isinstance(outcome, list) else receiver.fail(outcome)
 
-    def _outcome(self, job: JobStatus, task: Task) -> Operation[Outcome | None]:
+    def _outcome(self, job: JobStatus, task: Task) -> Operation[list[Outcome] | JobFailed | None]:
         if task.state == "cancelled":
             for dependency in job.raw["asked"].get("after", ()):
                 needed = yield from self._operations.status(int(dependency.split(":")[1].partition("+")[0]))
                 if needed.is_finished and needed.state != "succeeded":
-                    return Outcome([], DependencyFailed(needed.id, needed.state, f"Job {job.id} needs its result."))
+                    return DependencyFailed(needed.id, needed.state, f"Job {job.id} needs its result.")
             return None
+        output = (task.raw.get("result") or {}).get("last_lines", "").strip()
+        reason = f"The call left no result ({task.reason or f'exit code {task.exit_code}'}). {output}"
+        crash = JobFailed(job.id, task.state, reason)
         if task.artifacts:
             read = partial(files.read_artifacts, digest=task.artifacts)
-            if data := (yield from self._operations.cluster.transfer(read)).get(worker.RESULT):
-                return _decoded(data)
-        output = (task.raw.get("result") or {}).get("last_lines", "").strip()
+            if (data := (yield from self._operations.cluster.transfer(read)).get(worker.RESULT)) is not None:
+                outcomes, is_complete = decode_results(data)
+                return outcomes if is_complete else [*outcomes, Outcome([], crash)]
         if task.exit_code == worker.VERSION_MISMATCH:
             advice = (
                 "Pickled functions run only on the same version. Pass a matching image= or python= to the Executor."
             )
-            return Outcome([], PythonMismatch(job.id, task.state, f"{output} {advice}"))
-        reason = f"The call left no result ({task.reason or f'exit code {task.exit_code}'}). {output}"
-        return Outcome([], JobFailed(job.id, task.state, reason))
-
-
-def _decoded(data: bytes) -> Outcome:
-    try:
-        return decode_result(data)
-    except Exception as error:  # noqa: BLE001 (unpickling can raise anything, and only this task is affected)
-        return Outcome([], error)
+            return PythonMismatch(job.id, task.state, f"{output} {advice}")
+        return crash
 
 
 def _start(function: Callable[[], None]) -> None:

@@ -131,7 +131,7 @@ def test_running_call_can_be_cancelled(pool: library.Executor) -> None:
 
 
 def test_new_executor_attaches_by_job_id(pool: library.Executor) -> None:
-    call, sweep = pool.submit(pow, 2, 5).job, pool.map(abs, [-1, -2]).job
+    call, sweep = pool.submit(pow, 2, 5), pool.map(abs, [-1, -2]).job
     with library.Executor() as other:
         assert (other.attach(call.id).result(TIMEOUT_S), list(other.attach_map(sweep.id))) == (32, [1, 2])
         with pytest.raises(library.InvalidArgument, match="attach_map"):

@@ -1,0 +1,325 @@
+"""Submit the calls of `Executor.submit` in a background thread, and combine short calls into few jobs.
+
+A job costs a container and an interpreter, which is far more than a short call. The first calls of a function get their
+own jobs, which measure its duration. Only calls that are expected to be short then share a job.
+
+The expectation can be wrong. A worker therefore starts no call after `worker.BUDGET_S`. If a call is still running at
+that time, the worker reports it on stderr, and the dispatcher submits the remaining calls again. No call starts twice.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice
+from typing import Any, Protocol
+
+from fofoca.client import Job
+from fofoca.errors import ClientError
+from fofoca.functions import payload, worker
+from fofoca.functions.future import Future, can_resolve, is_passed_by_job, resolve
+from fofoca.functions.payload import Outcome
+from fofoca.functions.watcher import Receiver
+
+SHARED_JOB_S = worker.BUDGET_S / 2
+"""The expected total duration of the calls that share a job."""
+SHARED_CALLS_MAX, SHARED_BYTES_MAX = 1_000, 8 << 20
+PROBES, PROBE_S = 2, 1.0
+"""The number of jobs that measure a new function, and the longest time that its other calls wait for them."""
+HOLD_S = 10.0
+"""The longest time that a call waits in the client while the cluster is full, in case it turns out to be short."""
+DECAY = 0.7
+"""The factor by which a function's expected duration can fall with each job."""
+BACKLOG_BYTES_MAX = 256 << 20
+LINGER_S, TICK_S = 0.01, 0.25
+
+log = logging.getLogger("fofoca")
+
+
+@dataclass(eq=False)
+class Call:
+    """A pickled call. `key` identifies its function, and `needs` has the futures among its arguments."""
+
+    future: Future[Any]
+    name: str
+    key: Hashable
+    data: bytes
+    needs: list[Future[Any]]
+    queued_at: float = 0.0
+    is_urgent: bool = False
+    shipment: Shipment | None = None
+
+
+class Cluster(Protocol):
+    """The requests that the dispatcher sends. All of them block, and raise ClientError."""
+
+    def capacity(self) -> int:
+        """Return the number of jobs that fit in the cluster."""
+
+    def submit_calls(self, name: str, calls: Sequence[tuple[bytes, list[int | bytes]]]) -> Job: ...
+
+    def watch(self, job: Job, receiver: Receiver) -> None: ...
+
+    def stderr_reader(self, job: Job) -> Callable[[], bytes]:
+        """Return a function that returns the job's new output on stderr."""
+
+
+@dataclass(eq=False)
+class Shipment:
+    """The calls of one job. It is the `Receiver` of that job's task."""
+
+    dispatcher: Dispatcher
+    calls: list[Call]
+    job: Job | None = None
+    check_at: float | None = None
+    """The time at which to look for the worker's report of a slow call."""
+    read_stderr: Callable[[], bytes] = bytes
+    partial_line: bytes = b""
+    is_started: bool = False
+
+    def mark_started(self) -> None:
+        if not self.is_started:
+            self.is_started, self.check_at = True, self.dispatcher.clock() + worker.BUDGET_S
+            for call in self.calls:
+                call.future._is_started = True
+
+    def deliver(self, outcomes: list[Outcome]) -> None:
+        self.dispatcher.settle(self, outcomes, len(outcomes), is_final=True)
+
+    def fail(self, error: BaseException | None) -> None:
+        outcome = None if error is None else Outcome([], error)
+        self.dispatcher.settle(self, [outcome] * len(self.calls), len(self.calls), is_final=True)
+
+
+class Dispatcher:
+    """The calls that wait in the client, and the jobs that run the others. Without `may_share`, no job is shared."""
+
+    def __init__(self, cluster: Cluster, *, may_share: bool, clock: Callable[[], float] = time.monotonic) -> None:
+        self.clock = clock
+        self._cluster = cluster
+        self._may_share = may_share
+        self._changed = threading.Condition()
+        self._backlog: dict[Call, None] = {}
+        self._backlog_bytes = 0
+        self._active: Counter[Hashable] = Counter()
+        """The number of unfinished jobs of each function."""
+        self._undecided: dict[Shipment, None] = {}
+        """The shared jobs that may still return calls."""
+        self._expected_s: dict[Hashable, float] = {}
+        self._capacity = 0
+        self._is_running = False
+        self._is_idle = True
+        """Whether nothing has changed since the last step that found no work."""
+
+    def add(self, call: Call) -> None:
+        """Queue a call. This blocks only while the waiting calls use too much memory."""
+        call.future._hurry, call.future._stop = partial(self._hurry, call), partial(self._stop, call)
+        call.queued_at = self.clock()
+        with self._changed:
+            self._changed.wait_for(lambda: self._backlog_bytes <= BACKLOG_BYTES_MAX)
+            self._backlog[call] = None
+            self._backlog_bytes += len(call.data)
+            self._wake()
+
+    def wait_until_idle(self) -> None:
+        """Wait until every call that is due has been submitted."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._is_idle)
+
+    def _wake(self) -> None:
+        if self._is_idle:
+            self._is_idle = False
+            self._changed.notify_all()
+        if not self._is_running:
+            self._is_running = True
+            self._start_thread()
+
+    def _start_thread(self) -> None:
+        # It is no daemon, so that the process stores all calls in the cluster before it exits.
+        threading.Thread(target=self._run, name="fofoca-dispatcher", daemon=False).start()
+
+    def _run(self) -> None:
+        while True:
+            time.sleep(LINGER_S)  # Lets a loop of `submit` calls get ahead.
+            while self.step():
+                pass
+            with self._changed:
+                if not (self._backlog or self._undecided):
+                    self._is_running, self._is_idle = False, True
+                    self._changed.notify_all()
+                    return
+                self._changed.wait_for(lambda: not self._is_idle, TICK_S)
+
+    def _hurry(self, call: Call) -> None:
+        with self._changed:
+            calls = [call]
+            while calls:
+                if not (each := calls.pop()).is_urgent:
+                    each.is_urgent = True
+                    needs = set(each.needs)
+                    calls += (other for other in self._backlog if other.future in needs) if needs else ()
+            self._wake()
+
+    def _stop(self, call: Call) -> bool:
+        """Prevent a call from running or stop it, unless that would affect other calls."""
+        with self._changed:
+            if call in self._backlog:
+                self._take(call)
+                call.data, call.needs = b"", []
+                return True
+            if (shipment := call.shipment) is None:
+                return True
+            if any(each.shipment is shipment and each is not call for each in shipment.calls):
+                return False
+            self._changed.wait_for(lambda: shipment.job is not None or call.shipment is None)
+        if shipment.job is not None:
+            shipment.job.cancel()
+        return True
+
+    def _take(self, call: Call) -> None:
+        del self._backlog[call]
+        self._backlog_bytes -= len(call.data)
+        self._changed.notify_all()
+
+    # --- Submitting
+
+    def step(self) -> bool:
+        """Check for slow calls and submit at most one job. Return False if there was nothing to submit."""
+        self._check_slow_calls()
+        if not self._capacity and self._active.total() >= PROBES:
+            try:
+                self._capacity = self._cluster.capacity()
+            except ClientError as error:  # The submission that follows reports a persistent error to the future.
+                log.debug("Cannot determine the cluster's capacity: %s", error)
+        with self._changed:
+            if not (calls := self._next_calls()):
+                self._is_idle = True
+                self._changed.notify_all()
+                return False
+            shipment = Shipment(self, calls)
+            self._active[calls[0].key] += 1
+            if len(calls) > 1:
+                self._undecided[shipment] = None
+            for call in calls:
+                self._take(call)
+                call.shipment = shipment
+        self._send(shipment)
+        return True
+
+    def _next_calls(self) -> list[Call]:
+        now, active = self.clock(), self._active.total()
+        is_full = 0 < self._capacity <= active
+        may_hold = self._may_share and self._backlog_bytes <= BACKLOG_BYTES_MAX
+        is_exiting = not threading.main_thread().is_alive()
+        for call in self._backlog:
+            if call.needs and not can_resolve(call.needs):
+                continue
+            if call.is_urgent or not self._may_share:
+                return [call]
+            expected_s = self._expected_s.get(call.key)
+            if expected_s is not None and 2 * expected_s <= SHARED_JOB_S and _can_share(call):
+                if may_hold and len(self._undecided) >= 2 * max(1, self._capacity):
+                    continue
+                count = min(SHARED_CALLS_MAX, int(SHARED_JOB_S / max(expected_s, 1e-6)))
+                return list(islice(self._companions(call), count))
+            is_probed = expected_s is None and self._active[call.key] >= PROBES
+            hold_s = HOLD_S if is_full else PROBE_S if is_probed else 0.0
+            if is_exiting or not may_hold or now >= call.queued_at + hold_s:
+                return [call]
+        return []
+
+    def _companions(self, first: Call) -> Iterator[Call]:
+        """Yield a call and the waiting calls that can share its job."""
+        yield first
+        size = len(first.data)
+        for call in self._backlog:
+            if call is not first and call.key == first.key and _can_share(call):
+                size += len(call.data)
+                if size > SHARED_BYTES_MAX:
+                    return
+                yield call
+
+    def _send(self, shipment: Shipment) -> None:
+        calls = shipment.calls
+        try:
+            job = self._cluster.submit_calls(calls[0].name, [(call.data, resolve(call.needs)) for call in calls])
+        except Exception as error:  # noqa: BLE001 (the futures must not wait forever)
+            if not threading.main_thread().is_alive():
+                log.error("Cannot submit %d calls of %s: %s", len(calls), calls[0].name, error)
+            shipment.fail(error)
+            return
+        shipment.read_stderr = self._cluster.stderr_reader(job)
+        with self._changed:
+            shipment.job = job
+            if len(calls) == 1:
+                _store(calls[0], job, None)
+                calls[0].data, calls[0].needs = b"", []
+            self._changed.notify_all()
+        self._cluster.watch(job, shipment)
+
+    # --- Results
+
+    def _check_slow_calls(self) -> None:
+        with self._changed:
+            due = [each for each in self._undecided if each.check_at is not None and each.check_at <= self.clock()]
+        for shipment in due:
+            shipment.check_at = self.clock() + TICK_S
+            try:
+                lines, _, rest = (shipment.partial_line + shipment.read_stderr()).rpartition(b"\n")
+            except ClientError as error:  # The job's result has the same information, only later.
+                log.debug("Cannot read the output of %s: %s", shipment.job, error)
+                continue
+            shipment.partial_line = rest[-2 * worker.REPORT_BYTES_MAX :]
+            if report := payload.decode_report(lines):
+                self.settle(shipment, report[1], report[0], is_final=False)
+
+    def settle(self, shipment: Shipment, outcomes: Sequence[Outcome | None], started: int, *, is_final: bool) -> None:
+        """Deliver the outcomes of a job's first calls, and queue the calls after the first `started` again."""
+        key, finished, returned = shipment.calls[0].key, [], []
+        with self._changed:
+            if not is_final and shipment not in self._undecided:
+                return
+            self._undecided.pop(shipment, None)
+            self._active -= Counter({key: int(is_final)})
+            measured = [each.seconds for each in outcomes if each is not None and each.seconds is not None]
+            if measured or not is_final:
+                seconds = sum(measured) / len(measured) if is_final else worker.BUDGET_S
+                self._expected_s[key] = max(min(seconds, worker.BUDGET_S), DECAY * self._expected_s.get(key, 0.0))
+            for position, call in enumerate(shipment.calls):
+                if call.shipment is not shipment:
+                    continue
+                if position >= started:
+                    call.shipment, call.future._is_started = None, False
+                    call.future._stored.clear()  # It is set if an earlier attempt of the job got further.
+                    returned.append(call)
+                    continue
+                _store(call, shipment.job, position if len(shipment.calls) > 1 else None)
+                if position < len(outcomes):
+                    call.shipment, call.data, call.needs = None, b"", []
+                    finished.append((call.future, outcomes[position]))
+            self._backlog = dict.fromkeys(returned) | self._backlog if returned else self._backlog
+            self._backlog_bytes += sum(len(call.data) for call in returned)
+            self._changed.notify_all()
+            if self._backlog or self._undecided:
+                self._wake()
+        for future, outcome in finished:
+            future._finish(outcome)
+
+
+def _can_share(call: Call) -> bool:
+    """Return whether all dependencies have succeeded, and their values travel with the call."""
+    return not call.is_urgent and all(
+        each.done() and not each.cancelled() and each.exception() is None and not is_passed_by_job(each)
+        for each in call.needs
+    )
+
+
+def _store(call: Call, job: Job | None, position: int | None) -> None:
+    call.future._job, call.future._position = job, position
+    if job is not None:
+        call.future._stored.set()

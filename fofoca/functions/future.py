@@ -1,0 +1,136 @@
+"""The future of one call."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from fofoca.client import Job
+from fofoca.errors import DependencyFailed
+from fofoca.functions import payload
+from fofoca.functions.payload import Outcome
+
+Value = TypeVar("Value")
+
+DEPENDENCIES_MAX = 100
+
+
+class Future(concurrent.futures.Future[Value]):
+    """The result of a call. Unlike a standard future, it can also be cancelled while it is running."""
+
+    def __init__(self, job: Job | None = None, position: int | None = None) -> None:
+        super().__init__()
+        self._job = job
+        self._position = position
+        """The index of the call in a job that it shares with other calls, or None if it has its own job."""
+        self._stored = threading.Event()
+        """Set when the call's job can no longer change, or when the call has failed without a job."""
+        self._is_started = False
+        self._small_result = b""
+        self._hurry: Callable[[], None] = _do_nothing
+        """Makes the dispatcher submit the call without delay."""
+        self._stop: Callable[[], bool] | None = None
+        """Makes the dispatcher drop the call or cancel its job, and returns whether that was possible."""
+        self._cancel_lock = threading.Lock()
+        self._is_cancel_claimed = False
+        if job is not None:
+            self._stored.set()
+
+    @property
+    def job(self) -> Job:
+        """The job that runs the call. Short calls can share a job.
+
+        This blocks until the cluster has stored the call. If the call was cancelled or failed before that, this raises
+        the same exception as `result`.
+        """
+        if not self._stored.is_set():
+            self._hurry()
+            self._stored.wait()
+        if self._job is None:
+            self.result()
+        assert self._job is not None
+        return self._job
+
+    @property
+    def id(self) -> str:
+        """The argument for `Executor.attach`, such as "12001" or "12001:7". This blocks like `job`."""
+        job_id = self.job.id
+        return str(job_id) if self._position is None else f"{job_id}:{self._position}"
+
+    def running(self) -> bool:
+        return self._is_started and not self.done()
+
+    def cancel(self) -> bool:
+        """Cancel the call and its job. Return False if it has finished, or shares its job with unfinished calls."""
+        return (self.done() or (self._stop or self._cancel_own_job)()) and self._mark_cancelled()
+
+    def _cancel_own_job(self) -> bool:
+        if self._job is not None and self._position is None:
+            self._job.cancel()
+        return self._position is None
+
+    def _mark_cancelled(self) -> bool:
+        if not super().cancel():
+            return False
+        self._release()
+        with self._cancel_lock:
+            if not self._is_cancel_claimed:
+                self._is_cancel_claimed = True
+                self.set_running_or_notify_cancel()  # wakes `wait` and `as_completed`
+        return True
+
+    def _release(self) -> None:
+        self._stored.set()
+        self._hurry, self._stop = _do_nothing, None  # They form a reference cycle, which would retain the result.
+
+    def _finish(self, outcome: Outcome | None) -> None:
+        """Set the result or the exception of one call. None means that its job was cancelled."""
+        self._release()
+        with suppress(concurrent.futures.InvalidStateError):  # The future was cancelled in the meantime.
+            if outcome is None:
+                self._mark_cancelled()
+            elif outcome.error is not None:
+                self.set_exception(outcome.error)
+            else:
+                self._small_result = outcome.small_values
+                self.set_result(outcome.values[0])
+
+
+def _do_nothing() -> None:
+    pass
+
+
+def has_own_job(future: Future[Any]) -> bool:
+    """Return whether the cluster has stored the call as a job of its own, on which other jobs can depend."""
+    return future._stored.is_set() and future._job is not None and future._position is None
+
+
+def can_resolve(needs: list[Future[Any]]) -> bool:
+    """Return whether a call with these futures as arguments can be submitted now."""
+    unfinished = [each for each in needs if not each.done()]
+    return len(unfinished) <= DEPENDENCIES_MAX and all(map(has_own_job, unfinished))
+
+
+def is_passed_by_job(future: Future[Any]) -> bool:
+    """Return whether a dependent call should read the future's value in the cluster, instead of from the client."""
+    return has_own_job(future) and not future._small_result
+
+
+def resolve(needs: list[Future[Any]]) -> list[int | bytes]:
+    """Return the job ID or the pickled value of each future. Raises DependencyFailed. `can_resolve` must be true."""
+    finished = {each for each in needs if each.done()}
+    spare = DEPENDENCIES_MAX - (len(needs) - len(finished))
+    resolved: list[int | bytes] = []
+    for future in needs:
+        if future in finished and (future.cancelled() or future.exception() is not None):
+            job_id, state = future._job.id if future._job else 0, "cancelled" if future.cancelled() else "failed"
+            raise DependencyFailed(job_id, state, "Its future is an argument of the call.")
+        if future not in finished or (is_passed_by_job(future) and spare > 0):
+            spare -= future in finished
+            resolved.append(future.job.id)
+        else:
+            resolved.append(future._small_result or payload.dumps([future.result()]))
+    return resolved

@@ -1,0 +1,180 @@
+"""How `Executor.submit` assigns calls to jobs, in virtual time, and how the worker limits a shared job."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import fofoca
+from fofoca.archives import extract
+from fofoca.functions import payload, worker
+from fofoca.functions.dispatcher import HOLD_S, PROBE_S, PROBES, Call, Dispatcher
+from fofoca.functions.future import Future
+from fofoca.functions.payload import Outcome
+from fofoca.functions.watcher import Receiver
+
+CAPACITY = 8
+
+
+class RecordedJob:
+    """A job whose progress the test controls."""
+
+    receiver: Receiver
+
+    def __init__(self, job_id: int, calls: Sequence[tuple[bytes, list[int | bytes]]]) -> None:
+        self.id, self.is_cancelled, self.stderr = job_id, False, b""
+        self.numbers, self.needs = [int(data) for data, _ in calls], [needs for _, needs in calls]
+
+    def cancel(self) -> None:
+        self.is_cancelled = True
+
+    def finish(self, seconds: float = 0.001, count: int | None = None) -> None:
+        self.receiver.deliver([Outcome([number], None, seconds) for number in self.numbers[:count]])
+
+
+class Harness(Dispatcher):
+    """A dispatcher without a thread, which records its jobs."""
+
+    def __init__(self, *, may_share: bool = True) -> None:
+        self.now, self.jobs, self.count = 0.0, list[RecordedJob](), 0
+        super().__init__(self, may_share=may_share, clock=lambda: self.now)
+
+    def _start_thread(self) -> None:
+        pass
+
+    def capacity(self) -> int:
+        return CAPACITY
+
+    def submit_calls(self, name: str, calls: Sequence[tuple[bytes, list[int | bytes]]]) -> Any:
+        self.jobs.append(RecordedJob(len(self.jobs) + 1, calls))
+        return self.jobs[-1]
+
+    def watch(self, job: Any, receiver: Receiver) -> None:
+        job.receiver = receiver
+
+    def stderr_reader(self, job: Any) -> Callable[[], bytes]:
+        return lambda: job.stderr
+
+    def submit(self, count: int, key: str = "f", needs: Sequence[Future[Any]] = ()) -> list[Future[Any]]:
+        futures = [Future[Any]() for _ in range(count)]
+        for number, future in enumerate(futures, self.count):
+            self.add(Call(future, key, key, b"%d" % number, list(needs)))
+        self.count += count
+        self.advance(0)
+        return futures
+
+    def advance(self, seconds: float) -> list[int]:
+        """Let time pass, and return the number of calls in each job so far."""
+        self.now += seconds
+        while self.step():
+            pass
+        return [len(job.numbers) for job in self.jobs]
+
+
+def with_shared_job(count: int) -> tuple[Harness, list[Future[Any]]]:
+    """Return a dispatcher whose last job has `count` calls, and their futures."""
+    harness = Harness()
+    futures = harness.submit(PROBES + count)
+    for job in harness.jobs:
+        job.finish()
+    assert harness.advance(0) == [1] * PROBES + [count]
+    return harness, futures[PROBES:]
+
+
+def test_short_calls_share_job_and_keep_their_results() -> None:
+    harness, futures = with_shared_job(98)
+    harness.jobs[-1].finish()
+    assert [future.result(0) for future in futures] == list(range(2, 100))
+    assert futures[7].id == "3:7"
+
+
+def test_long_calls_fill_cluster_and_then_join_its_queue() -> None:
+    harness = Harness()
+    harness.submit(20)
+    assert harness.advance(PROBE_S) == [1] * CAPACITY
+    harness.jobs[0].finish(seconds=5)
+    assert harness.advance(HOLD_S) == [1] * 20
+
+
+def test_calls_with_per_call_options_get_own_jobs_at_once() -> None:
+    harness = Harness(may_share=False)
+    harness.submit(20)
+    assert harness.advance(0) == [1] * 20
+
+
+def test_calls_behind_slow_call_move_to_own_jobs() -> None:
+    harness, futures = with_shared_job(5)
+    shared = harness.jobs[-1]
+    shared.receiver.mark_started()
+    shared.stderr = b"%b1 0 \n" % worker.REPORT
+    harness.advance(worker.BUDGET_S)
+    assert [job.numbers for job in harness.jobs[3:]] == [[3], [4], [5], [6]]
+    assert (futures[0].id, futures[0].running(), futures[1].id) == ("3:0", True, "4")
+    shared.finish(count=1)
+    assert (futures[0].result(0), len(harness.advance(0))) == (2, 7)
+
+
+def test_calls_that_job_did_not_start_are_submitted_again() -> None:
+    harness, futures = with_shared_job(5)
+    harness.jobs[-1].finish(count=2)
+    harness.advance(0)
+    harness.jobs[-1].finish()
+    assert (harness.jobs[-1].numbers, futures[-1].result(0)) == ([4, 5, 6], 6)
+
+
+def test_cancel_drops_waiting_call_and_spares_shared_job() -> None:
+    harness, shared = with_shared_job(3)
+    own, _, waiting = harness.submit(3, "g")
+    assert (shared[0].cancel(), own.cancel(), waiting.cancel()) == (False, True, True)
+    assert harness.advance(HOLD_S) == [1, 1, 3, 1, 1]
+    assert [job.id for job in harness.jobs if job.is_cancelled] == [4]
+
+
+def test_dependency_is_job_or_value() -> None:
+    harness, shared = with_shared_job(2)
+    harness.submit(1, "sum", [*harness.submit(1, "long"), shared[0]])
+    assert len(harness.jobs) == 4
+    harness.jobs[2].finish()
+    harness.advance(0)
+    assert harness.jobs[-1].needs == [[4, payload.dumps([2])]]
+
+
+def test_cancelled_dependency_fails_call_without_job() -> None:
+    harness = Harness()
+    needed = harness.submit(PROBES + 1)[-1]
+    [dependent] = harness.submit(1, "g", [needed])
+    needed.cancel()
+    harness.advance(0)
+    with pytest.raises(fofoca.DependencyFailed):
+        _ = dependent.job
+
+
+def start_worker(directory: Path, calls: Sequence[tuple[Any, ...]], budget_s: float) -> subprocess.Popen[bytes]:
+    archive = payload.calls_archive([(payload.dumps((call[0], call[1:], {})), []) for call in calls])
+    extract(archive.chunks(), directory)
+    code = f"import runpy; main = runpy.run_path({worker.__file__!r})['main']; main.__globals__['BUDGET_S'] = "
+    command = [sys.executable, "-c", f"{code}{budget_s}; main()", payload.PYTHON_VERSION]
+    return subprocess.Popen(command, cwd=directory, stdin=subprocess.PIPE, stderr=subprocess.PIPE)
+
+
+def test_worker_reports_slow_call_and_starts_no_other(tmp_path: Path) -> None:
+    with start_worker(tmp_path, [(os.read, 0, 1), (os.mkdir, "started")], 0.01) as process:
+        assert process.stderr is not None
+        report = next(filter(None, map(payload.decode_report, process.stderr)))
+        process.communicate(b"x")
+    outcomes, is_complete = payload.decode_results((tmp_path / worker.RESULT).read_bytes())
+    assert (report, [each.values for each in outcomes], is_complete) == ((1, []), [[b"x"]], True)
+    assert not (tmp_path / "started").exists()
+
+
+def test_exception_and_crash_keep_other_results(tmp_path: Path) -> None:
+    with start_worker(tmp_path, [(divmod, 1, 0), (abs, -1), (os._exit, 3), (abs, -2)], 3600) as process:
+        process.communicate()
+    (failed, succeeded), is_complete = payload.decode_results((tmp_path / worker.RESULT).read_bytes())
+    assert (type(failed.error), succeeded.values, is_complete) == (ZeroDivisionError, [1], False)
