@@ -120,6 +120,9 @@ class HeldTask(msgspec.Struct, frozen=True):
     """A description of the result that the home has not acknowledged yet, or "" while the task is running."""
     home_away: str = ""
     """The reason why the home is unreachable or has no record of the task, or "" if neither applies."""
+    used_cpu_milli: int | None = None
+    """The mean CPU use during the last sampling interval, or None if the task has not been measured."""
+    used_memory_bytes: int | None = None
 
 
 class QueueLength(NamedTuple):

@@ -409,6 +409,7 @@ class Agent:
         nursery.start_soon(_post_held_until, record, driver)
         nursery.start_soon(_record_boot, self._boot, driver)
         nursery.start_soon(parts.meter.run, driver.post)
+        nursery.start_soon(parts.task_history.run)
         if not self._failover_host:
             nursery.start_soon(parts.hooks.check_health_forever)
         return parts

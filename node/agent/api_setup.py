@@ -90,6 +90,7 @@ def services(
         ),
         events=base.events,
         load=parts.load,
+        task_history=parts.task_history,
         backups=base.backups,
         collector=None if base.protection is None else _collector(config, base, location),
         exec_sessions=parts.exec_sessions,

@@ -65,6 +65,7 @@ from node.driver.load_history import LoadHistory
 from node.driver.members import Members
 from node.driver.outbox import Outbox
 from node.driver.service_control import ServiceControl
+from node.driver.task_history import TaskHistory
 from node.ledger.backups import LedgerBackups
 from node.ledger.home_record import HomeRecord
 from node.ledger.managed_etcd.high_availability import HighAvailability
@@ -318,6 +319,7 @@ class Assembly:
             self.containers.disk_watch(build_base),
             notifier,
             load,
+            TaskHistory(build_base.runtime.usage),
             files,
             hooks,
         )

@@ -30,6 +30,7 @@ from node.driver.driver import SchedulerDriver
 from node.driver.home_service import HomeService
 from node.driver.load_history import LoadHistory
 from node.driver.members import Members
+from node.driver.task_history import TaskHistory
 from node.driver.usage import UsageMeter
 from node.ledger.backups import LedgerBackups
 from node.ledger.managed_etcd.high_availability import HighAvailability
@@ -84,5 +85,6 @@ class SchedulerParts:
     disk: DiskWatch | None
     notifier: Notifier
     load: LoadHistory
+    task_history: TaskHistory
     files: FileExchange
     hooks: NodeHooks

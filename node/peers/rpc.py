@@ -278,6 +278,10 @@ def _limit_concurrency(counter: Counter[tuple[str, str]], key: tuple[str, str], 
             del counter[key]
 
 
+CallNodes = Callable[[Iterable[str], Callable[[str], Awaitable[T | None]]], Awaitable[dict[str, T | None]]]
+"""The type of `call_all` and its replacements, for calls that return None if a node does not respond."""
+
+
 async def call_all(nodes: Iterable[str], call: Callable[[str], Awaitable[T]]) -> dict[str, T]:
     """Run `call` for all nodes concurrently, and return the results by node."""
     results: dict[str, T] = {}

@@ -25,16 +25,17 @@ KEYS = {"Tab": 9, "Enter": 13, "Escape": 27}
 
 
 class Browser:
-    """A browser with one page and a temporary profile. It can reach only this machine."""
+    """A browser with one page and a temporary profile. It can reach only the address `host`."""
 
-    def __init__(self, *, width: int = 1280, height: int = 900, dark: bool = False) -> None:
+    def __init__(self, *, width: int = 1280, height: int = 900, dark: bool = False, host: str = "127.0.0.1") -> None:
         assert BROWSER is not None
         self._profile = tempfile.mkdtemp(prefix="fofoca-browser-")
         commands, self._to = os.pipe()
         self._from, responses = os.pipe()
         script = f'exec 3<&{commands} 4>&{responses}; exec "$@"'
         options = ["--headless", "--no-sandbox", "--disable-gpu", "--no-first-run", "--remote-debugging-pipe"]
-        options += [f"--user-data-dir={self._profile}", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
+        options += [f"--user-data-dir={self._profile}", f"--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE {host}"]
+        options += ["--disable-background-networking", "--disable-component-update", "--disable-sync"]
         options += [f"--window-size={width},{height}", *(["--blink-settings=preferredColorScheme=0"] if dark else [])]
         self._process = subprocess.Popen(
             ["bash", "-c", script, "bash", BROWSER, *options, "about:blank"],

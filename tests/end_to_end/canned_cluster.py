@@ -73,6 +73,7 @@ class _CannedResponses:
         self.role = "admin"
         self.requests: list[str] = []
         """The paths of the API requests received so far."""
+        self.queries: list[tuple[str, dict[str, str]]] = []
 
     def _make_jobs(self, rng: random.Random) -> list[dict[str, Any]]:
         jobs = [
@@ -114,8 +115,8 @@ class _CannedResponses:
         code = {"succeeded": 0, "failed": 1}.get(state)
         result = None if code is None else {
             "exit_code": code, "signal": None, "oom_killed": False, "timed_out": False, "error": None,
-            "memory_peak_bytes": 52 << 20, "cpu_ns": 1_400_000_000, "started_unix_s": self.now - 700,
-            "ended_unix_s": self.now - 698.6, "unhealthy": "", "last_lines": "",
+            "memory_peak_bytes": 3 * GIB, "cpu_ns": 124 * 10**9, "started_unix_s": self.now - 700,
+            "ended_unix_s": self.now - 600, "unhealthy": "", "last_lines": "",
         }  # fmt: skip
         return {
             "index": index, "state": state, "node": self.names[index % len(self.names)], "attempt": 1,
@@ -126,8 +127,11 @@ class _CannedResponses:
     def answer(self, path: str, query: dict[str, str]) -> Any:
         words = path.strip("/").split("/")[1:]
         self.requests.append(path)
+        self.queries.append((path, query))
         if words[0] == "services" and len(words) > 1:
             return next(each for each in self.workloads["services"] if each["name"] == words[1])
+        if words[0] == "nodes" and len(words) > 1:
+            return self._tasks_on(words[1])
         if words[0] == "jobs" and len(words) > 1:
             return self._one_job(int(words[1]), words[2:], query)
         return {
@@ -142,6 +146,21 @@ class _CannedResponses:
             "trends": self._trends(query),
             "usage": self._usage(),
         }.get(words[0])  # fmt: skip
+
+    def _tasks_on(self, name: str) -> list[dict[str, Any]]:
+        """Return tasks that fill the node's committed CPU: those of the listed jobs, and then those of an array."""
+        node, rng = self.nodes[self.names.index(name)], random.Random(name)
+        jobs = [job for job in self.jobs if any(task["node"] == name for task in job["listed"])]
+        requests = [(job["id"], job["name"], job["asked"]["cpu_milli"]) for job in jobs]
+        rest = node["committed"]["cpu_milli"] - sum(cpu_milli for _, _, cpu_milli in requests)
+        requests += [(20001, "simulate-20", 8000)] * (rest // 8000)
+        share = node["used"]["cpu_milli"] / node["committed"]["cpu_milli"]
+        return [{
+            "job": job, "index": index, "attempt": 1, "name": job_name, "owner": "ana", "ended": "",
+            "started_unix_s": self.now - 700, "cpu_milli": cpu_milli, "memory_bytes": cpu_milli * 4 * GIB // 1000,
+            "used_cpu_milli": int(cpu_milli * share * rng.uniform(0.5, 1.5)),
+            "used_memory_bytes": int(cpu_milli * 4 * GIB / 1000 * min(1.0, share * rng.uniform(0.7, 1.3))),
+        } for index, (job, job_name, cpu_milli) in enumerate(requests)]  # fmt: skip
 
     def _filter_jobs(self, query: dict[str, str]) -> list[dict[str, Any]]:
         states, ids = query.get("state", "").split(","), query.get("ids", "").split(",")
@@ -207,8 +226,11 @@ class _CannedResponses:
             failure = {"task": FAILED_TASKS[0], "attempt": 1, "node": self.names[1], "reason": "exit code 1",
                        "unix_s": self.now - 600, "exit_code": 1, "signal": None,
                        "last_lines": "test_totals: expected 17, got 16\nFAILED (failures=1)\n"}  # fmt: skip
-        if verb == ["steps"]:
-            return [{"task": 0, "steps": [], "cpu_s": 0.7 * (time.time() - self.now), "memory_bytes": 3 * GIB}]
+        if verb == ["usage"]:
+            return [{
+                "start_unix_s": self.now - 700 + step, "end_unix_s": self.now - 699 + step,
+                "cpu_milli": int(1200 + 500 * math.sin(step / 6)), "memory_bytes": min(step + 5, 60) * 3 * GIB // 60,
+            } for step in range(100)]  # fmt: skip
         if verb == ["explain"]:
             waits = [{"kind": "short", "text": "cpu short on 2 of 4 nodes: asks 50m, 0m free at best"}]
             return {"id": number, "state": job["state"], "pending_tasks": 1,

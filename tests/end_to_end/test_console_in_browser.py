@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -11,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.end_to_end.agents import Agents
-from tests.end_to_end.browser import BROWSER, Browser
+from tests.end_to_end.browser import BROWSER, TIMEOUT_S, Browser
 from tests.end_to_end.canned_cluster import FAILED_TASKS, LARGE, CannedCluster
 from tests.end_to_end.command_line import eventually
 
@@ -177,7 +178,9 @@ def test_user_input_is_escaped_and_injected_script_does_not_run(agents: Agents) 
     explanation = {"summary": MARKUP, "reasons": [{"kind": "short", "text": MARKUP}], "tasks": [], "position": None}
     responses = {
         "/v1/version": {"user": MARKUP, "role": "admin", "node": MARKUP, "cluster": MARKUP},
-        "/v1/jobs?order=newest&limit=200&state=running": [{**malicious_job, "tasks": {"running": 1, "pending": 1}}],
+        "/v1/jobs?order=newest&limit=200&state=running&cache=renew": [
+            {**malicious_job, "tasks": {"running": 1, "pending": 1}}
+        ],
         "/v1/queue": {"leader": MARKUP, "jobs": []},
         "/v1/jobs/1001?first=0&count=100": job,
         "/v1/jobs/1001/explain": explanation,
@@ -205,6 +208,22 @@ def test_user_input_is_escaped_and_injected_script_does_not_run(agents: Agents) 
         assert browser.run(f"try {{ {broken}; 'taken' }} catch {{ 'refused' }}") == "refused"
 
 
+HEAT_MAP_CONTRASTS = """(() => {
+  const pixel = new OffscreenCanvas(1, 1).getContext('2d');
+  const luminance = (fillStyle) => {
+    Object.assign(pixel, { fillStyle }).fillRect(0, 0, 1, 1);
+    const [r, g, b] = [...pixel.getImageData(0, 0, 1, 1).data].map(each => ((each / 255 + 0.055) / 1.055) ** 2.4);
+    return 0.2126 * r + 0.7152 * g + 0.0722 * b + 0.05;
+  };
+  const style = (selector, part) => getComputedStyle(document.querySelector(selector), part);
+  const [empty, full, page] = ['.scale .heat-0', '.scale .heat-10', 'body'].map(each => style(each).backgroundColor);
+  const [bar, edge] = [style('.tile.is-full', '::after').backgroundColor, style('.tile.is-full').borderTopColor];
+  return [[empty, full], [bar, empty], [bar, full], [edge, page]]
+    .map(pair => pair.map(luminance)).map(([a, b]) => Math.max(a / b, b / a));
+})()"""
+"""The contrast ratios between the colours that a reader of the heat map must distinguish."""
+
+
 def test_overview_of_200_nodes_shows_and_links_to_problems() -> None:
     with CannedCluster(200) as cluster, Browser(width=1440) as browser:
         browser.open(cluster.url)
@@ -220,6 +239,9 @@ def test_overview_of_200_nodes_shows_and_links_to_problems() -> None:
         lost, full = (set(browser.run(colours.format(state))) for state in ("lost", "full"))
         assert len(lost) == 1
         assert not lost & full, "a full node looks like a lost one"
+        for color_scheme in ("dark", "light"):
+            browser.set_color_scheme(color_scheme)
+            assert min(browser.run(HEAT_MAP_CONTRASTS)) >= 3, color_scheme
         cut = browser.run("[...document.querySelectorAll('.tile b')].filter(b => b.scrollWidth > b.clientWidth).length")
         shown = browser.run("[...document.querySelectorAll('.tile b')].map(each => each.innerText)")
         assert (cut, len(set(shown))) == (0, 200), "names that can't be told apart"
@@ -315,7 +337,15 @@ def test_scheduler_page_of_1000_nodes_needs_no_request_per_node() -> None:
     with CannedCluster(1000) as cluster, Browser() as browser:
         browser.open(f"{cluster.url}#/scheduler")
         browser.until_text("nodes left")
-        assert set(cluster.responses.requests) == {"/v1/version", "/v1/nodes", "/v1/jobs", "/v1/queue"}
+        browser.until("document.getElementById('fresh').innerText !== ''")
+        assert len(cluster.responses.requests) < 20
+        assert browser.run("document.querySelectorAll('.segment .filled').length") > 0
+        browser.run("location.hash = '#/queue/all'")
+        deadline = time.monotonic() + TIMEOUT_S
+        while not any(query.get("cache") == "use" for _, query in cluster.responses.queries):
+            assert time.monotonic() < deadline, "no refresh used the stored responses"
+            time.sleep(0.1)
+        assert all("cache" in query for path, query in cluster.responses.queries if path in ("/v1/jobs", "/v1/events"))
 
 
 def test_pending_job_is_shown_as_card_with_reason_on_phone() -> None:

@@ -15,9 +15,10 @@ from starlette.responses import Response, StreamingResponse
 
 from node.api.framework.forward import JOB_ID_MAX
 from node.api.framework.node_documents import states
-from node.api.framework.parameters import OWNER, WAIT, YES, Parameter
+from node.api.framework.parameters import CACHE, OWNER, WAIT, YES, Parameter
 from node.api.framework.redaction import redact_for_caller
 from node.api.framework.request import RequestContext
+from node.api.framework.rolling_cache import RollingCalls
 from node.api.framework.routes import PAGED, ResponseType, route
 from node.api.jobs.job_list import NEXT_HEADER
 from node.api.schema.documents import EventDocument
@@ -26,7 +27,7 @@ from node.base.errors import InvalidValue, NotPermitted
 from node.base.notation.task_ranges import format_ranges
 from node.peers.events.cluster import ClusterEvents, EventBatch
 from node.peers.events.cursor import Cursor
-from node.peers.events.event import PAGE_MAX, Event, EventFilter
+from node.peers.events.event import PAGE_MAX, Event, EventFilter, EventPage
 from scheduler.model.spec.queueing import UNIX_MAX_S
 
 STREAM = "text/event-stream"
@@ -66,6 +67,7 @@ _encode = msgspec.json.Encoder().encode
     ),
     Parameter("follow", YES, "stream server-sent events (see below)"),
     WAIT,
+    CACHE,
     responses=(ResponseType(list[EventDocument]), ResponseType(STREAM)),
     headers=PAGED,
 )
@@ -78,13 +80,17 @@ async def list_events(context: RequestContext) -> list[EventDocument] | Response
     after = (headers.get("last-event-id", "") if follow else "") or context.text("after")
     cursor = Cursor.parse(after) if after else Cursor()
     from_now = not after and not event_filter.since_unix_s
+    if (follow or after or wait_s) and context.text("cache") != "off":
+        context.refuse("cache", because="stored responses cannot continue a stream of events")
     if follow:
         context.refuse("limit", "wait_s", because="a stream of events has no end")
         if from_now:
             await events.page(event_filter, cursor, 0, newest=True)
         stream = _stream(context, events.follow(event_filter, cursor))
         return StreamingResponse(stream, media_type=STREAM, headers={"cache-control": "no-store"})
-    page, missing = await events.page(event_filter, cursor, limit, newest=from_now)
+    call_nodes = RollingCalls(context, EventPage, lambda response: bool(response.events))
+    page, missing = await events.page(event_filter, cursor, limit, newest=from_now, call_nodes=call_nodes)
+    page = [event for event in page if event.unix_s >= event_filter.since_unix_s]  # A stored response starts earlier.
     if wait_s and not page:
         with context.services.long_polls.by(context.principal.name):
             page = await _wait_for_events(events, event_filter, cursor, wait_s)

@@ -20,6 +20,7 @@ from starlette.routing import Route, Router
 from node.api.framework import node_documents
 from node.api.framework.forwarded_requests import PREFIX, ForwardedRequest, ForwardedResponse, run_forwarded
 from node.api.framework.request import RequestContext
+from node.api.framework.rolling_cache import RollingCalls
 from node.api.framework.routes import ROUTES, LocalHandler, Resource
 from node.api.framework.services import Services
 from node.base.errors import (
@@ -34,7 +35,6 @@ from node.base.errors import (
 )
 from node.base.notation.task_ranges import format_ranges, parse_ranges
 from node.base.security.tokens import Principal
-from node.peers.rpc import call_all
 from scheduler.model.errors import ForeignJob, UnknownJob
 from scheduler.model.formatting import did_you_mean
 from scheduler.model.job import JobSpec
@@ -269,7 +269,8 @@ async def fan_out(
 
     If `get` is set, that path is requested instead of forwarding the current request.
     """
-    results = await call_all(nodes, lambda node: _try_forward(context, node, timeout_s, get))
+    call_nodes = RollingCalls(context, ForwardedResponse, lambda response: response.body != b"[]")
+    results = await call_nodes(nodes, lambda node: _try_forward(context, node, timeout_s, get))
     responses = {
         node: response for node, response in results.items() if response is not None and response.status == 200
     }

@@ -74,6 +74,9 @@ WAIT = Parameter("wait_s", "number", "seconds to wait for the result, at most 60
 TASK = Parameter("task", "integer", "the index of a task", TASK_INDEX_MAX)
 STRICT = Parameter("strict", YES, "reject the job if it would stay pending for a reason other than capacity")
 TASKS = Parameter("tasks", "string", "only these tasks of an array, such as 0-24,30")
+CACHE = Parameter(
+    "cache", ("off", "use", "renew"), "limit the calls to other nodes, for clients that poll a large cluster"
+)
 OWNER = Parameter("owner", "string", "only this user's items")
 OF_USER = Parameter("owner", "string", "the owner, which defaults to the caller. Only operators can name another user")
 

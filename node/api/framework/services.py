@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from node.driver.load_history import LoadHistory
     from node.driver.recorded_homes import RecordedHomes
     from node.driver.service_control import ServiceControl
+    from node.driver.task_history import TaskHistory
     from node.gateway.sites.directory import SiteDirectory
     from node.ledger.backups import LedgerBackups
     from node.ledger.managed_etcd.high_availability import HighAvailability
@@ -100,6 +101,7 @@ class Services:
     peers: Peers
     events: ClusterEvents
     load: LoadHistory
+    task_history: TaskHistory
     registries: SharedRegistries
     volumes: UserVolumes
     suspensions: Suspensions
@@ -143,5 +145,7 @@ class Services:
     measures: Callable[[], Measures] = Measures
     long_polls: LongPolls = field(default_factory=LongPolls)
     job_list_cache: JobListCache = field(default_factory=JobListCache)
+    rolling_responses: JobListCache = field(default_factory=lambda: JobListCache(queries_bytes_max=32 << 20))
+    """The stored responses for requests with the `cache` parameter (rolling_cache.py)."""
     encoded_nodes: dict[str, tuple[object, bytes]] = field(default_factory=dict)
     """A cache of each node's encoded document and the data that it was built from."""

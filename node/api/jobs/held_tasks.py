@@ -20,6 +20,7 @@ from node.base.errors import HomeUnreachable, NotFound
 from node.peers.rpc import call_all
 from scheduler.core.clock import format_time
 from scheduler.model.events import StopOrphans
+from scheduler.model.task import AllocationId
 from scheduler.views import HeldTask
 
 SHOWN_MAX = 3
@@ -33,7 +34,14 @@ async def show(context: RequestContext) -> list[HeldTask]:
 
     Users see only their own.
     """
-    return _visible_tasks(context, context.integer("job"))
+    return [_with_usage(context, task) for task in _visible_tasks(context, context.integer("job"))]
+
+
+def _with_usage(context: RequestContext, task: HeldTask) -> HeldTask:
+    used = context.services.task_history.latest(str(AllocationId(task.job, task.index, task.attempt)))
+    if used is None:
+        return task
+    return msgspec.structs.replace(task, used_cpu_milli=used.cpu_milli, used_memory_bytes=used.memory_bytes)
 
 
 @route("DELETE /v1/nodes/{name}/tasks/{id}", at=at_node, status=202)

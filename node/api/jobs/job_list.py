@@ -21,7 +21,7 @@ from node.api.framework import node_documents
 from node.api.framework.forward import fan_out, from_records, issuing_home
 from node.api.framework.forwarded_requests import PREFIX
 from node.api.framework.node_documents import REACHABLE_STATES
-from node.api.framework.parameters import OWNER, YES, Parameter
+from node.api.framework.parameters import CACHE, OWNER, YES, Parameter
 from node.api.framework.redaction import redact_for_caller
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import PAGED, ResponseType, route
@@ -74,6 +74,7 @@ _decode_summaries = msgspec.json.Decoder(list[JobSummaryDocument]).decode
         "string",
         "instead list the jobs of these home nodes that have tasks on this node, from this node's data",
     ),
+    CACHE,
     responses=(ResponseType(list[JobSummaryDocument]),),
     headers=PAGED,
 )
@@ -81,6 +82,8 @@ async def list_jobs(context: RequestContext) -> Response:
     """List the jobs of all home nodes that respond in time. The X-Fofoca-Missing header lists the other nodes."""
     owner = context.owner_filter()
     job_filter = _filter(context, owner or None)
+    if context.flag("whole") and context.text("cache") != "off":
+        context.refuse("cache", because="a list with `whole` must be current")
     if owner is None:
         return await _response([])
     services = context.services

@@ -10,7 +10,7 @@ import msgspec
 
 from node.api.framework import node_documents
 from node.api.framework.forward import collect_from_all
-from node.api.framework.parameters import Parameter
+from node.api.framework.parameters import CACHE, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import MISSING, route
 from node.base.errors import InvalidValue
@@ -49,6 +49,7 @@ _COUNTERS = tuple(field for field in UsageTotals.__struct_fields__ if field != "
     Parameter("by", ("day", "job"), "how to group the rows"),
     Parameter("first", "string", "first day to include, such as 2027-01-31"),
     Parameter("last", "string", "last day to include"),
+    CACHE,
     headers=MISSING,
 )
 async def show(context: RequestContext) -> list[UsageDocument]:

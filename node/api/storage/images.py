@@ -14,7 +14,7 @@ from starlette.responses import Response, StreamingResponse
 
 from node.api.framework import node_documents
 from node.api.framework.forward import collect_from_all, fan_out
-from node.api.framework.parameters import Parameter
+from node.api.framework.parameters import CACHE, Parameter
 from node.api.framework.problems import from_error
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import BYTES, MISSING, ResponseType, route
@@ -34,7 +34,7 @@ KEEP_LAST_MAX = 10_000
 UNUSED_FOR_S_MAX = 10 * 366 * 86_400
 
 
-@route("GET /v1/images", headers=MISSING)
+@route("GET /v1/images", CACHE, headers=MISSING)
 async def list_images(context: RequestContext) -> list[ImageDocument]:
     """List all images and the nodes that have them. Users see only their own tasks among an image's users."""
     return await _list_cluster_images(context)

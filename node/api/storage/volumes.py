@@ -8,8 +8,9 @@ import msgspec
 
 from node.api.framework import node_documents
 from node.api.framework.forward import at_node, collect_from_all
-from node.api.framework.parameters import OF_USER, OWNER, Parameter
+from node.api.framework.parameters import CACHE, OF_USER, OWNER, Parameter
 from node.api.framework.request import RequestContext
+from node.api.framework.rolling_cache import AGE_HEADER
 from node.api.framework.routes import MISSING, route
 from node.base.errors import Conflict, NotFound, PeerUnreachable
 from scheduler.model.formatting import abbreviate_list, did_you_mean
@@ -44,7 +45,7 @@ class VolumeDocument(msgspec.Struct, frozen=True, kw_only=True):
     id: str = ""
 
 
-@route("GET /v1/volumes", OWNER, headers=MISSING)
+@route("GET /v1/volumes", OWNER, CACHE, headers=MISSING)
 async def list_volumes(context: RequestContext) -> list[VolumeDocument]:
     """List user volumes. Users see their own, and operators see all."""
     volumes, local_node = context.services.volumes, context.services.node
@@ -56,7 +57,12 @@ async def list_volumes(context: RequestContext) -> list[VolumeDocument]:
         return list(local.values())
     collected = await collect_from_all(context, VolumeDocument, get=PATH, from_disk=True)
     reported = {f"{each.owner}/{each.name}": each for each in collected}
-    recorded = {each.key: msgspec.structs.replace(_basic_document(each), unreachable=True) for each in known}
+    # A stored response lacks the volumes that were created since.
+    responded = set(node_documents.other_hosts(context.services)[0]) - set(context.missing)
+    stored = responded if AGE_HEADER in context.headers else set()
+    recorded = {
+        each.key: msgspec.structs.replace(_basic_document(each), unreachable=each.node not in stored) for each in known
+    }
     return [(recorded | reported | local)[each.key] for each in known]
 
 

@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING
 import msgspec
 from starlette.responses import Response
 
-from node.api.framework.parameters import OWNER, WAIT, YES, Parameter
+from node.api.framework.parameters import CACHE, OWNER, WAIT, YES, Parameter
 from node.api.framework.request import RequestContext
+from node.api.framework.rolling_cache import RollingCalls
 from node.api.framework.routes import MISSING, ResponseType, route
 from node.api.jobs.home_directories import is_users_directory
 from node.api.schema.documents import SiteDocument
@@ -23,6 +24,7 @@ from node.base.errors import InvalidValue, NotPermitted, UnknownSite
 from node.base.security.tokens import Role
 from node.gateway.proxy.site_builder import build_site
 from node.gateway.proxy.site_request import Busy, SiteRequest, busy_s, check
+from node.gateway.sites import calls
 from scheduler.model.site import SiteView
 from scheduler.sites.hosts import REVERSE_PROXY, with_declared_hosts
 
@@ -90,13 +92,14 @@ async def want(context: RequestContext, body: SiteRequest) -> Response:
     return Response(msgspec.json.encode(view), 200 if known else 201, media_type="application/json")
 
 
-@route("GET /v1/sites", OWNER, headers=MISSING, door=True)
+@route("GET /v1/sites", OWNER, CACHE, headers=MISSING, door=True)
 async def list_sites(context: RequestContext) -> list[SiteDocument]:
     """List the sites of all controllers that respond in time. The X-Fofoca-Missing header lists the other nodes."""
     owner = context.owner_filter(sees_all=_can_access_all_sites(context))
     if owner is None:
         return []
-    views, missing = await context.services.sites.list_sites(owner)
+    call_nodes = RollingCalls(context, bytes, lambda response: bool(calls.read_views(response)))
+    views, missing = await context.services.sites.list_sites(owner, call_nodes)
     context.missing += missing
     return list(map(document, views))
 

@@ -19,7 +19,7 @@ from node.gateway.sites import calls
 from node.gateway.sites.cache import SiteCache, host_lock
 from node.gateway.sites.calls import EnsureRequest, SiteKeyRequest, SiteResponse, SiteUpdate, UseReport, encode
 from node.gateway.sites.use_reports import UseReporter
-from node.peers.rpc import Peers, call_all
+from node.peers.rpc import CallNodes, Peers, call_all
 from scheduler.model.site import WILDCARD, Site, SitePhase, SiteView
 from scheduler.model.spec.networking import Publish
 from scheduler.sites.hosts import sites_of_host_owner
@@ -123,12 +123,12 @@ class SiteDirectory:
 
     # --- Methods for the API
 
-    async def list_sites(self, owner: str) -> tuple[list[SiteView], list[str]]:
+    async def list_sites(self, owner: str, call_nodes: CallNodes[bytes] = call_all) -> tuple[list[SiteView], list[str]]:
         """Return a user's sites sorted by key, and the nodes that did not respond.
 
         An empty `owner` selects all users.
         """
-        responses, unresponsive = await self._call_all(calls.LIST, encode(owner))
+        responses, unresponsive = await self._call_all(calls.LIST, encode(owner), call_nodes=call_nodes)
         views = {view.key: view for response in responses.values() for view in calls.read_views(response)}
         return [views[key] for key in sorted(views)], unresponsive
 
@@ -282,7 +282,7 @@ class SiteDirectory:
         return self._cache.store_host(host, views, complete=not unresponsive)
 
     async def _call_all(
-        self, method: str, payload: bytes, nodes: list[str] | None = None
+        self, method: str, payload: bytes, nodes: list[str] | None = None, call_nodes: CallNodes[bytes] = call_all
     ) -> tuple[dict[str, bytes], list[str]]:
         """Call several controllers concurrently (all by default).
 
@@ -297,7 +297,7 @@ class SiteDirectory:
                 log.debug("a site controller did not respond", keeper=node, why=str(error))
                 return None
 
-        responses = {node: each for node, each in (await call_all(nodes, call_one)).items() if each is not None}
+        responses = {node: each for node, each in (await call_nodes(nodes, call_one)).items() if each is not None}
         return responses, sorted(set(nodes) - set(responses))
 
     async def _request(self, controller: str, method: str, payload: bytes, timeout_s: float) -> SiteResponse:

@@ -16,7 +16,7 @@ from node.peers.events.cursor import Cursor
 from node.peers.events.event import PAGE_MAX, Event, EventFilter, EventPage, EventQuery
 from node.peers.events.feed import EventFeed
 from node.peers.events.log import EventLog, EventsUnreadable
-from node.peers.rpc import Peers, call_all
+from node.peers.rpc import CallNodes, Peers, call_all
 
 METHOD = "events"
 CALL_TIMEOUT_S = 2.0
@@ -65,14 +65,20 @@ class ClusterEvents:
         peers.register(METHOD, self._on_call)
 
     async def page(
-        self, event_filter: EventFilter, cursor: Cursor, limit: int, *, newest: bool = False
+        self,
+        event_filter: EventFilter,
+        cursor: Cursor,
+        limit: int,
+        *,
+        newest: bool = False,
+        call_nodes: CallNodes[EventPage] = call_all,
     ) -> tuple[list[Event], list[str]]:
         """Return the first events after `cursor`, or the last if `newest` is true, and the nodes that did not respond.
 
         The cursor is advanced past the returned events.
         """
         seen = await self._delivered_keys(cursor) if not newest else set()
-        gathered = await self._gather(event_filter, cursor, limit, newest=newest)
+        gathered = await self._gather(event_filter, cursor, limit, newest=newest, call_nodes=call_nodes)
         for event in gathered.events:
             cursor.mark_read(event.source, event.position)
         for node, until in gathered.until.items():
@@ -111,13 +117,19 @@ class ClusterEvents:
         self._feed.finish()
 
     async def _gather(
-        self, event_filter: EventFilter, cursor: Cursor, limit: int, *, newest: bool = False
+        self,
+        event_filter: EventFilter,
+        cursor: Cursor,
+        limit: int,
+        *,
+        newest: bool = False,
+        call_nodes: CallNodes[EventPage] = call_all,
     ) -> _Gathered:
         nodes = self._nodes()
         for node in {*nodes, *self._members()}:
             cursor.complete(node, cursor.position(node))  # Include unreachable nodes, to resume them later.
 
-        responses = await call_all(
+        responses = await call_nodes(
             nodes, lambda node: self._fetch_page(node, EventQuery(event_filter, cursor.position(node), limit, newest))
         )
         pages = {node: page for node, page in responses.items() if page is not None}

@@ -31,6 +31,8 @@ from node.containers.images.errors import ImageError
 from node.containers.images.eviction import UnusedImage
 from node.containers.images.store import Image
 from node.containers.runtime.log_times import TimeMark
+from node.containers.runtime.protocol import Usage
+from node.driver.task_history import TaskHistory
 from node.driver.trends import Trend
 from node.peers.events.cluster import ClusterEvents
 from node.peers.events.log import EventLog
@@ -433,6 +435,7 @@ class FakeNode:
     images: FakeImages
     peers: Peers
     states: dict[str, str] = field(default_factory=dict)
+    usage: dict[str, Usage] = field(default_factory=dict)
 
     def client(self, user: str | None = "ana", role: str = "user", **headers: str) -> httpx.AsyncClient:
         """Return a client for this node that sends a token for `user`, or no token if `user` is None."""
@@ -487,6 +490,7 @@ def _make_node(
     for other, other_number in numbers:
         peers.set_member(other, other_number, f"{other}:8642")
     states: dict[str, str] = {}
+    usage: dict[str, Usage] = {}
     alive = lambda: [other for other, _ in numbers if other != name and f"{other}:8642" not in wire.cut]  # noqa: E731
     tokens = TokenRegistry(None, peers, alive)
     folder = TemporaryDirectory()
@@ -510,6 +514,7 @@ def _make_node(
         member_state=lambda name: states.get(name, ""),
         bounds=RequestLimits(**bounds),  # type: ignore[arg-type]
         load=FakeLoad(),
+        task_history=TaskHistory(lambda: usage),
         volumes=SimpleNamespace(quotas=SimpleNamespace(settings=dict), registry=SimpleNamespace(of=lambda owner: [])),
         services=SimpleNamespace(all_of=lambda owner: []),
         files=None,
@@ -518,10 +523,10 @@ def _make_node(
         sites=SimpleNamespace(list_sites=_no_sites),
         events=_events(peers, wire, [other for other, _ in numbers if other != name]),
     )
-    return FakeNode(services, build(services), jobs, logs, images, peers, states)
+    return FakeNode(services, build(services), jobs, logs, images, peers, states, usage)
 
 
-async def _no_sites(_owner: str) -> tuple[list[object], list[str]]:
+async def _no_sites(_owner: str, _call_nodes: object = None) -> tuple[list[object], list[str]]:
     return [], []
 
 

@@ -19,6 +19,7 @@ SHARED_READERS = {
     "wait_s": r"\.wait_s\(\)",
     "tasks": r"context\.tasks",
     "task": r"chosen_task\(",
+    "cache": r"RollingCalls\(|collect_from_all\(",
     "strict": r"warnings_of\(",
     "home": r"at=at_requested_home",
 }

@@ -32,7 +32,7 @@ class FakeSites:
         self.sites[site.key] = view
         return view
 
-    async def list_sites(self, owner: str) -> tuple[list[SiteView], list[str]]:
+    async def list_sites(self, owner: str, _call_nodes: object = None) -> tuple[list[SiteView], list[str]]:
         return [view for view in self.sites.values() if owner in ("", view.owner)], ["n9"]
 
     async def show(self, key: str) -> SiteView:

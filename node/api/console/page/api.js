@@ -13,13 +13,22 @@ export class ApiError extends Error {
 export class Api {
   constructor(token) {
     this.token = token;
+    this.renew = true; // whether `list` requests current data from every node
+    this.ageS = 0; // the age of the oldest stored data that `list` has received since this was reset
   }
 
   /** Return the response's JSON, and the names of the nodes whose data is missing from it. */
   async get(path, { signal } = {}) {
     const response = await this.request('GET', path, { signal });
     const missing = (response.headers.get('x-fofoca-missing') ?? '').split(',').filter(Boolean);
-    return { data: await response.json(), missing };
+    return { data: await response.json(), missing, ageS: Number(response.headers.get('x-fofoca-age')) };
+  }
+
+  /** Get a list that merges the data of all nodes. In a large cluster, the node calls only some of them each time. */
+  async list(path, options) {
+    const response = await this.get(`${path}${path.includes('?') ? '&' : '?'}cache=${this.renew ? 'renew' : 'use'}`, options);
+    this.ageS = Math.max(this.ageS, response.ageS);
+    return response;
   }
 
   /** Send a request that changes state, and return the response's JSON. */

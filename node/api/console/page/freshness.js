@@ -15,7 +15,7 @@ export class Freshness {
 
   /** Reset the status for a new view, which has no data yet. */
   begin() {
-    Object.assign(this, { atMs: 0, requestedMs: 0, warned: false });
+    Object.assign(this, { atMs: 0, requestedMs: 0, warned: false, storedAgeS: 0 });
     this.show();
   }
 
@@ -32,7 +32,8 @@ export class Freshness {
     const silentMs = this.requestedMs ? Date.now() - this.requestedMs : 0;
     const late = silentMs > LATE_MS && !document.hidden;
     const at = this.atMs ? timestamp(this.atMs / 1000) : '';
-    this.element.textContent = late ? `no response for ${duration(Math.floor(silentMs / 1000))}` : at && `as of ${at}`;
+    const stored = this.storedAgeS ? `, some nodes' data up to ${duration(this.storedAgeS)} older` : '';
+    this.element.textContent = late ? `no response for ${duration(Math.floor(silentMs / 1000))}` : at && `as of ${at}${stored}`;
     this.element.className = late ? 'bad' : '';
     if (late && !this.warned) this.onLate(`The node is not responding.${at && ` The data was last updated at ${at}.`}`);
     this.warned ||= late;

@@ -19,7 +19,7 @@ const atLeast = (jobs, loaded = jobs) => jobs.length && `${jobs.length}${loaded.
 
 /** Fetch jobs, services and schedules into `health`. They are polled less often than the nodes. */
 export async function loadHealth(api, health, signal) {
-  if (Date.now() - (health.atMs ?? 0) < REFRESH_MS) return;
+  if (!api.renew && Date.now() - (health.atMs ?? 0) < REFRESH_MS) return;
   const nowS = Math.floor(Date.now() / 1000);
   const requests = {
     failed: `/v1/jobs?state=failed,lost&active_since=${nowS - RECENT_S}&order=newest&limit=${JOBS_MAX}`,
@@ -32,7 +32,8 @@ export async function loadHealth(api, health, signal) {
   health.errors = [];
   const load = async ([name, path]) => {
     try {
-      health[name] = (await api.get(path, { signal })).data;
+      const response = await (/^\/v1\/(jobs|events)/.test(path) ? api.list(path, { signal }) : api.get(path, { signal }));
+      health[name] = response.data;
     } catch (error) {
       if (signal.aborted || error.status === 401) throw error;
       health.errors.push(`${name}: ${error.message}`);

@@ -19,23 +19,21 @@ import { copyCode } from './actions.js';
 import { h, render } from './dom.js';
 import { duration } from './format.js';
 import { Freshness } from './freshness.js';
-import { EventStream } from './event_stream.js';
-import { MIN_INTERVAL_MS, Poll } from './poll.js';
+import { Refresh } from './refresh.js';
 import { Tabs } from './tabs.js';
 import { OtherNodes } from './other_nodes.js';
 import { PAGES } from './routes.js';
 import { login } from './views/login.js';
 
 const TOKEN = 'fofoca.token';
-const IDLE_INTERVAL_MS = 15_000; // the polling interval while the event stream is connected
 const main = document.getElementById('main');
 
 takeLoginToken();
 let api = new Api(sessionStorage.getItem(TOKEN));
 let me = null;
 let view = null;
-let poll = null;
-let eventStream = null;
+let refresh = null;
+let nodeCount = 0;
 let cache = new Map();
 let errorShown = false;
 const otherNodes = new OtherNodes(document.getElementById('elsewhere'));
@@ -100,7 +98,8 @@ const context = {
   get mayChange() { return me?.role !== 'door'; },
   showStatus,
   redraw,
-  reload: () => poll?.now(),
+  reload: () => refresh?.now(),
+  reloadSoon: () => refresh?.soon(),
   /** Return a view's cached state, which survives while other views are shown. */
   cached(name, first) {
     if (!cache.has(name)) cache.set(name, first);
@@ -118,6 +117,8 @@ const context = {
   async nodes(signal) {
     const { data } = await api.get('/v1/nodes', { signal });
     otherNodes.remember(data, me?.node);
+    nodeCount = data.length;
+    refresh?.setNodeCount(nodeCount);
     return data;
   },
   /** Open another view and show a message there. */
@@ -139,9 +140,8 @@ function route() {
 }
 
 function show(next, name = '') {
-  poll?.stop();
-  eventStream?.stop();
-  poll = eventStream = null;
+  refresh?.stop();
+  refresh = null;
   view?.stop?.();
   const again = view?.same !== undefined && view.same === next.same;
   view = next;
@@ -150,18 +150,8 @@ function show(next, name = '') {
   if (!again) window.scrollTo(0, 0);
   redraw();
   fresh.begin();
-  if (next.load) {
-    const pace = () => (eventStream?.connected && !next.live ? IDLE_INTERVAL_MS : next.everyMs ?? MIN_INTERVAL_MS);
-    poll = new Poll(async (signal) => {
-      fresh.onRequest();
-      await next.load(signal);
-      if (view !== next) return;
-      onLoaded();
-      fresh.onResponse();
-    }, failed, pace);
-    poll.now();
-    if (next.events !== undefined) eventStream = new EventStream(api, next.events, () => poll?.soon());
-  }
+  if (next.load) refresh = new Refresh(api, next, { fresh, loaded: onLoaded, failed });
+  if (nodeCount) refresh?.setNodeCount(nodeCount);
 }
 
 function drawFrame(current) {

@@ -1,49 +1,51 @@
-// Draws a node's capacity with the requests of its jobs packed into it, and its measured usage below.
+// Draws a node's capacity with its tasks packed into it. Each task shows its request and its measured use.
 
 import { h } from './dom.js';
-import { plural } from './format.js';
 import { legendEntry } from './chart.js';
 import { RESOURCES } from './resources.js';
 
-const SEGMENTS_MAX = 40;
+const SEGMENTS_MAX = 128;
 
-/** Return a map from node names to `{ job, count }` entries, which count each job's running tasks on that node. */
-export function jobsByNode(jobs) {
-  const found = new Map();
-  for (const job of jobs) {
-    const counts = new Map();
-    for (const task of job.listed ?? []) if (task.state === 'running') counts.set(task.node, (counts.get(task.node) ?? 0) + 1);
-    for (const [node, count] of counts) (found.get(node) ?? found.set(node, []).get(node)).push({ job, count });
+/** Fetch the unfinished tasks of a live node from that node. Resolve to `{ tasks, error }`. */
+export async function loadTasks(api, name, signal) {
+  try {
+    const { data } = await api.get(`/v1/nodes/${encodeURIComponent(name)}/tasks`, { signal });
+    return { tasks: data.filter((task) => !task.ended) };
+  } catch (error) {
+    if (signal.aborted || error.status === 401) throw error;
+    return { tasks: [], error: error.message };
   }
-  return found;
 }
 
 export const packingLegend = () => h('p', { class: 'legend' },
-  legendEntry('outlined', 'requested by a job'), legendEntry('other', 'requested by other tasks'), legendEntry('filled', 'used'),
-  legendEntry('mark', 'allocatable, if the node overcommits'));
+  legendEntry('outlined', 'requested by a task'), legendEntry('filled', 'used by the task above it'), legendEntry('excess', 'uses more than requested'),
+  legendEntry('other', 'other tasks'), legendEntry('mark', 'allocatable, if the node overcommits'));
 
 /** Draw one bar for each resource. The bar's length is the amount that the node may commit. */
-export const packing = (node, entries = []) => RESOURCES.map((resource) => resourceBar(node, entries, resource));
+export const packing = (node, { tasks = [], error } = {}) => [
+  RESOURCES.map((resource) => resourceBar(node, tasks, resource)),
+  error && h('p', { class: 'note bad' }, `Cannot load the tasks. ${error}`),
+];
 
-function resourceBar(node, entries, [label, field, ratio, format]) {
+function resourceBar(node, tasks, [label, field, ratio, format]) {
   const [allocatable, committed, used] = [node.allocatable[field], node.committed[field], node.used[field]];
   const whole = Math.max(allocatable, allocatable * node.permitted[ratio], committed, 1);
   const share = (amount) => `${(100 * Math.min(amount, whole) / whole).toFixed(2)}%`;
   const text = `${format(committed)} requested and ${format(used)} used of ${format(allocatable)}${ratio === 'cpu' ? ' cores' : ''}`;
   let offset = 0;
-  const segments = entries.slice(0, SEGMENTS_MAX).map(({ job, count }) => {
-    const amount = count * (job.asked[field] ?? 0);
+  const segments = tasks.toSorted((a, b) => b[field] - a[field]).slice(0, SEGMENTS_MAX).map((task) => {
+    const [amount, use] = [task[field], task[`used_${field}`] ?? null];
     offset += amount;
     // A nested SVG element clips the name to its segment.
-    return h('svg:svg', { x: share(offset - amount), width: share(amount), height: 22, class: 'segment', 'data-act': 'openJob', 'data-job': job.id },
-      h('svg:title', {}, `Job ${job.id} (${job.name}): ${plural(count, 'task')}, ${format(amount)} ${label}`),
-      h('svg:rect', { width: '100%', height: 22 }), amount / whole > 0.15 && h('svg:text', { x: 4, y: 15 }, job.name));
+    return h('svg:svg', { x: share(offset - amount), width: share(amount), height: 31, class: 'segment', 'data-act': 'openJob', 'data-job': task.job },
+      h('svg:title', {}, `Task ${task.job}.${task.index} (${task.name}), ${label}: ${format(amount)} requested, ${use === null ? 'not measured' : `${format(use)} used`}`),
+      h('svg:rect', { class: 'request', width: '100%', height: 22 }), amount / whole > 0.12 && h('svg:text', { x: 4, y: 15 }, task.name),
+      use > 0 && h('svg:rect', { class: use > 1.05 * amount ? 'excess' : 'filled', x: 1, y: 23, width: `${(100 * Math.min(1, use / amount)).toFixed(1)}%`, height: 7 }));
   });
   return h('div', { class: 'packing' },
     h('small', {}, h('span', {}, h('b', {}, label), ` ${text}`),
       h('span', {}, `overcommit ratio ${(committed / (allocatable || 1)).toFixed(2)}, limit ${node.permitted[ratio].toFixed(2)}`)),
     h('svg:svg', { height: 31, width: '100%', role: 'img', 'aria-label': `${label}: ${text}` },
-      h('svg:rect', { class: 'other', width: share(committed), height: 22 }), segments,
-      h('svg:rect', { class: 'filled', y: 24, width: share(used), height: 7 }),
+      h('svg:rect', { class: 'other', x: share(offset), width: share(Math.max(0, committed - offset)), height: 22 }), segments,
       whole > allocatable && h('svg:rect', { class: 'mark', x: share(allocatable), width: 2, height: 31 })));
 }

@@ -6,9 +6,9 @@ export const MIN_INTERVAL_MS = 3000;
 export class Poll {
   /**
    * `work(signal)` polls once. `failed(error, retryMs)` is called if it throws. `pace()` returns the interval in
-   * milliseconds.
+   * milliseconds. `onVisible()` is called when the user returns to the page.
    */
-  constructor(work, failed, pace) {
+  constructor(work, failed, pace, onVisible = () => this.now()) {
     this.work = work;
     this.failed = failed;
     this.pace = pace;
@@ -16,8 +16,7 @@ export class Poll {
     this.failures = 0;
     this.again = false;
     this.stopping = new AbortController();
-    this.onVisible = () => !document.hidden && this.now();
-    document.addEventListener('visibilitychange', this.onVisible, { signal: this.stopping.signal });
+    document.addEventListener('visibilitychange', () => document.hidden || onVisible(), { signal: this.stopping.signal });
   }
 
   /** Schedule an early poll, at least MIN_INTERVAL_MS after the previous one. */

@@ -27,7 +27,7 @@ export function images(context) {
     title: 'Images',
     everyMs: 10_000,
     async load(signal) {
-      ({ data: found, missing: unreachable } = await context.api.get('/v1/images', { signal }));
+      ({ data: found, missing: unreachable } = await context.api.list('/v1/images', { signal }));
       loaded = true;
     },
     draw() {

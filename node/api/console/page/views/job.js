@@ -6,7 +6,7 @@ import { h } from '../dom.js';
 import { bytes, cores, duration, plural } from '../format.js';
 import { badge, button, choice, command, definitions, failureCard, isFinal, table, taskCounts, time, toNode } from '../components.js';
 import { LogTail } from './log_tail.js';
-import { sampleUsage, taskUsage } from './task_usage.js';
+import { loadUsage, taskUsage } from './task_usage.js';
 
 const TASKS_STEP = 100;
 const FAILED_STATES = 'failed,lost';
@@ -23,7 +23,7 @@ export function job(context, id) {
   let why = null;
   let script = null;
   let read = null; // the task whose output is shown
-  const history = {};
+  let usage = {};
   const tail = new LogTail(context, id);
   const path = `/v1/jobs/${encodeURIComponent(id)}`;
   const first = () => Math.max(0, Math.trunc(Number(param('first'))) || 0);
@@ -45,7 +45,7 @@ export function job(context, id) {
       explained(),
       buttons(),
       output(),
-      taskUsage(history, read, data.asked),
+      taskUsage(usage, read, data.asked),
       artifacts(),
       definition(),
       tasks(),
@@ -159,7 +159,8 @@ export function job(context, id) {
     // Start with the output of the failed attempt, unless the task is running again.
     tail.start(index, failure?.task === index && read?.state !== 'running' ? failure.attempt : 0);
     context.redraw();
-    return sampleUsage(context.api, history, id, read, signal);
+    usage = await loadUsage(context.api, id, read, signal);
+    return undefined;
   }
 
   const again = (changes) => { change(changes); context.reload(); };

@@ -5,21 +5,18 @@ import { change } from '../url.js';
 import { h } from '../dom.js';
 import { bytes, cores, plural } from '../format.js';
 import { condition, isBuiltInLabel, isStale, statusText } from '../nodes.js';
-import { jobsByNode, packing, packingLegend } from '../packing.js';
-import { badge, button, events, missing, named, table, time, toJob, whyLink } from '../components.js';
+import { loadTasks, packing, packingLegend } from '../packing.js';
+import { badge, button, events, table, time, toJob, whyLink } from '../components.js';
 import { COLUMNS, RESOURCES, cells } from '../resources.js';
 import { loadTrends, trends } from '../trends.js';
 
 const EVENTS_MAX = 50;
-const JOBS_MAX = 500;
 const TASKS_MAX = 200;
 const REFRESH_MS = 10_000;
 
 export function node(context, name) {
   let found = null;
-  let tasks = [];
-  let packed = [];
-  let unreachable = [];
+  let held = { tasks: [] };
   let recentEvents = [];
   let requestedMs = 0;
   const past = {};
@@ -46,6 +43,12 @@ export function node(context, name) {
   const labels = (builtIn) => h('p', { class: 'labels' }, Object.entries(found.labels).filter(([key]) => isBuiltInLabel(key) === builtIn).sort()
     .map(([key, value]) => h('code', {}, value ? `${key}=${value}` : key)));
 
+  const measured = (amount, format) => (typeof amount === 'number' ? format(amount) : '');
+  const taskRow = (task) => ({ key: `${task.job}.${task.index}.${task.attempt}`, cells: [
+    toJob(task.job), task.index, task.name, task.owner, cores(task.cpu_milli), measured(task.used_cpu_milli, cores),
+    bytes(task.memory_bytes), measured(task.used_memory_bytes, bytes), time(task.started_unix_s), whyLink(task.job, false),
+  ] });
+
   function draw() {
     const back = h('p', {}, h('a', { href: '#/cluster' }, '← Cluster'));
     if (found === null) return [back, h('p', { class: 'note' }, 'Loading ...')];
@@ -61,17 +64,14 @@ export function node(context, name) {
       buttons(),
       h('section', { class: `card${isStale(found) ? ' stale' : ''}`, 'aria-label': `Node ${name}` },
         amounts(),
-        !isStale(found) && [packing(found, packed), packingLegend()],
+        !isStale(found) && [packing(found, held), packingLegend()],
         labels(false),
         h('details', {}, h('summary', {}, 'Built-in labels'), labels(true))),
       trends(past, ['CPU', 'Memory', 'Running tasks', 'Finished tasks']),
       h('h2', {}, 'Tasks on this node'),
-      missing(unreachable, 'jobs submitted through these nodes are not shown'),
-      tasks.length === 0 ? h('p', { class: 'note' }, isStale(found) ? 'No job lists a task on this node any more.' : 'No running tasks.')
-        : table(plural(tasks.length, 'task'), ['#job', '#task', 'name', 'owner', '#CPU', '#memory', 'started', 'placement'],
-        tasks.slice(0, TASKS_MAX).map(([job, task]) => ({ key: `${job.id}.${task.index}`, cells: [
-          toJob(job.id), task.index, named(job), job.owner,
-          cores(job.asked.cpu_milli ?? 0), bytes(job.asked.memory_bytes ?? 0), time(task.started_unix_s), whyLink(job.id, false)] }))),
+      held.tasks.length === 0 ? h('p', { class: 'note' }, isStale(found) || held.error ? 'The node does not report its tasks.' : 'No running tasks.')
+        : table(plural(held.tasks.length, 'task'), ['#job', '#task', 'name', 'owner', '#CPU', '#CPU used', '#memory', '#memory used', 'started', 'placement'],
+          held.tasks.slice(0, TASKS_MAX).map(taskRow)),
       h('h2', {}, 'Events'),
       events(recentEvents),
     ];
@@ -87,16 +87,10 @@ export function node(context, name) {
       found = data.find((each) => each.name === name);
       context.redraw();
       if (!found) return;
-      if (found.state === 'alive') await loadTrends(context.api, past, name, signal);
-      if (Date.now() - requestedMs < REFRESH_MS) return;
-      const [jobs, eventList] = await Promise.all([
-        context.api.get(`/v1/jobs?state=running&tasks=live&order=newest&limit=${JOBS_MAX}`, { signal }),
-        context.api.get(`/v1/events?node=${encodeURIComponent(name)}&limit=${EVENTS_MAX}`, { signal }),
-      ]);
-      tasks = jobs.data.flatMap((job) => job.listed.filter((task) => task.node === name && task.state === 'running').map((task) => [job, task]));
-      packed = jobsByNode(jobs.data).get(name);
-      unreachable = jobs.missing;
-      recentEvents = eventList.data;
+      held = isStale(found) ? { tasks: [] } : await loadTasks(context.api, name, signal);
+      if (!isStale(found)) await loadTrends(context.api, past, name, signal);
+      if (!context.api.renew && Date.now() - requestedMs < REFRESH_MS) return;
+      recentEvents = (await context.api.list(`/v1/events?node=${encodeURIComponent(name)}&limit=${EVENTS_MAX}`, { signal })).data;
       requestedMs = Date.now();
     },
     draw,

@@ -132,7 +132,7 @@ export function queue(context, tab = 'waiting') {
     events: 'kind=job,task',
     async load(signal) {
       const [all, order] = await Promise.all([
-        context.api.get(path(), { signal }),
+        context.api.list(path(), { signal }),
         // If the queue leader is unreachable, the jobs are still listed, but without their positions.
         current === 'waiting' && context.api.get('/v1/queue', { signal }).catch((error) => ({ data: { jobs: [], leader: `unreachable (${error.message})` } })),
       ]);

@@ -6,15 +6,17 @@ import { duration, plural } from '../format.js';
 import { legendEntry } from '../chart.js';
 import { badge, choice, filterField, missing, more, requested, toNode, whyLink } from '../components.js';
 import { condition, statusText, utilization } from '../nodes.js';
-import { jobsByNode, packing, packingLegend } from '../packing.js';
+import { loadTasks, packing, packingLegend } from '../packing.js';
 
 const JOBS_MAX = 500;
 const QUEUED_MAX = 50;
+const DETAILED_NODES_MAX = 60;
 const [NODES_STEP, ROWS_STEP] = [12, 10];
 const WINDOWS = { 900: '15 minutes', 3600: '1 hour', 21600: '6 hours', 86400: '1 day' };
 
 export function scheduler(context) {
   let state = null;
+  let held = new Map(); // the tasks of the nodes that are shown, by node
   let [nodesShown, rowsShown] = [NODES_STEP, ROWS_STEP];
   const windowS = () => (Object.hasOwn(WINDOWS, param('window')) ? Number(param('window')) : 3600);
 
@@ -44,7 +46,7 @@ export function scheduler(context) {
     return row(entry.job, entry.name ?? '', `position ${entry.position}; ${when}`, [['waited', -entry.waiting_s, start ?? 0], ...planned], true);
   }
 
-  function timeline(matches) {
+  function timeline() {
     const cores = (job) => (job.tasks.running ?? 0) * (job.asked.cpu_milli ?? 0);
     const running = state.jobs.filter(matches).sort((a, b) => cores(b) - cores(a));
     const queued = state.queued.filter((entry) => entry.position !== null && !entry.unschedulable && matches({ ...entry, id: entry.job }));
@@ -60,26 +62,30 @@ export function scheduler(context) {
       hidden > 0 && h('p', {}, h('button', { 'data-act': 'moreRows' }, `Show more (${plural(hidden, 'job')} left)`)));
   }
 
+  const matches = (job) => [job.id, job.name, job.owner, ...new Set(job.listed?.map((task) => task.node))].join(' ').toLowerCase().includes(param('filter').toLowerCase());
+
+  function matchingNodes() {
+    const hosting = new Set(state.jobs.filter((job) => matches({ ...job, listed: [] })).flatMap((job) => (job.listed ?? []).map((task) => task.node)));
+    return state.nodes.filter((node) => node.state === 'alive' && (node.name.toLowerCase().includes(param('filter').toLowerCase()) || hosting.has(node.name)))
+      .sort((a, b) => utilization(b, 'fuller') - utilization(a, 'fuller') || a.name.localeCompare(b.name, 'en', { numeric: true }));
+  }
+
   function draw() {
     if (!state) return h('p', { class: 'note' }, 'Loading ...');
-    const word = param('filter').toLowerCase();
-    const matches = (job) => [job.id, job.name, job.owner, ...new Set(job.listed?.map((task) => task.node))].join(' ').toLowerCase().includes(word);
-    const byNode = jobsByNode(state.jobs);
-    const hosting = jobsByNode(state.jobs.filter((job) => matches({ ...job, listed: [] })));
-    const nodes = state.nodes.filter((node) => node.state === 'alive' && (node.name.toLowerCase().includes(word) || hosting.has(node.name)))
-      .sort((a, b) => utilization(b, 'fuller') - utilization(a, 'fuller') || a.name.localeCompare(b.name, 'en', { numeric: true }));
+    const nodes = matchingNodes();
     return [
       h('h1', {}, 'Scheduler'),
       h('p', { class: 'note' }, 'The largest running jobs and the fullest live nodes come first.',
-        state.jobs.length === JOBS_MAX && ` Only the newest ${JOBS_MAX} running jobs were loaded.`),
+        state.jobs.length === JOBS_MAX && ` Only the newest ${JOBS_MAX} running jobs were loaded.`,
+        Math.min(nodesShown, nodes.length) > DETAILED_NODES_MAX && ` Only the first ${DETAILED_NODES_MAX} nodes show their tasks.`),
       missing(state.unreachable, 'jobs submitted through these nodes are not shown'),
       state.queueError && h('p', { class: 'note bad' }, `Cannot load the planned starts: ${state.queueError}`),
       h('div', { class: 'controls' }, filterField(param('filter'), 'Job, owner or node'), choice('Time before and after now', 'window', WINDOWS, String(windowS()))),
-      timeline(matches),
+      timeline(),
       h('section', { 'aria-label': 'Capacity' }, h('h2', {}, 'Capacity'), packingLegend(),
         h('div', { class: 'node-cards' }, nodes.slice(0, nodesShown).map((node) => h('div', { class: 'card', 'data-key': node.name },
           h('p', {}, h('b', {}, toNode(node.name)), ' ', condition(node) !== 'well' && badge(condition(node) === 'full' ? 'full' : statusText(node), condition(node))),
-          packing(node, byNode.get(node.name))))),
+          packing(node, held.get(node.name))))),
         more(Math.min(nodesShown, nodes.length), nodes.length, 'node')),
     ];
   }
@@ -91,15 +97,19 @@ export function scheduler(context) {
     async load(signal) {
       const [nodes, jobs, queue] = await Promise.all([
         context.nodes(signal),
-        context.api.get(`/v1/jobs?state=running&tasks=live&order=newest&limit=${JOBS_MAX}`, { signal }),
+        context.api.list(`/v1/jobs?state=running&tasks=live&order=newest&limit=${JOBS_MAX}`, { signal }),
         context.api.get(`/v1/queue?asked=1&count=${QUEUED_MAX}`, { signal }).catch((error) => ({ data: { jobs: [] }, error: error.message })),
       ]);
       state = { nodes, jobs: jobs.data, unreachable: jobs.missing, queued: queue.data.jobs, queueError: queue.error, atS: Date.now() / 1000 };
+      context.redraw();
+      const shown = matchingNodes().slice(0, Math.min(nodesShown, DETAILED_NODES_MAX));
+      held = new Map(await Promise.all(shown.map(async ({ name }) => [name, await loadTasks(context.api, name, signal)])));
     },
     draw,
     acts: {
-      filter: set('filter'), window: set('window'),
-      more() { nodesShown += 4 * NODES_STEP; context.redraw(); },
+      filter(field) { set('filter')(field); context.reloadSoon(); },
+      window: set('window'),
+      more() { nodesShown += 4 * NODES_STEP; context.redraw(); context.reloadSoon(); },
       moreRows() { rowsShown += 4 * ROWS_STEP; context.redraw(); },
     },
   };

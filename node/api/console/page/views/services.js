@@ -39,7 +39,7 @@ export function containers(context) {
     about: 'System containers keep their files, name and address when they stop.',
     empty: ['Create one with ', h('code', {}, 'fofoca container create'), '.'],
     async fetch(signal) {
-      const [all, volumes] = await Promise.all(['services', 'volumes'].map((kind) => context.api.get(`/v1/${kind}`, { signal })));
+      const [all, volumes] = await Promise.all([context.api.get('/v1/services', { signal }), context.api.list('/v1/volumes', { signal })]);
       const byKey = new Map(volumes.data.map((volume) => [ownedKey(volume), volume]));
       const data = all.data.filter(isContainer).map((each) => ({ ...each, root: byKey.get(ownedKey({ ...each, name: rootVolume(each) })) }));
       return { data, missing: volumes.missing };

@@ -13,7 +13,7 @@ export function sites(context) {
     noun: 'site',
     about: 'A site starts with its first request, and sleeps when it is idle.',
     empty: ['See ', h('code', {}, 'fofoca site --help'), ' to create one.'],
-    fetch: (signal) => context.api.get('/v1/sites', { signal }),
+    fetch: (signal) => context.api.list('/v1/sites', { signal }),
     key: (site) => site.key,
     columns: ['site', 'state', 'application', 'host names', 'node', '#job', '#idle for', 'reason'],
     cells: (site) => [

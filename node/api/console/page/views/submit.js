@@ -23,7 +23,7 @@ export function submit(context) {
     title: 'Submit a job',
     everyMs: 60_000,
     async load(signal) {
-      images = (await context.api.get('/v1/images', { signal })).data.filter((each) => each.name).map((each) => `${each.name}:${each.tag}`);
+      images = (await context.api.list('/v1/images', { signal })).data.filter((each) => each.name).map((each) => `${each.name}:${each.tag}`);
     },
     draw: () => [
       h('p', {}, h('a', { href: '#/queue' }, '← Jobs')),

@@ -62,7 +62,7 @@ export function usage(context) {
     async load(signal) {
       const first = new Date(Date.now() - (Number(days) - 1) * DAY_MS).toISOString().slice(0, 10);
       const query = by === 'job' ? 'by=job' : `first=${first}`;
-      ({ data: rows, missing: unreachable } = await context.api.get(`/v1/usage?${query}`, { signal }));
+      ({ data: rows, missing: unreachable } = await context.api.list(`/v1/usage?${query}`, { signal }));
       shares = await context.api.get('/v1/shares', { signal }).then(({ data }) => data, (error) => ({ error: error.message }));
       loaded = true;
     },

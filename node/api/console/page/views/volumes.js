@@ -25,7 +25,7 @@ export function volumes(context) {
     noun: 'volume',
     about: 'A volume is stored on one node. Tasks that mount it run on that node.',
     empty: ['A job or service with ', h('code', {}, '--volume NAME:PATH'), ' creates one.'],
-    fetch: (signal) => context.api.get('/v1/volumes', { signal }),
+    fetch: (signal) => context.api.list('/v1/volumes', { signal }),
     key: ownedKey,
     columns: ['volume', 'state', 'owner', 'node', '#size', 'used by'],
     cells: (volume) => [volume.name, state(volume), volume.owner, toNode(volume.node), volume.size_bytes === null ? '' : bytes(volume.size_bytes), users(volume)],

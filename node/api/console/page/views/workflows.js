@@ -31,7 +31,7 @@ function groupWorkflows(jobs) {
 }
 
 async function fetchWorkflows(context, query, signal) {
-  const response = await context.api.get(`/v1/jobs?${new URLSearchParams({ ...query, order: 'newest', limit: JOBS_MAX })}`, { signal });
+  const response = await context.api.list(`/v1/jobs?${new URLSearchParams({ ...query, order: 'newest', limit: JOBS_MAX })}`, { signal });
   return { data: groupWorkflows(response.data), missing: response.missing };
 }
 

@@ -1,0 +1,43 @@
+"""Serve a task's CPU and memory use over time from the history of its executing node."""
+
+from __future__ import annotations
+
+import msgspec
+
+from node.api.framework.forward import FAN_OUT_TIMEOUT_S, at_home, chosen_task
+from node.api.framework.parameters import TASK
+from node.api.framework.request import RequestContext
+from node.api.framework.routes import call, route
+from node.api.framework.services import Services
+from node.base.errors import NotFound, PeerRefused
+from node.driver.task_history import UsageStep
+from scheduler.model.task import AllocationId
+
+METHOD = "usage.read"
+
+_decode_id = msgspec.msgpack.Decoder(AllocationId).decode
+_decode_steps = msgspec.msgpack.Decoder(list[UsageStep]).decode
+_encode = msgspec.msgpack.Encoder().encode
+
+
+@route("GET /v1/jobs/{id}/usage", TASK, at=at_home)
+async def show(context: RequestContext) -> list[UsageStep]:
+    """Return the CPU and memory use of a task's latest attempt over time, oldest first."""
+    job, index = context.job.id, chosen_task(context)
+    tasks = context.services.jobs.machine.job(job, tasks=((index, index),)).tasks
+    task = next((each for each in tasks if each.index == index), None)
+    if task is None:
+        raise NotFound(f"Job {job} has no task {index}.")
+    if not task.node:
+        return []
+    request = _encode(AllocationId(job, index, task.attempt))
+    try:
+        return _decode_steps(await context.services.peers.call(task.node, METHOD, request, FAN_OUT_TIMEOUT_S))
+    except PeerRefused:
+        raise NotFound(f"Node {task.node} runs a release that records no usage history. Upgrade the node.") from None
+
+
+@call(METHOD)
+async def send_usage(services: Services, payload: bytes) -> bytes:
+    """Return the history of one container on this node."""
+    return _encode(services.task_history.steps(str(_decode_id(payload))))
