@@ -17,6 +17,7 @@ from node.containers.runtime import supervisor
 from node.containers.runtime.factory import lxc_problems
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from tests.flaky import FLAKY
+from tests.workers import WORKERS, OverlappingScheduling
 
 # The "same" profile generates the same examples on every machine, so that a run fails only because of a change. The
 # "search" profile generates new examples each time. Select it with `--hypothesis-profile=search`, and repeat a run with
@@ -35,8 +36,12 @@ settings.load_profile("same")
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """Use two workers per core, because end-to-end tests spend most of their time waiting."""
-    return 2 * (os.cpu_count() or 1)
+    """Use more workers than cores, because end-to-end tests spend most of their time waiting."""
+    return WORKERS
+
+
+def pytest_xdist_make_scheduler(config: pytest.Config, log) -> OverlappingScheduling | None:
+    return OverlappingScheduling(config, log) if config.getvalue("dist") == "loadfile" else None
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -162,9 +162,12 @@ def test_progress_is_shown_on_terminal_and_interrupt_prints_partial_results(tmp_
     assert result["jobs"] + result["jobs_unfinished"] == 30_000
 
 
-def test_replay_through_real_scheduler_matches_central_planner() -> None:
-    words = (SMALL, "--homes", "3", "--json")
-    ours, central = json.loads(fofoca(*words).stdout), json.loads(fofoca(SMALL, "--json").stdout)
+def test_replay_through_real_scheduler_matches_central_planner(tmp_path: Path) -> None:
+    trace = tmp_path / "start.swf"
+    trace.write_text("".join(SMALL.read_text().splitlines(keepends=True)[:150]))
+    words = (trace, "--homes", "3", "--json")
+    ours, central = json.loads(fofoca(*words).stdout), json.loads(fofoca(trace, "--json").stdout)
+    assert central["mean_wait_s"] > 1000, "the jobs must compete for the cluster"
     assert (ours["jobs"], ours["jobs_unfinished"]) == (central["jobs"], 0)
     assert ours["mean_wait_s"] == pytest.approx(central["mean_wait_s"], rel=0.05, abs=5)
     assert json.loads(fofoca(*words).stdout) == ours

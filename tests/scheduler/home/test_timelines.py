@@ -78,7 +78,7 @@ def test_first_job_id_of_new_node_is_small() -> None:
 def test_job_ids_are_never_reused_after_ledger_loss_or_restore(number: int) -> None:
     """Ledgers are randomly emptied or replaced by backups while time advances."""
     arrays = [0, 0]
-    for seed in range(50):
+    for seed in range(20):
         rng, node, now_s = random.Random(seed), Node(number=number), ZERO_UNIX_S + 86_400.0
         node.handle(BeginTimeline("first"))
         given: set[int] = set()

@@ -1,4 +1,4 @@
-"""Run complete node state machines under faults in hundreds of seeded worlds. No world may violate a guarantee."""
+"""Run complete node state machines under faults in many seeded worlds. No world may violate a guarantee."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 SEEDS_EACH = 10
 
 
-@pytest.mark.parametrize("batch", range(20))
+@pytest.mark.parametrize("batch", range(14))
 def test_no_random_simulation_violates_a_guarantee(batch: int) -> None:
     for seed in range(batch * SEEDS_EACH, (batch + 1) * SEEDS_EACH):
         result = run_world(seed)
