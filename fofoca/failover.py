@@ -15,9 +15,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from fofoca.api import target
 from fofoca.errors import AgentUnreachable, ApiProblem, InvalidRequest, NoAgent, SubmissionUnknown, Unavailable
-from fofoca.steps import Blocking, Operation, Request, Result, Send, Sleep
-from fofoca.transport.agents import AgentAddress, Agents, ApiResponse, parse_address, target
+from fofoca.steps import API, Blocking, Operation, Request, Result, Send, Sleep
+from fofoca.transport.agents import AgentAddress, Agents, ApiResponse, parse_address
 
 RETRY_S = 120.0
 """The default time to retry a request. It exceeds the time that a home node's failover takes."""
@@ -64,7 +65,7 @@ class Failover:
 
         return self._retry(attempt, True, None)
 
-    def submit(self, path: str, body: Any) -> Operation[ApiResponse]:
+    def submit(self, submission: Request) -> Operation[ApiResponse]:
         """Post a submission so that it takes effect at most once. Raises SubmissionUnknown if that stays undecided."""
         key = os.urandom(16).hex()
         home, is_in_doubt = "", False
@@ -72,7 +73,7 @@ class Failover:
         def attempt(address: AgentAddress) -> Operation[ApiResponse]:
             nonlocal home, is_in_doubt
             home = home if is_in_doubt else self._names[address]
-            request = Request("POST", path, body, {"Idempotency-Key": key}, SUBMIT_TIMEOUT_S)
+            request = submission._replace(headers={"Idempotency-Key": key}, timeout_s=SUBMIT_TIMEOUT_S)
             try:
                 return (yield from self._send_to_home(address, request, home, key))
             except (AgentUnreachable, ApiProblem) as error:
@@ -134,13 +135,13 @@ class Failover:
     def _greet(self, address: AgentAddress) -> Operation[None]:
         """Find out which node has this address, and periodically learn the addresses of the other nodes."""
         if address not in self._names:
-            response = yield Send(address, Request("GET", "/v1/version", timeout_s=GREETING_TIMEOUT_S))
+            response = yield Send(address, API.get_identity()._replace(timeout_s=GREETING_TIMEOUT_S))
             self._names[address] = response.json()["node"]
             if address.socket_path and not self._agents.authorization:
                 with self._lock:  # Only a socket identifies a user who has no token.
                     self.addresses = tuple(each for each in self.addresses if each.socket_path)
         if address.host and (self._learned_at is None or self.clock() > self._learned_at + RELEARN_S):
-            response = yield Send(address, Request("GET", "/v1/nodes", timeout_s=GREETING_TIMEOUT_S))
+            response = yield Send(address, API.list_nodes()._replace(timeout_s=GREETING_TIMEOUT_S))
             resolved = yield Blocking(partial(_resolve, address.host))
             learned = other_addresses(address, resolved, self._names[address], response.json())
             with self._lock:

@@ -7,9 +7,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from fofoca.api import target
 from fofoca.archives import Archive, ArchiveError, extract, pack_path, read_files
 from fofoca.errors import AgentUnreachable, ClientError
-from fofoca.transport.agents import Agents, target
+from fofoca.transport.agents import Agents
 
 STALL_TIMEOUT_S = 120.0
 COPY_BYTES_PER_S_MIN = 1 << 20
@@ -138,7 +139,7 @@ def _artifacts(agents: Agents, job_id: int | str) -> tuple[Mapping[str, Any], di
     """Return a job's document, and the digest of the artifacts of each task that has any."""
     digests, first = dict[int, str](), 0
     while True:
-        job = agents.get(f"/v1/jobs/{job_id}", first=first, count=TASKS_PER_PAGE).json()
+        job = agents.get_job(job_id, first=first, count=TASKS_PER_PAGE).json()
         for task in job["tasks"]:
             if digest := (task.get("result") or {}).get("artifacts"):
                 digests[task["index"]] = digest

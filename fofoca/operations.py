@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
-from urllib.parse import quote
 
 from fofoca import files
+from fofoca.api import QueryValue
 from fofoca.content_syntax import with_base
 from fofoca.errors import (
     AgentUnreachable,
@@ -26,8 +26,8 @@ from fofoca.errors import (
 from fofoca.failover import Failover
 from fofoca.job_body import Command, job_body, merged
 from fofoca.results import Event, Identity, JobStatus, Node, Resources, Service, Task, Volume
-from fofoca.steps import Blocking, Operation, Request
-from fofoca.transport.agents import ApiResponse, QueryValue, target
+from fofoca.steps import API, Blocking, Operation, Request
+from fofoca.transport.agents import ApiResponse
 from fofoca.workflows import WorkflowError, parse_workflow, read_workflow, workflow_body
 
 LONG_POLL_S = 10.0
@@ -68,12 +68,11 @@ class Operations:
         self.cluster = cluster
         self._default_image = default_image
 
-    def _get(self, path: str, until: float | None = None, **query: QueryValue) -> Operation[ApiResponse]:
-        request = Request("GET", target(path, query), timeout_s=LONG_POLL_S + MARGIN_S)
-        return self.cluster.call(request, until=until)
+    def _get(self, request: Request, until: float | None = None) -> Operation[ApiResponse]:
+        return self.cluster.call(request._replace(timeout_s=LONG_POLL_S + MARGIN_S), until=until)
 
-    def _list(self, path: str, **query: QueryValue) -> Operation[ApiResponse]:
-        response = yield from self._get(path, None, **query)
+    def _list(self, request: Request) -> Operation[ApiResponse]:
+        response = yield from self._get(request)
         if response.missing:
             _warn(f"The list may be incomplete, because these nodes did not respond: {response.missing}.")
         return response
@@ -83,14 +82,14 @@ class Operations:
         return response.json() if "json" in response.headers.get("content-type", "") else response.body
 
     def whoami(self) -> Operation[Identity]:
-        return Identity.from_json((yield from self._get("/v1/version")).json())
+        return Identity.from_json((yield from self._get(API.get_identity())).json())
 
     def nodes(self) -> Operation[list[Node]]:
         return [
             Node.from_json(
                 raw, **{name: Resources.from_json(raw[name]) for name in ("allocatable", "committed", "used")}
             )
-            for raw in (yield from self._get("/v1/nodes")).json()
+            for raw in (yield from self._get(API.list_nodes())).json()
         ]
 
     # --- Jobs
@@ -112,7 +111,7 @@ class Operations:
         return (yield from self.submit_body((yield from self.upload(self._body(command, options)))))
 
     def submit_body(self, body: Mapping[str, Any]) -> Operation[int]:
-        submitted = (yield from self.cluster.submit("/v1/jobs", body)).json()
+        submitted = (yield from self.cluster.submit(API.submit_job(body))).json()
         for text in submitted.get("warnings", ()):
             _warn(f"Job {submitted['id']}: {text}")
         return int(submitted["id"])
@@ -132,14 +131,14 @@ class Operations:
                 raise WorkflowError(f"jobs.{name}: {error}") from None
         for name, body in bodies.items():
             bodies[name] = yield from self.upload(body, base)
-        submitted = (yield from self.cluster.submit("/v1/workflows", workflow_body(steps, bodies))).json()
+        submitted = (yield from self.cluster.submit(API.submit_workflow(workflow_body(steps, bodies)))).json()
         for text in submitted.get("warnings", ()):
             _warn(text)
         return dict(submitted["jobs"])
 
     def rerun(self, job_id: int, failed: bool) -> Operation[dict[str, int]]:
-        body = {"failed": failed, "key": os.urandom(16).hex()}
-        return dict((yield from self.cluster.call(Request("POST", f"/v1/jobs/{job_id}/rerun", body))).json()["jobs"])
+        request = API.rerun_job(job_id, failed=failed, key=os.urandom(16).hex())
+        return dict((yield from self.cluster.call(request)).json()["jobs"])
 
     def rerun_job(self, job_id: int, failed: bool) -> Operation[int]:
         """Rerun a job, and return the ID of the new job with the same name, or else of the first new job."""
@@ -148,12 +147,12 @@ class Operations:
         return ids.get(name, next(iter(ids.values())))
 
     def status(self, job_id: int) -> Operation[JobStatus]:
-        return JobStatus.from_json((yield from self._get(f"/v1/jobs/{job_id}", count=0)).json())
+        return JobStatus.from_json((yield from self._get(API.get_job(job_id, count=0))).json())
 
     def tasks(self, job_id: int) -> Operation[tuple[JobStatus, list[Task]]]:
         tasks: list[Task] = []
         while True:
-            raw = (yield from self._get(f"/v1/jobs/{job_id}", first=len(tasks), count=TASKS_PER_PAGE)).json()
+            raw = (yield from self._get(API.get_job(job_id, first=len(tasks), count=TASKS_PER_PAGE))).json()
             tasks += map(Task.from_json, raw["tasks"])
             if len(raw["tasks"]) < TASKS_PER_PAGE:
                 return JobStatus.from_json(raw), tasks
@@ -162,7 +161,7 @@ class Operations:
         jobs: list[JobStatus] = []
         after = None
         while True:
-            response = yield from self._list("/v1/jobs", **query, limit=JOBS_PER_PAGE, after=after)
+            response = yield from self._list(API.list_jobs(**query, limit=JOBS_PER_PAGE, after=after))
             jobs += (JobStatus.from_json(raw, counts=raw["tasks"]) for raw in response.json())
             if not (after := response.headers.get("x-next-after")):
                 return jobs
@@ -171,7 +170,7 @@ class Operations:
         until = None if timeout is None else self.cluster.clock() + timeout
         while True:
             try:
-                response = yield from self._get(f"/v1/jobs/{job_id}", until, count=0, wait_s=self._wait_s(until))
+                response = yield from self._get(API.get_job(job_id, count=0, wait_s=self._wait_s(until)), until)
             except (AgentUnreachable, Unavailable) as error:
                 if not self._is_past(until):
                     raise
@@ -192,16 +191,16 @@ class Operations:
 
     def cancel(self, job_id: int) -> Operation[None]:
         try:
-            yield from self.cluster.call(Request("DELETE", f"/v1/jobs/{job_id}"))
+            yield from self.cluster.call(API.cancel_job(job_id))
         except Conflict:
             if not (yield from self.status(job_id)).is_finished:
                 raise
 
     def control(self, job_id: int, action: Literal["hold", "release"]) -> Operation[None]:
-        yield from self.cluster.call(Request("POST", f"/v1/jobs/{job_id}/{action}"))
+        yield from self.cluster.call(API.control_job(job_id, action))
 
     def explain(self, job_id: int) -> Operation[str]:
-        return str((yield from self._get(f"/v1/jobs/{job_id}/explain")).json()["summary"])
+        return str((yield from self._get(API.explain_job(job_id))).json()["summary"])
 
     def download(self, job_id: int, directory: LocalPath) -> Operation[list[Path]]:
         counts = (yield from self.status(job_id)).counts
@@ -216,15 +215,16 @@ class Operations:
     def next_output(self, job_id: int, position: LogPosition, follow: bool) -> Operation[bytes]:
         """Return the next piece of a task's output, and advance the position."""
         if position.task is None:
-            position.task = (yield from self._get(f"/v1/jobs/{job_id}", count=1)).json()["tasks"][0]["index"]
-        response = yield from self._get(
-            f"/v1/jobs/{job_id}/logs",
+            position.task = (yield from self._get(API.get_job(job_id, count=1))).json()["tasks"][0]["index"]
+        request = API.get_logs(
+            job_id,
             task=position.task,
             stream=position.stream,
             offset=position.offset,
             attempt=position.attempt or None,
             wait_s=LONG_POLL_S if follow else None,
         )
+        response = yield from self._get(request)
         position.offset, position.attempt = response.headers["x-next-offset"], int(response.headers["x-attempt"])
         position.is_complete = response.headers["x-ended"] == "1" or not (follow or response.body)
         if gaps := response.headers.get("x-gaps"):
@@ -240,25 +240,25 @@ class Operations:
     def next_events(self, position: EventPosition, follow: bool) -> Operation[list[Event]]:
         """Return the events after the position, or the latest events at first, and advance the position."""
         wait_s = LONG_POLL_S if follow and position.cursor is not None else None
-        response = yield from self._get("/v1/events", None, **position.query, after=position.cursor, wait_s=wait_s)
+        response = yield from self._get(API.list_events(**position.query, after=position.cursor, wait_s=wait_s))
         position.cursor = response.headers["x-next-after"]
         return [Event.from_json(raw) for raw in response.json()]
 
     # --- Services and volumes
 
     def services(self) -> Operation[list[Service]]:
-        return [Service.from_json(raw) for raw in (yield from self._list("/v1/services")).json()]
+        return [Service.from_json(raw) for raw in (yield from self._list(API.list_services())).json()]
 
     def service(self, name: str) -> Operation[Service]:
-        return Service.from_json((yield from self._get(_service_path(name))).json())
+        return Service.from_json((yield from self._get(API.get_service(name))).json())
 
     def deploy(self, name: str, command: Command, replicas: int, options: Mapping[str, Any]) -> Operation[Service]:
         body = self._body(command, {"name": name, **options})
-        response = yield from self.cluster.call(Request("PUT", _service_path(name), {**body, "replicas": replicas}))
+        response = yield from self.cluster.call(API.deploy_service(name, {**body, "replicas": replicas}))
         return Service.from_json(response.json())
 
     def scale(self, name: str, replicas: int) -> Operation[Service]:
-        response = yield from self.cluster.call(Request("POST", f"{_service_path(name)}/scale", {"replicas": replicas}))
+        response = yield from self.cluster.call(API.scale_service(name, replicas))
         return Service.from_json(response.json())
 
     def wait_for_service(self, name: str, timeout: float | None) -> Operation[Service]:
@@ -268,28 +268,24 @@ class Operations:
             if self._is_past(until):
                 raise WaitTimeout(f"Service {name} is still {service.state} after {timeout:g} s.")
             revision, wait_s = service.raw["revision"], self._wait_s(until)
-            response = yield from self._get(_service_path(name), until, revision=revision, wait_s=wait_s)
+            response = yield from self._get(API.get_service(name, revision=revision, wait_s=wait_s), until)
             service = Service.from_json(response.json())
         return service
 
     def remove_service(self, name: str) -> Operation[None]:
-        yield from self.request("DELETE", _service_path(name))
+        yield from self.cluster.call(API.remove_service(name), repeatable=False)
 
     def volumes(self) -> Operation[list[Volume]]:
-        return [Volume.from_json(raw) for raw in (yield from self._list("/v1/volumes")).json()]
+        return [Volume.from_json(raw) for raw in (yield from self._list(API.list_volumes())).json()]
 
     def remove_volume(self, name: str) -> Operation[None]:
-        yield from self.request("DELETE", f"/v1/volumes/{quote(name, safe='')}")
+        yield from self.cluster.call(API.remove_volume(name), repeatable=False)
 
 
 def event_position(job: int | None, kinds: Iterable[str], since: float | None) -> EventPosition:
     """Return the position of a new reader of events."""
     kind = kinds if isinstance(kinds, str) else ",".join(kinds)
     return EventPosition({"job": job, "kind": kind or None, "since": since})
-
-
-def _service_path(name: str) -> str:
-    return f"/v1/services/{quote(name, safe='')}"
 
 
 def _warn(text: str) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Mapping
 from typing import Any, NamedTuple, TypeVar
 
+from fofoca.api import FunctionApi
 from fofoca.transport.agents import READ_TIMEOUT_S, AgentAddress
 
 Result = TypeVar("Result")
@@ -22,6 +23,10 @@ class Request(NamedTuple):
     body: Any = None
     headers: Mapping[str, str] | None = None
     timeout_s: float = READ_TIMEOUT_S
+
+
+API = FunctionApi(Request)
+"""Builds the `Request` for each method of `Api`."""
 
 
 class Send(NamedTuple):

@@ -99,5 +99,4 @@ def rerun(agents: Agents, job_id: int, *, failed: bool = False) -> dict[str, int
 
     With `failed`, only the tasks and steps that did not succeed are repeated, with the steps that depend on them.
     """
-    body = {"failed": failed, "key": os.urandom(16).hex()}
-    return dict(agents.post(f"/v1/jobs/{job_id}/rerun", body).json()["jobs"])
+    return dict(agents.rerun_job(job_id, failed=failed, key=os.urandom(16).hex()).json()["jobs"])

@@ -15,6 +15,7 @@ import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from fofoca.api import Api, QueryValue, target
 from fofoca.errors import AgentUnreachable, ApiProblem, InvalidArgument, NoAgent
 from fofoca.transport.http_connection import BadResponse, Connection, Response
 from fofoca.transport.json_body import encode_body
@@ -27,8 +28,6 @@ READ_TIMEOUT_S = 60.0
 RESPONSE_BYTES_MAX = 256 * 1024 * 1024
 CHUNK_BYTES = 256 * 1024
 JSON, BYTES = {"Content-Type": "application/json"}, {"Content-Type": "application/octet-stream"}
-
-QueryValue = str | int | float | None
 
 
 class AgentAddress(NamedTuple):
@@ -125,7 +124,7 @@ def _tls_context(ca_file: str | None) -> ssl.SSLContext:
         ) from None
 
 
-class Agents:
+class Agents(Api[ApiResponse]):
     """An API client that sends each request to the first reachable agent of a cluster.
 
     `ca_file` contains the CA certificates to trust for HTTPS. `advice` is added to the error message if no agent is
@@ -157,22 +156,8 @@ class Agents:
         """Return the TLS context for HTTPS addresses. This call blocks while it reads the CA certificates."""
         return _tls_context(self._ca_file)
 
-    # `body` is sent as JSON. `query` holds the query parameters, of which those set to None are omitted.
-
-    def get(self, path: str, *, read_timeout_s: float = READ_TIMEOUT_S, **query: QueryValue) -> ApiResponse:
+    def get(self, path: str, *, read_timeout_s: float = READ_TIMEOUT_S, **query: Any) -> ApiResponse:
         return self._request("GET", target(path, query), None, read_timeout_s, {})
-
-    def post(self, path: str, body: Any, **query: QueryValue) -> ApiResponse:
-        return self.request("POST", target(path, query), body)
-
-    def put(self, path: str, body: Any, **query: QueryValue) -> ApiResponse:
-        return self.request("PUT", target(path, query), body)
-
-    def patch(self, path: str, body: Any, **query: QueryValue) -> ApiResponse:
-        return self.request("PATCH", target(path, query), body)
-
-    def delete(self, path: str, **query: QueryValue) -> ApiResponse:
-        return self.request("DELETE", target(path, query))
 
     def request(
         self,
@@ -307,16 +292,6 @@ def iter_lines(chunks: Iterable[bytes]) -> Iterator[str]:
     for chunk in chunks:
         *lines, rest = (rest + chunk).split(b"\n")
         yield from (line.decode() for line in lines)
-
-
-def target(path: str, query: Mapping[str, QueryValue]) -> str:
-    """Return the request target: the path plus the query parameters that are not None."""
-    parameters = {name: str(value) for name, value in query.items() if value is not None}
-    if not parameters:
-        return path
-    from urllib.parse import quote
-
-    return path + "?" + "&".join(f"{name}={quote(value, safe='')}" for name, value in parameters.items())
 
 
 def problem_of(status: int, body: bytes) -> ApiProblem:

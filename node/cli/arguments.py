@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from typing import TYPE_CHECKING, Any, NamedTuple
-from urllib.parse import quote
 
 import click
 from click.shell_completion import CompletionItem
@@ -48,9 +47,9 @@ class JobTasks(NamedTuple):
     tasks: Ranges = ()
 
     @property
-    def path(self) -> str:
-        """The API path of the selected job or tasks."""
-        return f"/v1/jobs/{self.id}" + (f".{format_ranges(self.tasks)}" if self.tasks else "")
+    def selector(self) -> str:
+        """The job or its selected tasks in the API's notation."""
+        return str(self.id) + (f".{format_ranges(self.tasks)}" if self.tasks else "")
 
 
 class JobTasksType(click.ParamType[JobTasks]):
@@ -82,7 +81,7 @@ def find_task(agents: Agents, text: str) -> tuple[int, int]:
     """
     if not text[:1].isalpha():
         return parse_task(text)
-    instances = agents.get(f"/v1/services/{quote(text, safe='')}").json()["instances"]
+    instances = agents.get_service(text).json()["instances"]
     running = [each for each in instances if each["state"] == "running"]
     if not running:
         raise CommandError(f"Service {text} has no running instance. Run `fofoca service show {text}` to see why.")

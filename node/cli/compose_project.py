@@ -16,7 +16,7 @@ from node.cli.compose.outline import DEFAULT_FILES, Outline, find_files
 from node.cli.compose.service import normalize_name
 from node.cli.deployment import Deployment
 from node.cli.options.project import VARIABLE, checked_project
-from node.cli.service_progress import service_path, wait_and_report
+from node.cli.service_progress import wait_and_report
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from scheduler.services.projects import PROJECT_LENGTH_MAX, qualified_name, truncate_with_hash
@@ -83,7 +83,7 @@ class Project:
     @cached_property
     def deployed(self) -> dict[str, Status]:
         """The caller's services in this project, by their short names."""
-        services = connect.agents().get("/v1/services", owner=caller()).json()
+        services = connect.agents().list_services(owner=caller()).json()
         if any("project" not in each for each in services):
             raise CommandError(
                 "The agent runs an earlier release, which does not report the projects of services. Select an "
@@ -136,8 +136,7 @@ class Project:
         """Scale deployed services concurrently, and wait until their instances are healthy or have exited."""
         agents, query = connect.agents(), {"shared": 1 if shared else None}
         statuses = [
-            agents.post(f"{service_path(self.deployed[name]['name'])}/scale", {"replicas": count}, **query).json()
-            for name, count in replicas.items()
+            agents.scale_service(self.deployed[name]["name"], count, **query).json() for name, count in replicas.items()
         ]
         for status in statuses:
             wait_and_report(agents, status["name"], None, status)
@@ -151,5 +150,5 @@ class Project:
         """Stop and remove services. Their instances have exited when this method returns."""
         self.stop(names)
         for status in (self.deployed[each] for each in names if each in self.deployed):
-            connect.agents().delete(service_path(status["name"]))
+            connect.agents().remove_service(status["name"])
             print(f"{status['name']}: removed")

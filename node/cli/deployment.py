@@ -20,7 +20,7 @@ from node.cli import job_body, output
 from node.cli.commands import compose_volumes
 from node.cli.commands.wait import describe_outcome
 from node.cli.compose.values import COMPLETED, HEALTHY
-from node.cli.service_progress import plan_text, service_path, wait_and_report, wait_for_all, wait_until_started
+from node.cli.service_progress import plan_text, wait_and_report, wait_for_all, wait_until_started
 from node.command_support import connect
 from node.command_support.exit_codes import TASK_FAILED, CommandError
 from node.command_support.waiting import wait_for
@@ -87,8 +87,8 @@ class Deployment:
         """Send the request, and return the service's status or plan. Raises ApiProblem."""
         agents = connect.agents()
         query = {"shared": 1 if self.context.params["shared_volumes"] else None, "owner": self.owner}
-        send = agents.put if self.is_whole else agents.patch
-        response: dict[str, Any] = send(service_path(self.name), self.body, **query, plan=1 if plan else None).json()
+        send = agents.deploy_service if self.is_whole else agents.update_service
+        response: dict[str, Any] = send(self.name, self.body, **query, plan=1 if plan else None).json()
         return response
 
     def copy_folders(self, planned: Mapping[str, str], *, validate: bool) -> None:
@@ -131,7 +131,7 @@ class Deployment:
         """Run the service as a batch job and wait for it to succeed, because other services depend on that."""
         agents = connect.agents()
         with self.errors():
-            accepted = agents.post("/v1/jobs", self.as_job()).json()
+            accepted = agents.submit_job(self.as_job()).json()
         print(f"fofoca: {self.name}: running once as job {accepted['id']}", file=sys.stderr, flush=True)
         finished_job = wait_for(agents, accepted["id"], None, known=True)
         if finished_job is None or finished_job["state"] != "succeeded":
@@ -204,7 +204,7 @@ def _plan(deployment: Deployment, replaced: Collection[str]) -> dict[str, Any]:
     except ApiProblem as problem:
         if problem.status != 409 or not (deployment.ports and replaced):
             raise
-    services = connect.agents().get("/v1/services", owner=deployment.owner).json()
+    services = connect.agents().list_services(owner=deployment.owner).json()
     published = (text for each in services if each["name"] in replaced for text in each["publish"])
     freed = {(int(text.partition(":")[0]), "udp" if "/udp" in text else "tcp") for text in published}
     return deployment.without_ports(freed).send(plan=True)

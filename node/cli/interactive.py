@@ -61,10 +61,10 @@ def run(agents: Agents, job: int, command: Sequence[str], *, interactive: bool, 
         request = {"argv": ["sh", "-c", SESSION_SCRIPT, "sh", *command], "tty": tty, "idle_s": IDLE_TIMEOUT_S,
                  "rows": size.lines, "columns": size.columns}  # fmt: skip
         code = attach(ExecSession(agents, job, request), interactive=interactive, tty=tty)
-        agents.get(f"/v1/jobs/{job}", wait_s=END_WAIT_S)
+        agents.get_job(job, wait_s=END_WAIT_S)
     except BaseException:
         with suppress(ClientError):
-            agents.delete(f"/v1/jobs/{job}")
+            agents.cancel_job(job)
         raise
     return code
 
@@ -75,10 +75,10 @@ def wait_until_running(agents: Agents, job: int, *, explain: bool = False) -> No
     explain_s = last_response_s + EXPLAIN_AFTER_S
     while True:
         try:
-            status = agents.get(f"/v1/jobs/{job}").json()
+            status = agents.get_job(job).json()
             last_response_s = time.monotonic()
             if explain and status["state"] == "pending" and last_response_s > explain_s:
-                summary = agents.get(f"/v1/jobs/{job}/explain").json()["summary"]
+                summary = agents.explain_job(job).json()["summary"]
                 print(f"fofoca: job {job} is pending: {printable(summary)}", file=sys.stderr)
                 explain = False
         except (AgentUnreachable, ApiProblem) as error:

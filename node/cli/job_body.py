@@ -36,7 +36,7 @@ def submit_job(command: tuple[str, ...], options: dict[str, Any], **query: int) 
         script.adapt_to_lab(body, runtime, strict=options["strict"])
     with errors_with_option_names():
         try:
-            return connect.agents().post("/v1/jobs", body, **query, strict=1 if options["strict"] else None).json()
+            return connect.agents().submit_job(body, **query, strict=1 if options["strict"] else None).json()
         except ApiProblem as problem:
             _, _, reason = str(problem).partition(" is not valid. ")
             if reason and command and problem.document.get("field") == "image" and not options["image"]:

@@ -42,11 +42,11 @@ def request_cells(request: dict[str, Any] | None, *, whole: bool = False) -> lis
 
 def print_jobs(agents: Agents, *, as_json: bool = False, wide: bool = False, **filters: str | int | None) -> None:
     """Print the jobs of all reachable home nodes, and list the unreachable ones on stderr."""
-    response = agents.get("/v1/jobs", **filters)  # type: ignore[arg-type]
+    response = agents.list_jobs(**filters)
     missing, note = response.missing, "Jobs submitted there are not listed."
     if missing and not filters.get("limit"):
         with suppress(ApiProblem):  # other nodes do not report for a home that is only slow
-            response = agents.get("/v1/jobs", whole=1, **filters)  # type: ignore[arg-type]
+            response = agents.list_jobs(whole=1, **filters)
             note = "Jobs submitted there are listed only if other nodes have a record of them."
     if as_json:
         output.print_json(response.json())

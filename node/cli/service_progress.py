@@ -6,7 +6,6 @@ import sys
 import time
 from collections.abc import Callable
 from typing import Any
-from urllib.parse import quote
 
 from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
@@ -44,7 +43,7 @@ def wait_until_started(
     status = _follow(agents, name, owner, status)
     if status["version"] == target_version and _unhealthy_reason(status):
         deferred_waits.append(
-            lambda: wait_and_report(agents, name, owner, agents.get(service_path(name), owner=owner).json())
+            lambda: wait_and_report(agents, name, owner, agents.get_service(name, owner=owner).json())
         )
     else:
         _report_result(status, target_version)
@@ -113,7 +112,7 @@ def _follow(agents: Agents, name: str, owner: str | None, status: dict[str, Any]
         try:
             timeout_s = POLL_S + READ_MARGIN_S
             query = {"wait_s": POLL_S, "revision": status["revision"], "owner": owner}
-            status = agents.get(service_path(name), read_timeout_s=timeout_s, **query).json()
+            status = agents.get_service(name, read_timeout_s=timeout_s, **query).json()
             last_response_at = time.monotonic()
         except (AgentUnreachable, ApiProblem) as error:
             if not is_retryable(error, last_response_at):
@@ -166,7 +165,3 @@ def summary(status: dict[str, Any]) -> str:
     activity = f": {status['doing']}" if status["doing"] else ""
     ready = f"{status['ready']} of {status['replicas']} instances ready"
     return f"{status['name']}: version {status['version']}, {display_state(status)}, {ready}{activity}"
-
-
-def service_path(name: str) -> str:
-    return f"/v1/services/{quote(name, safe='')}"

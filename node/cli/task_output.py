@@ -169,8 +169,8 @@ class Stream:
             return  # the next read reports the error
 
     def _request(self, limit: int, wait_s: float | None) -> ApiResponse:
-        return self.agents.get(
-            f"/v1/jobs/{self.job_id}/logs",
+        return self.agents.get_logs(
+            self.job_id,
             task=self.task,
             stream=self.name,
             offset=self.offset,

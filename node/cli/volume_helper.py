@@ -72,7 +72,7 @@ def _session(name: str, image: str, node: str, direction: str, path: str) -> Ite
         "files": {"volumes": [{"name": "own", "folder": name, "target": MOUNT_POINT}]},
     }
     with interrupt_on_termination():
-        job = agents.post("/v1/jobs", body).json()["id"]
+        job = agents.submit_job(body).json()["id"]
         try:
             wait_until_running(agents, job, explain=True)
             with (
@@ -85,7 +85,7 @@ def _session(name: str, image: str, node: str, direction: str, path: str) -> Ite
                 finally:
                     done.set()
         finally:
-            agents.delete(f"/v1/jobs/{job}")
+            agents.cancel_job(job)
 
 
 def _keep_alive(session: ExecSession, done: threading.Event) -> None:

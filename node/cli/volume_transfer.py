@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from http import HTTPStatus
 from typing import Any
-from urllib.parse import quote
 
 from fofoca.transport.agents import ApiResponse
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError
@@ -54,10 +53,6 @@ def explain_unreachable(action: str) -> Iterator[None]:
             raise
         advice = "Run `fofoca volume ls` to see which node has the volume, and whether that node is back."
         raise CommandError(f"Cannot {action}: {str(problem).rstrip('.')}. {advice}", TEMPORARY_FAILURE) from None
-
-
-def volume_path(name: str) -> str:
-    return f"/v1/volumes/{quote(name, safe='')}"
 
 
 class Transfer:
@@ -114,7 +109,7 @@ def started(name: str, owner: str | None, body: dict[str, Any]) -> Iterator[Tran
     action = f"{kind}{' into' if kind == 'import' else ''} the volume {name}"
     with interrupt_on_termination(), explain_unreachable(action), progress_line(PROGRESS_S) as report:
         try:
-            status = agents.post(f"{volume_path(name)}/transfers", body, owner=owner).json()
+            status = agents.transfer_volume(name, body, owner=owner).json()
         except ApiProblem as problem:
             if problem.status != HTTPStatus.NOT_FOUND or "runs an earlier release" not in str(problem):
                 raise

@@ -37,7 +37,7 @@ def submit_workflow(path: str, given: Mapping[str, Any]) -> Any:
     for body in jobs.values():
         job_body.upload_files(body, directory, uploaded)
     try:
-        return agents.post("/v1/workflows", workflow_body(steps, jobs), strict=1 if given["strict"] else None).json()
+        return agents.submit_workflow(workflow_body(steps, jobs), strict=1 if given["strict"] else None).json()
     except ApiProblem as problem:
         if "field" not in problem.document:
             raise

@@ -33,7 +33,7 @@ class ExecSession:
         """
         self._agents = agents
         self._retry_timeout_s: float = request.get("idle_s", RETRY_TIMEOUT_S)
-        response = agents.post(f"/v1/jobs/{job}/exec", request).json()
+        response = agents.control_job(job, "exec", request).json()
         self._path = f"/v1/sessions/{response['session']}"
         self._input_error: Exception | None = None
         self._closed = False

@@ -13,10 +13,10 @@ TASKS_PER_PAGE = 10_000
 Job = dict[str, Any]
 
 
-def fetch_full_job(agents: Agents, path: str) -> Job:
-    """Return the job at `path` with all of its selected tasks."""
-    job: Job = agents.get(path).json()
-    return with_all_tasks(job, lambda first: agents.get(path, first=first).json())
+def fetch_full_job(agents: Agents, selector: int | str) -> Job:
+    """Return a job with all of its selected tasks."""
+    job: Job = agents.get_job(selector).json()
+    return with_all_tasks(job, lambda first: agents.get_job(selector, first=first).json())
 
 
 def with_all_tasks(job: Job, fetch_page: Callable[[int], Job]) -> Job:

@@ -29,7 +29,7 @@ def wait_for(agents: Agents, job_id: int, deadline: float | None, *, known: bool
         if last_response_at is None:
             left = 0.0
         try:
-            response = agents.get(f"/v1/jobs/{job_id}", read_timeout_s=left + READ_MARGIN_S, wait_s=round(left, 3))
+            response = agents.get_job(job_id, read_timeout_s=left + READ_MARGIN_S, wait_s=round(left, 3))
             last_response_at = time.monotonic()
             job: dict[str, Any] = response.json()
             if job["state"] in FINAL_STATES:

@@ -257,7 +257,7 @@ def submit(lab: Lab, turn: int, name: str, body: dict[str, Any]) -> int:
     """Submit a job through the nodes in rotation, and return its ID."""
     agents: Agents = status.agent_of(lab, lab.nodes[turn % len(lab.nodes)])
     try:
-        return int(agents.post("/v1/jobs", body).json()["id"])
+        return int(agents.submit_job(body).json()["id"])
     except (AgentUnreachable, ApiProblem) as error:
         raise LabFailure(f"Cannot submit job {name}: {error}") from error
 

@@ -69,10 +69,10 @@ class Board:
 
     def refresh(self) -> None:
         with contextlib.suppress(AgentUnreachable, ApiProblem):
-            self._nodes = self._agents.get("/v1/nodes").json()
+            self._nodes = self._agents.list_nodes().json()
         for watched in self._jobs.values():
             with contextlib.suppress(AgentUnreachable, ApiProblem):
-                watched.job = self._agents.get(f"/v1/jobs/{watched.id}").json()
+                watched.job = self._agents.get_job(watched.id).json()
 
     def names(self) -> list[str]:
         return list(self._jobs)
@@ -99,7 +99,7 @@ class Board:
         """Return the last line of a counting job's output as a number, or 0 if there is none."""
         watched = self._jobs[name]
         with contextlib.suppress(AgentUnreachable, ApiProblem):
-            watched.job = self._agents.get(f"/v1/jobs/{watched.id}").json()
+            watched.job = self._agents.get_job(watched.id).json()
         # Skip the last line, which may be incomplete.
         lines = self._output(watched).split("\n")[:-1]
         return int(lines[-1]) if lines and lines[-1].isdigit() else 0
@@ -128,7 +128,7 @@ class Board:
 
     def _output(self, watched: _WatchedJob) -> str:
         try:
-            response = self._agents.get(f"/v1/jobs/{watched.id}/logs", task=0, stream="stdout")
+            response = self._agents.get_logs(watched.id, task=0, stream="stdout")
         except (AgentUnreachable, ApiProblem):
             return ""
         return response.body.decode(errors="replace")

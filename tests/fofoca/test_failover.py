@@ -12,7 +12,7 @@ import pytest
 from fofoca.errors import AgentUnreachable, ApiProblem, ClientError, NoAgent, NotFound, SubmissionUnknown, WaitTimeout
 from fofoca.failover import Failover, other_addresses
 from fofoca.operations import Operations
-from fofoca.steps import Blocking, Operation, Request, Sleep
+from fofoca.steps import API, Blocking, Operation, Request, Sleep
 from fofoca.transport.agents import Agents, ApiResponse, parse_address
 
 HOSTS = {"n1": "127.0.0.1", "n2": "127.0.0.2", "n3": "127.0.0.3"}
@@ -78,7 +78,7 @@ class Network:
         return {"id": self.jobs.index(job)}
 
     def submit(self) -> Any:
-        return self.run(self.cluster.submit("/v1/jobs", {})).json()
+        return self.run(self.cluster.submit(API.submit_job({}))).json()
 
 
 @pytest.mark.parametrize("fault", ["before", "after"])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from typing import Any, TextIO
-from urllib.parse import quote
 
 import click
 
@@ -98,13 +97,16 @@ def _apply(agents: Agents, rows: list[dict[str, Any]], out: TextIO) -> None:
             "limit": {"memory_bytes": limit},
         }
         service = row["service"]
-        path = f"/v1/services/{quote(service)}?owner={quote(row['owner'])}" if service else f"/v1/jobs/{row['job']}"
-        if path in done:
+        key = (row["owner"], service) if service else row["job"]
+        if key in done:
             continue
-        done.add(path)
+        done.add(key)
         name = service or f"{row['job']} {row['name']}"
         try:
-            agents.patch(path, {**body, "name": service} if service else body)
+            if service:
+                agents.update_service(service, {**body, "name": service}, owner=row["owner"])
+            else:
+                agents.update_job(row["job"], body)
         except ApiProblem as problem:
             print(f"fofoca: {name}: {printable(str(problem))}", file=sys.stderr)
         else:

@@ -21,8 +21,7 @@ from node.cli.commands.volume import caller, volume_nodes, wait_for_stopping_tas
 from node.cli.compose_project import Project, project_options
 from node.cli.deployment import Deployment, apply_project, plan_project
 from node.cli.options.environment import variables
-from node.cli.service_progress import display_state, service_path
-from node.cli.volume_transfer import volume_path
+from node.cli.service_progress import display_state
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from scheduler.services.projects import qualified_name
@@ -124,7 +123,7 @@ def down(volumes: bool, remove_orphans: bool) -> None:
         _warn_about_orphans(project)
     for name in disposable:
         wait_for_stopping_tasks(name, None)
-        connect.agents().delete(volume_path(name))
+        connect.agents().remove_volume(name)
         print(f"volume {name}: deleted")
 
 
@@ -190,7 +189,7 @@ def ps(services: tuple[str, ...]) -> Any:
     """List the project's deployed services, with their states and nodes."""
     project, agents = Project.selected(), connect.agents()
     names = [each for each in project.select(services) if each in project.deployed] if services else project.deployed
-    return [{"service": each, **agents.get(service_path(project.deployed[each]["name"])).json()} for each in names]
+    return [{"service": each, **agents.get_service(project.deployed[each]["name"]).json()} for each in names]
 
 
 @compose.command("logs", short_help="Print the output of the project's services.")
@@ -219,7 +218,7 @@ def logs(services: tuple[str, ...], follow: bool, tail: int | None, since: str |
             "order": "newest",
             "limit": 1,
         }
-        for job in agents.get("/v1/jobs", **query).json():
+        for job in agents.list_jobs(**query).json():
             tasks.job_streams += options.task_streams(job["id"], 0, f"{name} {job['id']}")
     if not tasks.services and not tasks.job_streams:
         _note(f"There is no output, because the selected services of project {project.name} are not deployed.")
@@ -242,7 +241,7 @@ def execute(service: str, index: int | None, no_tty: bool, tty: bool, **given: A
     project = Project.selected()
     task = project.deployed[_deployed(project, [service])[0]]["name"]
     if index is not None:
-        instances = connect.agents().get(service_path(task)).json()["instances"]
+        instances = connect.agents().get_service(task).json()["instances"]
         jobs = sorted(each["job"] for each in instances if each["state"] == "running")
         if index > len(jobs):
             raise CommandError(f"--index: {service} has no instance {index}. Running instances: {len(jobs)}.")
@@ -286,11 +285,11 @@ def run(service: str, command: tuple[str, ...], interactive: bool, tty: bool, no
     if interactive or tty:
         argv = body.pop("arguments", None) or body["argv"]
         with deployment.errors():
-            accepted = agents.post("/v1/jobs", body | {"argv": ["sh", "-c", session.PLACEHOLDER_SCRIPT]}).json()
+            accepted = agents.submit_job(body | {"argv": ["sh", "-c", session.PLACEHOLDER_SCRIPT]}).json()
         output.print_warnings(accepted)
         raise click.exceptions.Exit(session.run(agents, accepted["id"], argv, interactive=interactive, tty=tty))
     with deployment.errors():
-        accepted = agents.post("/v1/jobs", body, attached=1).json()
+        accepted = agents.submit_job(body, attached=1).json()
     follow_job(accepted, quiet=False)
 
 

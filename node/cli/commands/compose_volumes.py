@@ -33,7 +33,7 @@ def locate(named: Iterable[str], project: str, owner: str | None) -> dict[str, t
     if not declared:
         return {}
     own = volume_nodes(owner)
-    nodes = connect.agents().get("/v1/nodes").json()
+    nodes = connect.agents().list_nodes().json()
     offered = {name for node in nodes for name in (node.get("labels") or {}).get("volumes", "").split(",")} - {OWN}
     locations = {}
     for key, _, text in declared:

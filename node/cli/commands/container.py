@@ -9,7 +9,6 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
-from urllib.parse import quote
 
 import click
 
@@ -71,7 +70,7 @@ def create(command: tuple[str, ...], **given: Any) -> None:
     context, agents = click.get_current_context(), connect.agents()
     if not (name := context.meta[NAME]):
         raise click.UsageError("The name is missing. Specify it first, as in `fofoca container create box`.", context)
-    if any(each["name"] == name for each in agents.get("/v1/services", owner=volume.caller()).json()):
+    if any(each["name"] == name for each in agents.list_services(owner=volume.caller()).json()):
         raise CommandError(f"Cannot create {name}: you already have a container or service of that name.")
     body = {"stop_grace_s": STOP_GRACE_S, **job_body.body_of(command or (INIT,), given), "name": name, "replicas": 0}
     job_body.reject_empty_values(context, given)
@@ -83,7 +82,7 @@ def create(command: tuple[str, ...], **given: Any) -> None:
     has_files = root in volume.volume_nodes()
     with job_body.errors_with_option_names():
         try:
-            output.print_warnings(agents.put(_path(name), body).json())
+            output.print_warnings(agents.deploy_service(name, body).json())
         except ApiProblem as problem:
             if problem.document.get("field") != "name":
                 raise
@@ -91,7 +90,7 @@ def create(command: tuple[str, ...], **given: Any) -> None:
     if has_files:
         print(f"fofoca: {name} uses the files in the existing volume {root}.", file=sys.stderr)
     if not (node := volume.volume_nodes().get(root)):
-        agents.delete(_path(name))
+        agents.remove_service(name)
         raise CommandError(
             f"Cannot create {name}: no node can run it. Check its resources and constraints, and that the nodes are "
             "upgraded and have a volume quota (`fofoca settings set volumes/all size_max=100G`)."
@@ -221,16 +220,16 @@ def remove(names: tuple[str, ...], force: bool, snapshot_name: str | None) -> No
         snapshots = [snapshot_volume_name(name, each) for each in listed["snapshots"]]
         for each in (*([root_volume_name(name)] if listed["node"] else []), *snapshots):
             volume.delete_volume(each, None)
-        agents.delete(_path(name))
+        agents.remove_service(name)
 
     for_each(names, delete)
 
 
 def _containers(owner: str | None) -> list[dict[str, Any]]:
     agents = connect.agents()
-    volumes = {(each["owner"], each["name"]): each for each in agents.get("/v1/volumes", owner=owner).json()}
+    volumes = {(each["owner"], each["name"]): each for each in agents.list_volumes(owner=owner).json()}
     containers = []
-    for each in agents.get("/v1/services", owner=owner).json():
+    for each in agents.list_services(owner=owner).json():
         if (name := root_volume_name(each["name"])) not in each.get("volumes", ()):
             continue
         root, prefix = volumes.get((each["owner"], name), {}), snapshot_volume_name(each["name"], "")
@@ -273,26 +272,26 @@ def _snapshot_volume(listed: dict[str, Any], snapshot_name: str) -> str:
 def _scale(name: str, replicas: int) -> None:
     """Start or stop a container and wait for it. Raises CommandError, and stops it again, if it exits at its start."""
     agents, last_activity = connect.agents(), ""
-    earlier_jobs = {each["job"] for each in agents.get(_path(name)).json()["instances"]}
-    status = agents.post(f"{_path(name)}/scale", {"replicas": replicas}).json()
+    earlier_jobs = {each["job"] for each in agents.get_service(name).json()["instances"]}
+    status = agents.scale_service(name, replicas).json()
     if replicas and not status["version"]:  # Its first start failed, so it has no version to run.
-        status = agents.post(f"{_path(name)}/restart", {}).json()
+        status = agents.restart_service(name).json()
     while _state(status) != ("running" if replicas else "stopped"):
         new_jobs = [each["job"] for each in status["instances"] if each["job"] not in earlier_jobs]
         if replicas and (reason := _exit_reason(new_jobs) if status["version"] else status["failed_reason"]):
-            agents.post(f"{_path(name)}/scale", {"replicas": 0})
+            agents.scale_service(name, 0)
             raise CommandError(f"The container {name} exited after its start: {printable(reason)}.", TASK_FAILED)
         activity = next((each["reason"] for each in status["instances"]), "") if replicas else ""
         if activity not in ("", last_activity):
             last_activity = activity
             print(f"fofoca: {name}: {printable(activity)}", file=sys.stderr, flush=True)
-        status = agents.get(_path(name), wait_s=POLL_S, revision=status["revision"]).json()
+        status = agents.get_service(name, wait_s=POLL_S, revision=status["revision"]).json()
 
 
 def _exit_reason(jobs: list[int]) -> str:
     """Return how an attempt of one of the jobs exited, or "" if none has."""
     for job_id in jobs:
-        for attempt in connect.agents().get(f"/v1/jobs/{job_id}").json()["tasks"][0]["previous"]:
+        for attempt in connect.agents().get_job(job_id).json()["tasks"][0]["previous"]:
             if (attempt["result"] or {}).get("exit_code") is not None:
                 return f"{attempt['reason']} (see `fofoca logs {job_id}`)"
     return ""
@@ -316,7 +315,7 @@ def _stopped(listed: dict[str, Any]) -> Iterator[None]:
             yield
         except BaseException:
             if listed["started"]:
-                connect.agents().post(f"{_path(name)}/scale", {"replicas": 1})
+                connect.agents().scale_service(name, 1)
             raise
     if listed["started"]:
         _set_running(listed, True)
@@ -325,7 +324,3 @@ def _stopped(listed: dict[str, Any]) -> Iterator[None]:
 def _copy(source: str, target: str, *, replace: bool) -> None:
     with volume_transfer.started(source, None, {"kind": "copy", "to": target, "replace": replace}) as transfer:
         transfer.wait()
-
-
-def _path(name: str) -> str:
-    return f"/v1/services/{quote(name, safe='')}"

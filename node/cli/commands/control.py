@@ -46,10 +46,10 @@ def release(ids: tuple[JobTasks, ...]) -> None:
     agents = connect.agents()
 
     def release_one(each: JobTasks) -> None:
-        (job,) = agents.get("/v1/jobs", ids=each.id, tasks="live").json() or [None]
-        agents.post(f"{each.path}/release", {})
+        (job,) = agents.list_jobs(ids=each.id, tasks="live").json() or [None]
+        agents.control_job(each.selector, "release")
         if job is not None and job["waits_for"] and not _is_held(job):
-            explanation = agents.get(f"{each.path}/explain").json()
+            explanation = agents.explain_job(each.selector).json()
             if explanation["pending_tasks"]:
                 print(f"fofoca: Job {each.id} is not held: {printable(explanation['summary'])}", file=sys.stderr)
 
@@ -88,7 +88,7 @@ def thaw(tasks: tuple[str, ...]) -> None:
 def _send_task_action(tasks: tuple[str, ...], action: str) -> None:
     agents = connect.agents()
     for job, index in [parse_task(text) for text in tasks]:
-        agents.post(f"/v1/jobs/{job}/{action}", {}, task=index)
+        agents.control_job(job, action, task=index)
 
 
 @click.command()
@@ -138,7 +138,7 @@ def drain(names: tuple[str, ...], deadline: str | None, wait: bool, move_volumes
     if move_volumes:
         drain_volumes.move_volumes(names)
     last_reasons: dict[str, str] = {}
-    while wait and (busy_nodes := [node for node in agents.get("/v1/nodes").json() if _is_still_busy(node, names)]):
+    while wait and (busy_nodes := [node for node in agents.list_nodes().json() if _is_still_busy(node, names)]):
         for node in busy_nodes:
             reason = node.get("trouble") if node["state"] == "alive" else f"the node's state is {node['state']}"
             if reason and last_reasons.get(node["name"]) != reason:
@@ -166,4 +166,4 @@ def _is_still_busy(node: dict[str, Any], names: tuple[str, ...]) -> bool:
 
 def _send_job_action(verb: str, ids: tuple[JobTasks, ...]) -> None:
     agents = connect.agents()
-    for_each(ids, lambda each: agents.post(f"{each.path}/{verb}", {}))
+    for_each(ids, lambda each: agents.control_job(each.selector, verb))

@@ -61,7 +61,7 @@ def _move(volume: dict[str, Any]) -> bool:
 
 def _stored_on(nodes: Sequence[str]) -> list[dict[str, Any]]:
     try:
-        return [each for each in connect.agents().get("/v1/volumes").json() if each["node"] in nodes]
+        return [each for each in connect.agents().list_volumes().json() if each["node"] in nodes]
     except ApiProblem as problem:
         if problem.status != HTTPStatus.NOT_FOUND:  # the first release has no user volumes
             raise

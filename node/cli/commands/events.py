@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from fofoca.api import EVENTS
 from fofoca.transport.agents import Agents, iter_lines
 from node.base.errors import AgentUnreachable
 from node.base.notation.task_ranges import parse_job
@@ -80,7 +81,7 @@ def _subject_filter(agents: Agents, about: str | None) -> dict[str, str | int]:
         return {}
     if about[:1].isdigit() and about.isdigit():
         return {"job": parse_job(about)[0]}
-    nodes = {node["name"] for node in agents.get("/v1/nodes").json()}
+    nodes = {node["name"] for node in agents.list_nodes().json()}
     return {"node" if about in nodes else "service": about}
 
 
@@ -90,7 +91,7 @@ def _fetch_past_events(agents: Agents, filters: Query, limit: int | None) -> tup
     after, missing = None, ""
     while True:
         size = PAGE_SIZE if "since" in filters else limit
-        response = agents.get("/v1/events", **filters, after=after, limit=size)
+        response = agents.list_events(**filters, after=after, limit=size)
         page = response.json()
         after = str(response.headers["x-next-after"])
         newest += page
@@ -110,7 +111,7 @@ def _follow_events(agents: Agents, filters: Query, after: str) -> Iterator[dict[
     failures = 0
     while True:
         try:
-            for line in iter_lines(agents.get_stream("/v1/events", READ_TIMEOUT_S, follow=1, after=after, **filters)):
+            for line in iter_lines(agents.get_stream(EVENTS, READ_TIMEOUT_S, follow=1, after=after, **filters)):
                 failures = 0
                 name, _, value = line.partition(": ")
                 if name == "id":

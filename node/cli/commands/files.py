@@ -31,8 +31,8 @@ def download(job: JobTasks, directory: str, as_json: bool) -> None:
     Each task of an array or a multi-node job gets a subdirectory that is named after its index. Existing files with the
     same names are replaced.
     """
-    agents, selection = connect.agents(), job.path.removeprefix("/v1/jobs/")
-    counts = agents.get(job.path, count=0).json()["counts"]
+    agents, selection = connect.agents(), job.selector
+    counts = agents.get_job(job.selector, count=0).json()["counts"]
     with transfer_progress("downloading") as progress:
         paths = transfers.download(agents, selection, directory, progress)
     if as_json:

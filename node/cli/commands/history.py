@@ -42,7 +42,7 @@ def history(output: str | None, owner: str | None, first: str | None, last: str 
     days = _parse_day("--first", first, 0.0), _parse_day("--last", last, 1e12) + 86_400.0
     missing: list[str] = []
     agents = connect.agents()
-    nodes = agents.get("/v1/nodes").json()
+    nodes = agents.list_nodes().json()
     names = [node["name"] for node in nodes]
     tasks = [
         each for each in fetch_finished_tasks(agents, names, owner, missing) if days[0] <= each.ended_unix_s < days[1]

@@ -79,7 +79,7 @@ def _wait_until_ready(nodes_min: int) -> None:
     agents, deadline, successful_polls = connect.agents(), time.monotonic() + STARTUP_TIMEOUT_S, 0
     while successful_polls < REQUIRED_POLLS and time.monotonic() < deadline:
         with suppress(ClientError):
-            alive = sum(node["state"] == "alive" for node in agents.get("/v1/nodes").json())
+            alive = sum(node["state"] == "alive" for node in agents.list_nodes().json())
             successful_polls = successful_polls + 1 if alive >= nodes_min else 0
         time.sleep(POLL_INTERVAL_S)
     if successful_polls < REQUIRED_POLLS:

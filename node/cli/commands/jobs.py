@@ -50,9 +50,13 @@ def job(job: JobTasks, as_json: bool) -> None:
     """
     agents = connect.agents()
     if as_json:
-        output.print_json(fetch_full_job(agents, job.path))
+        output.print_json(fetch_full_job(agents, job.selector))
         return
-    response = fetch_full_job(agents, job.path) if job.tasks else agents.get(job.path, count=TASKS_SHOWN_MAX).json()
+    response = (
+        fetch_full_job(agents, job.selector)
+        if job.tasks
+        else agents.get_job(job.selector, count=TASKS_SHOWN_MAX).json()
+    )
     state = output.coloured(response["state"])
     run = f", started by schedule {response['schedule']}" if response.get("schedule") else ""
     print(f"{response['id']} ({response['name']}) {state}, owner {response['owner']}, home {response['home']}{run}")
@@ -81,7 +85,7 @@ def _failed_tasks(agents: Agents, job: JobTasks, response: dict[str, Any]) -> li
     tasks, counts = response["tasks"], response["counts"]
     if job.tasks:
         return [task for task in tasks if task["state"] in FAILED_STATES]
-    later = tasks_from(len(tasks), lambda first: agents.get(job.path, first=first).json())
+    later = tasks_from(len(tasks), lambda first: agents.get_job(job.selector, first=first).json())
     failed = (task for task in islice(chain(tasks, later), sum(counts.values())) if task["state"] in FAILED_STATES)
     return list(islice(failed, sum(counts.get(state, 0) for state in FAILED_STATES)))
 
@@ -129,7 +133,7 @@ def explain(job: JobTasks) -> Any:
 
     If an attempt has failed, the output starts with the time, cause and last output lines of the latest failure.
     """
-    return connect.agents().get(f"{job.path}/explain").json()
+    return connect.agents().explain_job(job.selector).json()
 
 
 def _print_explanation(response: dict[str, Any]) -> None:
@@ -162,7 +166,7 @@ def cancel(ids: tuple[JobTasks, ...]) -> None:
 
     def cancel_one(job: JobTasks) -> bool:
         try:
-            state = agents.delete(job.path).json().get("state")
+            state = agents.cancel_job(job.selector).json().get("state")
         except ApiProblem as problem:
             if problem.status != NOT_FOUND or not _stop_orphans(agents, job.id):
                 raise
@@ -178,7 +182,7 @@ def cancel(ids: tuple[JobTasks, ...]) -> None:
 def _stop_orphans(agents: Agents, job: int) -> bool:
     """Stop the orphaned tasks of a job whose record was lost. Return whether there were any."""
     ended = False
-    for node in agents.get("/v1/nodes").json():
+    for node in agents.list_nodes().json():
         if node.get("orphans"):
             with suppress(ApiProblem):  # its orphans belong to other jobs, or it runs an older release
                 agents.delete(f"/v1/nodes/{quote(node['name'], safe='')}/tasks/{job}")

@@ -92,4 +92,4 @@ def _print_identity(identity: dict[str, Any]) -> None:
 @connect.connection_options
 def whoami() -> dict[str, Any]:
     """Show your user and role in the selected cluster, the node that responds, and the stored logins."""
-    return {**connect.agents().get("/v1/version").json(), "logins": sorted(read_logins().clusters)}
+    return {**connect.agents().get_identity().json(), "logins": sorted(read_logins().clusters)}

@@ -183,9 +183,7 @@ class ServiceTasks(Iterable[TimedStream]):
             return []
 
     def _fetch_status(self) -> dict[str, Any]:
-        service: dict[str, Any] = self.options.agents.get(
-            f"/v1/services/{quote(self.name, safe='')}", owner=self.owner
-        ).json()
+        service: dict[str, Any] = self.options.agents.get_service(self.name, owner=self.owner).json()
         self._last_response_at = time.monotonic()
         return service
 
@@ -193,9 +191,7 @@ class ServiceTasks(Iterable[TimedStream]):
         since = self.options.since_unix_s
         query: dict[str, Any] = {**self._job_filter(), "owner": owner}
         limit = ENDED_MAX if since is None else None
-        for each in self.options.agents.get(
-            "/v1/jobs", **query, active_since=since, order="newest", limit=limit
-        ).json():
+        for each in self.options.agents.list_jobs(**query, active_since=since, order="newest", limit=limit).json():
             yield each["id"]
 
     def _job_filter(self) -> dict[str, str]:
@@ -237,7 +233,7 @@ class SiteTasks(ServiceTasks):
 
 def _explain_missing_output(agents: Agents, job: JobTasks) -> None:
     """Print the state reason of tasks without output, because they may never have run."""
-    for task in fetch_full_job(agents, job.path)["tasks"][:EXPLAINED_MAX]:
+    for task in fetch_full_job(agents, job.selector)["tasks"][:EXPLAINED_MAX]:
         if task["state"] in ("pending", "failed", "lost", "cancelled") and task.get("reason"):
             print(f"fofoca: Task {task['index']} has no output: {printable(task['reason'])}", file=sys.stderr)
 
@@ -319,7 +315,7 @@ def _readable_tasks(options: LogOptions, job: JobTasks) -> tuple[list[int], int]
     """
     if size(job.tasks) == 1:
         return [job.tasks[0][0]], 0
-    tasks = fetch_full_job(options.agents, job.path)["tasks"]
+    tasks = fetch_full_job(options.agents, job.selector)["tasks"]
     # An earlier or later attempt can be on another node.
     other_attempts = len(tasks) == 1 or options.attempt or options.since_unix_s is not None
     unreachable = set() if other_attempts else _unreachable_nodes(options.agents)
@@ -339,7 +335,7 @@ def _readable_tasks(options: LogOptions, job: JobTasks) -> tuple[list[int], int]
 def _unreachable_nodes(agents: Agents) -> set[str]:
     """Return the unreachable nodes. A host that has been renamed is not among them, because it still has its output."""
     with suppress(ApiProblem):  # the requests for the output then report any unreachable node
-        nodes = agents.get("/v1/nodes").json()
+        nodes = agents.list_nodes().json()
         identities = {each["name"]: {each.get("number"), each.get("address")} - {None, ""} for each in nodes}
         reachable = {each["name"] for each in nodes if each["state"] in ("alive", "suspect")}
         in_use = {identity for name in reachable for identity in identities[name]}

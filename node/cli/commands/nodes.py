@@ -6,6 +6,7 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from operator import itemgetter
 from typing import Any
 from urllib.parse import quote
@@ -41,13 +42,13 @@ TASK_REDUCTIONS = (("RUNS", 12), ("OWNER", 8), ("NAME", 16), ("RUNS", OMIT))
 def nodes(name: str | None, watch: bool, labels: bool, overcommit: bool, wide: bool, as_json: bool) -> None:
     """List the nodes with their committed, used and allocatable resources. With NAME, show that node and its tasks."""
     agents = connect.agents()
-    path = f"/v1/nodes/{quote(name, safe='')}" if name else "/v1/nodes"
+    fetch = partial(agents.get_node, name) if name else agents.list_nodes
     if as_json:
-        output.print_json(agents.get(path).json())
+        output.print_json(fetch().json())
         return
 
     def show() -> None:
-        response = agents.get(path).json()
+        response = fetch().json()
         listed, width = [response] if name else response, table_width(wide)
         if labels or overcommit:
             (print_labels if labels else print_overcommit)(listed)
@@ -105,7 +106,7 @@ def print_tasks(agents: Agents, node: str, width: int | None) -> None:
     """Print the tasks on a node that the caller is allowed to see."""
     rows = [
         [f"{job['id']}.{task['index']}", job["name"], job["owner"], *request_cells(job["asked"])]
-        for job in agents.get("/v1/jobs", state="running", tasks="live").json()
+        for job in agents.list_jobs(state="running", tasks="live").json()
         for task in job["listed"]
         if (task["node"], task["state"]) == (node, "running")
     ]

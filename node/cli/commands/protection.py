@@ -105,7 +105,7 @@ def enable_ha_if_undecided(agents: Agents) -> str:
     status: dict[str, Any] = {}
     with suppress(ClientError):  # the node may run an older release
         status = agents.get("/v1/cluster").json()
-    if not status or status["decided"] or len(agents.get("/v1/nodes").json()) < HOSTS_MIN:
+    if not status or status["decided"] or len(agents.list_nodes().json()) < HOSTS_MIN:
         return ""
     for attempt in range(ATTEMPTS):
         try:

@@ -119,7 +119,7 @@ def top(once: bool, wide: bool) -> None:
 
 def _print_top(agents: Agents, width: int, lines: int | None) -> None:
     """Print the three tables of `top`. If `lines` is given, they share that many lines."""
-    nodes, response = agents.get("/v1/nodes").json(), agents.get("/v1/jobs", state=",".join(ACTIVE_STATES))
+    nodes, response = agents.list_nodes().json(), agents.list_jobs(state=",".join(ACTIVE_STATES))
     jobs = active_first([each for each in response.json() if each["state"] in ACTIVE_STATES])
     waiting = agents.get("/v1/queue", asked=1, count=SHOWN_IN_TOP).json()
     node_count, queue_count, job_count = len(nodes), SHOWN_IN_TOP, SHOWN_IN_TOP
@@ -142,11 +142,11 @@ def _print_top(agents: Agents, width: int, lines: int | None) -> None:
 
 
 def _print_top_for_pipe(agents: Agents) -> None:
-    print_nodes(agents.get("/v1/nodes").json())
+    print_nodes(agents.list_nodes().json())
     print()
     print_queue(agents.get("/v1/queue", asked=1, count=SHOWN_IN_TOP).json(), SHOWN_IN_TOP, None)
     print()
-    response = agents.get("/v1/jobs")
+    response = agents.list_jobs()
     jobs = [each for each in response.json() if each["state"] in ("running", "pending")]
     rows = [
         [

@@ -133,7 +133,7 @@ def _wait(agents: Agents, job_id: int, quiet: bool) -> dict[str, Any]:
         with contextlib.suppress(AgentUnreachable, ApiProblem):  # an agent may be restarting
             finished_job = _print_pending_reason(agents, job_id)
     finished_job = finished_job or wait_for(agents, job_id, None, known=True) or {"tasks": []}
-    return with_all_tasks(finished_job, lambda first: agents.get(f"/v1/jobs/{job_id}", first=first).json())
+    return with_all_tasks(finished_job, lambda first: agents.get_job(job_id, first=first).json())
 
 
 def _print_pending_reason(agents: Agents, job_id: int) -> dict[str, Any] | None:
@@ -143,7 +143,7 @@ def _print_pending_reason(agents: Agents, job_id: int) -> dict[str, Any] | None:
     """
     last_printed, finished_job = "", None
     while finished_job is None:
-        explained = agents.get(f"/v1/jobs/{job_id}/explain").json()
+        explained = agents.explain_job(job_id).json()
         if explained["state"] != "pending":
             return None
         activity = next(filter(None, (task.get("doing") for task in explained["tasks"])), "")
@@ -161,7 +161,7 @@ def _print_pending_reason(agents: Agents, job_id: int) -> dict[str, Any] | None:
 def _cancel(agents: Agents, job_id: int, quiet: bool, outputs: Sequence[_OutputThread]) -> None:
     """Cancel the job, and wait for it to stop and for its remaining output. A second Ctrl-C stops waiting."""
     with contextlib.suppress(KeyboardInterrupt):
-        agents.delete(f"/v1/jobs/{job_id}")
+        agents.cancel_job(job_id)
         deadline = time.monotonic() + STOP_S_MAX
         finished_job = wait_for(agents, job_id, deadline, known=True)
         for output in outputs:
@@ -219,7 +219,7 @@ class _OutputThread(threading.Thread):
         self.incomplete = any(stream.incomplete for stream in streams)
 
     def _streams(self) -> list[Stream]:
-        tasks = fetch_full_job(self._agents, f"/v1/jobs/{self._job_id}")["tasks"]
+        tasks = fetch_full_job(self._agents, self._job_id)["tasks"]
         several = len(tasks) > 1
         return [
             Stream(

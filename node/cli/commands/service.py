@@ -23,7 +23,7 @@ from node.cli.names import SERVICE
 from node.cli.options import job
 from node.cli.options.project import checked_project
 from node.cli.options.service_file import read_service_file
-from node.cli.service_progress import display_state, report_plan, service_path, summary, wait_and_report
+from node.cli.service_progress import display_state, report_plan, summary, wait_and_report
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from scheduler.model.readable_secrets import readable_label
@@ -271,7 +271,7 @@ def _set_secret_access(body: dict[str, Any], entries: Sequence[str]) -> None:
 def list_services(owner: str | None, wide: bool, as_json: bool) -> None:
     """List your services. Operators see the services of all users."""
     agents = connect.agents()
-    services = agents.get("/v1/services", owner=owner).json()
+    services = agents.list_services(owner=owner).json()
     if as_json:
         output.print_json(services)
         return
@@ -297,7 +297,7 @@ def _describe_problem(agents: Agents, service: dict[str, Any]) -> str:
     running.
     """
     with contextlib.suppress(ApiProblem, AgentUnreachable):
-        service = agents.get(service_path(service["name"]), owner=service["owner"]).json()
+        service = agents.get_service(service["name"], owner=service["owner"]).json()
     reasons = (each["reason"] for each in service["instances"])
     activity = service["doing"] if not service["instances"] and service["replicas"] else ""
     return next(filter(None, (_describe_failed_deployment(service), *reasons, activity)), "")
@@ -315,7 +315,7 @@ def _describe_failed_deployment(service: dict[str, Any]) -> str:
 @connect.connection_options
 def show(name: str, owner: str | None) -> Any:
     """Show a service's state, its current activity, and the nodes that run its instances."""
-    return connect.agents().get(service_path(name), owner=owner).json()
+    return connect.agents().get_service(name, owner=owner).json()
 
 
 _print_instances = output.table(
@@ -350,9 +350,7 @@ def _print_service(status: dict[str, Any]) -> None:
 def scale(name: str, replicas: int, shared_volumes: bool, detach: bool, as_json: bool, owner: str | None) -> None:
     """Set the number of instances of a service. The remaining instances are not restarted."""
     agents = connect.agents()
-    status = agents.post(
-        f"{service_path(name)}/scale", {"replicas": replicas}, owner=owner, shared=1 if shared_volumes else None
-    ).json()
+    status = agents.scale_service(name, replicas, owner=owner, shared=1 if shared_volumes else None).json()
     wait_and_report(agents, name, owner, status, detach=detach, as_json=as_json)
 
 
@@ -368,7 +366,7 @@ def restart(name: str, detach: bool, as_json: bool, owner: str | None) -> None:
     Use this after you change files in a volume, or when a program is stuck.
     """
     agents = connect.agents()
-    status = agents.post(f"{service_path(name)}/restart", {}, owner=owner).json()
+    status = agents.restart_service(name, owner=owner).json()
     wait_and_report(agents, name, owner, status, detach=detach, as_json=as_json)
 
 
@@ -384,7 +382,7 @@ def restart(name: str, detach: bool, as_json: bool, owner: str | None) -> None:
 def rollback(name: str, version: int | None, detach: bool, as_json: bool, owner: str | None) -> None:
     """Roll a service back to its previous version, with the same rolling update as for a new version."""
     agents = connect.agents()
-    status = agents.post(f"{service_path(name)}/rollback", {"version": version or 0}, owner=owner).json()
+    status = agents.roll_back_service(name, version or 0, owner=owner).json()
     wait_and_report(agents, name, owner, status, detach=detach, as_json=as_json)
 
 
@@ -398,4 +396,4 @@ def remove(names: tuple[str, ...], owner: str | None) -> None:
     If a name is unknown, the other services are still removed.
     """
     agents = connect.agents()
-    for_each(names, lambda name: agents.delete(service_path(name), owner=owner))
+    for_each(names, lambda name: agents.remove_service(name, owner=owner))

@@ -48,9 +48,9 @@ def update(job: JobTasks, **options: Any) -> Any:
             "Nothing to update. Specify a limit, such as --memory 512M.", click.get_current_context()
         )
     single_task = job.tasks[0][0] if size(job.tasks) == 1 else None  # the form that first-release agents accept
-    path = job.path if single_task is None else f"/v1/jobs/{job.id}"
+    selector = job.selector if single_task is None else job.id
     with job_body.errors_with_option_names():
-        return connect.agents().patch(path, body, task=single_task).json()
+        return connect.agents().update_job(selector, body, task=single_task).json()
 
 
 def _print_changed(response: dict[str, Any]) -> None:

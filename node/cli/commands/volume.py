@@ -15,7 +15,7 @@ from node.cli import output, volume_helper, volume_transfer
 from node.cli.archive_input import read_archive
 from node.cli.commands.cp import TarWriter
 from node.cli.names import NODE
-from node.cli.volume_transfer import Unsupported, volume_path
+from node.cli.volume_transfer import Unsupported
 from node.command_support import connect
 from node.command_support.exit_codes import TASK_FAILED, CommandError
 from scheduler.model.formatting import abbreviate_list, did_you_mean
@@ -53,9 +53,9 @@ def _note(listed: dict[str, Any]) -> str:
 def list_volumes(owner: str | None) -> Any:
     """List your volumes and the node that stores each one. Operators see the volumes of all users."""
     agents = connect.agents()
-    listed = agents.get("/v1/volumes", owner=owner).json()
+    listed = agents.list_volumes(owner=owner).json()
     if owner and not listed:  # The API also returns an empty list to a caller who may not see the owner's volumes.
-        caller = agents.get("/v1/version").json()
+        caller = agents.get_identity().json()
         if owner != caller["user"] and caller["role"] not in ("operator", "admin"):
             raise CommandError(f"Only operators can list the volumes of {owner}. Omit --owner to list your own.")
     return listed
@@ -78,7 +78,7 @@ def _refuse_container_roots(names: tuple[str, ...], owner: str | None) -> None:
     """Raise CommandError for the volume of an existing container, which would next start from its bare image."""
     if not any(map(container_of, names)):
         return
-    for service in connect.agents().get("/v1/services", owner=owner or caller()).json():
+    for service in connect.agents().list_services(owner=owner or caller()).json():
         root = root_volume_name(service["name"])
         if root in names and root in service.get("volumes", ()):
             command = f"service rm {service['name']} --owner {owner}" if owner else f"container rm {service['name']}"
@@ -91,7 +91,7 @@ def _refuse_container_roots(names: tuple[str, ...], owner: str | None) -> None:
 def delete_volume(name: str, owner: str | None, *, lost: bool = False) -> None:
     """Delete a volume and its data."""
     with volume_transfer.explain_unreachable(f"delete the volume {name}"):
-        connect.agents().delete(volume_path(name), owner=owner or None, lost="yes" if lost else None)
+        connect.agents().remove_volume(name, owner=owner or None, lost="yes" if lost else None)
 
 
 IMAGE = click.option(
@@ -217,7 +217,7 @@ def move(names: tuple[str, ...], node: str, owner: str | None) -> None:
         else:
             move_volume(name, node, owner)
     nodes = volume_nodes(owner)
-    for service in connect.agents().get("/v1/services", owner=owner or caller()).json():
+    for service in connect.agents().list_services(owner=owner or caller()).json():
         mounted = service.get("volumes", ())
         if set(names) & set(mounted) and (others := [each for each in mounted if nodes.get(each, node) != node]):
             _warn(f"{service['name']} cannot start until you also move {', '.join(others)} to {node}.")
@@ -257,7 +257,7 @@ def copy_into_volume(name: str, source: Path, image: str, node: str, *, is_new: 
 
 def require_node(node: str) -> None:
     """Raise CommandError if the cluster has no such node."""
-    names = [each["name"] for each in connect.agents().get("/v1/nodes").json()]
+    names = [each["name"] for each in connect.agents().list_nodes().json()]
     if node not in names:
         raise CommandError(
             f"There is no node {node!r}.{did_you_mean(node, names)} Run `fofoca nodes` to list the nodes."
@@ -286,7 +286,7 @@ def _describe_tasks(listed: dict[str, Any], tasks: list[str]) -> str:
 
 def caller() -> str:
     """Return the name of the user who runs the command."""
-    return str(connect.agents().get("/v1/version").json()["user"])
+    return str(connect.agents().get_identity().json()["user"])
 
 
 def volume_nodes(owner: str | None = None) -> dict[str, str]:
@@ -296,7 +296,7 @@ def volume_nodes(owner: str | None = None) -> dict[str, str]:
 
 def _volumes(owner: str | None) -> dict[str, dict[str, Any]]:
     # Without an owner, an operator's list would include all users.
-    return {each["name"]: each for each in connect.agents().get("/v1/volumes", owner=owner or caller()).json()}
+    return {each["name"]: each for each in connect.agents().list_volumes(owner=owner or caller()).json()}
 
 
 def _warn(text: str) -> None:

@@ -54,7 +54,7 @@ def _timeout_message(agents: Agents, job_id: int, timeout: str) -> str:
     If the job's home node is unreachable, the job may have finished anyway.
     """
     try:
-        agents.get(f"/v1/jobs/{job_id}", count=0)
+        agents.get_job(job_id, count=0)
     except (AgentUnreachable, ApiProblem) as error:
         return f"Cannot determine within {timeout} whether job {job_id} has finished: {error}"
     return f"Job {job_id} did not finish within {timeout}."
@@ -64,7 +64,7 @@ def _check_ids(agents: Agents, ids: tuple[int, ...]) -> None:
     """Validate all IDs before waiting, so that a wrong ID is not reported hours later."""
     for job_id in ids if len(ids) > 1 else ():
         try:
-            agents.get(f"/v1/jobs/{job_id}", count=0)
+            agents.get_job(job_id, count=0)
         except ApiProblem as problem:
             if problem.status != UNAVAILABLE:
                 raise

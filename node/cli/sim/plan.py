@@ -196,7 +196,7 @@ def _live_history(strict: bool) -> BatchTrace:
     from sim.traces.history import write_history
 
     agents, missing = connect.agents(), list[str]()
-    tasks = list(fetch_finished_tasks(agents, [each["name"] for each in agents.get("/v1/nodes").json()], None, missing))
+    tasks = list(fetch_finished_tasks(agents, [each["name"] for each in agents.list_nodes().json()], None, missing))
     if not any(each.kind == "batch" and each.started_unix_s for each in tasks):
         raise CommandError("The cluster's history has no finished batch jobs. Specify a TRACE to plan with.")
     with TemporaryDirectory() as directory:

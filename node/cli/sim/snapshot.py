@@ -32,7 +32,7 @@ def snapshot(output: str | None) -> None:
     skipped: list[str] = []
     try:
         if output is not None and output.endswith(".toml"):
-            text, skipped = format_snapshot(connect.agents().get("/v1/nodes").json())
+            text, skipped = format_snapshot(connect.agents().list_nodes().json())
         else:
             copy = snapshot_client.fetch_snapshot()
             text = encode_live(copy).decode()

@@ -26,7 +26,7 @@ def fetch_snapshot() -> Live:
     from sim.planning.live_snapshot import Live, decode_page, merge_pages
 
     agents = connect.agents()
-    states = {str(node["name"]): str(node["state"]) for node in agents.get("/v1/nodes").json()}
+    states = {str(node["name"]): str(node["state"]) for node in agents.list_nodes().json()}
     taken_unix_s, snapshots, missing = time.time(), [], []
     for name in sorted(states):
         pages: list[NodeSnapshot] = []

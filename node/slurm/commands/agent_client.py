@@ -16,6 +16,7 @@ from functools import partial
 from time import monotonic, sleep, time
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from fofoca.api import Api, target
 from fofoca.transport.http_connection import BadResponse, Connection
 from fofoca.transport.json_body import encode_body
 from node.base.errors import AgentUnreachable, ApiProblem, NoAgent, NodeError
@@ -87,7 +88,7 @@ def missing_jobs_warning(homes: str) -> str:
     return f"no response from {homes}: jobs submitted there may be missing"
 
 
-class AgentClient:
+class AgentClient(Api[Any]):
     def __init__(self) -> None:
         self._choose_socket()
         self.missing = ""
@@ -100,15 +101,15 @@ class AgentClient:
         self._socket = lab_socket.removeprefix("unix://") if in_lab else USERS_SOCKET
         self._direct = in_lab or not ("FOFOCA_API" in os.environ or lab_socket or not os.path.exists(USERS_SOCKET))
 
-    def get(self, path: str, **query: object) -> Any:
-        return self.request("GET", target(path, query))
+    def get(self, path: str, **query: Any) -> Any:
+        return self.request("GET", target(path, {name: value for name, value in query.items() if value != ""}))
 
     def jobs(self, **query: object) -> list[dict[str, Any]]:
         """Return jobs with all their tasks in `listed`, fetching further pages where necessary.
 
         Slurm's clients assume that an unlisted job has finished, so this requests either a complete list or an error.
         """
-        listed: list[dict[str, Any]] = self.get("/v1/jobs", **{"whole": 1, **query})
+        listed: list[dict[str, Any]] = self.list_jobs(**{"whole": 1, **query})
         missing = self.missing
         if missing:
             print(f"{os.path.basename(sys.argv[0])}: {missing_jobs_warning(missing)}", file=sys.stderr)
@@ -150,11 +151,11 @@ class AgentClient:
 
     def _node_sizes(self) -> dict[str, tuple[int, int]]:
         """Return each node's cores and memory, which is what an exclusive job receives."""
-        offered = ((node["name"], node["allocatable"]) for node in self.get("/v1/nodes"))
+        offered = ((node["name"], node["allocatable"]) for node in self.list_nodes())
         return {name: (resources["cpu_milli"] // 1000, resources["memory_bytes"]) for name, resources in offered}
 
     def _job_from(self, job: int, first: int) -> Any:
-        return self.get(f"/v1/jobs/{job}", first=first)
+        return self.get_job(job, first=first)
 
     def get_once(self, path: str) -> Any:
         """Send a GET request without retries and return its JSON. Raises ApiProblem or AgentUnreachable."""
@@ -163,29 +164,29 @@ class AgentClient:
     def text(self, path: str) -> str:
         return self._request_bytes("GET", path, None).decode("utf-8", "replace")
 
-    def request(self, method: str, target: str, body: Any = None) -> Any:
+    def request(self, method: str, path: str, body: Any = None) -> Any:
         """Send a request and return its JSON. Raises ApiProblem if it is rejected, or AgentUnreachable if there is no
         response.
         """
-        response = self._request_bytes(method, target, body)
+        response = self._request_bytes(method, path, body)
         return json.loads(response) if response else None
 
-    def _request_bytes(self, method: str, target: str, body: Any) -> bytes:
-        return with_retries(lambda: self._request_once(method, target, body), method)
+    def _request_bytes(self, method: str, path: str, body: Any) -> bytes:
+        return with_retries(lambda: self._request_once(method, path, body), method)
 
-    def _request_once(self, method: str, target: str, body: Any) -> bytes:
+    def _request_once(self, method: str, path: str, body: Any) -> bytes:
         self._choose_socket()
         if not self._direct:
-            cli_response = _by_cli(method, target, body)
+            cli_response = _by_cli(method, path, body)
             self.missing = cli_response.missing
             return cli_response.body
-        status, response, self.missing = self._by_socket(method, target, b"" if body is None else encode_body(body))
+        status, response, self.missing = self._by_socket(method, path, b"" if body is None else encode_body(body))
         if status >= 400:
             problem = json.loads(response) if response else None
             raise ApiProblem(status, problem if isinstance(problem, dict) else {"title": f"HTTP status {status}"})
         return response
 
-    def _by_socket(self, method: str, target: str, content: bytes) -> tuple[int, bytes, str]:
+    def _by_socket(self, method: str, path: str, content: bytes) -> tuple[int, bytes, str]:
         connected = socket(AF_UNIX, SOCK_STREAM)
         connection = Connection(connected)
         try:
@@ -194,7 +195,7 @@ class AgentClient:
                 connected.connect(self._socket)
             except OSError as error:
                 raise NoAgent(self._socket, error.strerror or str(error)) from None
-            connection.request(method, target, content, {"Content-Type": "application/json"} if content else {})
+            connection.request(method, path, content, {"Content-Type": "application/json"} if content else {})
             response = connection.read_response()
             return response.status, response.read(RESPONSE_BYTES_MAX), response.fields.get(MISSING, "")
         except (OSError, BadResponse) as error:
@@ -203,25 +204,8 @@ class AgentClient:
             connection.close()
 
 
-def _by_cli(method: str, target: str, body: Any) -> HttpAnswer:
+def _by_cli(method: str, path: str, body: Any) -> HttpAnswer:
     """Send a request as `fofoca` does, using its variables, its configuration or the lab, with tokens and TLS."""
     from node.command_support.connect import agents
 
-    return agents().request(method, target, body)
-
-
-def target(path: str, query: dict[str, object]) -> str:
-    """Append the non-empty query parameters to a path."""
-    words = [f"{name}={_quoted(str(value))}" for name, value in query.items() if value not in (None, "")]
-    return f"{path}?{'&'.join(words)}" if words else path
-
-
-def _quoted(text: str) -> str:
-    if text.isascii() and text.translate(_PLAIN).isalnum():
-        return text
-    from urllib.parse import quote  # imported lazily: it doubles the startup time
-
-    return quote(text, safe=",:")
-
-
-_PLAIN = str.maketrans("", "", ",:._-")
+    return agents().request(method, path, body)

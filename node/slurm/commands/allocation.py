@@ -147,7 +147,7 @@ class NewAllocation:
                 self.allocation = read_allocation(agents, self.job)
         except BaseException:
             with suppress(ClientError):
-                agents.delete(f"/v1/jobs/{self.job}")
+                agents.cancel_job(self.job)
             raise
         finally:
             for number, handler in before.items():
@@ -158,7 +158,7 @@ class NewAllocation:
         last_response_s = began_s
         while True:
             try:
-                job = self._agents.get(f"/v1/jobs/{self.job}").json()
+                job = self._agents.get_job(self.job).json()
                 last_response_s = time.monotonic()
             except (AgentUnreachable, ApiProblem) as error:
                 if not is_retryable(error, last_response_s):
@@ -195,10 +195,10 @@ class NewAllocation:
         try:
             if session is not None:
                 session.feed(lambda _: pending_input.pop() if pending_input else b"").join()
-                self._agents.get(f"/v1/jobs/{self.job}", wait_s=END_WAIT_S)
+                self._agents.get_job(self.job, wait_s=END_WAIT_S)
         except (ClientError, KeyboardInterrupt):
             with suppress(ClientError):
-                self._agents.delete(f"/v1/jobs/{self.job}")
+                self._agents.cancel_job(self.job)
 
 
 def read_allocation(agents: Agents, job: int, task: int = 0) -> SlurmAllocation:

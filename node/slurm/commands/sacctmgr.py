@@ -113,7 +113,7 @@ def _rows(kind: str, joined: bool, flags: set[str]) -> list[Row]:
     if kind == "cluster":
         return [{"cluster": CLUSTER, "name": CLUSTER, "controlhost": "127.0.0.1", "controlport": "8642"}]
     if kind == "tres":
-        extras = {name for node in AgentClient().get("/v1/nodes") for name in node["allocatable"].get("extra", {})}
+        extras = {name for node in AgentClient().list_nodes() for name in node["allocatable"].get("extra", {})}
         names = (tres_name(each).partition("/") for each in ("cpu", "memory", "nodes", "billing", *sorted(extras)))
         return [{"type": type_, "name": name} for type_, _, name in names]
     tree = AccountTree(AgentClient().get("/v1/settings"))

@@ -139,6 +139,6 @@ def _submit(body: dict[str, Any], options: Mapping[str, str]) -> int:
     now = wait_for(connect.agents(), job, None, known=True) or {}
     if now["state"] == "succeeded":
         return 0
-    now = with_all_tasks(now, lambda first: agent.get(f"/v1/jobs/{job}", first=first))
+    now = with_all_tasks(now, lambda first: agent.get_job(job, first=first))
     codes = [task["exit_code"] or int(task["state"] != "succeeded") for task in now["tasks"]]
     return max(codes, default=1)

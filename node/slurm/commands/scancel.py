@@ -114,14 +114,14 @@ def _cancel(agent: AgentClient, parsed: ParsedOptions, job: int, tasks: Ranges =
     if "interactive" in parsed and not _confirmed(job):
         return 0
     name = parsed.get("signal") or os.environ.get("SCANCEL_SIGNAL", "")
-    path = f"/v1/jobs/{job}" + (f".{format_ranges(tasks)}" if tasks else "")
+    selector = str(job) + (f".{format_ranges(tasks)}" if tasks else "")
     try:
         if name and name.upper().removeprefix("SIG") not in ("KILL", "9"):
             whom = "all" if "full" in parsed else "script" if "batch" in parsed else "steps"
             body: dict[str, Any] = {"signal": name, "whom": whom}
-            _signal(agent, job, f"{path}/signal", body)
+            _signal(agent, job, selector, body)
         else:
-            agent.request("DELETE", path)
+            agent.cancel_job(selector)
     except ApiProblem as problem:
         return _failed(parsed, job, problem)
     if "verbose" in parsed:
@@ -129,12 +129,12 @@ def _cancel(agent: AgentClient, parsed: ParsedOptions, job: int, tasks: Ranges =
     return 0
 
 
-def _signal(agent: AgentClient, job: int, path: str, body: dict[str, Any]) -> None:
+def _signal(agent: AgentClient, job: int, selector: str, body: dict[str, Any]) -> None:
     """Signal a job. As in Slurm, a job that is starting receives the signal once it runs."""
     until_s = time.monotonic() + START_TIMEOUT_S
     while True:
         try:
-            agent.request("POST", path, body)
+            agent.control_job(selector, "signal", body)
         except ApiProblem as problem:
             if problem.status != 409 or time.monotonic() > until_s or not _is_starting(agent, job):
                 raise

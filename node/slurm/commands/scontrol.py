@@ -13,7 +13,7 @@ from node.base.notation.task_ranges import format_ranges, parse_job
 from node.base.terminal.streams import print_file
 from node.slurm import job_changes
 from node.slurm.commands import scontrol_reservations
-from node.slurm.commands.agent_client import AgentClient, target
+from node.slurm.commands.agent_client import AgentClient
 from node.slurm.commands.scontrol_show import show
 from node.slurm.job_selection import matches_selector, resolve_element_ids
 from node.slurm.jobs import lines
@@ -95,7 +95,7 @@ def _each_job(words: Sequence[str], action: str) -> int:
             elif action == "requeue":
                 _requeue(AgentClient(), word, job, ranges)
             else:
-                AgentClient().request("POST", f"/v1/jobs/{job}{tasks}/{action}")
+                AgentClient().control_job(f"{job}{tasks}", action)
         except ApiProblem as problem:
             text = INVALID_JOB if problem.status == 404 else str(problem)
             # Slurm's texts are fragments that take a suffix. The agent's messages are complete sentences.
@@ -109,14 +109,14 @@ def _each_job(words: Sequence[str], action: str) -> int:
 def _requeue(agent: AgentClient, word: str, job: int, ranges: Ranges) -> None:
     """Requeue running tasks. Results are final, so a finished job is submitted again under a new ID instead."""
     try:
-        agent.request("POST", f"/v1/jobs/{job}{f'.{format_ranges(ranges)}' if ranges else ''}/requeue")
+        agent.control_job(f"{job}.{format_ranges(ranges)}" if ranges else job, "requeue")
     except ApiProblem as problem:
         jobs = agent.jobs(ids=job, tasks="all") if problem.status == 409 else []
         ((job, ranges),) = resolve_element_ids(jobs, [(job, ranges)])
         selected = [line for each in jobs for line in lines(each) if matches_selector(line, job, ranges)]
         if not selected or any(line.state in ("PENDING", "RUNNING", "SUSPENDED") for line in selected):
             raise
-        created = agent.request("POST", f"/v1/jobs/{job}/rerun", {"tasks": format_ranges(ranges)})["jobs"]
+        created = agent.rerun_job(job, tasks=format_ranges(ranges))["jobs"]
         ids = ", ".join(map(str, created.values()))
         print(f"scontrol: Job {word} has finished, so it was submitted again as job {ids}", file=sys.stderr)
 
@@ -129,19 +129,19 @@ def _set_frozen(agent: AgentClient, job: int, ranges: Ranges, action: str) -> No
     for index in [each for each in running if not ranges or ranges_contain(ranges, each)] or [
         ranges[0][0] if ranges else 0
     ]:
-        agent.request("POST", f"/v1/jobs/{job}/{action}?task={index}")
+        agent.control_job(job, action, task=index)
 
 
-def _path(word: str) -> str:
-    """Return the API path of a job or of array elements."""
+def _selector(word: str) -> str:
+    """Return a job or array elements in the API's notation."""
     job, ranges = parse_job(word)
-    return f"/v1/jobs/{job}" + (f".{format_ranges(ranges)}" if ranges else "")
+    return str(job) + (f".{format_ranges(ranges)}" if ranges else "")
 
 
 def _wait(words: Sequence[str]) -> int:
     if not words:
         raise OptionError("error: too few arguments for keyword:wait_job")
-    while AgentClient().get(_path(words[0]), wait_s=30)["state"] == "pending":
+    while AgentClient().get_job(_selector(words[0]), wait_s=30)["state"] == "pending":
         pass
     print(f"scontrol: Nodes are ready for job {words[0]}", file=sys.stderr)
     return 0
@@ -204,15 +204,15 @@ def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
         (selected[0].asked, selected[0].start_unix_s) if len(selected) == 1 else (listed[0]["asked"], 0.0)
     )
     try:
-        nodes_max = len(agent.get("/v1/nodes")) if "NumNodes" in fields else 0
-        agent.request("PATCH", _path(job), job_changes.change_body(fields, spec, nodes_max, start_unix_s))
+        nodes_max = len(agent.list_nodes()) if "NumNodes" in fields else 0
+        agent.update_job(_selector(job), job_changes.change_body(fields, spec, nodes_max, start_unix_s))
     except ApiProblem as problem:
         detail, sentence = str(problem), job_changes.rejection_message(problem, listed[0]["state"])
     except InvalidValue as error:
         detail, sentence = str(error), job_changes.invalid_value_message(error)
     else:
         resized = listed[0]["state"] == "pending" and any(name.startswith(("Num", "MinMemory")) for name in fields)
-        if resized and (reason := agent.get(f"/v1/jobs/{listed[0]['id']}/explain").get("unschedulable")):
+        if resized and (reason := agent.explain_job(listed[0]["id"]).get("unschedulable")):
             print(f"scontrol: warning: Job {job} cannot start: {reason}.", file=sys.stderr)
         return 0
     print(f"scontrol: error: {detail}\n{sentence} for job {job}", file=sys.stderr)
@@ -233,7 +233,7 @@ def _update_node(names: str, given: dict[str, str]) -> int:
     if state not in actions:
         raise OptionError(f"error: Invalid input: State={given.get('State', '')}; use DRAIN, DOWN or RESUME")
     for name in expand_hosts(names):
-        AgentClient().request("POST", target(f"/v1/nodes/{name}/{actions[state]}", {"reason": reason}))
+        AgentClient().post(f"/v1/nodes/{name}/{actions[state]}", None, reason=reason or None)
     return 0
 
 
@@ -257,7 +257,7 @@ def _update_partition(name: str, given: dict[str, str]) -> int:
 
 
 def _ping(as_json: bool) -> int:
-    nodes = AgentClient().get("/v1/nodes")
+    nodes = AgentClient().list_nodes()
     leader = next((node["name"] for node in nodes if node["leader"]), "none")
     if as_json:
         from node.slurm.documents import document

@@ -28,7 +28,7 @@ def create(words: Sequence[str]) -> int:
     fields, agent = _fields(words), AgentClient()
     body = reservation_body(fields, time.time())
     if fields["Nodes"].upper() == "ALL":
-        body["nodes"] = [node["name"] for node in agent.get("/v1/nodes")]
+        body["nodes"] = [node["name"] for node in agent.list_nodes()]
     existing = _existing_names(agent)
     generated = (f"{(body['users'] or body['accounts'])[0]}_{number}" for number in count(1))
     name = fields.get("ReservationName") or next(each for each in generated if each not in existing)

@@ -84,7 +84,7 @@ def _show_others(kind: str, value: str, one_line: bool, as_json: bool) -> int:
             chosen = [each | {"used": used.get(f"licence/{each['name']}", 0)} for each in chosen]
         shown: list[Any] = list(map(entries.licence_entry if kind == "license" else entries.reservation_entry, chosen))
     else:
-        nodes = agent.get("/v1/nodes")
+        nodes = agent.list_nodes()
         all_partitions, names = partitions(nodes, settings), set(expand_hosts(value))
         if kind == "partition":
             chosen = [each for each in all_partitions if value in ("", each.name)]

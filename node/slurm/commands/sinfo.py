@@ -63,7 +63,7 @@ def _show(parsed: ParsedOptions) -> None:
     if "reservation" in parsed:
         _show_reservations(agent.get("/v1/settings"), header="noheader" not in parsed)
         return
-    nodes = [node for node in agent.get("/v1/nodes") if _passes_filters(parsed, node)]
+    nodes = [node for node in agent.list_nodes() if _passes_filters(parsed, node)]
     shown = partitions(nodes, agent.get("/v1/settings"))
     if "partition" in parsed:
         shown = [each for each in shown if each.name in parsed.each("partition")]

@@ -92,7 +92,7 @@ class JobContainers:
             time.sleep(STARTING_POLL_S)
 
     def _state_of(self, task: int) -> str:
-        tasks = self._agents.get(f"/v1/jobs/{self._job}", first=task).json()["tasks"]
+        tasks = self._agents.get_job(self._job, first=task).json()["tasks"]
         return str(tasks[0]["state"]) if tasks else ""
 
 

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+from fofoca.api import FunctionApi
 from node.base.errors import ApiProblem
 from node.slurm.option_warnings import NEED_NODE_SUPPORT, node_warnings
 from node.slurm.sizes import describe_node_need, nodes_for
@@ -20,7 +21,6 @@ from node.slurm.submission_messages import (
     unschedulable_message,
 )
 
-TEST_ONLY = "/v1/jobs?test_only=1"
 BEYOND_LIMIT = "warning: {}. The job will stay pending until you reduce the request or an operator raises the limit."
 
 SendRequest = Callable[[str, str, Any], Any]
@@ -42,7 +42,7 @@ def supported_by_nodes(send_request: SendRequest, options: Mapping[str, str]) ->
     """Warn about options that the nodes are not configured for. Return the options without a pointless --switches."""
     if options.keys().isdisjoint(NEED_NODE_SUPPORT):
         return dict(options)
-    warnings = dict(node_warnings(options, send_request("GET", "/v1/nodes", None)))
+    warnings = dict(node_warnings(options, FunctionApi(send_request).list_nodes()))
     print_warnings(os.path.basename(sys.argv[0]), warnings.values(), options)
     return {name: value for name, value in options.items() if name != "switches" or name not in warnings}
 
@@ -58,7 +58,7 @@ def on_enough_nodes(
     try:
         return send(options)
     except SubmissionRejected:
-        cluster_nodes = send_request("GET", "/v1/nodes", None)
+        cluster_nodes = FunctionApi(send_request).list_nodes()
         nodes = nodes_for(options, cluster_nodes)
         if not nodes:
             raise
@@ -82,21 +82,23 @@ def submit(send_request: SendRequest, body: Mapping[str, Any], failed: str) -> i
     try:
         for can_retry in (True, False):
             try:
-                return _id_of(send_request("POST", "/v1/jobs?strict=1", body))
+                return _id_of(FunctionApi(send_request).submit_job(body, strict=1))
             except ApiProblem as problem:
                 if problem.type != WOULD_WAIT:
                     raise
                 warnings, codes = problem.document["warnings"], problem.document.get("warning_codes", ())
-                nodes = send_request("GET", "/v1/nodes", None)
+                nodes = FunctionApi(send_request).list_nodes()
                 reason = unschedulable_message(warnings, nodes, failed, codes, body)
             if not reason:
                 break
             if not can_retry:  # retry once: a node may have returned between the two requests
                 detail, _, sentence = reason.rpartition("\n")
                 if not sentence.endswith(NEVER_MET):
-                    detail = lasting_cause(body, nodes, send_request("POST", TEST_ONLY, body)) or detail
+                    detail = (
+                        lasting_cause(body, nodes, FunctionApi(send_request).submit_job(body, test_only=1)) or detail
+                    )
                 raise SubmissionRejected(f"{detail}\n{sentence}")
-        return _id_of(send_request("POST", "/v1/jobs", body))
+        return _id_of(FunctionApi(send_request).submit_job(body))
     except ApiProblem as problem:
         raise rejection_for(problem, failed) from None
 
@@ -104,7 +106,7 @@ def submit(send_request: SendRequest, body: Mapping[str, Any], failed: str) -> i
 def dry_run(send_request: SendRequest, body: Mapping[str, Any]) -> str:
     """Return the `--test-only` message. Raises SubmissionRejected if the job is rejected or would never start."""
     try:
-        return expected_start(body, send_request("POST", TEST_ONLY, body))
+        return expected_start(body, FunctionApi(send_request).submit_job(body, test_only=1))
     except ApiProblem as problem:
         raise rejection_for(problem, "allocation failure") from None
 

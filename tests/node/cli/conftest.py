@@ -10,14 +10,15 @@ from typing import Any
 
 import pytest
 
-from fofoca.transport.agents import ApiResponse, target
+from fofoca.api import Api, target
+from fofoca.transport.agents import ApiResponse
 from node.base.errors import ApiProblem
 from node.cli.program import run
 from node.command_support import connect
 
 
 @dataclass
-class PreparedAgent:
+class PreparedAgent(Api[ApiResponse]):
     """A fake agent with a queue of responses for each method and path. The last response repeats indefinitely."""
 
     responses: dict[tuple[str, str], list[Any]] = field(default_factory=dict)
