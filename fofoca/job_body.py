@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import base64
 import json
+import operator
 import os
 import re
 import shlex
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
+from itertools import groupby
 from typing import Any
 
 from fofoca import content_syntax, job_syntax, limit_syntax, value_syntax
@@ -57,6 +59,8 @@ def _with_gpus(options: Mapping[str, Any]) -> dict[str, Any]:
     rest = dict(options)
     if (gpus := rest.pop("gpus", None)) not in (None, 0):
         extra = _fields_of("extra", rest.get("extra")).get("extra", {})
+        if any(name.partition(":")[0] == "gpu" for name in extra):
+            raise InvalidArgument("gpus", gpus, 'Use either `gpus=` or a "gpu" entry in `extra=`, not both.')
         rest["extra"] = job_syntax.with_gpus(str(gpus), [f"{name}:{count}" for name, count in extra.items()])
     return rest
 
@@ -94,7 +98,7 @@ def _fields_of(keyword: str, value: Any) -> dict[str, Any]:
         fields: Any = _CONVERTERS.get(keyword, _CONVERTERS.get(form, _plain))(value, keyword)
         json.dumps(fields, allow_nan=False)
     except content_syntax.InvalidContent as error:
-        raise InvalidArgument(keyword, "...", str(error).removeprefix(f"{keyword}: ")) from None
+        raise InvalidArgument(keyword, "...", str(error).removeprefix(f"{keyword}: ").removeprefix("--")) from None
     except (TypeError, AttributeError, ValueError):
         shown = "..." if form in ("secret", "environment") else value
         raise InvalidArgument(keyword, shown, "See help(fofoca.JobOptions) for the type of this option.") from None
@@ -114,13 +118,17 @@ def _text(value: float | str) -> str:
     return f"{value:.6f}" if isinstance(value, float) else str(value)
 
 
-def _array(value: str | int | range, keyword: str) -> str:
+def _array(value: str | int | Iterable[int], keyword: str) -> str:
     if isinstance(value, str):
         return value
     indices = range(value) if isinstance(value, int) else value
-    if not indices or indices.step < 0:
-        raise InvalidArgument(keyword, value, "Use a number of tasks, an ascending range, or text such as '0-99%10'.")
-    return f"{indices[0]}-{indices[-1]}" + (f":{indices.step}" if indices.step > 1 else "")
+    if isinstance(indices, range) and indices and indices.step > 0:
+        return f"{indices[0]}-{indices[-1]}" + (f":{indices.step}" if indices.step > 1 else "")
+    if isinstance(indices, range) or not (numbers := sorted(set(map(operator.index, indices)))) or numbers[0] < 0:
+        expected = "Use a number of tasks, an ascending range, a list of indices, or text such as '0-99%10'."
+        raise InvalidArgument(keyword, value, expected)
+    runs = ([each for _, each in run] for _, run in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0]))
+    return ",".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
 
 
 def _files(key: str, parse: Callable[[str], Any]) -> Callable[[Any, str], list[Any]]:

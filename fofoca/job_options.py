@@ -15,7 +15,7 @@ class JobOptions(TypedDict, total=False):
     image: str
     cpu: float | str
     memory: int | str
-    array: str | int | range
+    array: str | int | Sequence[int]
     time: float | str
     env: Mapping[str, str]
     priority: int

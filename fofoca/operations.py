@@ -25,6 +25,7 @@ from fofoca.errors import (
 )
 from fofoca.failover import Failover
 from fofoca.job_body import Command, job_body, merged
+from fofoca.keyword_errors import naming_keywords, with_keywords
 from fofoca.results import Event, Identity, JobStatus, Node, Resources, Service, Task, Volume
 from fofoca.steps import API, Blocking, Operation, Request
 from fofoca.transport.agents import ApiResponse
@@ -111,9 +112,9 @@ class Operations:
         return (yield from self.submit_body((yield from self.upload(self._body(command, options)))))
 
     def submit_body(self, body: Mapping[str, Any]) -> Operation[int]:
-        submitted = (yield from self.cluster.submit(API.submit_job(body))).json()
+        submitted = (yield from naming_keywords(self.cluster.submit(API.submit_job(body)))).json()
         for text in submitted.get("warnings", ()):
-            _warn(f"Job {submitted['id']}: {text}")
+            _warn(f"Job {submitted['id']}: {with_keywords(text)}")
         return int(submitted["id"])
 
     def submit_workflow(self, workflow: LocalPath | Mapping[str, Any]) -> Operation[dict[str, int]]:
@@ -138,7 +139,7 @@ class Operations:
 
     def rerun(self, job_id: int, failed: bool) -> Operation[dict[str, int]]:
         request = API.rerun_job(job_id, failed=failed, key=os.urandom(16).hex())
-        return dict((yield from self.cluster.call(request)).json()["jobs"])
+        return dict((yield from naming_keywords(self.cluster.call(request))).json()["jobs"])
 
     def rerun_job(self, job_id: int, failed: bool) -> Operation[int]:
         """Rerun a job, and return the ID of the new job with the same name, or else of the first new job."""
@@ -254,7 +255,8 @@ class Operations:
 
     def deploy(self, name: str, command: Command, replicas: int, options: Mapping[str, Any]) -> Operation[Service]:
         body = self._body(command, {"name": name, **options})
-        response = yield from self.cluster.call(API.deploy_service(name, {**body, "replicas": replicas}))
+        request = API.deploy_service(name, {**body, "replicas": replicas})
+        response = yield from naming_keywords(self.cluster.call(request))
         return Service.from_json(response.json())
 
     def scale(self, name: str, replicas: int) -> Operation[Service]:

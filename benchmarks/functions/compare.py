@@ -4,9 +4,10 @@
 
 Requires "dask[distributed]", parsl, and a running lab from `fofoca lab up --runtime process`. Each system runs two
 workers on this machine. `Executor.map` batches the calls and stores its queue and results on disk. The peers send each
-call separately and store nothing.
+call separately and store nothing. They listen only on the loopback interface, and Parsl's usage tracking is off.
 """
 
+import logging
 import os
 import resource
 import sys
@@ -47,8 +48,12 @@ def measure_fofoca():
     with fofoca.Executor(cpu=1, parallelism=2) as pool:
         rate = MAP_CALLS / seconds(lambda numbers: list(pool.map(increment, numbers)), MAP_CALLS)
         print(f"Fofoca, map in batches: {rate:,.0f} calls/s", flush=True)
-        total = seconds(lambda ns: [each.result() for each in [pool.submit(increment, n) for n in ns]], SUBMIT_CALLS)
-        print(f"Fofoca, {SUBMIT_CALLS} separate calls of submit: {total:.1f} s (target: 5 s)", flush=True)
+    start = time.perf_counter()
+    with fofoca.Executor(cpu=1) as pool:  # A new executor has not measured the function yet.
+        futures = [pool.submit(increment, number) for number in range(SUBMIT_CALLS)]
+    assert [future.result() for future in futures] == list(range(1, SUBMIT_CALLS + 1))
+    total, jobs = time.perf_counter() - start, len({future.job.id for future in futures})
+    print(f"Fofoca, {SUBMIT_CALLS} separate calls of submit: {total:.1f} s in {jobs} jobs (target: 5 s)", flush=True)
     return rate
 
 
@@ -56,7 +61,7 @@ def dask_rate(calls):
     from distributed import Client, LocalCluster
 
     options = {"n_workers": 2, "threads_per_worker": 1, "host": "127.0.0.1", "dashboard_address": None}
-    with LocalCluster(**options) as cluster, Client(cluster) as client:
+    with LocalCluster(**options, silence_logs=logging.CRITICAL) as cluster, Client(cluster) as client:
         return calls / seconds(lambda numbers: client.gather(client.map(increment, numbers, pure=False)), calls)
 
 
@@ -64,6 +69,7 @@ def parsl_rate(calls):
     import parsl
     from parsl.executors import HighThroughputExecutor
 
+    os.environ["PATH"] = f"{os.path.dirname(sys.executable)}{os.pathsep}{os.environ['PATH']}"  # for Parsl's workers
     executor = HighThroughputExecutor(address="127.0.0.1", max_workers_per_node=2)
     with (
         tempfile.TemporaryDirectory() as directory,

@@ -39,7 +39,7 @@ TYPES_BY_FORM = {
     "environment": "Mapping[str, str]",
     "dependencies": "Sequence[SupportsInt | str | Mapping[str, Any]]",
 }
-TYPES_BY_NAME = {"array": "str | int | range", "upload": "Sequence[str | PathLike[str]]"}
+TYPES_BY_NAME = {"array": "str | int | Sequence[int]", "upload": "Sequence[str | PathLike[str]]"}
 COMMAND_LINE_ONLY = ("env-file",)
 
 

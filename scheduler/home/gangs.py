@@ -9,8 +9,8 @@ A node that refuses is replaced with another node from the local view, at most t
 reservations are about to expire, the placement is aborted and the gang returns to the leader's queue. After a timeout,
 the next reservations last longer.
 
-If a member fails, the other members are stopped. If a member is lost, the whole gang is requeued, provided that no
-member has finished yet.
+If a member fails, the other members are stopped. If a member is lost, or fails in a job that has retries left, the
+whole gang is requeued, provided that no member has finished yet.
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+
+import msgspec
 
 from scheduler.core.effects import Effects
 from scheduler.home.attempts import AdmitOptions
@@ -188,15 +190,19 @@ class Gangs(HomeComponent):
     def ended(self, fx: Effects, job: Job, index: int, result: Result, may_retry: bool) -> None:
         """Handle the exit or setup failure of one task of a gang.
 
-        A setup failure requeues the whole gang if `may_retry` is true and no task has finished. Any other failure
-        cancels the remaining tasks. If the task ran the gang's batch script and succeeded, the remaining tasks are
-        released.
+        While no task has finished, a setup failure requeues the whole gang if `may_retry` is true, and a failed command
+        does so if the job has retries left. Any other failure cancels the remaining tasks. If the task ran the gang's
+        batch script and succeeded, the remaining tasks are released.
         """
+        is_setup_failure = result.error is not None and result.exit_code is None
+        may_retry = may_retry if is_setup_failure else job.tasks[index].retried < job.spec.retries
         if result.success:
             self._task_actions.advance(fx, job, index, Transition.SUCCEED, result=result)
             if job.spec.has_leader:
                 self._release_others(fx, job, index)
-        elif result.error is not None and result.exit_code is None and may_retry and not job.has_finished_task:
+        elif may_retry and not job.has_finished_task:
+            for each in () if is_setup_failure else list(job.live):
+                job.put(each, msgspec.structs.replace(job.tasks[each], retried=job.tasks[each].retried + 1))
             pause_s = min(self._config.restart_s * 2 ** min(job.tasks[index].tries, 30), self._config.restart_max_s)
             self._requeue_all(fx, job, result.describe(), pause_s, {index: result})
         else:

@@ -128,8 +128,8 @@ def _check_batch_options(spec: JobSpec) -> None:
     """Validate retries, uploads and artifacts against the rest of the spec."""
     is_batch = spec.kind is JobKind.BATCH and spec.service is None
     _require(0 <= spec.retries <= RETRIES_MAX, "retries", spec.retries, f"Use a number from 0 to {RETRIES_MAX}.")
-    expected = "Only single batch jobs and arrays can be retried, not services or multi-node jobs."
-    _require(not spec.retries or (is_batch and spec.gang is None), "retries", spec.retries, expected)
+    expected = "Only batch jobs can have retries. A service follows its restart policy."
+    _require(not spec.retries or is_batch, "retries", spec.retries, expected)
     if not spec.files.has_work_directory:
         return
     expected = "Only batch jobs can have uploads and artifacts. Use an image, a config file or a volume."

@@ -12,6 +12,8 @@ import pytest
 import fofoca
 from fofoca import content_syntax
 from fofoca.job_body import job_body
+from fofoca.keyword_errors import naming_keywords
+from fofoca.steps import Operation, Sleep
 from node.api.schema.job_schema import read_submission
 from node.cli import python_options
 from node.cli.job_body import body_of
@@ -28,6 +30,7 @@ def test_generated_options_are_up_to_date() -> None:
     [
         ({"cpu": 0.1 + 0.2, "memory": "64M", "time": 90}, {"cpu": "300m", "memory": "64M", "time": "90s"}),
         ({"array": range(1, 10, 2), "image": None}, {"array": "1-9:2"}),
+        ({"array": [9, 1, 2, 3, 5]}, {"array": "1-3,5,9"}),
         ({"array": 3, "reuse": True}, {"array": "0-2", "reuse": True}),
         ({"nodes": 2, "tasks_per_node": 3}, {"nodes": 2, "tasks_per_node": 3}),
         ({"env": {"A": "b"}, "extra": {"gpu": 2}}, {"env": ("A=b",), "extra": ("gpu:2",)}),
@@ -119,3 +122,25 @@ def test_public_names_exist_and_are_documented() -> None:
 def test_errors_can_be_pickled() -> None:
     error = pickle.loads(pickle.dumps(fofoca.JobFailed(1001, "failed", "exit code 1")))
     assert (error.job_id, str(error)) == (1001, "Job 1001 did not succeed (state: failed). exit code 1")
+
+
+@pytest.mark.parametrize(
+    ("field", "detail", "expected"),
+    [
+        (
+            "image",
+            "image: '--cpu' is not valid. Add `--image IMAGE`.",
+            "image: '--cpu' is not valid. Add `image=\"IMAGE\"`.",
+        ),
+        ("limits.rlimits[0]", "limits.rlimits[0]: 1 is not valid. Use 2.", "rlimit: 1 is not valid. Use 2."),
+        ("", "Omit --failed, or run `fofoca update 1 --time 5`.", "Omit `failed=`, or run `fofoca update 1 --time 5`."),
+    ],
+)
+def test_rejection_names_keywords(field: str, detail: str, expected: str) -> None:
+    def rejected() -> Operation[None]:
+        yield Sleep(0)
+        raise fofoca.InvalidRequest(422, {"field": field, "detail": detail})
+
+    with pytest.raises(fofoca.InvalidRequest) as caught:
+        list(naming_keywords(rejected()))
+    assert str(caught.value) == expected

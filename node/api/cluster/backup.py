@@ -33,9 +33,9 @@ class BackupRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SingleCopyDocument(msgspec.Struct, frozen=True):
-    """A volume (named OWNER/NAME) or an image that is stored only on `node`."""
+    """A volume (named OWNER/NAME), an image, or some uploads or artifacts (named OWNER) that only `node` stores."""
 
-    kind: Literal["volume", "image"]
+    kind: Literal["volume", "image", "files"]
     name: str
     node: str
 
@@ -69,9 +69,10 @@ async def back_up(context: RequestContext, body: BackupRequest) -> Response:
 
 @route("GET /v1/cluster/single-copies", headers=MISSING)
 async def single_copies(context: RequestContext) -> list[SingleCopyDocument]:
-    """List the volumes and images that the loss of one host would destroy. Users see only their own volumes.
+    """List the volumes, images and files that the loss of one host would destroy.
 
-    Copies of images on unreachable nodes are not counted. Images that can be pulled from a registry are omitted.
+    Users see only their own volumes and files. Copies on unreachable nodes are not counted. Images that can be pulled
+    from a registry are omitted.
     """
     services, principal = context.services, context.principal
     volumes = services.volumes.registry.of("" if principal.operator else principal.name)
@@ -80,4 +81,5 @@ async def single_copies(context: RequestContext) -> list[SingleCopyDocument]:
         holders = [each.node for each in image.copies if each.percent == 100]
         if len(holders) == 1 and image.name and not services.images.can_pull(image.digest):
             copies.append(SingleCopyDocument("image", f"{image.name}:{image.tag}", holders[0]))
-    return copies
+    files = await services.files.single_copies("" if principal.operator else principal.name)
+    return copies + [SingleCopyDocument("files", owner, node) for owner, node in files]

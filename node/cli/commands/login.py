@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from typing import Any
 
 import click
 
-from fofoca.logins import Login, Logins, read_logins, write_logins
-from fofoca.transport.agents import Agents, parse_address, url_of
+from fofoca.logins import read_logins
 from node.cli import output
 from node.command_support import connect
-from node.command_support.exit_codes import CommandError
 
 
 @click.command()
@@ -28,57 +25,20 @@ def login(url: str, name: str | None, ca_file: str | None) -> None:
 
     To switch to a stored login, pass its name as URL. To select one for a single shell, set FOFOCA_CONTEXT to its name.
     """
-    logins = read_logins()
-    if url in logins.clusters and name is None and ca_file is None:
-        write_logins(logins._replace(current=url))
-        print(f"Switched to {url}.")
-    else:
-        ca_file = ca_file or connect.ca_file()
-        _store(logins, url_of(url), name, os.path.abspath(ca_file) if ca_file else "")
+    from fofoca.login import log_in
+
+    print(log_in(url, name, ca_file, connect.ca_file()))
     if override := connect.login_override():
         print(f"fofoca: {override} takes precedence over this login.", file=sys.stderr)
-
-
-def _store(logins: Logins, url: str, name: str | None, ca_file: str) -> None:
-    from fofoca.client import run_blocking
-    from fofoca.failover import Failover
-    from fofoca.operations import Operations
-
-    address, token = parse_address(url), _read_token()
-    cluster = Failover(Agents([address], token, ca_file or None), retry_s=0)
-    identity = run_blocking(cluster, Operations(cluster).whoami())
-    urls = tuple(each.label for each in cluster.addresses)
-    if not name and (stored := logins.clusters.get(identity.cluster)) and not set(urls) & set(stored.urls):
-        raise CommandError(
-            f"The login {identity.cluster} already refers to {stored.urls[0]}. "
-            f"Choose another name with --name, or replace it with --name {identity.cluster}."
-        )
-    name = name or identity.cluster
-    write_logins(Logins(name, {**logins.clusters, name: Login(urls, token, ca_file)}))
-    print(f"Logged in to {name} as {identity.user} ({identity.role}).")
-
-
-def _read_token() -> str:
-    token = os.environ.get("FOFOCA_TOKEN") or (
-        click.prompt("Token", hide_input=True, err=True) if sys.stdin.isatty() else sys.stdin.readline()
-    )
-    token = token.strip()
-    if not (token and token.isascii() and token.isprintable()):
-        raise CommandError("No valid token was given. An administrator creates one with `fofoca token create NAME`.")
-    return token
 
 
 @click.command()
 @click.argument("name", required=False)
 def logout(name: str | None) -> None:
     """Remove a stored login, by default the current one. The token stays valid until it is revoked or expires."""
-    logins = read_logins()
-    if not (name := name or logins.current):
-        raise CommandError("There is no current login. Run `fofoca login URL` to store one.")
-    logins.named(name)
-    del logins.clusters[name]
-    write_logins(logins._replace(current="" if logins.current == name else logins.current))
-    print(f"Removed the login {name}.")
+    from fofoca.login import log_out
+
+    print(log_out(name))
 
 
 def _print_identity(identity: dict[str, Any]) -> None:

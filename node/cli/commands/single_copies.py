@@ -14,7 +14,7 @@ NAMES_SHOWN_MAX = 10
 
 
 def fetch(agents: Agents) -> list[Any] | None:
-    """Return the volumes and images that have only one copy, or None if the agent cannot list them.
+    """Return the volumes, images and files that have only one copy, or None if the agent cannot list them.
 
     An agent cannot list them if it runs an earlier release or is still starting.
     """
@@ -30,8 +30,9 @@ def describe(copies: list[Any] | None) -> list[str]:
         return []
     by_node: dict[str, list[str]] = {}
     for each in copies:
-        by_node.setdefault(each["node"], []).append(f"{each['kind']} {each['name']}")
+        kind = "uploads or artifacts of" if each["kind"] == "files" else each["kind"]
+        by_node.setdefault(each["node"], []).append(f"{kind} {each['name']}")
     lines = ["Losing a host's disk loses the task logs and events that are stored there."]
     if by_node:
-        lines.append("It also loses these volumes and images, which have no second copy:")
+        lines.append("It also loses this data, which has no second copy:")
     return lines + [f"  {node}: {abbreviate_list(names, NAMES_SHOWN_MAX)}" for node, names in sorted(by_node.items())]

@@ -12,6 +12,7 @@ import click
 from node.base.host.login_environment import login_environment
 from node.cli import output
 from node.command_support.exit_codes import CommandError
+from node.command_support.lab_scripts import adapt_script
 from node.command_support.umask import current_umask
 from node.slurm.directives import check_script, is_script, script_components
 from node.slurm.host_files import expand_host_files
@@ -68,25 +69,11 @@ def script_body(
 
 
 def adapt_to_lab(body: dict[str, Any], runtime: str, *, strict: bool) -> None:
-    """Adapt a script's request for the owner of a lab, who has no account there.
-
-    Without containers, the script runs as a plain process. With containers, the owner is root, so the script runs as
-    `nobody`. In both cases its output is only in the job's logs.
-    """
-    fields = body["script"]
-    options = {"stdout": "--output", "stderr": "--error"}
-    ignored = [option for field, option in options.items() if fields.pop(field, "")]
+    """Adapt a script's request for the owner of a lab, and print a warning. With `strict`, no option may be lost."""
+    ignored, warning = adapt_script(body, runtime)
     if ignored and strict:
         raise click.UsageError(f"{ignored[0]} is not supported for the owner of a lab. Remove it, or omit --strict.")
-    account = "runs as the user nobody, and " if runtime == "lxc" else ""
-    suffix = f", so {' and '.join(ignored)} {'is' if len(ignored) == 1 else 'are'} ignored" if ignored else ""
-    output.print_warnings(
-        {"warnings": [f"in this lab, the script {account}writes its output to `fofoca logs`{suffix}"]}
-    )
-    if runtime == "lxc":
-        fields["stdout"] = os.devnull
-    else:
-        del body["image"]
+    output.print_warnings({"warnings": [warning]})
 
 
 def _warn(path: Path, directives: Mapping[str, str], overrides: Mapping[str, Any], strict: bool) -> None:

@@ -83,6 +83,7 @@ class FileExchange:
         self._fetches: dict[tuple[str, str], _Fetch] = {}
         self._needs_repair = True
         peers.register("files.query", self._on_query)
+        peers.register("files.owners", self._on_owners)
         peers.register("files.read", self._on_read)
         peers.register("files.copy", self._on_copy)
 
@@ -102,6 +103,25 @@ class FileExchange:
             log.debug("cannot query a node for files", node=node, why=str(error))
             return {}
         return msgspec.msgpack.decode(response, type=dict[str, StoredCopy])
+
+    async def single_copies(self, owner: str = "") -> list[tuple[str, str]]:
+        """Return each (owner, node) for which the node has the only reachable copy of an archive. "" selects all."""
+        owners = {owner}
+        if not owner:
+            owners = set[str]().union(*(await call_all([self._peers.name, *self._alive()], self._owners)).values())
+        pairs = set[tuple[str, str]]()
+        for each in owners:
+            located = await self.locate(each, None)
+            pairs.update((each, next(iter(nodes))) for nodes in located.values() if len(nodes) == 1)
+        return sorted(pairs)
+
+    async def _owners(self, node: str) -> list[str]:
+        try:
+            response = await self._peers.call(node, "files.owners", b"", QUERY_TIMEOUT_S)
+        except (PeerError, Busy) as error:  # also a node of an earlier release, which has no archives
+            log.debug("cannot query a node for the owners of files", node=node, why=str(error))
+            return []
+        return msgspec.msgpack.decode(response, type=list[str])
 
     async def missing(self, owner: str, digests: Iterable[str]) -> list[str]:
         """Return the digests that no reachable node has, and postpone the expiry of the others."""
@@ -261,6 +281,9 @@ class FileExchange:
                 store.remove(query.owner, digest)
             await trio.lowlevel.checkpoint()
         return _encode(located)
+
+    async def _on_owners(self, _sender: str, _payload: bytes) -> bytes:
+        return _encode(self.store.owners())
 
     async def _on_read(self, _sender: str, payload: bytes) -> bytes:
         position = _decode_position(payload)

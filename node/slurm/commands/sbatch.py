@@ -122,6 +122,10 @@ def _submission(text: str, words: Sequence[str], options: Mapping[str, str]) -> 
 
 def _submit(body: dict[str, Any], options: Mapping[str, str]) -> int:
     agent = AgentClient()
+    if body.get("image") == "host" and (runtime := agent.lab_runtime()):
+        from node.command_support.lab_scripts import adapt_script
+
+        print(f"sbatch: {adapt_script(body, runtime)[1]}", file=sys.stderr)
     if "test-only" in options:
         print(f"sbatch: {dry_run(agent.request, body)}", file=sys.stderr)
         return 0

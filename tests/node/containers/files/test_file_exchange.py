@@ -80,3 +80,10 @@ async def test_archive_expires_unless_it_is_used(tmp_path: Path, nursery: trio.N
         await node.store.remove_expired()
     located = await nodes["n2"].locate("ana", [used, unused])
     assert {digest: len(copies) for digest, copies in located.items()} == {used: 2}
+
+
+async def test_single_copies_are_listed_by_owner_and_node(tmp_path: Path, nursery: trio.Nursery) -> None:
+    nodes = cluster(tmp_path, Wire(), nursery)
+    await nodes["n1"].add("ana", chunks_of(b"two copies"))
+    await nodes["n2"].store.add("ben", chunks_of(b"one copy"))
+    assert (await nodes["n1"].single_copies(), await nodes["n1"].single_copies("ana")) == ([("ben", "n2")], [])

@@ -1,0 +1,39 @@
+"""Rewrite error messages that name API fields or command-line options, so that they name keyword arguments."""
+
+from __future__ import annotations
+
+import re
+
+from fofoca.errors import ApiProblem
+from fofoca.job_options import FIELDS
+from fofoca.steps import Operation, Result
+
+_OTHER_KEYWORDS = ("failed", "gpus")
+_OPTION = re.compile(r"`fofoca [^`]*`|`--([a-z-]+) ([^`]+)`|--([a-z-]+)")
+
+
+def with_keywords(text: str) -> str:
+    """Replace `--time-limit` with `time_limit=`, except in a quoted command and for options without a keyword."""
+
+    def replace(match: re.Match[str]) -> str:
+        keyword = (match[1] or match[3] or "").replace("-", "_")
+        if keyword not in FIELDS and keyword not in _OTHER_KEYWORDS:
+            return match[0]
+        return f'`{keyword}="{match[2]}"`' if match[1] else f"`{keyword}=`"
+
+    return _OPTION.sub(replace, text).replace("``", "`")
+
+
+def naming_keywords(operation: Operation[Result]) -> Operation[Result]:
+    """Run an operation, and rewrite the message of an ApiProblem. Its `document` stays as the node sent it."""
+    try:
+        return (yield from operation)
+    except ApiProblem as problem:
+        text, field = str(problem), str(problem.document.get("field", ""))
+        path = field.partition("[")[0]
+        keywords = [name for name, (own, *_) in FIELDS.items() if path == own or path.startswith(f"{own}.")]
+        if len(keywords) == 1 and text.startswith(f"{field}: "):
+            text = keywords[0] + text.removeprefix(field)
+        value, separator, advice = text.rpartition(" is not valid. ")  # The user's value may look like an option.
+        problem.args = (value + separator + with_keywords(advice),)
+        raise
