@@ -10,6 +10,7 @@ that time, the worker reports it on stderr, and the dispatcher submits the remai
 from __future__ import annotations
 
 import logging
+import os
 import threading
 import time
 from collections import Counter
@@ -61,7 +62,7 @@ class Cluster(Protocol):
     def capacity(self) -> int:
         """Return the number of jobs that fit in the cluster."""
 
-    def submit_calls(self, name: str, calls: Sequence[tuple[bytes, list[int | bytes]]]) -> Job: ...
+    def submit_calls(self, name: str, calls: Sequence[tuple[bytes, list[int | bytes]]], secret: bytes) -> Job: ...
 
     def watch(self, job: Job, receiver: Receiver) -> None: ...
 
@@ -75,6 +76,7 @@ class Shipment:
 
     dispatcher: Dispatcher
     calls: list[Call]
+    secret: bytes
     job: Job | None = None
     check_at: float | None = None
     """The time at which to look for the worker's report of a slow call."""
@@ -126,10 +128,10 @@ class Dispatcher:
             self._backlog_bytes += len(call.data)
             self._wake()
 
-    def wait_until_idle(self) -> None:
-        """Wait until every call that is due has been submitted."""
+    def wait_for_first_job(self) -> None:
+        """Wait until the first call has been submitted. As in a process pool, a free worker takes it at once."""
         with self._changed:
-            self._changed.wait_for(lambda: self._is_idle)
+            self._changed.wait_for(lambda: self._is_idle or self._active.total() > 1)
 
     def _wake(self) -> None:
         if self._is_idle:
@@ -201,7 +203,7 @@ class Dispatcher:
                 self._is_idle = True
                 self._changed.notify_all()
                 return False
-            shipment = Shipment(self, calls)
+            shipment = Shipment(self, calls, os.urandom(16) if len(calls) > 1 else b"")
             self._active[calls[0].key] += 1
             if len(calls) > 1:
                 self._undecided[shipment] = None
@@ -247,7 +249,8 @@ class Dispatcher:
     def _send(self, shipment: Shipment) -> None:
         calls = shipment.calls
         try:
-            job = self._cluster.submit_calls(calls[0].name, [(call.data, resolve(call.needs)) for call in calls])
+            resolved = [(call.data, resolve(call.needs)) for call in calls]
+            job = self._cluster.submit_calls(calls[0].name, resolved, shipment.secret)
         except Exception as error:  # noqa: BLE001 (the futures must not wait forever)
             if not threading.main_thread().is_alive():
                 log.error("Cannot submit %d calls of %s: %s", len(calls), calls[0].name, error)
@@ -275,7 +278,7 @@ class Dispatcher:
                 log.debug("Cannot read the output of %s: %s", shipment.job, error)
                 continue
             shipment.partial_line = rest[-2 * worker.REPORT_BYTES_MAX :]
-            if report := payload.decode_report(lines):
+            if report := payload.decode_report(lines, shipment.secret):
                 self.settle(shipment, report[1], report[0], is_final=False)
 
     def settle(self, shipment: Shipment, outcomes: Sequence[Outcome | None], started: int, *, is_final: bool) -> None:

@@ -100,8 +100,10 @@ class _Jobs:
         sizes = (node.allocatable for node in self._client.nodes() if node.state == "alive" and node.accepting)
         return max(1, sum(min(size.cpu_milli // cpu, size.memory_bytes // memory) for size in sizes))
 
-    def submit_calls(self, name: str, calls: Sequence[tuple[bytes, list[int | bytes]]]) -> Job:
-        return self.submit(name, payload.calls_archive(calls), [each for _, needs in calls for each in needs], {})
+    def submit_calls(self, name: str, calls: Sequence[tuple[bytes, list[int | bytes]]], secret: bytes) -> Job:
+        return self.submit(
+            name, payload.calls_archive(calls, secret), [each for _, needs in calls for each in needs], {}
+        )
 
     def submit(self, name: str, archive: Archive, needs: list[int | bytes], fields: Mapping[str, Any]) -> Job:
         files: dict[str, Any] = {
@@ -251,7 +253,7 @@ class Executor(concurrent.futures.Executor):
             self._is_shut_down = True
             unfinished = list(self._unfinished)
         if cancel_futures:
-            self._dispatcher.wait_until_idle()
+            self._dispatcher.wait_for_first_job()
             started = {future._job.id for future in unfinished if future._is_started and future._job}
             for future in reversed(unfinished):
                 job = future._job

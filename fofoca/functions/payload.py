@@ -95,9 +95,9 @@ def batches_archive(needs: list[int | bytes], function_and_batches: Sequence[byt
     return pack_bytes({worker.BATCHES: b"".join((table, *sections))})
 
 
-def calls_archive(calls: Sequence[tuple[bytes, list[int | bytes]]]) -> Archive:
+def calls_archive(calls: Sequence[tuple[bytes, list[int | bytes]]], secret: bytes) -> Archive:
     """Return the input of a job that runs calls of `submit`."""
-    return pack_bytes({worker.CALLS: pickle.dumps(list(calls), pickle.HIGHEST_PROTOCOL)})
+    return pack_bytes({worker.CALLS: pickle.dumps((secret, list(calls)), pickle.HIGHEST_PROTOCOL)})
 
 
 def decode_results(data: bytes) -> tuple[list[Outcome], bool]:
@@ -111,12 +111,13 @@ def decode_results(data: bytes) -> tuple[list[Outcome], bool]:
     return outcomes, True
 
 
-def decode_report(stderr: bytes) -> tuple[int, list[Outcome]] | None:
+def decode_report(stderr: bytes, secret: bytes) -> tuple[int, list[Outcome]] | None:
     """Find the report of a slow call. Return the number of started calls, and the outcomes of the first ones."""
-    if not (match := re.search(rb"(?m)^%b(\d+) (\d+) (.*)$" % re.escape(worker.REPORT), stderr)):
-        return None
-    is_intact = binascii.crc32(match[3]) == int(match[2])  # The call's own output can interrupt a long line.
-    return int(match[1]), decode_results(binascii.a2b_base64(match[3]))[0] if is_intact else []
+    for match in re.finditer(rb"(?m)^%b(\w+) (\d+) (\w+) (.*)$" % re.escape(worker.REPORT), stderr):
+        if match[1] == worker.sign(secret, match[2]):
+            is_intact = match[3] == worker.sign(secret, match[4])  # The call's own output can interrupt a long line.
+            return int(match[2]), decode_results(binascii.a2b_base64(match[4]))[0] if is_intact else []
+    return None
 
 
 def _decode_record(values: bytes, exception: bytes, traceback: str, seconds: float | None) -> Outcome:

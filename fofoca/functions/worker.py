@@ -8,7 +8,9 @@ The arguments are the client's Python version and additional module directories.
 - `lib/`: the client's version of cloudpickle.
 - `batches`, for `map`: a table of offsets, the pickled dependencies, the pickled function, and one pickled list of
   (args, kwargs) for each task.
-- `calls`, for `submit`: a pickled list with the pickled (function, args, kwargs) and the dependencies of each call.
+- `calls`, for `submit`: a pickled secret, and a pickled list with the pickled (function, args, kwargs) and the
+  dependencies of each call. The secret authenticates the report of a slow call, because a call may print untrusted
+  text.
 - `needs/JOB/`: the artifacts of each job whose future is an argument.
 - `result`: written by this program. It has one pickled record for a batch or for each call, followed by a pickled None.
   A record is (values, exception, traceback, seconds). The first two are pickled separately, so that the traceback is
@@ -60,9 +62,10 @@ class _Unpickler(pickle.Unpickler):
 class _Budget:
     """Limits the time in which calls start, and reports the progress if a call is running when it expires."""
 
-    def __init__(self) -> None:
+    def __init__(self, secret: bytes) -> None:
         import threading
 
+        self._secret = secret
         self._started, self._is_spent = 0, False
         self._records: list[bytes] = []
         self._size = 0
@@ -82,14 +85,25 @@ class _Budget:
             self._records.append(record)
 
     def _expire(self) -> None:
-        import binascii
-
         with self._lock:
             self._is_spent = True
-        data = binascii.b2a_base64(b"".join(self._records), newline=False)
-        line = b"\n%b%d %d %b\n" % (REPORT, self._started, binascii.crc32(data), data)
+        line = format_report(self._secret, self._started, b"".join(self._records))
         while line:
             line = line[os.write(self._stderr, line) :]
+
+
+def sign(secret: bytes, text: bytes) -> bytes:
+    import hmac
+
+    return hmac.new(secret, text, "sha256").hexdigest().encode()
+
+
+def format_report(secret: bytes, started: int, records: bytes) -> bytes:
+    """Return the line that reports a slow call. Its two parts are signed separately, because it may be cut."""
+    import binascii
+
+    parts = b"%d" % started, binascii.b2a_base64(records, newline=False)
+    return b"\n%b%b\n" % (REPORT, b" ".join(b"%b %b" % (sign(secret, part), part) for part in parts))
 
 
 def _read_section(number: int) -> bytes:
@@ -149,8 +163,8 @@ def _load_batch() -> tuple[Any, Any]:
 
 def _run_calls() -> Iterator[tuple[bytes, bool]]:
     with open(CALLS, "rb") as file:
-        calls = pickle.load(file)  # noqa: S301
-    directory, budget = os.getcwd(), _Budget() if len(calls) > 1 else None
+        secret, calls = pickle.load(file)  # noqa: S301
+    directory, budget = os.getcwd(), _Budget(secret) if len(calls) > 1 else None
 
     def load() -> tuple[Any, Any]:
         os.chdir(directory)  # The previous call may have changed it.

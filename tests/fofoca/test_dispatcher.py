@@ -27,8 +27,9 @@ class RecordedJob:
 
     receiver: Receiver
 
-    def __init__(self, job_id: int, calls: Sequence[tuple[bytes, list[int | bytes]]]) -> None:
+    def __init__(self, job_id: int, calls: Sequence[tuple[bytes, list[int | bytes]]], secret: bytes) -> None:
         self.id, self.is_cancelled, self.stderr = job_id, False, b""
+        self.secret = secret
         self.numbers, self.needs = [int(data) for data, _ in calls], [needs for _, needs in calls]
 
     def cancel(self) -> None:
@@ -51,8 +52,8 @@ class Harness(Dispatcher):
     def capacity(self) -> int:
         return CAPACITY
 
-    def submit_calls(self, name: str, calls: Sequence[tuple[bytes, list[int | bytes]]]) -> Any:
-        self.jobs.append(RecordedJob(len(self.jobs) + 1, calls))
+    def submit_calls(self, name: str, calls: Sequence[tuple[bytes, list[int | bytes]]], secret: bytes) -> Any:
+        self.jobs.append(RecordedJob(len(self.jobs) + 1, calls, secret))
         return self.jobs[-1]
 
     def watch(self, job: Any, receiver: Receiver) -> None:
@@ -112,7 +113,7 @@ def test_calls_behind_slow_call_move_to_own_jobs() -> None:
     harness, futures = with_shared_job(5)
     shared = harness.jobs[-1]
     shared.receiver.mark_started()
-    shared.stderr = b"%b1 0 \n" % worker.REPORT
+    shared.stderr = worker.format_report(b"forged", 2, b"") + worker.format_report(shared.secret, 1, b"")
     harness.advance(worker.BUDGET_S)
     assert [job.numbers for job in harness.jobs[3:]] == [[3], [4], [5], [6]]
     assert (futures[0].id, futures[0].running(), futures[1].id) == ("3:0", True, "4")
@@ -156,7 +157,7 @@ def test_cancelled_dependency_fails_call_without_job() -> None:
 
 
 def start_worker(directory: Path, calls: Sequence[tuple[Any, ...]], budget_s: float) -> subprocess.Popen[bytes]:
-    archive = payload.calls_archive([(payload.dumps((call[0], call[1:], {})), []) for call in calls])
+    archive = payload.calls_archive([(payload.dumps((call[0], call[1:], {})), []) for call in calls], b"secret")
     extract(archive.chunks(), directory)
     code = f"import runpy; main = runpy.run_path({worker.__file__!r})['main']; main.__globals__['BUDGET_S'] = "
     command = [sys.executable, "-c", f"{code}{budget_s}; main()", payload.PYTHON_VERSION]
@@ -166,7 +167,7 @@ def start_worker(directory: Path, calls: Sequence[tuple[Any, ...]], budget_s: fl
 def test_worker_reports_slow_call_and_starts_no_other(tmp_path: Path) -> None:
     with start_worker(tmp_path, [(os.read, 0, 1), (os.mkdir, "started")], 0.01) as process:
         assert process.stderr is not None
-        report = next(filter(None, map(payload.decode_report, process.stderr)))
+        report = next(filter(None, (payload.decode_report(line, b"secret") for line in process.stderr)))
         process.communicate(b"x")
     outcomes, is_complete = payload.decode_results((tmp_path / worker.RESULT).read_bytes())
     assert (report, [each.values for each in outcomes], is_complete) == ((1, []), [[b"x"]], True)

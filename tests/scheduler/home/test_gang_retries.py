@@ -1,0 +1,33 @@
+"""A gang with `retries` runs again as a whole after one of its tasks has failed."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from scheduler.model.job import State
+from scheduler.model.spec.gang import Gang
+from scheduler.model.task import AllocationId, Result
+from tests.scheduler.test_whole_cluster import SPEC, Cluster
+
+
+def attempts_after(exits: list[tuple[int, int]]) -> list[tuple[int, State]]:
+    """Run a gang with two retries, apply each (rank, exit code), and return each task's attempt and state."""
+    cluster = Cluster(nodes=2, run_mean_s=1e6)
+    job = cluster.submit("n1", replace(SPEC, gang=Gang(nodes=2), retries=2, attempts_max=1, stop_grace_s=1.0))
+    cluster.run(3)
+    for rank, code in exits:
+        tasks = cluster.agent("n1").job(job).tasks
+        allocation = AllocationId(job, rank, tasks[rank].attempt)
+        cluster.world.hosts[tasks[rank].node]._end_container(allocation, Result(exit_code=code))
+        cluster.run(30)
+    tasks = cluster.agent("n1").job(job).tasks
+    return [(tasks[rank].attempt, tasks[rank].state) for rank in range(2)]
+
+
+def test_failures_of_all_ranks_count_against_one_limit() -> None:
+    assert attempts_after([(0, 1), (1, 1)]) == [(3, State.RUNNING)] * 2
+    assert attempts_after([(0, 1), (1, 1), (0, 1)]) == [(3, State.FAILED), (3, State.CANCELLED)]
+
+
+def test_gang_is_not_retried_after_task_has_succeeded() -> None:
+    assert attempts_after([(0, 0), (1, 1)]) == [(1, State.SUCCEEDED), (1, State.FAILED)]
