@@ -19,7 +19,7 @@ import tempfile
 from pathlib import Path
 
 CLIENT = """
-import os, pathlib, tempfile, threading, time
+import concurrent.futures, os, pathlib, tempfile, threading, time
 import fofoca
 
 os.chdir(tempfile.mkdtemp())
@@ -40,17 +40,16 @@ assert client.whoami().role == "user"
 options = {"image": "sweep-python", "cpu": 1, "memory": "128M", "upload": ["data.txt"], "artifacts": ["*.out"]}
 with fofoca.Executor(client, **options) as pool:
     results, values, start = pool.map(look_up, range(1000), chunksize=40), [], time.monotonic()
-    submitter = threading.Thread(target=submit_in_loop)
     for value in results:
         values.append(value)
         if len(values) == 500:
-            submitter.start()
+            submitter = concurrent.futures.ThreadPoolExecutor().submit(submit_in_loop)
             while not any((task.node, task.state) == ("n1", "running") for task in results.job.tasks()):
                 assert not results.job.status().is_finished
                 time.sleep(0.1)
             print("halfway", results.job.status().counts, flush=True)
             threading.Timer(5, stop.set).start()
-submitter.join()
+submitter.result()
 assert values == [(n, n * n) for n in range(1000)]
 files = [path for path in results.job.download("results") if path.suffix == ".out"]
 assert sorted(int(path.read_text()) for path in files) == [n * n for n in range(1000)]

@@ -379,7 +379,7 @@ class Assembly:
             image_required="rootfs" in build_base.runtime.features,
             volumes=build_base.volumes,
             require_space=build_base.new_work.require,
-            require_rerun_space=build_base.new_work.require_storage,
+            require_storage=build_base.new_work.require_storage,
             peers=build_base.peers,
         )
 

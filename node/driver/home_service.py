@@ -63,12 +63,13 @@ class HomeService:
         image_required: bool,
         volumes: UserVolumes | None = None,
         require_space: Callable[[], None] = lambda: None,
-        require_rerun_space: Callable[[], None] = lambda: None,
+        require_storage: Callable[[], None] = lambda: None,
         peers: Peers | None = None,
     ) -> None:
         """Create the service. `require_space` must raise DiskFull if no new work can be stored.
 
-        `require_rerun_space` replaces it for reruns. A failover agent accepts those, because no other node can.
+        `require_storage` replaces it for reruns and for submissions with an idempotency key. A failover agent accepts
+        those, because no other node can.
         """
         self.machine = driver.machine
         self.request: Callable[[Event], Awaitable[Any]] = driver.request
@@ -79,7 +80,7 @@ class HomeService:
         self._image_required = image_required
         self._volumes = volumes
         self._require_space = require_space
-        self._require_rerun_space = require_rerun_space
+        self._require_storage = require_storage
         self._waiting: dict[int, ParkingLot] = defaultdict(ParkingLot)
         self._peers = peers
         if peers is not None:
@@ -104,10 +105,13 @@ class HomeService:
     def _require_space_for(self, owner: str, key: str) -> None:
         """Require disk space unless the submission is a repeat.
 
-        If a repeat were rejected, the client would try another node, which would run the job a second time.
+        If a repeat were rejected, the client would try another node, which would run the job a second time. For the
+        same reason, a client whose first request was lost can retry it only at this home, even after a takeover.
         """
-        if not self.machine.has_submission(owner, key):
+        if not key:
             self._require_space()
+        elif not self.machine.has_submission(owner, key):
+            self._require_storage()
 
     async def resolve_spec(self, owner: str, spec: JobSpec, existing: JobSpec | None = None) -> JobSpec:
         """Return `spec` with its image resolved, its secrets encrypted and its volumes assigned. May raise
@@ -182,7 +186,7 @@ class HomeService:
     async def resubmit(self, owner: str, steps: Sequence[Step], key: str) -> list[int]:
         """Like `submit_all`, but for the specs of earlier jobs, whose images and secrets are already resolved."""
         if not self.machine.has_submission(owner, _key_of(key, 0)):
-            self._require_rerun_space()
+            self._require_storage()
         unix_s = time.time()
         jobs = [SubmitJob(owner, spec, unix_s, _key_of(key, index), needs) for index, (spec, needs) in enumerate(steps)]
         await self._check_submission_limits(jobs)

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 import trio
 
-from node.base.errors import DiskFull, InvalidValue, UnknownImage
+from node.base.errors import Busy, DiskFull, InvalidValue, UnknownImage
 from node.base.security.job_secrets import JobSecrets
 from node.containers.images.exchange import ImageExchange
 from node.driver.home_service import HomeService
@@ -92,12 +92,27 @@ async def test_full_disk_rejects_new_jobs_but_accepts_idempotent_retries(
         def full() -> None:
             raise DiskFull("the disk is full; ask another node")
 
-        home._require_space = full
+        home._require_space = home._require_storage = full
         assert await home.submit("ann", SPEC, "one") == one
         assert await home.submit_all("ann", [SPEC, SPEC], "two") == two
         for new in (home.submit("ben", SPEC, "one"), home.submit("ann", SPEC), home.submit_all("ann", [SPEC])):
             with pytest.raises(DiskFull):
                 await new
+
+
+async def test_failover_agent_accepts_only_submissions_that_are_retried_with_key(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    async with running(CountingLedger()) as node:
+        home = home_of(node)
+
+        def refuse() -> None:
+            raise Busy("taken over")
+
+        home._require_space = refuse
+        assert await home.submit("ann", SPEC, "lost") == await home.submit("ann", SPEC, "lost")
+        with pytest.raises(Busy):
+            await home.submit("ann", SPEC)
 
 
 async def test_waiters_are_woken_and_cleaned_up_when_job_finishes(
