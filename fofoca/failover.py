@@ -16,9 +16,17 @@ from functools import partial
 from typing import Any
 
 from fofoca.api import target
-from fofoca.errors import AgentUnreachable, ApiProblem, InvalidRequest, NoAgent, SubmissionUnknown, Unavailable
+from fofoca.errors import (
+    AgentUnreachable,
+    ApiProblem,
+    InvalidRequest,
+    NoAgent,
+    NotFound,
+    SubmissionUnknown,
+    Unavailable,
+)
 from fofoca.steps import API, Blocking, Operation, Request, Result, Send, Sleep
-from fofoca.transport.agents import AgentAddress, Agents, ApiResponse, parse_address
+from fofoca.transport.agents import EARLIER_RELEASE, AgentAddress, Agents, ApiResponse, parse_address
 
 RETRY_S = 120.0
 """The default time to retry a request. It exceeds the time that a home node's failover takes."""
@@ -112,6 +120,18 @@ class Failover:
                 yield from self._greet(address)
                 is_sent = True
                 return (yield from attempt(address))
+            except (InvalidRequest, NotFound) as error:
+                if not _is_unsupported(error):
+                    raise
+                self._demote(address)
+                failures, tried_all = failures + 1, False
+                if failures >= len(self.addresses):
+                    error.args = (
+                        str(error).replace(
+                            "select an upgraded node with --node-api", "pass the URL of an upgraded node"
+                        ),
+                    )
+                    raise
             except (AgentUnreachable, Unavailable) as error:
                 self._demote(address)
                 failures += 1
@@ -172,6 +192,11 @@ def _resolve(host: str) -> set[str]:
         return {str(each[4][0]) for each in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}
     except OSError:  # The client then continues with the addresses that it has.
         return set()
+
+
+def _is_unsupported(error: ApiProblem) -> bool:
+    """Return whether a node rejected a route or a job field because it runs an earlier release."""
+    return str(error).startswith(EARLIER_RELEASE) or " is not valid; known: " in str(error)
 
 
 def _may_have_taken_effect(error: AgentUnreachable | ApiProblem) -> bool:

@@ -127,7 +127,8 @@ def resolve(needs: list[Future[Any]]) -> list[int | bytes]:
     for future in needs:
         if future in finished and (future.cancelled() or future.exception() is not None):
             job_id, state = future._job.id if future._job else 0, "cancelled" if future.cancelled() else "failed"
-            raise DependencyFailed(job_id, state, "Its future is an argument of the call.")
+            cause = None if future.cancelled() else future.exception()
+            raise DependencyFailed(job_id, state, "Its future is an argument of the call.") from cause
         if future not in finished or (is_passed_by_job(future) and spare > 0):
             spare -= future in finished
             resolved.append(future.job.id)

@@ -27,6 +27,7 @@ CONNECT_TIMEOUT_S = 3.0
 READ_TIMEOUT_S = 60.0
 RESPONSE_BYTES_MAX = 256 * 1024 * 1024
 CHUNK_BYTES = 256 * 1024
+EARLIER_RELEASE = "This node runs an earlier release"
 JSON, BYTES = {"Content-Type": "application/json"}, {"Content-Type": "application/octet-stream"}
 
 
@@ -305,7 +306,7 @@ def problem_of(status: int, body: bytes) -> ApiProblem:
     if status == 404 and (detail := str(document.get("detail"))).startswith("there is nothing at "):
         path = detail.removeprefix("there is nothing at ").partition("; docs/")[0]
         document["detail"] = (
-            f"This node runs an earlier release that does not support the request {path}. "
+            f"{EARLIER_RELEASE} that does not support the request {path}. "
             "Upgrade the node, or select an upgraded node with --node-api."
         )
     return ApiProblem.of(status, document)

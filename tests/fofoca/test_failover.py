@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
@@ -13,7 +14,7 @@ from fofoca.errors import AgentUnreachable, ApiProblem, ClientError, NoAgent, No
 from fofoca.failover import Failover, other_addresses
 from fofoca.operations import Operations
 from fofoca.steps import API, Blocking, Operation, Request, Sleep
-from fofoca.transport.agents import Agents, ApiResponse, parse_address
+from fofoca.transport.agents import Agents, ApiResponse, parse_address, problem_of
 
 HOSTS = {"n1": "127.0.0.1", "n2": "127.0.0.2", "n3": "127.0.0.3"}
 NODES = [{"name": name, "state": "alive", "address": f"{host}:8642"} for name, host in HOSTS.items()]
@@ -103,6 +104,19 @@ def test_unsent_submission_goes_to_learned_node_at_once(is_released: bool) -> No
     network.down.add("n1")
     network.submit()
     assert ([home for home, _ in network.jobs], network.now) == (["n1", "n2"], 0)
+
+
+def test_request_that_released_node_does_not_support_goes_to_another_node() -> None:
+    def upload(agents: Agents, upgraded: str) -> str:
+        if agents.addresses[0].host != upgraded:
+            raise problem_of(404, b'{"detail": "there is nothing at /v1/files"}')
+        return upgraded
+
+    network = Network()
+    assert network.run(network.cluster.transfer(partial(upload, upgraded=HOSTS["n3"]))) == HOSTS["n3"]
+    with pytest.raises(NotFound, match="pass the URL of an upgraded node"):
+        network.run(network.cluster.transfer(partial(upload, upgraded="")))
+    assert network.now == 0
 
 
 def test_local_user_without_token_never_fails_over_to_tcp() -> None:
