@@ -21,7 +21,7 @@ from itertools import islice
 from typing import Any, Protocol
 
 from fofoca.client import Job
-from fofoca.errors import ClientError
+from fofoca.errors import AgentUnreachable, ClientError
 from fofoca.functions import payload, worker
 from fofoca.functions.future import Future, can_resolve, is_passed_by_job, resolve
 from fofoca.functions.payload import Outcome
@@ -252,9 +252,7 @@ class Dispatcher:
             resolved = [(call.data, resolve(call.needs)) for call in calls]
             job = self._cluster.submit_calls(calls[0].name, resolved, shipment.secret)
         except Exception as error:  # noqa: BLE001 (the futures must not wait forever)
-            if not threading.main_thread().is_alive():
-                log.error("Cannot submit %d calls of %s: %s", len(calls), calls[0].name, error)
-            shipment.fail(error)
+            self._fail(shipment, error)
             return
         shipment.read_stderr = self._cluster.stderr_reader(job)
         with self._changed:
@@ -264,6 +262,18 @@ class Dispatcher:
                 calls[0].data, calls[0].needs = b"", []
             self._changed.notify_all()
         self._cluster.watch(job, shipment)
+
+    def _fail(self, shipment: Shipment, error: Exception) -> None:
+        """Fail a submission. If the cluster is unreachable, also fail the waiting calls, instead of retrying each."""
+        with self._changed:
+            waiting = list(self._backlog) if isinstance(error, AgentUnreachable) else []
+            for call in waiting:
+                self._take(call)
+        if not threading.main_thread().is_alive():  # Nobody will look at the futures.
+            log.error("Cannot submit %d function calls: %s", len(shipment.calls) + len(waiting), error)
+        shipment.fail(error)
+        for call in waiting:
+            call.future._finish(Outcome([], error))
 
     # --- Results
 

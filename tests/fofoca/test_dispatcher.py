@@ -156,6 +156,18 @@ def test_cancelled_dependency_fails_call_without_job() -> None:
         _ = dependent.job
 
 
+def test_unreachable_cluster_fails_all_waiting_calls_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    harness, errors = Harness(), [fofoca.NoAgent("n1", "connection refused")]
+    futures = harness.submit(10)[PROBES:]
+
+    def refuse(*_: object) -> None:
+        raise errors.pop()
+
+    monkeypatch.setattr(harness, "submit_calls", refuse)
+    harness.advance(PROBE_S)
+    assert {type(future.exception(0)) for future in futures} == {fofoca.NoAgent}
+
+
 def start_worker(directory: Path, calls: Sequence[tuple[Any, ...]], budget_s: float) -> subprocess.Popen[bytes]:
     archive = payload.calls_archive([(payload.dumps((call[0], call[1:], {})), []) for call in calls], b"secret")
     extract(archive.chunks(), directory)
