@@ -269,7 +269,7 @@ def _node(number: int, total: int, rng: random.Random) -> dict[str, Any]:
         "labels": {"arch": "x86_64", "max.pids": "4096", **({} if few else {"rack": f"rack{rack:02}"})},
         "leader": number == 1, "address": f"10.78.0.{number}:8642",
         "accepting": number not in (4, 55, 56), "draining": False, "orphans": {},
-        "trouble": "no room is left on its disk" if number == 120 else "",
+        "trouble": "its disk is full" if number == 120 else "",
     }  # fmt: skip
 
 

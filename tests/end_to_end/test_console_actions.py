@@ -88,6 +88,7 @@ def test_job_that_blocks_the_queue_is_found_and_cancelled(n1, browser):
     assert "hog" in browser.run("document.querySelector('.segment').textContent")
     browser.click(f".lane a[href='#/jobs/{hog}']")
     browser.until_text("0.9 requested", "[aria-label='Resource use']")
+    assert n1.get(f"/v1/jobs/{hog}/usage")[-1]["memory_bytes"] > 0
     browser.click("[data-act=cancel]")
     browser.until("!!document.querySelector('#dialog[open] [value=yes]:disabled')")
     browser.confirm("hog")

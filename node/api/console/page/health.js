@@ -88,7 +88,7 @@ function findings(nodes, { failed = [], waiting = [], restarts = [], restarting 
   for (const job of queued) reasons.set(job.waits_for || 'startup', (reasons.get(job.waits_for || 'startup') ?? 0) + 1);
   add('warning', atLeast(queued, waiting), queued.length === 1 ? 'job waiting' : 'jobs waiting',
     [...reasons].sort((a, b) => b[1] - a[1]).map(([reason, count]) => `${count} for ${reason}`).join(', '), link('queue/waiting', { state: 'pending', group: 'queued' }));
-  ofNodes('plain', 'full', 'full', () => `of ${nodes.length}, with at least 95 % committed`);
+  ofNodes('plain', 'full', 'full', () => `of ${nodes.length}, with at least 95\u00a0% committed`);
   return found;
 }
 

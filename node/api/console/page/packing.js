@@ -1,5 +1,6 @@
 // Draws a node's capacity with its tasks packed into it. Each task shows its request and its measured use.
 
+import { explainError } from './api.js';
 import { h } from './dom.js';
 import { legendEntry } from './chart.js';
 import { RESOURCES } from './resources.js';
@@ -13,7 +14,7 @@ export async function loadTasks(api, name, signal) {
     return { tasks: data.filter((task) => !task.ended) };
   } catch (error) {
     if (signal.aborted || error.status === 401) throw error;
-    return { tasks: [], error: error.message };
+    return { tasks: [], error: explainError(error) };
   }
 }
 
@@ -31,7 +32,7 @@ function resourceBar(node, tasks, [label, field, ratio, format]) {
   const [allocatable, committed, used] = [node.allocatable[field], node.committed[field], node.used[field]];
   const whole = Math.max(allocatable, allocatable * node.permitted[ratio], committed, 1);
   const share = (amount) => `${(100 * Math.min(amount, whole) / whole).toFixed(2)}%`;
-  const text = `${format(committed)} requested and ${format(used)} used of ${format(allocatable)}${ratio === 'cpu' ? ' cores' : ''}`;
+  const text = `${format(committed)} requested and ${format(used)} used of ${format(allocatable)}${ratio === 'cpu' ? ` core${allocatable === 1000 ? '' : 's'}` : ''}`;
   let offset = 0;
   const segments = tasks.toSorted((a, b) => b[field] - a[field]).slice(0, SEGMENTS_MAX).map((task) => {
     const [amount, use] = [task[field], task[`used_${field}`] ?? null];

@@ -54,13 +54,13 @@ export function job(context, id) {
 
   function explained() {
     if (!why || (isFinal(data.state) && data.last_failure)) return null;
-    const place = why.position ? ` Position ${why.position} of ${why.waiting} in the queue (leader: ${why.leader}).` : '';
+    const place = why.position && !why.summary.includes('in the queue') ? ` Position ${why.position} of ${why.waiting} in the queue (leader: ${why.leader}).` : '';
     const start = typeof why.start_in_s === 'number' ? ` It is expected to start in about ${duration(why.start_in_s)}.` : '';
     const placed = why.tasks.filter((task) => task.reason).slice(0, 20);
     return h('section', { class: `card${why.unschedulable ? ' critical' : ''}`, 'aria-label': 'Explanation' },
       why.pending_tasks > 0 && h('h2', {}, 'Why is this pending?'),
       why.unschedulable && h('p', {}, h('b', { class: 'bad' }, `Unschedulable: ${why.unschedulable}.`)),
-      h('p', {}, why.summary + (why.summary.endsWith('.') ? '' : '.') + place + start),
+      h('p', {}, why.summary.replace(/^./, (first) => first.toUpperCase()) + (why.summary.endsWith('.') ? '' : '.') + place + start),
       why.pending_tasks > 0 && why.reasons.length > 1 && h('ul', {}, why.reasons.map((reason) => h('li', {}, reason.text))),
       why.pending_tasks > 0 && !why.unschedulable && h('p', {}, h('a', { href: '#/scheduler' }, 'Show the jobs that occupy the nodes')),
       placed.length > 0 && h('details', { open: Boolean(param('why')) }, h('summary', {}, 'Why this node?'),

@@ -6,11 +6,12 @@ import { h } from '../dom.js';
 import { bytes, cores, plural } from '../format.js';
 import { condition, isBuiltInLabel, isStale, statusText } from '../nodes.js';
 import { loadTasks, packing, packingLegend } from '../packing.js';
-import { badge, button, events, table, time, toJob, whyLink } from '../components.js';
+import { badge, button, events, missing, table, time, toJob, whyLink } from '../components.js';
 import { COLUMNS, RESOURCES, cells } from '../resources.js';
 import { loadTrends, trends } from '../trends.js';
 
 const EVENTS_MAX = 50;
+const JOBS_MAX = 500;
 const TASKS_MAX = 200;
 const REFRESH_MS = 10_000;
 
@@ -69,12 +70,21 @@ export function node(context, name) {
         h('details', {}, h('summary', {}, 'Built-in labels'), labels(true))),
       trends(past, ['CPU', 'Memory', 'Running tasks', 'Finished tasks']),
       h('h2', {}, 'Tasks on this node'),
-      held.tasks.length === 0 ? h('p', { class: 'note' }, isStale(found) || held.error ? 'The node does not report its tasks.' : 'No running tasks.')
+      missing(held.unreachable ?? [], 'jobs submitted through these nodes are not shown'),
+      held.tasks.length === 0 ? h('p', { class: 'note' }, isStale(found) ? 'No job lists a task on this node any more.' : 'No running tasks.')
         : table(plural(held.tasks.length, 'task'), ['#job', '#task', 'name', 'owner', '#CPU', '#CPU used', '#memory', '#memory used', 'started', 'placement'],
           held.tasks.slice(0, TASKS_MAX).map(taskRow)),
       h('h2', {}, 'Events'),
       events(recentEvents),
     ];
+  }
+
+  /** Find the node's tasks in the jobs' records. An unreachable node or one of the first release does not report them. */
+  async function recordedTasks(signal) {
+    const jobs = await context.api.list(`/v1/jobs?state=running&tasks=live&order=newest&limit=${JOBS_MAX}`, { signal });
+    const tasks = jobs.data.flatMap((job) => (job.listed ?? []).filter((task) => task.node === name && task.state === 'running').map((task) => (
+      { ...task, job: job.id, name: job.name, owner: job.owner, cpu_milli: job.asked.cpu_milli ?? 0, memory_bytes: job.asked.memory_bytes ?? 0 })));
+    return { tasks, unreachable: jobs.missing };
   }
 
   const confirmAction = (question, detail, yes, verb) => perform(context, { question, detail, yes, path: at(verb), name: verb === 'drain' ? name : null });
@@ -87,7 +97,8 @@ export function node(context, name) {
       found = data.find((each) => each.name === name);
       context.redraw();
       if (!found) return;
-      held = isStale(found) ? { tasks: [] } : await loadTasks(context.api, name, signal);
+      const reported = isStale(found) ? null : await loadTasks(context.api, name, signal);
+      held = reported && !reported.error ? reported : await recordedTasks(signal);
       if (!isStale(found)) await loadTrends(context.api, past, name, signal);
       if (!context.api.renew && Date.now() - requestedMs < REFRESH_MS) return;
       recentEvents = (await context.api.list(`/v1/events?node=${encodeURIComponent(name)}&limit=${EVENTS_MAX}`, { signal })).data;

@@ -11,7 +11,7 @@ import { loadTasks, packing, packingLegend } from '../packing.js';
 const JOBS_MAX = 500;
 const QUEUED_MAX = 50;
 const DETAILED_NODES_MAX = 60;
-const [NODES_STEP, ROWS_STEP] = [12, 10];
+const [NODES_STEP, ROWS_STEP] = [12, 6];
 const WINDOWS = { 900: '15 minutes', 3600: '1 hour', 21600: '6 hours', 86400: '1 day' };
 
 export function scheduler(context) {

@@ -12,7 +12,8 @@ const USERS_SHOWN = 3;
 function state(volume) {
   if (volume.unreachable) return badge('node unreachable', 'lost');
   if (volume.missing) return badge('missing', 'failed');
-  return volume.used_by.length ? badge('in use', 'running') : badge('unused');
+  if (volume.used_by.length) return badge('in use', 'running');
+  return badge(volume.name.startsWith('container.') ? 'container stopped' : 'unused');
 }
 
 const users = ({ used_by: tasks, job_names: names = {} }) => h('span', { class: 'buttons' },
