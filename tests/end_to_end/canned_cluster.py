@@ -153,7 +153,7 @@ class _CannedResponses:
         jobs = [job for job in self.jobs if any(task["node"] == name for task in job["listed"])]
         requests = [(job["id"], job["name"], job["asked"]["cpu_milli"]) for job in jobs]
         rest = node["committed"]["cpu_milli"] - sum(cpu_milli for _, _, cpu_milli in requests)
-        requests += [(20001, "simulate-20", 8000)] * (rest // 8000)
+        requests += [(20001, "sweep", 8000)] * (rest // 8000)
         share = node["used"]["cpu_milli"] / node["committed"]["cpu_milli"]
         return [{
             "job": job, "index": index, "attempt": 1, "name": job_name, "owner": "ana", "ended": "",

@@ -85,7 +85,7 @@ def test_job_that_blocks_the_queue_is_found_and_cancelled(n1, browser):
     browser.until_text("cpu", "[aria-label=Explanation]")
     browser.click("[aria-label=Explanation] a[href='#/scheduler']")
     browser.until_text("blocked", "[aria-label=Timeline]")
-    assert "hog" in browser.run("document.querySelector('.segment').textContent")
+    assert "hog" in browser.until("document.querySelector('.segment')?.textContent")
     browser.click(f".lane a[href='#/jobs/{hog}']")
     browser.until_text("0.9 requested", "[aria-label='Resource use']")
     assert n1.get(f"/v1/jobs/{hog}/usage")[-1]["memory_bytes"] > 0

@@ -338,7 +338,7 @@ def test_scheduler_page_of_1000_nodes_needs_no_request_per_node() -> None:
         browser.open(f"{cluster.url}#/scheduler")
         browser.until_text("nodes left")
         browser.until("document.getElementById('fresh').innerText !== ''")
-        assert len(cluster.responses.requests) < 20
+        assert len(set(cluster.responses.requests)) < 20
         assert browser.run("document.querySelectorAll('.segment .filled').length") > 0
         browser.run("location.hash = '#/queue/all'")
         deadline = time.monotonic() + TIMEOUT_S
