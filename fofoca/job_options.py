@@ -103,6 +103,7 @@ class JobOptions(TypedDict, total=False):
     tasks_per_node: int
     within: str
     domains: int
+    within_wait: float | str
     prefer_within: str
     dependency: Sequence[SupportsInt | str | Mapping[str, Any]]
     begin: float | datetime | str
@@ -224,6 +225,7 @@ FIELDS: Mapping[str, tuple[str, str, bool]] = {
     "tasks_per_node": ("gang.tasks_per_node", "number", False),
     "within": ("gang.within", "text", False),
     "domains": ("gang.domains_max", "number", False),
+    "within_wait": ("gang.within_wait_s", "time", False),
     "prefer_within": ("gang.prefer_within", "text", False),
     "dependency": ("queueing.after", "dependencies", False),
     "begin": ("queueing.begin_unix_s", "moment", False),

@@ -16,12 +16,15 @@ import msgspec
 from scheduler.home.explain import Explanation
 from scheduler.home.jobs import Job
 from scheduler.model.job import Constraint, JobSpec
+from scheduler.model.resources import Resources
 from scheduler.model.service import ServiceView
 from scheduler.model.task import Allocation, AllocationId
 from scheduler.placement.affinity import tags_in_flight
 from scheduler.placement.cluster_view import ClusterView
+from scheduler.placement.components import earliest_assignment, members_in
 from scheduler.placement.fit import first_unmet, fits
-from scheduler.placement.topology import choose_nodes, rule_in, shortest_prefix
+from scheduler.placement.node import Node
+from scheduler.placement.topology import choose_gang_nodes, choose_nodes, rule_in, shortest_prefix
 from scheduler.queue.releases import ReleaseEstimates
 from scheduler.settings.job_policy import JobPolicy
 from scheduler.settings.quotas import UNBOUNDED
@@ -77,7 +80,7 @@ def places_now(
         if node.usable and fits(amount, node.free) and first_unmet(constraints, node.labels) is None
     ]
     candidates.sort(key=lambda node: (view.sort_key(amount, node, seed), node.name))
-    return {node.name: gang.tasks_per_node for node in choose_nodes(candidates, gang.nodes, rule_in(constraints))}
+    return {node.name: gang.tasks_per_node for node in choose_gang_nodes(candidates, gang.nodes, constraints)}
 
 
 def earliest_start(
@@ -106,10 +109,14 @@ def _earliest_capacity(
     """Return when and on which nodes capacity for one task, or for a whole gang, is first expected to be free."""
     amount = spec.request * (spec.gang.tasks_per_node if spec.gang else 1)
     nodes = [node for node in view.nodes() if node.usable and first_unmet(constraints, node.labels) is None]
-    times = {
-        node.name: -inf if preempts and fits(amount, node.largest) else releases.earliest_free_s(node, amount)
-        for node in nodes
-    }
+
+    def free_s(size: Resources, node: Node) -> float:
+        return -inf if preempts and fits(size, node.largest) else releases.earliest_free_s(node, size)
+
+    if members := members_in(constraints):
+        start_s, chosen = earliest_assignment(members, nodes, free_s)
+        return start_s, tuple(node.name for node in chosen)
+    times = {node.name: free_s(amount, node) for node in nodes}
     nodes.sort(key=lambda node: times[node.name])
     count, rule = spec.gang.nodes if spec.gang else 1, rule_in(constraints)
     if not (enough := shortest_prefix(nodes, count, rule)):

@@ -29,12 +29,14 @@ from scheduler.model.service import Instance
 from scheduler.model.settings import DEFAULT_QOS, AnySetting, Partition, PreemptMode
 from scheduler.model.site import SiteView
 from scheduler.model.spec.queueing import Dependency
+from scheduler.model.spec.script import ULIMITS_VARIABLE
 from scheduler.model.task import Allocation, AllocationId
 from scheduler.model.timeline import Timeline
 from scheduler.model.validate import validate
-from scheduler.placement.requirements import RUNTIME, requirements
+from scheduler.placement.requirements import IS_EARLIER_RELEASE, RUNTIME, VERSION, requirements
 from scheduler.services.projects import project_of
 from scheduler.settings.associations import has_qos
+from scheduler.settings.billing import billing_weights
 from scheduler.settings.job_policy import RESERVED_AS
 from scheduler.settings.quotas import describe_exceeded_quotas, quota_demands
 from scheduler.shares_view import SharesView, shares_view
@@ -127,6 +129,11 @@ class Queries:
         unschedulable: dict[object, str] = {}
         for job in jobs:
             summary, spec = job_summary(job, self.parts.node, job_filter.tasks), job.spec
+            if not policy.settings.empty:
+                qos_priority = policy.priority(spec) - spec.priority
+                weights = billing_weights(policy.settings, spec.queueing.partition)
+                if qos_priority or weights:
+                    summary = replace(summary, qos_priority=qos_priority, billing_weights=dict(weights))
             if summary.waits_for in ("resources", "priority") and not exclude_unfit_nodes(job):
                 shape = (spec.request, requirements(spec), spec.gang, spec.placement.depends_on_siblings and job.id)
                 if shape not in unschedulable and len(unschedulable) < DIAGNOSED_SHAPES_MAX:
@@ -311,7 +318,9 @@ class Queries:
     def quota_draws(self, owner: str, spec: JobSpec, now: float) -> Draws:
         """Return the quota amounts that one task or gang of a new job would use. Raises InvalidSpec like `forecast`."""
         spec = self.validate_for(owner, spec, self.parts.clock.unix_s(now))
-        return quota_demands(self.parts.settings.settings, owner, spec)
+        return quota_demands(
+            self.parts.settings.settings, owner, spec, self.parts.job_policy.exclusive_demand(owner, spec).total
+        )
 
     def quota_headroom(self, draws: Draws) -> QuotaHeadroom:
         """Return how many more times `draws` fits in its quotas. Only the queue leader tracks their usage."""
@@ -327,13 +336,14 @@ class Queries:
         unix_s = self.parts.clock.unix_s(now)
         spec = self.validate_for(owner, spec, unix_s)
         job = Job(JobRecord(0, owner, spec, unix_s), now)
+        job.exclusive_demand = self.parts.job_policy.exclusive_demand(owner, spec)
         job.pending_reasons = tuple(self.parts.home.eligibility.preview_reasons(owner, spec, now))
         job.queue_status.quota, job.queue_status.quota_dimension = headroom.exhausted, headroom.dimension
-        constraints = self.parts.job_policy.constraints(spec, now)
+        constraints = (*self.parts.job_policy.constraints(spec, now), *exclude_unfit_nodes(job))
         leader, client = self.parts.leader, self.parts.home.queue_client
         waiting = leader.waitlist.waiting if leader.leading else client.waiting
         placements = {}
-        never = any(describe_exceeded_quotas(self.parts.settings.settings, owner, spec))
+        never = any(describe_exceeded_quotas(self.parts.settings.settings, owner, spec, job.exclusive_demand.total))
         blocked = (
             never or not headroom.units or any(each.kind in ("hold", "dependency") for each in job.pending_reasons)
         )
@@ -388,11 +398,14 @@ class Queries:
         """
         absent = ((each, self.parts.home.eligibility.unavailable_reason(each)) for each in spec.queueing.after)
         warnings = [self._missing_dependency_warning(each, reason) for each, reason in absent if reason]
-        limits = describe_exceeded_quotas(self.parts.settings.settings, owner, self._as_queued(owner, spec, now))
+        queued = self._as_queued(owner, spec, now)
+        total = self.parts.job_policy.exclusive_demand(owner, queued).total
+        limits = describe_exceeded_quotas(self.parts.settings.settings, owner, queued, total)
         warnings += [JobWarning(each, WarningCode.BEYOND_LIMIT) for each in limits]
         if spec.queueing.qos not in ("", DEFAULT_QOS) and not has_qos(self.parts.settings.settings):
             text = f"--qos={spec.queueing.qos} is ignored: the only QOS is {DEFAULT_QOS}"
             warnings.append(JobWarning(text, WarningCode.QOS_IGNORED))
+        warnings += self._ulimit_warnings(queued)
         plain = spec.gang is None and next(self.parts.settings.settings.of_kind(Partition), None) is None
         reserved = self.parts.job_policy.reserved_nodes(spec, now)
         if plain and not reserved and self.parts.view.is_feasible(spec.request, requirements(spec)):
@@ -410,6 +423,15 @@ class Queries:
         elif reserved and (causes := unschedulable_reasons(job, self.parts.diagnoses, reserved)):
             warnings.append(JobWarning(f"it waits until a reservation ends: {'; '.join(causes)}", WarningCode.RESERVED))
         return warnings
+
+    def _ulimit_warnings(self, spec: JobSpec) -> list[JobWarning]:
+        """Warn if a script inherits resource limits and may run on a node whose release ignores them."""
+        if spec.script is None or all(name != ULIMITS_VARIABLE for name, _ in spec.env):
+            return []
+        if not self.parts.view.is_feasible(spec.request, (*requirements(spec), IS_EARLIER_RELEASE)):
+            return []
+        text = "the job may run on a node with an earlier release, which ignores your ulimit settings. "
+        return [JobWarning(f"{text}Use --constraint={VERSION} to avoid such nodes.", WarningCode.ULIMITS_IGNORED)]
 
     def _as_queued(self, owner: str, spec: JobSpec, now: float) -> JobSpec:
         """Return the spec with its default QOS and time limit, or unchanged if the policy rejects it."""

@@ -83,6 +83,9 @@ class JobSummary(JobFacts, frozen=True):
     schedule: str = ""
     unschedulable: str = ""
     """The main reason why the waiting tasks could not start even on idle nodes, or "" if they could."""
+    task_time_limits: dict[int, float | None] = {}
+    qos_priority: int = 0
+    billing_weights: dict[str, float] = {}
 
 
 class JobView(JobFacts, frozen=True):
@@ -193,6 +196,7 @@ def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> Job
         _unattempted_bounds(job),
         _unattempted_by_state(job),
         parse_run_key(record.key)[0],
+        task_time_limits=job.task_time_limits,
     )
 
 

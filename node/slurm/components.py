@@ -1,4 +1,4 @@
-"""Combine the components of a heterogeneous job into one gang whose nodes are sized for the largest component."""
+"""Combine the components of a heterogeneous job into one gang in which each component has its own nodes."""
 
 from __future__ import annotations
 
@@ -6,47 +6,50 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from node.base.errors import InvalidValue
-from node.base.notation.job_components import JobComponent, format_components
-from node.slurm.sizes import sizes
+from node.base.notation.job_components import GPUS_VARIABLE, VARIABLE, JobComponent, format_components
+from node.slurm.sizes import GPU, sizes
 
-INHERITED = ("mem", "exclude")
-"""Node-related options of the first component that also apply to the following ones."""
-MUST_MATCH = ("partition", "constraint", "nodelist", "exclude", "reservation", "account", "qos")
+INHERITED = ("mem",)
+"""The size options of the first component that also apply to the following ones."""
+MUST_MATCH = ("partition", "constraint", "nodelist", "exclude", "reservation", "account", "qos", "exclusive")
 
 
-def combine_components(components: Sequence[Mapping[str, str]]) -> tuple[dict[str, Any], int, str]:
-    """Return the submission's fields, the total task count, and the encoded component list for the job.
+def combine_components(components: Sequence[Mapping[str, str]]) -> tuple[dict[str, Any], int, dict[str, str]]:
+    """Return the submission's fields, the total task count, and the variables that describe the components.
 
     Raises InvalidValue if the components cannot be combined.
     """
     first = components[0]
-    largest: dict[str, Any] = {}
+    all_sizes = []
     layouts, inherited = [], {name: first[name] for name in INHERITED if name in first}
     for options in components:
         for name in MUST_MATCH:
             if options.get(name, first.get(name)) != first.get(name):
                 expected = (
-                    f"All components must use the same value ({first.get(name, 'none')}), because a job has only one "
-                    "kind of node."
+                    f"All components must use the same value ({first.get(name, 'none')}), because they form one job. "
+                    "Only their sizes can differ."
                 )
                 raise InvalidValue(name, options[name], expected)
-        size, tasks = sizes({**inherited, **options})
+        has_memory = "mem-per-cpu" in options or "mem-per-gpu" in options
+        size, tasks = sizes({**({} if has_memory else inherited), **options})
         nodes = (size["gang"] or {"nodes": 1})["nodes"]
-        layouts.append(JobComponent(nodes, tasks, max(1, size["cpu_milli"] // 1000 * nodes // tasks)))
-        largest = _larger(largest, size) if largest else size
-    largest["gang"] = {"nodes": sum(each.nodes for each in layouts)}
-    return largest, sum(each.tasks for each in layouts), format_components(layouts)
+        layouts.append(JobComponent(nodes, tasks, max(1, size["cpu_milli"] // 1000 // -(-tasks // nodes))))
+        all_sizes.append(size)
+    fields = {**_smallest(all_sizes), "gang": {"nodes": sum(each.nodes for each in layouts)}}
+    amounts = [{name: size[name] for name in ("cpu_milli", "memory_bytes", "extra")} for size in all_sizes]
+    if any(each != amounts[0] for each in amounts):
+        fields["gang"]["components"] = [{"nodes": at.nodes, **each} for at, each in zip(layouts, amounts, strict=True)]
+    variables = {VARIABLE: format_components(layouts)}
+    if any(gpus := [size["extra"].get(GPU, 0) for size in all_sizes]):
+        variables[GPUS_VARIABLE] = ",".join(map(str, gpus))
+    return fields, sum(each.tasks for each in layouts), variables
 
 
-def _larger(one: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the larger of each amount. If either size has a memory limit, the result has the largest limit."""
-    larger = {name: max(one[name], other[name]) for name in ("cpu_milli", "memory_bytes")}
-    extra = {
-        name: max(one["extra"].get(name, 0), other["extra"].get(name, 0)) for name in {**one["extra"], **other["extra"]}
-    }
-    limits = [each["limit"]["memory_bytes"] for each in (one, other) if "limit" in each]
-    return {
-        **larger,
-        "extra": extra,
-        **({"limit": {"memory_bytes": max(*limits, larger["memory_bytes"])}} if limits else {}),
-    }
+def _smallest(all_sizes: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the smallest of each amount, with the largest memory limit. Larger components raise their own limit."""
+    smallest: dict[str, Any] = {name: min(each[name] for each in all_sizes) for name in ("cpu_milli", "memory_bytes")}
+    counts = {name: min(each["extra"].get(name, 0) for each in all_sizes) for name in all_sizes[0]["extra"]}
+    smallest["extra"] = {name: count for name, count in counts.items() if count}
+    if limits := [each["limit"]["memory_bytes"] for each in all_sizes if "limit" in each]:
+        smallest["limit"] = {"memory_bytes": max(limits)}
+    return smallest

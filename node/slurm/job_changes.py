@@ -9,9 +9,10 @@ from typing import Any
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.job_syntax import parse_dependencies
 from node.slurm.jobs import DEFAULT_PARTITION
+from node.slurm.limit_reasons import limit_reason
 from node.slurm.option_parser import OptionError
 from node.slurm.sizes import LIMIT_BYTES_MIN
-from node.slurm.submission_messages import MESSAGES_BY_FIELD, NEVER_MET
+from node.slurm.submission_messages import MESSAGES_BY_FIELD, NEVER_MET, VIOLATES_POLICY
 from node.slurm.syntax import parse_memory, parse_time
 
 FIELDS = (
@@ -109,6 +110,8 @@ def _time_limit_s(value: str, spec: Mapping[str, Any]) -> float | None:
 
 def rejection_message(problem: ApiProblem, state: str) -> str:
     """Return Slurm's message for a rejected change to a job in `state`."""
+    if limit_reason(str(problem)):
+        return VIOLATES_POLICY
     if problem.status == 403:
         return DENIED
     if state not in ("pending", "running"):

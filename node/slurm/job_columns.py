@@ -127,20 +127,22 @@ def _shared(line: JobRow) -> str:
 
 def allocated(line: JobRow) -> str:
     """Format the job's total allocation as Slurm's trackable resources (TRES)."""
-    return _tres(line, line.cpus, line.memory_bytes)
+    return _tres(line, line.cpus, line.total_memory_bytes(), line.total_extra())
 
 
 def requested(line: JobRow) -> str:
     """Format the job's request as TRES. A request for all memory counts as the node's memory."""
-    return _tres(line, line.requested_cpus, line.memory_bytes * line.requested_cpus // line.cpus)
+    return _tres(line, line.requested_cpus, line.total_memory_bytes(requested=True), line.total_extra(requested=True))
 
 
-def _tres(line: JobRow, cpus: int, memory_bytes: int) -> str:
-    total = f"cpu={cpus},mem={memory(memory_bytes * line.node_count)},node={line.node_count}"
-    members = line.node_count * (line.asked.get("tasks_per_node") or 1)
-    counts = sorted(line.asked.get("extra", {}).items())
-    extra = "".join(f",gres/{name.replace('/', ':')}={count * members}" for name, count in counts)
-    return f"{total},billing={cpus}{extra}"
+def _tres(line: JobRow, cpus: int, memory_bytes: int, extra: dict[str, int]) -> str:
+    counts, billing = tuple(sorted(extra.items())), cpus
+    if weights := line.job.get("billing_weights"):
+        from scheduler.model.resources import Resources  # imported lazily: slow, and few clusters have weights
+
+        billing = int(round(Resources(1000 * cpus, memory_bytes, counts).weighted_sum(weights), 3))  # Slurm truncates
+    gres = "".join(f",gres/{name.replace('/', ':')}={count}" for name, count in counts)
+    return f"cpu={cpus},mem={memory(memory_bytes)},node={line.node_count},billing={billing}{gres}"
 
 
 def sort_tres(tres: str) -> str:
@@ -233,7 +235,7 @@ SORT_KEYS: dict[str, Callable[[JobRow], Any]] = {
     "L": lambda line: (line.asked.get("time_limit_s") or float("inf")) - line.run_s(),
     "m": lambda line: line.memory_bytes,
     "M": lambda line: line.run_s(),
-    "p": lambda line: line.asked.get("priority", 0),
+    "p": lambda line: line.signed_priority,
     "S": lambda line: line.shown_start_unix_s or float("inf"),
     "t": lambda line: list(COMPACT).index(line.state),
 }

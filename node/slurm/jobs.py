@@ -7,6 +7,7 @@ never run. Rows are built from the response of `GET /v1/jobs?tasks=...`.
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -14,7 +15,7 @@ from node.base.notation.host_lists import compress_hosts
 from node.base.notation.task_ranges import element_number, format_ranges, parse_ranges
 from node.slurm.limit_reasons import limit_reason
 from scheduler.model.formatting import PREEMPTED_ON
-from scheduler.model.ranges import Ranges
+from scheduler.model.ranges import Ranges, ranges_contain, subtract_ranges, union_ranges
 
 DEFAULT_PARTITION = "all"
 """The partition name that is shown when no partition is configured."""
@@ -135,8 +136,36 @@ class JobRow:
     def requested_cpus(self) -> int:
         """The number of cores requested across all nodes. Fractions of a core are rounded up."""
         per_node = self.asked.get("tasks_per_node") or 1
-        cores: int = max(1, -(-self.asked.get("cpu_milli", 0) // 1000)) * per_node * self.node_count
-        return cores
+        cores: int = sum(max(1, -(-each.get("cpu_milli", 0) // 1000)) * count for each, count in self._requests())
+        return cores * int(per_node)
+
+    def _requests(self) -> list[tuple[Mapping[str, Any], int]]:
+        """Return each different request among the row's nodes, with the number of nodes that have it."""
+        if not (components := self.asked.get("components")):
+            return [(self.asked, self.node_count)]
+        members = [each for each in components for _ in range(each.get("nodes", 1))]
+        ranks = {task["node"]: task["index"] for task in self.job.get("listed") or ()}
+        ranked = [members[ranks[node]] for node in self.nodes if node in ranks]
+        return [(each, 1) for each in ranked or members]
+
+    def total_memory_bytes(self, *, requested: bool = False) -> int:
+        """Return the allocated or requested memory across all nodes."""
+        if self.asked.get("components") and not self.asked.get("whole_node"):
+            return sum(int(each["memory_bytes"]) * count for each, count in self._requests())
+        return (
+            self.memory_bytes * self.requested_cpus // self.cpus if requested else self.memory_bytes
+        ) * self.node_count
+
+    def total_extra(self, *, requested: bool = False) -> dict[str, int]:
+        """Return the allocated or requested custom resources across all nodes. An exclusive script gets all GPUs."""
+        totals, gpus = Counter[str](), Counter[str]()
+        for each, count in self._requests():
+            members = count * (self.asked.get("tasks_per_node") or 1)
+            totals.update({name: amount * members for name, amount in each.get("extra", {}).items()})
+        if not requested and self.is_exclusive and self.asked.get("directory"):
+            for node in self.nodes:
+                gpus.update(self.job.get("node_gpus", {}).get(node, {}))
+        return {**totals, **gpus}
 
     @property
     def cpus(self) -> int:
@@ -161,8 +190,13 @@ class JobRow:
 
     @property
     def priority(self) -> int:
-        """The job's priority. As in Slurm, 0 means that the job is held."""
-        return 0 if self.reason.startswith("JobHeld") else max(1, int(self.asked.get("priority", 0)))
+        """The job's priority, including that of its QOS. As in Slurm, 0 means that the job is held."""
+        return 0 if self.reason.startswith("JobHeld") else max(1, self.signed_priority)
+
+    @property
+    def signed_priority(self) -> int:
+        """The sum of the priorities of the job and its QOS, which can be negative."""
+        return int(self.asked.get("priority", 0) + self.job.get("qos_priority", 0))
 
     @property
     def is_exclusive(self) -> bool:
@@ -282,13 +316,27 @@ def lines(job: Mapping[str, Any]) -> Iterator[JobRow]:
     _, percent, at_once = job["asked"]["array"].partition("%")
     untried = job.get("untried") or {}
     if "waiting" in untried:
-        yield JobRow(job, "PENDING", waiting=_expand_steps(untried["waiting"]) + percent + at_once)
+        yield from _untried_rows(job, untried["waiting"], percent + at_once, held=False)
     if "held" in untried:
-        yield JobRow(job, "PENDING", waiting=_expand_steps(untried["held"]) + percent + at_once, held=True)
+        yield from _untried_rows(job, untried["held"], percent + at_once, held=True)
     if "cancelled" in untried:
         yield JobRow(job, "CANCELLED", waiting=untried["cancelled"], end_unix_s=job.get("ended_unix_s", 0.0))
     for task in listed:
         yield _element_row(job, task)
+
+
+def _untried_rows(job: Mapping[str, Any], indices: str, throttle: str, *, held: bool) -> Iterator[JobRow]:
+    """Yield the rows of pending elements that have never run. An element with its own time limit gets its own row."""
+    indices = _expand_steps(indices)
+    if limits := job.get("task_time_limits_s"):
+        ranges = parse_ranges(indices.removesuffix(",..."))
+        own = sorted(index for index in map(int, limits) if ranges_contain(ranges, index))
+        for index in own:
+            yield JobRow(job, "PENDING", index=index, held=held, task={"time_limit_s": limits[str(index)]})
+        rest = subtract_ranges(ranges, union_ranges((index, index) for index in own))
+        indices = format_ranges(rest) + ",..." * indices.endswith(",...")
+    if indices:
+        yield JobRow(job, "PENDING", waiting=indices + throttle, held=held)
 
 
 def earlier_attempts(line: JobRow) -> Iterator[JobRow]:

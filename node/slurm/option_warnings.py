@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from node.base.notation.host_lists import compress_hosts
 from node.slurm.option_parser import OptionSupport, OptionTable
 
 NETWORKS = ("host", "bridge", "none")
@@ -43,10 +44,6 @@ def value_warnings(options: Mapping[str, str]) -> Iterator[str]:
             yield f"--{name}={options[name]} is ignored in part: the job uses only {first}"
     if options.get("exclusive"):
         yield f"--exclusive={options['exclusive']} is ignored in part: the job shares its nodes with no other job"
-    if "@" in options.get("switches", ""):
-        yield (
-            f"--switches={options['switches']} is ignored in part: the job waits for its switches without a time limit"
-        )
     for word in options.get("mail-type", "").upper().split(","):
         if word in UNSENT_MAIL_TYPES:
             yield f"--mail-type={word} is ignored: no mail is sent for this event"
@@ -61,3 +58,12 @@ def node_warnings(options: Mapping[str, str], nodes: Sequence[Mapping[str, Any]]
             yield name, f"--{name} is ignored on {unbound} of {len(labels)} nodes: they do not dedicate cores to jobs"
     if "switches" in options and not any("switch" in each for each in labels):
         yield "switches", "--switches is ignored: no node has the label `switch`"
+
+
+def earlier_release_warnings(
+    settings: Sequence[str], names: Sequence[str], nodes: Sequence[Mapping[str, Any]]
+) -> Iterator[str]:
+    """Yield a warning for each of a step's settings if some of its nodes run a release that ignores them."""
+    earlier = [each["name"] for each in nodes if each["name"] in names and "fofoca" not in each["labels"]]
+    for setting in settings if earlier else ():
+        yield f"{setting} is ignored on {compress_hosts(earlier)}: an earlier release of Fofoca runs there"

@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 
 from node.base.errors import InvalidValue
 from node.base.notation.host_lists import expand_hosts
-from node.base.notation.job_components import VARIABLE
 from node.base.notation.job_syntax import (
     SUBMIT_LINE,
     job_name,
@@ -101,7 +100,8 @@ def job_body(
     if others:
         from node.slurm.components import combine_components
 
-        size, body["script"]["tasks"], body["env"][VARIABLE] = combine_components([options, *others])
+        size, body["script"]["tasks"], variables = combine_components([options, *others])
+        body["env"] |= variables
     body |= size
     body["constraints"] = _constraints(options)
     if body["gang"] is not None:
@@ -256,13 +256,19 @@ def _topology(options: Mapping[str, str]) -> dict[str, Any]:
     """Return the gang's fields for `--switches`, or for a constraint of the form `[a|b]`."""
     expression = options.get("constraint", "").replace(" ", "")
     groups = re.findall(r"\[([^\]]*\|[^\]]*)\]", expression)
-    switches = number({"switches": options.get("switches", "0").partition("@")[0]}, "switches")
+    count, has_wait, wait = options.get("switches", "0").partition("@")
+    switches = number({"switches": count}, "switches")
     if len(groups) + bool(switches) > 1 or re.search(r"[&(),]", "".join(groups)):
         expected = "Use only one list of single features in brackets, such as [r2|r3], and omit --switches."
         raise InvalidValue("constraint", expression, expected)
     if groups:
         return {"within": groups[0]}
-    return {"within": "switch", "domains_max": switches} if switches else {}
+    if not switches:
+        return {}
+    wait_s = parse_time(wait, "switches") if has_wait else None
+    if wait_s == 0:
+        return {"prefer_within": "switch"}
+    return {"within": "switch", "domains_max": switches, **({"within_wait_s": wait_s} if wait_s else {})}
 
 
 def _constraints(options: Mapping[str, str]) -> list[str]:

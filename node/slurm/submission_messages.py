@@ -181,6 +181,8 @@ def expected_start(body: Mapping[str, Any], forecast: Mapping[str, Any]) -> str:
         raise SubmissionRejected(f"allocation failure: {_unschedulable_cause(forecast) or forecast['summary']}")
     start_time = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(time.time() + (forecast.get("start_in_s") or 0)))
     partition = forecast.get("partition") or (body.get("queueing") or {}).get("partition") or DEFAULT_PARTITION
-    cpus = -(-body.get("cpu_milli", 1000) // 1000) * (body.get("gang") or {}).get("nodes", 1)
+    gang = body.get("gang") or {}
+    sizes = gang.get("components") or [{"nodes": gang.get("nodes", 1), "cpu_milli": body.get("cpu_milli", 1000)}]
+    cpus = sum(-(-each["cpu_milli"] // 1000) * each["nodes"] for each in sizes)
     where = compress_hosts(forecast.get("places") or forecast.get("expected_nodes") or ()) or "(none)"
     return f"Job 0 to start at {start_time} using {cpus} processors on nodes {where} in partition {partition} "

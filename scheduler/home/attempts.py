@@ -17,6 +17,7 @@ from scheduler.home.home_only_fields import without_home_only_fields
 from scheduler.home.job_ids import JobIds
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
+from scheduler.model.allocated import task_request, task_spec
 from scheduler.model.config import QUICK_RETRY_S, expected_run_s
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import BATCH_MAX, Admit, Reconcile, Stop, Tasks
@@ -75,9 +76,9 @@ class Attempts(Component):
         Until then, the attempt's resources count as taken in the local cluster view.
         """
         self.track(fx, id_, node)
-        spec = self._jobs[id_.job].spec
+        spec = self._jobs[id_.job].planning_spec
         end_s = fx.now + expected_run_s(spec, self._config)
-        self._view.claim(("ask", id_), node, spec.request, end_s, tags_in_flight(id_.job, spec))
+        self._view.claim(("ask", id_), node, task_request(spec, id_.index), end_s, tags_in_flight(id_.job, spec))
         self.send_admit_request(fx, id_, node, options)
 
     def send_admit_request(self, fx: Effects, id_: AllocationId, node: str, options: AdmitOptions) -> None:
@@ -112,8 +113,11 @@ class Attempts(Component):
             gang_nodes = gang_nodes or _gang_nodes(job)
         retried = ((index, job.task(index).previous) for index, attempt in tasks if attempt > 1)
         restarts = tuple((index, count_restarts([each.attempt for each in previous])) for index, previous in retried)
+        spec = task_spec(job.spec, tasks[0][0]) if tasks else job.spec
+        if tasks and job.record.own_time_limits:
+            spec = replace(spec, time_limit_s=job.record.time_limit_of(*tasks[0]))
         return Admit(
-            job.id, job.record.owner, _as_sent(job.spec), tasks, boot_epoch,
+            job.id, job.record.owner, _as_sent(spec), tasks, boot_epoch,
             epoch, directive_id, rank, reserve_s, gang_nodes, self._job_ids.timeline_of(job.id), restarts,
         )  # fmt: skip
 
@@ -213,12 +217,13 @@ class Attempts(Component):
 
     def _send_admit_requests(self, fx: Effects, node: str, ids: list[AllocationId]) -> None:
         """Send admission requests, grouped so that a job's spec is sent once for all tasks with the same options."""
-        groups: dict[tuple[int, int, AdmitOptions], list[tuple[int, int]]] = {}
+        groups: dict[tuple[int, int, AdmitOptions, float | None], list[tuple[int, int]]] = {}
         for id_ in ids:
             boot_epoch = self._jobs[id_.job].tasks[id_.index].boot_epoch
-            group = (id_.job, boot_epoch, self._options.get(id_, DEFAULT_OPTIONS))
+            limit_s = self._jobs[id_.job].record.time_limit_of(id_.index, id_.attempt)
+            group = (id_.job, boot_epoch, self._options.get(id_, DEFAULT_OPTIONS), limit_s)
             groups.setdefault(group, []).append((id_.index, id_.attempt))
-        for (job_id, boot_epoch, options), tasks in groups.items():
+        for (job_id, boot_epoch, options, _), tasks in groups.items():
             job = self._jobs[job_id]
             for start in range(0, len(tasks), BATCH_MAX):
                 fx.send(

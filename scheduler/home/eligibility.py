@@ -125,6 +125,8 @@ class Eligibility(Component):
         A timer is set if a reason depends on the time.
         """
         self._recheck_times.clear()
+        if job.spec.queueing.exclusive and not job.finished:
+            job.exclusive_demand = self._job_policy.exclusive_demand(job.record.owner, job.spec)
         job.pending_reasons = () if job.finished else tuple(self._pending_reasons(fx, job))
         if self._recheck_times:
             # Also recheck periodically, because the wall clock may be adjusted in the meantime.
@@ -210,6 +212,9 @@ class Eligibility(Component):
 
     def _pending_reasons(self, fx: Effects, job: Job) -> Iterator[PendingReason]:
         queueing, held = job.spec.queueing, job.record.held
+        if job.paused_until_s and fx.now < job.paused_until_s:
+            self._recheck_times.append(job.paused_until_s)
+            yield PendingReason("pause", "the job is being updated")
         if held == RESTORED:
             text = f"{MAY_RUN_ELSEWHERE} (run `fofoca release {job.id}` once that host is off)"
             yield PendingReason("hold", text)
@@ -231,7 +236,7 @@ class Eligibility(Component):
         for reason, recheck_s in self._job_policy.pending_reasons(job.spec, fx.now):
             self._recheck_times.append(recheck_s)
             yield reason
-        yield from self._job_policy.limit_reasons(job.record.owner, job.spec)
+        yield from self._job_policy.limit_reasons(job.record.owner, job.planning_spec, job.exclusive_demand.total)
         if queueing.singleton:
             yield from self.singletons.pending_reasons(job)
         if queueing.after:

@@ -17,6 +17,7 @@ from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.home.topology_spread import TopologySpread
 from scheduler.home.unfit_nodes import describe_unfit, exclude_unfit_nodes
+from scheduler.model.allocated import component_requests
 from scheduler.model.condition import NO_CONDITION, NODE_PRESSURE, Condition, FreezeTotals
 from scheduler.model.job import PendingReason, State
 from scheduler.model.resources import format_amount
@@ -24,6 +25,7 @@ from scheduler.model.schedule import parse_run_key
 from scheduler.model.task import Failure
 from scheduler.placement.affinity import affinity_constraints
 from scheduler.placement.cluster_view import ClusterView
+from scheduler.placement.components import assign_nodes, members_in
 from scheduler.placement.diagnosis import (
     EMPTY_DIAGNOSIS,
     NO_RESERVED_NODES,
@@ -33,6 +35,7 @@ from scheduler.placement.diagnosis import (
     ExhaustedDimension,
     ReservedNodeMap,
 )
+from scheduler.placement.fit import first_unmet, fits
 from scheduler.placement.requirements import describe_missing, failover_host, requirements
 from scheduler.placement.topology import rule_in, topology_constraints
 from scheduler.settings.quotas import describe_exceeded_quotas, describe_limit
@@ -134,7 +137,9 @@ def explain(
         if not causes:
             # The leader sets aside jobs that fit on no node, so an earlier queue position is no longer valid.
             queue_text = _position(position if diagnosis.able else -1, waiting, _describe_leader(view))
-            causes = _home_fault(view) or [*quota_reasons, *unfit, *describe_causes(job, diagnosis), *queue_text]
+            components = _describe_components(job, view, reserved, when_idle=False)
+            of_nodes = [components] if components and diagnosis.able else describe_causes(job, diagnosis)
+            causes = _home_fault(view) or [*quota_reasons, *unfit, *of_nodes, *queue_text]
         summary = f"{pending} task{'s' * (pending != 1)} waiting: {'; '.join(causes)}"
     else:
         summary = _describe_placement(job, view, lambda node: describe_unavailable(job, node, now))
@@ -160,15 +165,17 @@ def explain(
         disabled=diagnosis.disabled(),
         unfit=tuple(unfit),
         last_failure=last_failure(job),
-        unschedulable=_describe_unschedulable(job, diagnosis) if pending and not unfit else "",
+        unschedulable=_describe_unschedulable(job, diagnosis, view) if pending and not unfit else "",
         quota_reason=quota_reasons[0] if quota_reasons else "",
     )
 
 
 def _quota_reasons(job: Job, settings: ClusterSettings | None) -> list[str]:
     """Describe the quotas that the job alone exceeds, or else the quota that other jobs have exhausted."""
-    quota = job.queue_status.quota
-    if settings is not None and (exceeded := list(describe_exceeded_quotas(settings, job.record.owner, job.spec))):
+    quota, total = job.queue_status.quota, job.exclusive_demand.total
+    if settings is not None and (
+        exceeded := list(describe_exceeded_quotas(settings, job.record.owner, job.spec, total))
+    ):
         return exceeded
     if not quota:
         return []
@@ -224,15 +231,40 @@ def unschedulable_reasons(
     """Return the reasons why a job could not start even if the cluster were idle. The list is empty if it could."""
     diagnosis = _diagnose(job, diagnoses, reserved)
     needed = job.spec.gang.nodes if job.spec.gang is not None else 1
-    return describe_causes(job, diagnosis) if diagnosis.able < needed else []
+    if diagnosis.able < needed:
+        return describe_causes(job, diagnosis)
+    return [reason] if (reason := _describe_components(job, diagnoses.view, reserved, when_idle=True)) else []
 
 
 def main_unschedulable_reason(job: Job, diagnoses: DiagnosisCache) -> str:
     """Return the main reason why a job could not start even if the available nodes were idle, or "" if it could."""
-    return _describe_unschedulable(job, _diagnose(job, diagnoses, NO_RESERVED_NODES))
+    return _describe_unschedulable(job, _diagnose(job, diagnoses, NO_RESERVED_NODES), diagnoses.view)
 
 
-def _describe_unschedulable(job: Job, diagnosis: Diagnosis) -> str:
+def _describe_components(job: Job, view: ClusterView, reserved: ReservedNodeMap, *, when_idle: bool) -> str:
+    """Describe why a heterogeneous gang does not fit now, or on idle nodes. Return "" if it fits or is uniform."""
+    if job.spec.gang is None or not job.spec.gang.components:
+        return ""
+    required = requirements(job.spec)
+    nodes = (
+        node
+        for node in view.nodes()
+        if node.usable and node.name not in reserved and first_unmet(required, node.labels) is None
+    )
+    if assign_nodes(
+        members_in(required), nodes, lambda size, node: fits(size, node.largest if when_idle else node.free)
+    ):
+        return ""
+    sizes = (
+        f"{_format_node_count(count)} with "
+        + ", ".join(format_amount(name, n) + f" {name}" * (name != "cpu") for name, n in request.items() if n)
+        for count, request in component_requests(job.spec)
+    )
+    lack = "the cluster has too few such nodes" if when_idle else "too few such nodes are free"
+    return f"the components need {' and '.join(sizes)}, but {lack}"
+
+
+def _describe_unschedulable(job: Job, diagnosis: Diagnosis, view: ClusterView) -> str:
     """Return the main reason why no node is suitable for a job, or "" if waiting can be enough."""
     gang = job.spec.gang
     needed = gang.nodes if gang is not None else 1
@@ -240,7 +272,7 @@ def _describe_unschedulable(job: Job, diagnosis: Diagnosis) -> str:
     excluded = sum(diagnosis.excluded.values())
     candidates = diagnosis.nodes - disabled - excluded
     if diagnosis.able >= needed:
-        return ""
+        return _describe_components(job, view, NO_RESERVED_NODES, when_idle=True)
     if diagnosis.nodes == disabled:
         for dimension, shortfalls in diagnosis.too_small.items():
             if len(shortfalls) == diagnosis.nodes:
@@ -337,6 +369,8 @@ def describe_causes(job: Job, diagnosis: Diagnosis) -> list[str]:
     causes = [each.describe(diagnosis.nodes) for each in diagnosis.exhausted()]
     causes += [describe_excluded(count, text) for text, count in _excluded(job, diagnosis)]
     causes += map(str, diagnosis.disabled())
+    if oversized := job.exclusive_demand.oversized_nodes:
+        causes.append(describe_excluded(len(oversized), "using them exclusively would exceed a limit"))
     if job.spec.gang is not None and diagnosis.fitting < job.spec.gang.nodes:
         needed, able = f"the job needs {_describe_needed_nodes(job)} at once", diagnosis.able
         now = f"but only {diagnosis.fitting} can fit its tasks now"

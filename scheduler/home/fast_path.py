@@ -64,7 +64,7 @@ class FastPath(HomeComponent):
             self._gangs.place_now(fx, job)
             return
         images = image_prefixes(job.spec.image_digest)
-        required = (*self._job_policy.constraints(job.spec, fx.now), *exclude_unfit_nodes(job))
+        required = (*self._job_policy.constraints(job.planning_spec, fx.now), *exclude_unfit_nodes(job))
         if job.spec.placement.depends_on_siblings:
             self._place_evenly(fx, job, required, count, images)
             return

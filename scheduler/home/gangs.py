@@ -18,6 +18,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 
 import msgspec
 
@@ -27,13 +28,14 @@ from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, Transition, phase_of
 from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.home.unfit_nodes import exclude_unfit_nodes
+from scheduler.model.allocated import task_request
 from scheduler.model.config import GANG_RESERVE_FACTOR_MAX
 from scheduler.model.job import OnLost
 from scheduler.model.messages import DirectiveDeclined, PlaceGang
 from scheduler.model.spec.gang import Gang
 from scheduler.model.task import AllocationId, Result
 from scheduler.placement.fit import first_unmet, fits
-from scheduler.placement.topology import choose_nodes, rule_in, topology_constraints
+from scheduler.placement.topology import choose_gang_nodes, choose_nodes, rule_in, topology_constraints
 
 REPLACEMENTS_MAX = 2
 NO_RESULTS: Mapping[int, Result | None] = {}
@@ -77,7 +79,7 @@ class Gangs(HomeComponent):
 
     def place_as_directed(self, fx: Effects, job: Job, leader: str, directive: PlaceGang) -> None:
         nodes = list(directive.nodes)
-        if _gang(job).within and not self._satisfies_topology(job, nodes):  # An earlier release ignores the rule.
+        if not self._is_suitable(job, nodes):  # A leader of an earlier release ignores topology rules and components.
             nodes = self._choose(job, _gang(job).nodes, ())
         if len(set(nodes)) != _gang(job).nodes:
             fx.send(leader, DirectiveDeclined(directive.epoch, directive.directive_id, 1))
@@ -91,7 +93,7 @@ class Gangs(HomeComponent):
         gang = _gang(job)
         reserve_s = self._config.reserve_s * min(2 ** self._timeouts.get(job.id, 0), GANG_RESERVE_FACTOR_MAX)
         options = options._replace(reserve_s=reserve_s)
-        nodes = sorted(nodes, key=_natural_sort_key)  # Natural order, so that the first node has rank 0.
+        nodes = _in_natural_order(gang, nodes)
         self._placements[job.id] = _GangPlacement(leader, options, nodes, dict.fromkeys(range(gang.size)))
         self._timers.set(("gang_timeout", job.id), fx.now + AGREEMENT_SHARE * reserve_s)
         for node in nodes:
@@ -140,10 +142,11 @@ class Gangs(HomeComponent):
         positions = sorted({index // gang.tasks_per_node for index in indices})
         substitutes: list[str] = []
         state.refused_by.update(dict.fromkeys(state.nodes[position] for position in positions))
-        if state.replacements < REPLACEMENTS_MAX and not job.pending_reasons:  # The job may have been held since.
+        # The job may have been held since. A heterogeneous gang needs a new assignment of all its nodes.
+        if state.replacements < REPLACEMENTS_MAX and not job.pending_reasons and not gang.components:
             substitutes = self._choose(job, len(positions), (*state.nodes, *state.refused_by))
         kept = [node for position, node in enumerate(state.nodes) if position not in positions]
-        if len(substitutes) < len(positions) or (gang.within and not self._satisfies_topology(job, kept + substitutes)):
+        if len(substitutes) < len(positions) or not self._is_suitable(job, kept + substitutes):
             self._abort_placement(fx, job, reason)
             return
         state.replacements += 1
@@ -286,10 +289,16 @@ class Gangs(HomeComponent):
             and first_unmet(constraints, node.labels) is None
         ]
         candidates.sort(key=lambda node: (self._view.sort_key(amount, node, job.id), node.name))
-        return [node.name for node in choose_nodes(candidates, count, rule_in(constraints))]
+        return [node.name for node in choose_gang_nodes(candidates, count, constraints)]
 
-    def _satisfies_topology(self, job: Job, names: Sequence[str]) -> bool:
+    def _is_suitable(self, job: Job, names: Sequence[str]) -> bool:
+        """Return whether nodes in rank order satisfy a gang's topology rule and have capacity for its components."""
+        if not (_gang(job).within or _gang(job).components):
+            return True
         nodes = [node for name in names if (node := self._view.get(name)) is not None]
+        if _gang(job).components:
+            fitting = (fits(task_request(job.spec, rank), node.free) for rank, node in enumerate(nodes))
+            return len(nodes) == len(names) and all(fitting)
         return bool(choose_nodes(nodes, len(names), rule_in(topology_constraints(job.spec.gang))))
 
 
@@ -303,6 +312,12 @@ def may_restart(job: Job, never_started: Sequence[int]) -> bool:
         return True
     with_command = range(1 if job.spec.has_leader else _gang(job).size)
     return all(index in never_started for index in with_command)
+
+
+def _in_natural_order(gang: Gang, nodes: Sequence[str]) -> list[str]:
+    """Sort the nodes of each component, so that the ranks follow the order of the node names."""
+    remaining, counts = iter(nodes), [each.nodes for each in gang.components] or [gang.nodes]
+    return [node for count in counts for node in sorted(islice(remaining, count), key=_natural_sort_key)]
 
 
 def _natural_sort_key(node: str) -> list[str | int]:

@@ -52,11 +52,12 @@ from scheduler.home.retention import JobRetention, strip_newer_fields
 from scheduler.home.task_actions import TaskActions
 from scheduler.home.task_ranges import HomeRanges
 from scheduler.home.topology_spread import TopologySpread
+from scheduler.home.topology_waits import TopologyWaits
 from scheduler.home.unfit_nodes import UnfitNodes
 from scheduler.home.updates import JobUpdates, is_longer
 from scheduler.home.usage import UsageCounters
 from scheduler.home.volume_moves import VolumeMoves
-from scheduler.model.errors import UnknownJob
+from scheduler.model.errors import JobBusy, UnknownJob
 from scheduler.model.events import BeginTimeline, CancelJob, HoldJob, ReleaseJob, UpdateJob, WithdrawJobs
 from scheduler.model.job import JobSpec, OnLost
 from scheduler.model.messages import (
@@ -71,7 +72,11 @@ from scheduler.model.notice import NoticeKind, format_notice_text
 from scheduler.model.ranges import Ranges, union_ranges
 from scheduler.model.task import AllocationId, TaskRecord
 from scheduler.model.validate import validate
+from scheduler.settings.exclusive_jobs import ExclusiveJobs
 from scheduler.settings.shared import Component, Shared
+
+UPDATE_PAUSE_S = 1.0
+"""How long an array places no tasks after an update had to wait for starting tasks. Clients retry sooner."""
 
 
 class Home(Component):
@@ -82,8 +87,12 @@ class Home(Component):
         self._retention = JobRetention(shared)
         jobs = self._jobs
         self.job_ids = JobIds(shared.number)
-        self.usage = UsageCounters(shared.wall, shared.settings)
-        self.quotas = QuotaReporter(shared, self.usage)
+        exclusive = ExclusiveJobs(shared.view, shared.settings)
+        shared.job_policy.exclusive_demand = exclusive.demand
+        self._exclusive_jobs: dict[int, Job] = {}
+        self._capacity_version = -1
+        self.usage = UsageCounters(shared.wall, shared.settings, exclusive)
+        self.quotas = QuotaReporter(shared, self.usage, exclusive)
         self.known_homes = KnownHomes(shared)
         self.eligibility = Eligibility(shared, jobs, self.known_homes, self._may_run)
         self.attempts = Attempts(shared, jobs, self.job_ids)
@@ -109,6 +118,7 @@ class Home(Component):
         self.requeues = Requeues(actions, self.handovers, replace_job)
         self.reserved_nodes = ReservedNodes(actions, self.requeues, self._review_unfinished)
         self.updates = JobUpdates(shared, jobs, self._replace_spec)
+        self._topology_waits = TopologyWaits(shared, jobs, self._replace_spec)
         self.volume_moves = VolumeMoves(shared, jobs, self._replace_spec)
         self.intake = Intake(
             shared, jobs, self._changed, self.eligibility, self._fast_path, self.queue_client, self.job_ids, self.quotas
@@ -326,7 +336,7 @@ class Home(Component):
                 self._cancel(fx, job, reason, job.never_released)
 
     def on_update_job(self, fx: Effects, event: UpdateJob) -> int:
-        """Start an update of a job's limits and return its revision. If this raises, nothing has changed."""
+        """Start an update of a job's limits and return its revision. If this raises, the spec is unchanged."""
         job = self.job(event.job_id)
         validate(event.spec)
         self.eligibility.check_change(job, event.spec)
@@ -337,8 +347,17 @@ class Home(Component):
         if not event.operator and is_longer(event.spec.time_limit_s, job.spec.time_limit_s):
             self._job_policy.check_time_limit(event.spec)
         if not event.operator:
+            self._job_policy.check_update(job.record.owner, job.spec, event.spec)
             self.quotas.check_growth(job, event.spec)
-        revision = self.updates.on_update_job(fx, job, event)
+        try:
+            revision = self.updates.on_update_job(fx, job, event)
+        except JobBusy:
+            if job.spec.array is not None and (
+                job.ranges or not event.tasks
+            ):  # A stream of short tasks would always be starting.
+                job.paused_until_s = fx.now + UPDATE_PAUSE_S
+                self._on_reviewed(fx, self.eligibility.review(fx, job))
+            raise
         notify_job(fx, job, NoticeKind.JOB_CHANGED, "limits updated", by=event.by, tasks=event.tasks)
         return revision
 
@@ -484,6 +503,8 @@ class Home(Component):
         """Finish an event: update the queue, retire finished jobs and send pending messages."""
         self.queue_client.follow_leader()
         self._cancel_impossible(fx)
+        if self._exclusive_jobs and self._capacity_version != self._view.capacity_version:
+            self._review_exclusive_jobs(fx)
         changed = list(self._changed)
         self._changed.clear()
         for job_id in changed:
@@ -494,7 +515,12 @@ class Home(Component):
             self.quotas.update_job(job)
             self.queue_client.update(job)
             self.eligibility.changed(fx, job)
+            if job.spec.gang is not None:
+                self._topology_waits.changed(fx, job)
+            if job.spec.queueing.exclusive:
+                self._exclusive_jobs[job_id] = job
             if job.finished:
+                self._exclusive_jobs.pop(job_id, None)
                 self.eligibility.leave(fx, job)
                 self.intake.backlog.remove(job.id, job.record.owner)
                 if (spec := strip_newer_fields(job.spec)) is not job.spec:
@@ -506,6 +532,15 @@ class Home(Component):
         self.ranges.flush(fx)
         self.quotas.flush(fx)
         self.queue_client.flush(fx)
+
+    def _review_exclusive_jobs(self, fx: Effects) -> None:
+        """Recount the exclusive jobs against their limits, because the set of node sizes may have changed."""
+        self._capacity_version = self._view.capacity_version
+        for job in () if self._settings.empty else self._exclusive_jobs.values():
+            former = job.exclusive_demand
+            self._on_reviewed(fx, self.eligibility.review(fx, job))
+            if job.exclusive_demand != former:
+                self.queue_client.resend(job)
 
     # --- Placement
 
@@ -530,6 +565,7 @@ class Home(Component):
 
     def _drop(self, fx: Effects, job_id: int) -> None:
         job = self._jobs.remove(job_id)
+        self._exclusive_jobs.pop(job_id, None)
         self.ranges.forget(fx, job)
         self.quotas.update_job(job)
         self.queue_client.remove(job_id)

@@ -9,8 +9,8 @@ from scheduler.model.spec.gang import Gang
 
 
 def without_home_only_fields(spec: JobSpec) -> JobSpec:
-    """Return a spec without its gang's topology rule, and with dependencies on whole arrays instead of elements."""
-    if (gang := spec.gang) is not None and (gang.within or gang.prefer_within):
+    """Return a spec without a gang's topology rule and components, and with dependencies on whole arrays only."""
+    if (gang := spec.gang) is not None and (gang.within or gang.prefer_within or gang.components):
         spec = replace(spec, gang=Gang(nodes=gang.nodes, tasks_per_node=gang.tasks_per_node))
     if any(each.task is not None for each in spec.queueing.after):
         after = tuple(dict.fromkeys(replace(each, task=None) for each in spec.queueing.after))

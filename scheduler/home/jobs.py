@@ -35,6 +35,7 @@ from scheduler.model.ranges import (
 )
 from scheduler.model.task import AllocationId, Endpoint, Failure, Result, TaskRecord
 from scheduler.model.task_range import RangeId
+from scheduler.settings.exclusive_jobs import AS_REQUESTED, ExclusiveDemand
 
 UNATTEMPTED = TaskRecord()
 QUOTED_TASKS_MAX = 100
@@ -115,6 +116,9 @@ class Job:
     queue_status: QueueStatus = field(default_factory=QueueStatus)
     unfit: dict[str, UnfitNode] = field(default_factory=dict)
     refusals: int = 0
+    exclusive_demand: ExclusiveDemand = AS_REQUESTED
+    paused_until_s: float = 0.0
+    """The time until which no task is placed, because an update is waiting for the job's starting tasks."""
     pending_reasons: tuple[PendingReason, ...] = ()
     """While this is not empty, none of the job's tasks can be placed."""
     begun_s: float | None = None
@@ -153,7 +157,7 @@ class Job:
         after = spec.queueing.after
         met = tuple(after.index(each) for at in record.met if (each := former.queueing.after[at]) in after)
         self.record = msgspec.structs.replace(record, met=met)
-        if (spec.gang, spec.queueing.corresponding) != (former.gang, former.queueing.corresponding):
+        if (spec.indices(), spec.queueing.corresponding) != (self.indices, former.queueing.corresponding):
             self.record, self.released_ranges = msgspec.structs.replace(self.record, released=()), ()
             self.__post_init__()
             self.resume()
@@ -165,6 +169,24 @@ class Job:
     @property
     def spec(self) -> JobSpec:
         return self.record.spec
+
+    @property
+    def task_time_limits(self) -> dict[int, float | None]:
+        """The time limits that were set for individual pending tasks, by index. Finished tasks are omitted."""
+        limits = ((index, limit_s) for index, attempt, limit_s in self.record.own_time_limits if not attempt)
+        return {index: limit_s for index, limit_s in limits if self.is_unfinished(index)}
+
+    @property
+    def planning_spec(self) -> JobSpec:
+        """The spec with the longest time limit of any unfinished task. Backfill, reservations and limits use it."""
+        spec = self.record.spec
+        if not self.record.own_time_limits:
+            return spec
+        limit_s = max((spec.time_limit_s, *self.task_time_limits.values()), key=lambda each: each or inf)
+        return msgspec.structs.replace(spec, time_limit_s=limit_s)
+
+    def is_unfinished(self, index: int) -> bool:
+        return not (self.task(index).state.final or self.is_cancelled(index))
 
     def task(self, index: int) -> TaskRecord:
         """Return a task's record, which is empty if the task was never attempted."""

@@ -231,7 +231,7 @@ class QueueClient(Component):
             if job is None:
                 self._pending_jobs.acknowledge(leader, job_id)
                 continue
-            queue_status, spec = job.queue_status, job.spec
+            queue_status, spec = job.queue_status, job.planning_spec
             demands = self._quotas.demands(job)
             self._quotas.send_now(fx, leader, demands)
             item = PendingJob(

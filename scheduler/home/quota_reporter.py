@@ -13,6 +13,7 @@ from scheduler.model.job import JobSpec
 from scheduler.model.messages import Draws, QuotaUsage
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.settings.associations import charged_account, usage_reset_unix_s
+from scheduler.settings.exclusive_jobs import ExclusiveJobs
 from scheduler.settings.quotas import (
     MINUTES,
     as_resources,
@@ -43,8 +44,9 @@ def submission_refusal(settings: ClusterSettings, quota: str, dimension: str) ->
 class QuotaReporter(Component):
     """Sums one home's quota usage: its unfinished jobs, and the part of each budget that its past jobs have spent."""
 
-    def __init__(self, shared: Shared, counters: UsageCounters) -> None:
+    def __init__(self, shared: Shared, counters: UsageCounters, exclusive: ExclusiveJobs) -> None:
         super().__init__(shared)
+        self._exclusive = exclusive
         self._counters = counters
         counters.on_counted = self._spend
         self._demands: dict[int, Draws] = {}
@@ -57,14 +59,16 @@ class QuotaReporter(Component):
 
     def demands(self, job: Job) -> Draws:
         """Return (quota name, amount) for each quota that one task of the job uses, or its whole gang."""
-        return quota_demands(self._settings, job.record.owner, job.spec)
+        return quota_demands(self._settings, job.record.owner, job.planning_spec, job.exclusive_demand.total)
 
     def update_job(self, job: Job) -> None:
         """Update a job's quota usage after a change of the job or of the settings."""
         if self._settings.empty and not self._demands and not job.spec.queueing.licences:
             return
         unfinished = 0 if job.finished else job.waiting + len(job.live)
-        used = quota_usage(self._settings, job.record.owner, job.spec, job.slots, unfinished)
+        used = quota_usage(
+            self._settings, job.record.owner, job.planning_spec, job.slots, unfinished, self._total(job, job.spec)
+        )
         old = self._demands.get(job.id, ())
         if used == old:
             return
@@ -73,6 +77,12 @@ class QuotaReporter(Component):
             self._demands[job.id] = used
         else:
             del self._demands[job.id]
+
+    def _total(self, job: Job, spec: JobSpec) -> Resources | None:
+        """Return the amount that the live tasks of an exclusive job have with `spec`, or None for any other job."""
+        if not spec.queueing.exclusive:
+            return None
+        return self._exclusive.amount_on(spec, ((index, job.tasks[index].node) for index in job.live))
 
     def _replace(self, old: Iterable[tuple[str, Resources]], new: Iterable[tuple[str, Resources]]) -> None:
         for name, amount in old:
@@ -100,10 +110,9 @@ class QuotaReporter(Component):
         for violation in job_limit_violations(settings, owner, spec):
             if violation[:2] not in exceeded or spec.request != job.spec.request:
                 raise OperationNotAllowed(f"Cannot update job {job.id}: {violation.text}.")
-        before = dict(quota_usage(settings, owner, job.spec, job.slots, 0))
-        changes = (
-            (name, new - before.get(name, NOTHING)) for name, new in quota_usage(settings, owner, spec, job.slots, 0)
-        )
+        before = dict(quota_usage(settings, owner, job.spec, job.slots, 0, self._total(job, job.spec)))
+        after = quota_usage(settings, owner, spec, job.slots, 0, self._total(job, spec))
+        changes = ((name, new - before.get(name, NOTHING)) for name, new in after)
         growth = tuple(
             (name, as_resources({each: max(0, n) for each, n in change.items()})) for name, change in changes
         )

@@ -104,6 +104,8 @@ class HomeRanges(HomeComponent):
         nodes, that may be about to receive tasks of the job.
         """
         length = _range_length(job, slots, all_slots) if slots and self._should_use_range(job, node) else 0
+        if length and job.record.own_time_limits and job.task_time_limits:  # A range has only one time limit.
+            length = 0
         if not length:
             for _ in range(slots):
                 self._task_actions.request_attempt(fx, job, node, reason, options)

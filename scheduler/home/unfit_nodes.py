@@ -58,10 +58,14 @@ class UnfitNodes:
 
 
 def exclude_unfit_nodes(job: Job) -> tuple[Constraint, ...]:
-    """Return the constraint that excludes the nodes which recently failed to run this job's tasks."""
-    if not job.unfit:
+    """Return the constraint that excludes the nodes which recently failed to run this job's tasks.
+
+    It also excludes the nodes that are too large for the limits of an exclusive job.
+    """
+    oversized = job.exclusive_demand.oversized_nodes
+    if not job.unfit and not oversized:
         return ()
-    excluded = tuple(sorted(name for name, each in job.unfit.items() if each.excluded))
+    excluded = tuple(sorted({*oversized, *(name for name, each in job.unfit.items() if each.excluded)}))
     return (Constraint("node", Operator.NOT_IN, excluded),) if excluded else ()
 
 

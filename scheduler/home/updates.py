@@ -16,14 +16,16 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from itertools import islice
 from math import inf
 
 import msgspec
 
 from scheduler.core.effects import Effects
-from scheduler.core.records import put_job
+from scheduler.home.home_only_fields import without_home_only_fields
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
+from scheduler.model.allocated import task_spec
 from scheduler.model.errors import JobBusy, OperationNotAllowed, OperatorRequired
 from scheduler.model.events import UpdateJob
 from scheduler.model.job import JobSpec
@@ -31,12 +33,14 @@ from scheduler.model.messages import TasksUpdated, UpdateTasks
 from scheduler.model.ranges import Ranges, ranges_contain
 from scheduler.model.task import AllocationId
 from scheduler.placement.requirements import LIMITS, TIME
+from scheduler.settings.quotas import exceeded_quotas
 from scheduler.settings.shared import Component, Shared
 
 REPEAT_S = 1.0
 TIMEOUT_S = 8.0
 OUTCOMES_MAX = 1_000
 TASKS_MAX = 1_000
+PENDING_TASKS_MAX = 500
 REVISIONS_PER_BOOT = 1_000_000
 
 
@@ -62,6 +66,8 @@ class _PendingUpdate:
     timed: bool
     deadline_s: float
     waiting: dict[AllocationId, str]
+    pending_tasks: list[int]
+    """The selected tasks that have no live attempt. Their later attempts get the new time limit."""
     applied: dict[AllocationId, str] = field(default_factory=dict)
     refusals: list[str] = field(default_factory=list)
     rolling_back: bool = False
@@ -93,12 +99,13 @@ class JobUpdates(Component):
                 f"Cannot change queueing options for individual tasks of job {job.id}. Update the whole job."
             )
         timed = event.sets_time_limit or event.spec.time_limit_s != job.spec.time_limit_s
-        waiting = {} if queue_only and not timed else self._affected_attempts(job, event.tasks)
+        pending = self._pending_tasks(job, event) if timed and event.tasks else []
+        waiting = {} if queue_only and not timed else self._affected_attempts(job, event.tasks, required=not pending)
         if timed:
             self._check_time_limit(job, event, waiting)
         self._revision += 1
         revision = self._revision
-        update = _PendingUpdate(revision, event.spec, not event.tasks, timed, fx.now + TIMEOUT_S, waiting)
+        update = _PendingUpdate(revision, event.spec, not event.tasks, timed, fx.now + TIMEOUT_S, waiting, pending)
         self._in_progress[job.id] = update
         self._outcomes[job.id] = UpdateStatus(revision)
         self._send_pending(fx, job.id, update)
@@ -112,6 +119,8 @@ class JobUpdates(Component):
             raise JobBusy(f"Another update of job {job.id} is in progress. Try again in a moment.")
         if spec.queueing != job.spec.queueing and not job.waiting:
             raise OperationNotAllowed(f"Cannot change when or where job {job.id} starts: it is no longer waiting.")
+        if job.spec.gang is not None and job.spec.gang.components and spec.request != job.spec.request:
+            raise OperationNotAllowed(f"Cannot resize job {job.id}: it is heterogeneous. Submit the job again.")
         if job.tasks and _layout(spec) != _layout(job.spec):
             raise OperationNotAllowed(
                 f"Cannot change the node count, task count or aftercorr dependency of job {job.id}: it has already "
@@ -145,10 +154,36 @@ class JobUpdates(Component):
                     "support that."
                 )
 
-    def _affected_attempts(self, job: Job, tasks: Ranges) -> dict[AllocationId, str]:
+    def _pending_tasks(self, job: Job, event: UpdateJob) -> list[int]:
+        """Return the selected pending tasks of an array, if the update changes only their time limit."""
+        if (
+            job.spec.gang is not None
+            or msgspec.structs.replace(event.spec, time_limit_s=job.spec.time_limit_s) != job.spec
+        ):
+            return []
+        selected = (job.indices[at] for low, high in job.find_positions(event.tasks) for at in range(low, high + 1))
+        waiting = (index for index in selected if index not in job.live and job.is_unfinished(index))
+        pending = list(islice(waiting, PENDING_TASKS_MAX + 1))
+        if len({*pending, *job.task_time_limits}) > PENDING_TASKS_MAX:
+            raise OperationNotAllowed(
+                f"At most {PENDING_TASKS_MAX} pending tasks of a job can have their own time limit. "
+                "Update the whole job."
+            )
+        if pending and job.ranges:
+            raise JobBusy(f"Tasks of job {job.id} are starting. Try again in a moment, or hold the job first.")
+        if pending and is_longer(event.spec.time_limit_s, job.spec.time_limit_s):  # It would block the other tasks too.
+            for violation in exceeded_quotas(self._settings, job.record.owner, event.spec, job.exclusive_demand.total):
+                raise OperationNotAllowed(f"Cannot update job {job.id}: {violation}")
+        return pending
+
+    def _affected_attempts(self, job: Job, tasks: Ranges, *, required: bool) -> dict[AllocationId, str]:
         indices = [index for index in job.live if not tasks or ranges_contain(tasks, index)]
-        if tasks and not indices:
-            raise OperationNotAllowed(f"None of the selected tasks of job {job.id} is running.")
+        if tasks and required and not indices:
+            raise OperationNotAllowed(
+                f"None of the selected tasks of job {job.id} is running. "
+                "Only the time limit of individual pending tasks "
+                "can be changed. Update the whole job, or cancel these tasks and submit them as a new job."
+            )
         if len(indices) > TASKS_MAX:
             raise OperationNotAllowed(
                 f"Job {job.id} has {len(indices)} running tasks, but at most {TASKS_MAX} can be updated at once."
@@ -207,7 +242,8 @@ class JobUpdates(Component):
             limit_s = update.spec.time_limit_s if update.timed and not update.rolling_back else current_s
             by_node.setdefault((node, limit_s), []).append((id_.index, id_.attempt))
         for (node, limit_s), tasks in by_node.items():
-            spec = msgspec.structs.replace(update.spec, time_limit_s=limit_s)
+            spec = without_home_only_fields(task_spec(update.spec, tasks[0][0]))
+            spec = msgspec.structs.replace(spec, time_limit_s=limit_s)
             fx.send(node, UpdateTasks(job_id, update.revision, spec, tuple(tasks)))
         if by_node:
             self._timers.set(("job_updates", job_id), fx.now + REPEAT_S)
@@ -236,7 +272,7 @@ class JobUpdates(Component):
         if update.whole_job:
             self._commit(fx, job, update.spec)
         elif update.timed:
-            put_job(fx, job.record)
+            self._commit(fx, job, job.spec)
 
     def _roll_back(self, fx: Effects, job: Job, update: _PendingUpdate) -> None:
         self._revision += 1
@@ -258,10 +294,21 @@ def _time_limit_overrides(job: Job, update: _PendingUpdate) -> tuple[tuple[int, 
     limits = {(index, attempt): limit_s for index, attempt, limit_s in job.record.own_time_limits}
     for index in job.live:  # Move live attempts last, so that finished ones are dropped first.
         id_ = index, job.tasks[index].attempt
-        limits[id_] = limits.pop(id_, job.spec.time_limit_s)
+        limits[id_] = limits.pop(id_, job.record.time_limit_of(*id_))
     limits |= {(id_.index, id_.attempt): update.spec.time_limit_s for id_ in update.applied}
     job_limit_s = update.spec.time_limit_s if update.whole_job else job.spec.time_limit_s
-    return tuple((*id_, limit_s) for id_, limit_s in limits.items() if limit_s != job_limit_s)[-TASKS_MAX:]
+    later = (
+        {} if update.whole_job else job.task_time_limits | dict.fromkeys(update.pending_tasks, update.spec.time_limit_s)
+    )
+    for (index, attempt), limit_s in list(limits.items()):
+        if not attempt and index not in later and job.task(index).attempt:  # The record of its last attempt stays true.
+            limits.setdefault((index, job.task(index).attempt), limit_s)
+    of_attempts = [
+        (index, attempt, limit_s)
+        for (index, attempt), limit_s in limits.items()
+        if attempt and limit_s != later.get(index, job_limit_s)
+    ]
+    return (*of_attempts[-TASKS_MAX:], *((index, 0, each) for index, each in later.items() if each != job_limit_s))
 
 
 def _layout(spec: JobSpec) -> tuple[object, ...]:

@@ -21,6 +21,7 @@ from scheduler.core.clock import WallClock
 from scheduler.core.effects import Effects
 from scheduler.core.records import USAGE, Rows, read_table
 from scheduler.home.jobs import Job
+from scheduler.model.allocated import task_request
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import BATCH_MAX, UsageCharges
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
@@ -28,6 +29,7 @@ from scheduler.model.settings import BILLING
 from scheduler.model.task import AllocationId, Result
 from scheduler.settings.associations import charged_account, qos_setting, usage_reset_unix_s
 from scheduler.settings.billing import billing_milli
+from scheduler.settings.exclusive_jobs import ExclusiveJobs
 from scheduler.settings.store import ClusterSettings
 
 DAY_S = 86_400
@@ -116,8 +118,9 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class UsageCounters:
-    def __init__(self, clock: WallClock, settings: ClusterSettings) -> None:
+    def __init__(self, clock: WallClock, settings: ClusterSettings, exclusive: ExclusiveJobs | None = None) -> None:
         self._clock = clock
+        self._exclusive = exclusive
         self._settings = settings
         self.on_counted: Callable[[UsageKey, UsageTotals], None] = lambda _key, _used: None
         """Called with each increment of the daily totals."""
@@ -147,7 +150,10 @@ class UsageCounters:
         run_s = result.run_s if result is not None else 0.0
         if not run_s and since_s is not None:
             run_s = fx.now - since_s
-        self._count(fx, job, _attempt_usage(self._settings, job.spec, run_s, result))
+        amount = task_request(job.spec, id_.index)
+        if job.spec.queueing.exclusive and self._exclusive is not None:
+            amount = self._exclusive.amount_on(job.spec, [(id_.index, job.task(id_.index).node)])
+        self._count(fx, job, _attempt_usage(self._settings, job.spec, amount, run_s, result))
 
     def ended_late(self, fx: Effects, job: Job, result: Result) -> None:
         """Add an attempt's CPU time to the usage totals, if its result arrived after the attempt was counted."""
@@ -215,13 +221,13 @@ class UsageCounters:
             fx.delete(USAGE, key.encode())
 
 
-def _attempt_usage(settings: ClusterSettings, spec: JobSpec, run_s: float, result: Result | None) -> UsageTotals:
+def _attempt_usage(
+    settings: ClusterSettings, spec: JobSpec, amount: Resources, run_s: float, result: Result | None
+) -> UsageTotals:
     run_ms = round(run_s * 1000)
-    cpu_milli, memory_bytes = _occupied_resources(spec, result)
-    cores_milli = billing_milli(
-        settings, spec.queueing.partition, Resources(cpu_milli, memory_bytes, spec.request.extra)
-    )
-    extra = (each for each in spec.request.extra if each[0] not in (WHOLE_NODE, EXCLUSIVE_CORES))
+    cpu_milli, memory_bytes = _occupied_resources(spec, amount, result)
+    cores_milli = billing_milli(settings, spec.queueing.partition, Resources(cpu_milli, memory_bytes, amount.extra))
+    extra = (each for each in amount.extra if each[0] not in (WHOLE_NODE, EXCLUSIVE_CORES))
     return UsageTotals(
         attempts=1,
         succeeded=int(result is not None and result.success and not result.stopped),
@@ -234,13 +240,13 @@ def _attempt_usage(settings: ClusterSettings, spec: JobSpec, run_s: float, resul
     )
 
 
-def _occupied_resources(spec: JobSpec, result: Result | None) -> tuple[int, int]:
+def _occupied_resources(spec: JobSpec, amount: Resources, result: Result | None) -> tuple[int, int]:
     """Return the millicores and memory that a task denied to others.
 
     For an exclusive task, this is its share of the whole node.
     """
     if result is None or result.whole_node is None:
-        return spec.request.cpu_milli, spec.request.memory_bytes
+        return amount.cpu_milli, amount.memory_bytes
     members = spec.gang.tasks_per_node if spec.gang is not None else 1
     cpu_milli, memory_bytes = result.whole_node
     return cpu_milli // members, memory_bytes // members

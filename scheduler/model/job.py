@@ -275,11 +275,16 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
     It is 0 for jobs that an earlier release cancelled.
     """
     own_time_limits: tuple[tuple[int, int, float | None], ...] = ()
-    """The (index, attempt, limit) of each attempt whose time limit differs from the job's."""
+    """The (index, attempt, limit) of each attempt whose time limit differs from the job's.
+
+    Attempt 0 stands for all later attempts of a task that was updated while it was pending.
+    """
 
     def time_limit_of(self, index: int, attempt: int) -> float | None:
-        overrides = (limit_s for *id_, limit_s in self.own_time_limits if id_ == [index, attempt])
-        return next(overrides, self.spec.time_limit_s)
+        if not self.own_time_limits:
+            return self.spec.time_limit_s
+        limits = {number: limit_s for task, number, limit_s in self.own_time_limits if task == index}
+        return limits.get(attempt, limits.get(0, self.spec.time_limit_s))
 
     @property
     def holds(self) -> Ranges:

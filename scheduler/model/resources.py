@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 import msgspec
 
 _MIB = 1 << 20
 _GIB = 1 << 30
+_WEIGHT_UNITS = {"cpu": 1000, "memory": _GIB}
 
 
 def format_amount(dimension: str, value: int) -> str:
@@ -43,6 +44,10 @@ class Resources(msgspec.Struct, frozen=True, gc=False, array_like=True):
             if name == dimension:
                 return amount
         return 0
+
+    def weighted_sum(self, weights: Mapping[str, float]) -> float:
+        """Return the sum of the amounts times their weights, which are per core, per GiB or per unit."""
+        return sum(weight * self.get(name) / _WEIGHT_UNITS.get(name, 1) for name, weight in weights.items())
 
     def __add__(self, other: Resources) -> Resources:
         if not other.extra:

@@ -185,7 +185,7 @@ def _check_parts(spec: JobSpec) -> None:
     shared = spec.network != networking.SHARED or spec.gang is not None
     _require(shared, "network", spec.network, "Only the tasks of a gang can share a network. Use bridge or none.")
     if spec.gang is not None:
-        gang.check(spec.gang)
+        gang.check(spec.gang, spec.request)
         _require(spec.array is None, "gang", "with array", "A job cannot be both an array and a gang.")
         _require(
             spec.on_lost is not OnLost.SINGLE,

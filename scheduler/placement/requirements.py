@@ -20,6 +20,7 @@ from scheduler.model.task_range import RANGES
 from scheduler.model.volume_jobs import pinned_volumes
 from scheduler.placement import affinity
 from scheduler.placement.affinity import affinity_constraints
+from scheduler.placement.components import component_constraints
 from scheduler.placement.topology import topology_constraints
 
 LIMITS, DISKS, DEVICES, MAXIMUM = "limits", "disks", "devices", "max."
@@ -46,6 +47,7 @@ RUNTIME, PLAIN_PROCESSES = "runtime", "process"
 """The label with a node's runtime, and its value on nodes that do not use containers."""
 MEASURED_LABELS = frozenset({"arch", "cgroup", "kernel", "node", RUNTIME, VERSION})
 """Labels that every node has."""
+IS_EARLIER_RELEASE = Constraint(VERSION, Operator.ABSENT)
 FAILOVER_LABEL = "stand-in"
 """The label of a failover agent that has taken over a lost home's jobs.
 
@@ -118,7 +120,7 @@ def operator_labels(labels: Mapping[str, str]) -> dict[str, str]:
 
 def requirements(spec: JobSpec) -> tuple[Constraint, ...]:
     """Return a spec's explicit constraints, and the constraints that its options imply."""
-    affinity_rules = affinity_constraints(spec) + topology_constraints(spec.gang)
+    affinity_rules = affinity_constraints(spec) + topology_constraints(spec.gang) + component_constraints(spec)
     if spec.queueing.qos:
         affinity_rules = (*affinity_rules, HAS_ACCOUNTING)
     shared = spec.network == networking.SHARED

@@ -1,7 +1,7 @@
 """Keep a gang's nodes within few topology domains, such as racks or leaf switches.
 
 A domain is the set of nodes with the same value of a label. The home node, the queue leader, forecasts and explanations
-all choose a gang's nodes with `choose_nodes`.
+all choose a gang's nodes with `choose_gang_nodes`.
 
 A job's rule travels with its constraints, as one that every node satisfies. A queue leader of an earlier release can
 therefore decode it, and the home node checks that leader's placements.
@@ -11,11 +11,14 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from scheduler.model.job import Constraint, Operator
+from scheduler.model.resources import Resources
 from scheduler.model.spec.gang import SWITCH, Gang
+from scheduler.placement.components import assign_nodes, members_in
+from scheduler.placement.fit import fits
 from scheduler.placement.node import Node
 
 RULE_LABEL = "~topology"
@@ -89,6 +92,21 @@ def choose_nodes(candidates: Sequence[Node], count: int, rule: TopologyRule) -> 
         chosen += (sufficient or domains.pop(0))[:needed]
     chosen += unlabelled[: count - len(chosen)]
     return chosen if len(chosen) == count else []
+
+
+def choose_gang_nodes(
+    candidates: Sequence[Node],
+    count: int,
+    constraints: Sequence[Constraint],
+    can_run: Callable[[Resources, Node], bool] = lambda size, node: fits(size, node.free),
+) -> list[Node]:
+    """Choose a gang's nodes according to the topology rule or the component sizes in its constraints.
+
+    All candidates fit the job's own request. `can_run` checks the larger members of a heterogeneous gang.
+    """
+    if members := members_in(constraints):
+        return assign_nodes(members, candidates, can_run)
+    return choose_nodes(candidates, count, rule_in(constraints))
 
 
 def shortest_prefix(candidates: Iterable[Node], count: int, rule: TopologyRule) -> list[Node]:

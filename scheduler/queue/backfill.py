@@ -29,10 +29,11 @@ from scheduler.model.job import Constraint
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.placement.affinity import RUNNING_TAGS
 from scheduler.placement.cluster_view import ClusterView
+from scheduler.placement.components import assign_nodes, earliest_assignment
 from scheduler.placement.fit import first_unmet, fits
 from scheduler.placement.node import Node
 from scheduler.placement.reasons import RUNNERS_UP
-from scheduler.placement.topology import choose_nodes, rule_in, shortest_prefix
+from scheduler.placement.topology import choose_gang_nodes, choose_nodes, rule_in, shortest_prefix
 from scheduler.queue.priority_queue import EquivalenceClass
 from scheduler.queue.rank import Rank
 from scheduler.queue.releases import ReleaseEstimates
@@ -142,6 +143,31 @@ class TopologyReservation(BackfillReservation):
         return max((self._times[name] for name in chosen), default=inf), chosen
 
 
+class ComponentReservation(BackfillReservation):
+    """The reservation of a heterogeneous gang. A node's time depends on the member, so it is computed on demand."""
+
+    def __init__(self, queued: QueuedJob, view: ClusterView, releases: ReleaseEstimates) -> None:
+        super().__init__(queued)
+        self._view = view
+        self._releases = releases
+
+    def update(self, node: str, time_s: float) -> None:
+        super().update(node, time_s)
+        self._window = None  # The time for a larger member may have changed, even if `time_s` has not.
+
+    @property
+    def due_s(self) -> float:
+        return self.shadow_window()[0]
+
+    def _find_window(self) -> tuple[float, list[str]]:
+        nodes = filter(None, (self._view.get(name) for _, name in reversed(self._slots)))
+        due_s, chosen = earliest_assignment(self.queued.eq_class.members, nodes, self._free_s)
+        return due_s, [node.name for node in chosen]
+
+    def _free_s(self, size: Resources, node: Node) -> float:
+        return self._releases.earliest_free_s(node, size + self.beside.get(node.name, NOTHING))
+
+
 class BackfillPlan:
     """The reservations in rank order, and the nodes with free capacity. It is updated incrementally as nodes change."""
 
@@ -233,6 +259,8 @@ class BackfillPlan:
         if count is None:
             eligible = self._eligible_nodes(eq_class.constraints).values()
             able, rule = [node for node in eligible if fits(eq_class.amount, node.largest)], rule_in(key[1])
+            if members := eq_class.members:
+                able = assign_nodes(members, able, lambda size, node: fits(size, node.largest))
             count = (
                 rule.capacity(Counter(rule.domain_of(node.labels) for node in able)) if rule.domains_max else len(able)
             )
@@ -261,9 +289,9 @@ class BackfillPlan:
             self.reservations.append(reservation)
             shadow_s, nodes = self._last_window = self._window(now, reservation)
             held = NodeReservation(queued.job, queued.rank, shadow_s, queued.eq_class.amount)
-            for name in nodes:
-                self.holds.setdefault(name, []).append(held)
-                taken[name] = taken[name] + held.amount if name in taken else held.amount
+            for name, amount in queued.eq_class.amounts_on(nodes).items():
+                self.holds.setdefault(name, []).append(held if amount is held.amount else held._replace(amount=amount))
+                taken[name] = taken[name] + amount if name in taken else amount
         self._changed.clear()
         return not keep or self._holds_relaxed(before)
 
@@ -295,15 +323,19 @@ class BackfillPlan:
         eligible = self._eligible_nodes(queued.eq_class.constraints)
         names: Iterable[str] = self._changed
         if reservation is None or reservation.queued.eq_class != queued.eq_class:
-            is_confined = queued.eq_class.nodes and rule_in(queued.eq_class.constraints).domains_max
-            reservation = TopologyReservation(queued, self._view) if is_confined else BackfillReservation(queued)
-            names = eligible
+            reservation, names = self._new_reservation(queued), eligible
         elif reservation.beside != taken:
             names = self._changed.union(name for name, _ in reservation.beside.items() ^ taken.items())
         reservation.queued, reservation.beside = queued, taken.copy()
         for name in names:
             self._update_node_time(reservation, name, eligible.get(name))
         return reservation
+
+    def _new_reservation(self, queued: QueuedJob) -> BackfillReservation:
+        if queued.eq_class.members:
+            return ComponentReservation(queued, self._view, self._releases)
+        is_confined = queued.eq_class.nodes and rule_in(queued.eq_class.constraints).domains_max
+        return TopologyReservation(queued, self._view) if is_confined else BackfillReservation(queued)
 
     def _update_node_time(self, reservation: BackfillReservation, name: str, node: Node | None) -> None:
         """Update the time at which a node is expected to have capacity for a reserved job.
@@ -345,7 +377,11 @@ class BackfillPlan:
         if len(candidates) < eq_class.nodes:
             return {}
         best = [node for _, node, _ in sorted(candidates, key=lambda each: each[0])]
-        chosen = {node.name: 1 for node in choose_nodes(best, eq_class.nodes, rule_in(eq_class.constraints))}
+        usable = {node.name: free for _, node, free in candidates}
+        nodes = choose_gang_nodes(
+            best, eq_class.nodes, eq_class.constraints, lambda size, node: fits(size, usable[node.name])
+        )
+        chosen = {node.name: 1 for node in nodes}
         others = [node.name for node in best[: eq_class.nodes + RUNNERS_UP] if node.name not in chosen]
         self.considered = [*chosen, *others[:RUNNERS_UP]]
         return chosen

@@ -26,9 +26,10 @@ class Directive:
     job: int
     units: int
     """The number of tasks that it places, or 1 for a gang."""
-    request: Resources
+    requests: Mapping[str, Resources]
+    """The size of one task on each node."""
     placements: dict[str, int]
-    """The number of tasks, each of size `request`, that each node has not responded for yet."""
+    """The number of tasks that each node has not responded for yet."""
     end_s: float
     home: str = ""
     message: PlaceTasks | PlaceGang | None = None
@@ -47,16 +48,22 @@ class PlacementDirectives(Component):
         self.epoch = 0
 
     def issue(
-        self, fx: Effects, job: int, units: int, request: Resources, placements: Mapping[str, int], estimate_s: float
+        self,
+        fx: Effects,
+        job: int,
+        units: int,
+        requests: Mapping[str, Resources],
+        placements: Mapping[str, int],
+        estimate_s: float,
     ) -> int:
         """Record a directive to place a job's tasks, count their resources as taken, and return the directive's number.
 
         `placements` maps each node to its number of tasks. `units` is the total number of tasks, or 1 for a gang.
         """
         number = next(self.numbers)
-        directive = self._directives[number] = Directive(job, units, request, dict(placements), fx.now + estimate_s)
+        directive = self._directives[number] = Directive(job, units, requests, dict(placements), fx.now + estimate_s)
         for node, tasks in directive.placements.items():
-            self._view.claim(self._key(number, node), node, request * tasks, directive.end_s)
+            self._view.claim(self._key(number, node), node, requests[node] * tasks, directive.end_s)
         self._timers.set(("directive_timeout", number), fx.now + self._config.go_timeout_s)
         return number
 
@@ -67,7 +74,7 @@ class PlacementDirectives(Component):
             return
         directive.placements[node] -= tasks
         if directive.placements[node] > 0:
-            self._view.reduce_claim(self._key(number, node), directive.request * directive.placements[node])
+            self._view.reduce_claim(self._key(number, node), directive.requests[node] * directive.placements[node])
         else:
             del directive.placements[node]
             self._view.release(self._key(number, node))

@@ -19,7 +19,9 @@ from scheduler.core.effects import Effects
 from scheduler.model.config import QUICK_RETRY_S
 from scheduler.model.messages import Preempt, PreemptResponse
 from scheduler.model.report import PreemptibleCapacity
+from scheduler.model.resources import Resources
 from scheduler.model.settings import PreemptMode
+from scheduler.placement.components import assign_nodes
 from scheduler.placement.fit import first_unmet, fits
 from scheduler.placement.node import Node
 from scheduler.placement.topology import choose_nodes, rule_in, shortest_prefix
@@ -98,7 +100,9 @@ class PreemptionPlanner(Component):
         Preemption for the job can continue on other nodes.
         """
         preemption = self._preemptions.get(job)
-        if preemption is not None and node in preemption.nodes:
+        if preemption is not None and preemption.queued.eq_class.members:
+            self.forget(job)  # The order of the nodes determines their amounts, so none can be removed.
+        elif preemption is not None and node in preemption.nodes:
             self._drop_node(preemption, node)
 
     def forget(self, job: int) -> None:
@@ -161,7 +165,7 @@ class PreemptionPlanner(Component):
         """
         candidates: list[tuple[tuple[int, int, int], str]] = []
         for node in self._view.nodes():
-            cost = self._cost(queued, tier, node)
+            cost = self._cost(queued, queued.eq_class.amount, tier, node)
             if cost is not None and node.name not in self._paused:
                 candidates.append(((*cost, node.number), node.name))
         needed = queued.eq_class.nodes or 1
@@ -171,10 +175,17 @@ class PreemptionPlanner(Component):
         if not queued.eq_class.nodes:
             return dict(islice(must_preempt.items(), min(count, NODES_MAX)))
         rule, nodes = rule_in(queued.eq_class.constraints), filter(None, map(self._view.get, must_preempt))
+        if queued.eq_class.members:
+            return self._choose_for_components(queued, tier, list(nodes))
         chosen = choose_nodes(shortest_prefix(nodes, needed, rule), needed, rule)
         return {node.name: must_preempt[node.name] for node in chosen}
 
-    def _cost(self, queued: QueuedJob, tier: int, node: Node) -> tuple[int, int] | None:
+    def _choose_for_components(self, queued: QueuedJob, tier: int, nodes: list[Node]) -> dict[str, bool]:
+        members = queued.eq_class.members
+        chosen = assign_nodes(members, nodes, lambda size, node: self._cost(queued, size, tier, node) is not None)
+        return {node.name: not fits(size, node.free) for size, node in zip(members, chosen, strict=False)}
+
+    def _cost(self, queued: QueuedJob, amount: Resources, tier: int, node: Node) -> tuple[int, int] | None:
         """Return the cost of using a node, as (highest tier to preempt, CPU shortfall).
 
         The tier is -1 if the job fits without preemption. Return None if the job cannot run on the node.
@@ -182,11 +193,11 @@ class PreemptionPlanner(Component):
         eq_class = queued.eq_class
         if not node.usable or node.report is None or first_unmet(eq_class.constraints, node.labels) is not None:
             return None
-        if fits(eq_class.amount, node.free):
+        if fits(amount, node.free):
             return -1, 0
         for each in self._tiers(node):
-            if each.tier < tier and fits(eq_class.amount, each.free - node.claimed):
-                return each.tier, max(0, eq_class.amount.cpu_milli - node.free.cpu_milli)
+            if each.tier < tier and fits(amount, each.free - node.claimed):
+                return each.tier, max(0, amount.cpu_milli - node.free.cpu_milli)
         return None
 
     def _tiers(self, node: Node) -> Iterable[PreemptibleCapacity]:
@@ -201,4 +212,5 @@ class PreemptionPlanner(Component):
                 continue
             queued = preemption.queued
             tier = -int(queued.rank.order)
-            fx.send(node, Preempt(self._directives.epoch, preemption.number, job, tier, queued.eq_class.amount))
+            amount = queued.eq_class.amounts_on(preemption.nodes).get(node, queued.eq_class.amount)
+            fx.send(node, Preempt(self._directives.epoch, preemption.number, job, tier, amount))

@@ -11,7 +11,7 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator
-from itertools import islice
+from itertools import islice, repeat
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -20,6 +20,7 @@ from sortedcontainers import SortedKeyList, SortedList
 from scheduler.model.job import Constraint
 from scheduler.model.messages import PendingJob
 from scheduler.model.resources import Resources
+from scheduler.placement.components import Members, members_in
 from scheduler.placement.fit import fits
 from scheduler.queue.rank import Rank
 
@@ -38,6 +39,15 @@ class EquivalenceClass(NamedTuple):
     constraints: tuple[Constraint, ...]
     nodes: int
     estimate_s: float
+
+    @property
+    def members(self) -> Members:
+        """The different requests of a heterogeneous gang's nodes. `amount` is a lower bound for them."""
+        return members_in(self.constraints) if self.nodes else ()
+
+    def amounts_on(self, nodes: Iterable[str]) -> dict[str, Resources]:
+        """Map the nodes that were chosen for a job, in rank order, to the amount that it needs on each."""
+        return dict(zip(nodes, self.members or repeat(self.amount), strict=False))
 
 
 def equivalence_class(pending: PendingJob) -> EquivalenceClass:

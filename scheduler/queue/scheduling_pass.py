@@ -207,7 +207,7 @@ class SchedulingPass(Component):
 
     def _issue_tasks(self, fx: Effects, entry: WaitlistEntry, node: str, count: int, reason: str) -> None:
         job, rank, eq_class, _ = entry.queued
-        number = self._directives.issue(fx, job, count, eq_class.amount, {node: count}, eq_class.estimate_s)
+        number = self._directives.issue(fx, job, count, {node: eq_class.amount}, {node: count}, eq_class.estimate_s)
         self._record_directive(entry, number, count, (node,))
         message = PlaceTasks(self._directives.epoch, number, job, node, count, tuple(rank), reason)
         self._directives.send(number, entry.home, message)
@@ -215,7 +215,8 @@ class SchedulingPass(Component):
     def _issue_gang(self, fx: Effects, entry: WaitlistEntry, placements: dict[str, int], reason: str) -> None:
         job, rank, eq_class, _ = entry.queued
         tasks = dict.fromkeys(placements, entry.pending.per_node)
-        number = self._directives.issue(fx, job, 1, entry.pending.request, tasks, eq_class.estimate_s)
+        requests = eq_class.amounts_on(tasks) if eq_class.members else dict.fromkeys(tasks, entry.pending.request)
+        number = self._directives.issue(fx, job, 1, requests, tasks, eq_class.estimate_s)
         self._record_directive(entry, number, 1, tuple(placements))
         message = PlaceGang(self._directives.epoch, number, job, tuple(placements), tuple(rank), reason)
         self._directives.send(number, entry.home, message)

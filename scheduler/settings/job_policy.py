@@ -7,7 +7,7 @@ reservations too, because each node has the final decision about its own resourc
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from math import inf
 
 import msgspec
@@ -17,7 +17,7 @@ from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed, OwnerOverloaded
 from scheduler.model.formatting import format_duration
 from scheduler.model.job import Constraint, JobKind, JobSpec, Operator, PendingReason
-from scheduler.model.resources import WHOLE, WHOLE_NODE
+from scheduler.model.resources import WHOLE, WHOLE_NODE, Resources
 from scheduler.model.settings import Account, Licence, Partition, Reservation, User
 from scheduler.model.spec.part import require
 from scheduler.model.spec.queueing import ALL_NODES
@@ -25,7 +25,8 @@ from scheduler.model.task_range import occupancy_s
 from scheduler.model.volume_jobs import pinned_volumes, volume_pin
 from scheduler.placement.requirements import requirements
 from scheduler.settings.associations import charged_account, is_member, qos_setting, resolve_qos, user_setting
-from scheduler.settings.quotas import default_time_limit_s, exceeded_quotas, job_limit_violations
+from scheduler.settings.exclusive_jobs import AS_REQUESTED, ExclusiveDemand
+from scheduler.settings.quotas import Violation, default_time_limit_s, exceeded_quotas, job_limit_violations
 from scheduler.settings.store import ClusterSettings
 
 NODE = "node"
@@ -47,6 +48,8 @@ class JobPolicy:
         """The node that stores each personal volume, by OWNER/NAME."""
         self.suspended: frozenset[str] = frozenset()
         """The suspended users, whose jobs must not start."""
+        self.exclusive_demand: Callable[[str, JobSpec], ExclusiveDemand] = lambda _owner, _spec: AS_REQUESTED
+        """Returns the demand of an owner's job. A home node replaces it with one that uses the cluster view."""
 
     # --- At submission
 
@@ -91,18 +94,33 @@ class JobPolicy:
                 f"This licence is not defined. Available licences: {known}.",
             )
         priority = max(-PRIORITY_MAX, min(PRIORITY_MAX, spec.priority - queueing.nice))
-        quality = qos_setting(self.settings, qos)
-        if quality is not None and quality.deny_on_limit:
-            for violation in exceeded_quotas(self.settings, owner, spec):
-                if not violation.quota.startswith("licence/"):
-                    raise OperationNotAllowed(f"Cannot accept the job: {violation}")
+        for violation in self._denied(owner, spec):
+            raise OperationNotAllowed(f"Cannot accept the job: {violation}")
         return spec if priority == spec.priority else msgspec.structs.replace(spec, priority=priority)
+
+    def check_update(self, owner: str, former: JobSpec, spec: JobSpec) -> None:
+        """Raise OperationNotAllowed if the job's QOS denies the updated job. Unchanged violations are tolerated."""
+        for violation in self._denied(owner, spec):
+            if violation not in self._denied(owner, former):
+                raise OperationNotAllowed(f"Cannot update the job: {violation}")
+
+    def _denied(self, owner: str, spec: JobSpec) -> list[Violation]:
+        """Return the limits that the job alone exceeds, if its QOS rejects such jobs."""
+        qos = qos_setting(self.settings, spec.queueing.qos)
+        if qos is None or not qos.deny_on_limit:
+            return []
+        violations = exceeded_quotas(self.settings, owner, spec, self.exclusive_demand(owner, spec).total)
+        return [each for each in violations if not each.quota.startswith("licence/")]
 
     def _apply_default_time_limit(self, owner: str, spec: JobSpec, partition: Partition) -> JobSpec:
         """Give a batch job without a time limit the longest one that its limits, budgets and partition allow."""
         if spec.time_limit_s is not None or spec.kind is not JobKind.BATCH:
             return spec
-        if (limit_s := default_time_limit_s(self.settings, owner, spec)) is None:
+        total = None
+        if spec.queueing.exclusive:
+            constraints = (*spec.constraints, *partition.constraints)
+            total = self.exclusive_demand(owner, msgspec.structs.replace(spec, constraints=constraints)).total
+        if (limit_s := default_time_limit_s(self.settings, owner, spec, total)) is None:
             return spec
         limit_s = min(limit_s, partition.time_limit_default_s or partition.time_limit_max_s or inf)
         return msgspec.structs.replace(spec, time_limit_s=float(limit_s))
@@ -234,9 +252,9 @@ class JobPolicy:
 
     # --- At start
 
-    def limit_reasons(self, owner: str, spec: JobSpec) -> Iterator[PendingReason]:
+    def limit_reasons(self, owner: str, spec: JobSpec, total: Resources | None) -> Iterator[PendingReason]:
         """Yield a reason for each per-job limit on time or size that prevents a job from starting."""
-        for violation in job_limit_violations(self.settings, owner, spec):
+        for violation in job_limit_violations(self.settings, owner, spec, total):
             yield PendingReason("limit", str(violation))
 
     def pending_reasons(self, spec: JobSpec, now: float) -> Iterator[tuple[PendingReason, float]]:

@@ -9,6 +9,8 @@ A quota has a name, such as `account/physics`, and a maximum in one or more dime
 
 The home nodes, the queue leader, forecasts and the simulator all derive their amounts from this module. As in Slurm, a
 limit of the job's QOS replaces the same limit of its association and accounts. The job still counts toward those.
+
+The argument `total` is the amount of an exclusive job, which `exclusive_jobs.py` computes from the size of its nodes.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from math import ceil
 from typing import NamedTuple
 
+from scheduler.model.allocated import component_requests
 from scheduler.model.formatting import format_duration
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import Draws
@@ -53,6 +56,8 @@ class JobShape(NamedTuple):
     """The number of tasks of a gang, or 0 for any other job."""
     is_script: bool
     licences: tuple[tuple[str, int], ...]
+    total: Resources | None
+    """The sum over the counted tasks of an exclusive or heterogeneous job. It replaces the multiple of `request`."""
 
 
 class Violation(NamedTuple):
@@ -71,12 +76,14 @@ def limit_tag(quota: str, dimension: str) -> str:
     return f"[{quota} {dimension}]"
 
 
-def job_shape(owner: str, spec: JobSpec) -> JobShape:
+def job_shape(owner: str, spec: JobSpec, total: Resources | None = None) -> JobShape:
     queueing, gang = spec.queueing, spec.gang
     licences = tuple(sorted(queueing.licences.items())) if queueing.licences else ()
     nodes, size, is_script = (gang.nodes, gang.size, spec.has_leader) if gang is not None else (1, 0, False)
     names = owner, queueing.account, queueing.qos, queueing.partition
-    return JobShape(*names, spec.request, spec.time_limit_s, nodes, size, is_script, licences)
+    if total is None and gang is not None and gang.components:
+        total = sum((request * count for count, request in component_requests(spec)), NOTHING)
+    return JobShape(*names, spec.request, spec.time_limit_s, nodes, size, is_script, licences, total)
 
 
 # --- Limits
@@ -172,11 +179,11 @@ def has_budgets(settings: ClusterSettings) -> bool:
 # --- Amounts
 
 
-def quota_demands(settings: ClusterSettings, owner: str, spec: JobSpec) -> Draws:
+def quota_demands(settings: ClusterSettings, owner: str, spec: JobSpec, total: Resources | None = None) -> Draws:
     """Return (quota, amount) for each quota that must have capacity before one task, or a whole gang, may start."""
     if settings.empty and not spec.queueing.licences:
         return ()
-    return _demands(settings, job_shape(owner, spec))
+    return _demands(settings, job_shape(owner, spec, total))
 
 
 @derived
@@ -185,13 +192,15 @@ def _demands(settings: ClusterSettings, shape: JobShape) -> Draws:
     return _draws(quotas, shape, _running_amounts(settings, shape, shape.gang_size or 1), shape.gang_size or 1)
 
 
-def quota_usage(settings: ClusterSettings, owner: str, spec: JobSpec, running: int, unfinished: int) -> Draws:
+def quota_usage(
+    settings: ClusterSettings, owner: str, spec: JobSpec, running: int, unfinished: int, total: Resources | None = None
+) -> Draws:
     """Return (quota, amount) for what a job uses with `running` live tasks among its `unfinished` tasks."""
     if not limits_submissions(settings):
         unfinished = 0
     if not (running or unfinished) or (settings.empty and not spec.queueing.licences):
         return ()
-    return _usage(settings, job_shape(owner, spec), running, unfinished)
+    return _usage(settings, job_shape(owner, spec, total), running, unfinished)
 
 
 @derived
@@ -217,8 +226,9 @@ def _submitted_amounts(shape: JobShape, tasks: int) -> dict[str, int]:
 
 
 def _resource_amounts(settings: ClusterSettings, shape: JobShape, tasks: int) -> dict[str, int]:
-    billing = billing_milli(settings, shape.partition, shape.request)
-    return {name: amount * tasks for name, amount in (*shape.request.items(), (BILLING, billing))}
+    request, times = (shape.request, tasks) if shape.total is None else (shape.total, min(1, tasks))
+    billing = billing_milli(settings, shape.partition, request)
+    return {name: amount * times for name, amount in (*request.items(), (BILLING, billing))}
 
 
 def _running_amounts(settings: ClusterSettings, shape: JobShape, tasks: int) -> dict[str, int]:
@@ -261,9 +271,11 @@ def units_within(settings: ClusterSettings, used: Mapping[str, Resources], draws
 # --- Limits on a single job
 
 
-def job_limit_violations(settings: ClusterSettings, owner: str, spec: JobSpec) -> tuple[Violation, ...]:
+def job_limit_violations(
+    settings: ClusterSettings, owner: str, spec: JobSpec, total: Resources | None = None
+) -> tuple[Violation, ...]:
     """Return the per-job limits on time and size that a job exceeds."""
-    return _job_limit_violations(settings, job_shape(owner, spec)) if _limits_jobs(settings) else ()
+    return _job_limit_violations(settings, job_shape(owner, spec, total)) if _limits_jobs(settings) else ()
 
 
 @derived
@@ -297,11 +309,13 @@ def _job_limit_violations(settings: ClusterSettings, shape: JobShape) -> tuple[V
     )
 
 
-def default_time_limit_s(settings: ClusterSettings, owner: str, spec: JobSpec) -> float | None:
+def default_time_limit_s(
+    settings: ClusterSettings, owner: str, spec: JobSpec, total: Resources | None = None
+) -> float | None:
     """Return the longest time limit that a job's per-job limits and budgets allow, or None if none applies."""
     if not (_limits_jobs(settings) or has_budgets(settings)):
         return None
-    shape = job_shape(owner, spec)._replace(time_limit_s=1.0)
+    shape = job_shape(owner, spec, total)._replace(time_limit_s=1.0)
     maxima = [maximum for _, dimension, maximum in _job_limits(settings, shape) if dimension == JOB_TIME]
     for name, amount in _demands(settings, shape):
         limits = quota_limits(settings, name)
@@ -309,18 +323,22 @@ def default_time_limit_s(settings: ClusterSettings, owner: str, spec: JobSpec) -
     return min(*maxima, 1e9) if maxima else None
 
 
-def exceeded_quotas(settings: ClusterSettings, owner: str, spec: JobSpec) -> Iterator[Violation]:
+def exceeded_quotas(
+    settings: ClusterSettings, owner: str, spec: JobSpec, total: Resources | None = None
+) -> Iterator[Violation]:
     """Yield each limit that the job alone exceeds, so that it could never start."""
-    yield from job_limit_violations(settings, owner, spec)
-    for name, amount in quota_demands(settings, owner, spec):
+    yield from job_limit_violations(settings, owner, spec, total)
+    for name, amount in quota_demands(settings, owner, spec, total):
         for dimension, maximum in quota_limits(settings, name).items():
             if (need := amount.get(dimension)) > maximum:
                 yield Violation(name, dimension, _describe_excess(name, dimension, need, maximum))
 
 
-def describe_exceeded_quotas(settings: ClusterSettings, owner: str, spec: JobSpec) -> Iterator[str]:
+def describe_exceeded_quotas(
+    settings: ClusterSettings, owner: str, spec: JobSpec, total: Resources | None = None
+) -> Iterator[str]:
     """Yield a message for each limit that the job alone exceeds."""
-    return (each.text for each in exceeded_quotas(settings, owner, spec))
+    return (each.text for each in exceeded_quotas(settings, owner, spec, total))
 
 
 # --- Descriptions

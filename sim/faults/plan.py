@@ -15,6 +15,7 @@ import msgspec
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.job import ArrayRange, Constraint, JobKind, JobSpec, OnLost, Operator
 from scheduler.model.resources import Resources
+from scheduler.model.settings import Reservation, User
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, Files, Volume
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.queueing import After, Queueing, Unmet
@@ -33,7 +34,7 @@ SHORT, SHORT_RUN_S = ("short",), 0.03
 """The command of arrays that run in ranges, and the mean run time of most of their tasks."""
 SEPARATELY_DRAWN = (
     "preemption", "freezing", "lost_ledgers", "old_ledgers", "shared_numbers", "damaged_ledgers", "wrong_clocks",
-    "absent_images", "namesakes", "schedules", "protected", "volumes", "ranges",
+    "absent_images", "namesakes", "schedules", "protected", "volumes", "ranges", "limits", "reservations",
 )  # fmt: skip
 """Features that are drawn from separate random streams, so that they do not alter the rest of an existing seed's
 plan.
@@ -101,6 +102,8 @@ class FaultKinds:
     protected: bool = False
     volumes: bool = False
     ranges: bool = False
+    limits: bool = False
+    reservations: bool = False
 
     def names(self) -> list[str]:
         return [each.name for each in fields(self) if getattr(self, each.name)]
@@ -193,7 +196,7 @@ def draw_plan(
     drawn = replace(drawn, protected=count > 1 and allows_etcd and etcd_rng.random() < 0.5)
     volumes_rng, ranges_rng = random.Random(f"volumes {seed}"), random.Random(f"ranges {seed}")
     drawn = replace(drawn, volumes=volumes_rng.random() < 0.3, ranges=ranges_rng.random() < 0.25)
-    features = features or drawn
+    features = features or _with_rules(random.Random(f"rules {seed}"), drawn)
     chosen = names[: homes or 1 + int(homes_share * count)]
     fault_phase_s = rng.choice((20.0, 40.0, 60.0))
     count_jobs = jobs or drawn_jobs
@@ -228,6 +231,24 @@ def draw_plan(
         slow=tuple(name for name in names if features.slow_nodes and rng.random() < 0.4),
     )
     return _with_ranges(ranges_rng, plan) if features.ranges else plan
+
+
+def _with_rules(rng: random.Random, features: FaultKinds) -> FaultKinds:
+    return replace(features, limits=rng.random() < 0.25, reservations=rng.random() < 0.25)
+
+
+def rule_settings(plan: Plan) -> dict[str, User | Reservation]:
+    """Return the limits and the reservation of a plan. Every generated job fits within the limits on its own."""
+    rng, settings = random.Random(f"rule settings {plan.seed}"), dict[str, User | Reservation]()
+    user = rng.choice((User(running_jobs_max=2), User(running_jobs_max=4), User(tasks_max=8), User(cpu_milli_max=7200)))
+    start_unix_s = UNIX_ZERO_S + rng.uniform(5.0, plan.fault_phase_s / 2)
+    if plan.features.limits:
+        settings["user/user"] = user
+    if plan.features.reservations:
+        nodes = tuple(sorted(rng.sample(plan.nodes, rng.randint(1, len(plan.nodes)))))
+        end_unix_s = start_unix_s + rng.choice((2.0, 10.0))
+        settings["reservation/maintenance"] = Reservation(nodes=nodes, start_unix_s=start_unix_s, end_unix_s=end_unix_s)
+    return settings
 
 
 def _with_ranges(rng: random.Random, plan: Plan) -> Plan:

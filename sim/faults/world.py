@@ -44,7 +44,17 @@ from sim.faults.gossip import GossipMembers
 from sim.faults.host import Host
 from sim.faults.injection import FaultInjector
 from sim.faults.members import Members
-from sim.faults.plan import LICENCE, LICENCES, PARTITIONS, PREEMPTED_MAX, VOLUME, ClientRequest, Plan, draw_plan
+from sim.faults.plan import (
+    LICENCE,
+    LICENCES,
+    PARTITIONS,
+    PREEMPTED_MAX,
+    VOLUME,
+    ClientRequest,
+    Plan,
+    draw_plan,
+    rule_settings,
+)
 from sim.faults.rules import RuleCheckers
 from sim.kernel import Kernel
 from sim.network import Network
@@ -262,6 +272,8 @@ class World:
             self.kernel.after(0.5, self._set, f"licence/{LICENCE}", Licence(count=LICENCES))
         if self.plan.features.preemption:
             self._set_tiers()
+        for name, value in rule_settings(self.plan).items():
+            self.kernel.after(0.5, self._set, name, value)
 
     def _set_tiers(self) -> None:
         for name, tier in PARTITIONS.items():

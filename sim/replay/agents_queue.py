@@ -273,7 +273,8 @@ class AgentsQueue:
         places = self._view.place(request, resolved.constraints, nodes, _id_of(job), per_node=int(nodes > 1))
         if len(places) < nodes:
             return False
-        number = self._orders.issue(Effects(now_s), job, 1, request, places, resolved.spec.time_limit_s or 0.0)
+        requests = dict.fromkeys(places, request)
+        number = self._orders.issue(Effects(now_s), job, 1, requests, places, resolved.spec.time_limit_s or 0.0)
         self._start(now_s, job, number, tuple(places))
         return True
 

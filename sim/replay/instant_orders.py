@@ -41,12 +41,19 @@ class InstantOrders(PlacementDirectives):
         self._running: dict[str, int] = {}
 
     def issue(
-        self, fx: Effects, job: int, units: int, request: Resources, placements: Mapping[str, int], estimate_s: float
+        self,
+        fx: Effects,
+        job: int,
+        units: int,
+        requests: Mapping[str, Resources],
+        placements: Mapping[str, int],
+        estimate_s: float,
     ) -> int:
         number = next(self.numbers)
         end_s = fx.now + estimate_s
-        self._directives[number] = Directive(job, units, request, dict(placements), end_s)
+        self._directives[number] = Directive(job, units, requests, dict(placements), end_s)
         for node, tasks in placements.items():
+            request = requests[node]
             self._view.claim(claim_key(0, number, node), node, request if tasks == 1 else request * tasks, end_s)
             self._running[node] = running = self._running.get(node, 0) + 1
             if running == 1:

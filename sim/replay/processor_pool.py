@@ -30,15 +30,21 @@ class PoolOrders(InstantOrders):
         self.releases = Releases()
 
     def issue(
-        self, fx: Effects, job: int, units: int, request: Resources, placements: Mapping[str, int], estimate_s: float
+        self,
+        fx: Effects,
+        job: int,
+        units: int,
+        requests: Mapping[str, Resources],
+        placements: Mapping[str, int],
+        estimate_s: float,
     ) -> int:
-        self.releases.add(fx.now + estimate_s, request.cpu_milli)
-        return super().issue(fx, job, units, request, placements, estimate_s)
+        self.releases.add(fx.now + estimate_s, sum(each.cpu_milli for each in requests.values()))
+        return super().issue(fx, job, units, requests, placements, estimate_s)
 
     def expire(self, number: int) -> Directive | None:
         order = super().expire(number)
         if order is not None:
-            self.releases.remove(order.end_s, order.request.cpu_milli)
+            self.releases.remove(order.end_s, sum(each.cpu_milli for each in order.requests.values()))
         return order
 
 

@@ -50,6 +50,7 @@ def test_finished_jobs_store_no_field_that_released_agent_rejects(before: Surfac
     sent = re.compile(r"sent job\.(\w+)\.\w+")
     later = {name.removeprefix("sent job.") for name in now.keys() - before.keys() if sent.fullmatch(name)}
     later -= {"gang.within", "gang.domains_max", "gang.prefer_within"}  # `without_home_only_fields` removes them
+    later -= {"gang.within_wait_s", "gang.components"}
     later -= {"queueing.qos"}  # stored only if the cluster has QOS settings, which already prevent a downgrade
     parts = {match[1] for match in map(sent.fullmatch, before) if match}
     assert {name for name in later if name.partition(".")[0] in parts} == {"".join(each) for each in NEWER_FIELDS}

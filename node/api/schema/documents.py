@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from node.base.security.tokens import Role
+from scheduler.model.spec.gang import GangComponent
 
 
 class Amounts(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -202,6 +203,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     - `command`: the command, truncated.
     - `cpu_milli`, `memory_bytes`: the request of one task.
     - `nodes`, `tasks_per_node`: the size of a gang.
+    - `components`: the sizes of a heterogeneous gang's nodes.
     - `array`: the array expression as submitted.
     - `elements_have_ids`: whether the job IDs after this job's ID belong to its array elements.
     - `after`: the dependencies, such as afterok:1001.
@@ -230,6 +232,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     constraints: tuple[str, ...] = ()
     nodes: int = 0
     tasks_per_node: int = 0
+    components: tuple[GangComponent, ...] = ()
     array: str = ""
     elements_have_ids: bool = False
     tasks: int = 0
@@ -313,6 +316,8 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     `waits_for` is a one-word code for what prevents tasks from starting, and `why` is a short explanation. `listed`
     holds the requested tasks. `untouched` holds the first and last index of the tasks that have had no attempt.
     `unschedulable` is present if the waiting tasks could not start even on idle nodes, and gives the main reason.
+    `task_time_limits_s` has the limits that were set for individual pending tasks, by index.
+    `qos_priority` and `billing_weights` are present if the current settings define them for the job.
     """
 
     id: int
@@ -334,6 +339,9 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     untried: dict[str, str] = {}
     schedule: str = ""
     unschedulable: str | msgspec.UnsetType = msgspec.UNSET
+    task_time_limits_s: dict[str, float | None] | msgspec.UnsetType = msgspec.UNSET
+    qos_priority: int | msgspec.UnsetType = msgspec.UNSET
+    billing_weights: dict[str, float] | msgspec.UnsetType = msgspec.UNSET
 
 
 class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -24,9 +24,10 @@ from node.api.schema.documents import (
 from node.api.schema.syntax import format_array
 from node.base.notation.job_syntax import SUBMIT_LINE
 from node.base.notation.task_ranges import id_of_element
-from node.containers.allocations.slurm_variables import whole_node
 from scheduler.home.dependencies import format_dependency
 from scheduler.home.explain import Explanation, describe_excluded, describe_preemption, describe_quota
+from scheduler.home.retention import restore_newer_fields
+from scheduler.model.allocated import whole_node
 from scheduler.model.job import ArrayRange, JobSpec, OnLost, State, format_constraint
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE
 from scheduler.model.spec.script import Script
@@ -81,11 +82,14 @@ def summary(job: JobSummary) -> JobSummaryDocument:
         untried=job.untried,
         schedule=job.schedule,
         unschedulable=job.unschedulable or msgspec.UNSET,
+        task_time_limits_s={str(index): each for index, each in job.task_time_limits.items()} or msgspec.UNSET,
+        qos_priority=job.qos_priority or msgspec.UNSET,
+        billing_weights=job.billing_weights or msgspec.UNSET,
     )
 
 
 def request_summary(spec: JobSpec) -> AskedDocument:
-    queueing, gang, array = spec.queueing, spec.gang, spec.array
+    queueing, gang, array = spec.queueing, spec.gang and restore_newer_fields(spec).gang, spec.array
     script, user = spec.script or Script(), spec.user
     return AskedDocument(
         kind=spec.kind,
@@ -108,6 +112,7 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         constraints=tuple(format_constraint(without_volume_names(each)) for each in spec.constraints),
         nodes=gang.nodes if gang else 0,
         tasks_per_node=gang.tasks_per_node if gang else 0,
+        components=gang.components if gang else (),
         array=format_array(array) if array else "",
         elements_have_ids=array is not None and array.elements_have_ids,
         tasks=script.tasks if spec.script is not None else 0,

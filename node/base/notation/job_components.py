@@ -1,7 +1,6 @@
 """Describe the components of a heterogeneous job (Slurm's `hetjob`) in the job's environment.
 
-Each component takes the next nodes from the job's node list. All nodes of such a job have the size that the largest
-component needs.
+Each component takes the next nodes from the job's node list.
 """
 
 from __future__ import annotations
@@ -12,6 +11,8 @@ from typing import NamedTuple
 from node.base.notation.host_lists import hosts_in_order
 
 VARIABLE = "FOFOCA_COMPONENTS"
+GPUS_VARIABLE = "FOFOCA_COMPONENT_GPUS"
+"""The GPU count per node of each component. It is separate from VARIABLE, whose format earlier releases parse."""
 COMPONENT_VARIABLES = ("JOB_NODELIST", "JOB_NUM_NODES", "NTASKS", "CPUS_PER_TASK")
 """The variables that exist for each component. Without a component number, they describe the first component."""
 
@@ -23,15 +24,23 @@ class JobComponent(NamedTuple):
     tasks: int
     cpus_per_task: int
 
+    @property
+    def cpus_per_node(self) -> int:
+        return self.cpus_per_task * -(-self.tasks // self.nodes)
+
 
 def format_components(components: Iterable[JobComponent]) -> str:
     """Format components as `NODESxTASKSxCPUS,...`."""
     return ",".join("x".join(map(str, each)) for each in components)
 
 
+def parse_components(text: str) -> list[JobComponent]:
+    return [JobComponent(*map(int, each.split("x"))) for each in text.split(",")]
+
+
 def variables(text: str, nodes: Sequence[str], job: str) -> dict[str, str]:
     """Return the environment variables that describe a job's components. `text` comes from `format_components`."""
-    components = [JobComponent(*map(int, each.split("x"))) for each in text.split(",")]
+    components = parse_components(text)
     env, first = {"SLURM_HET_SIZE": str(len(components))}, 0
     for index, each in enumerate(components):
         names = hosts_in_order(nodes[first : first + each.nodes])
@@ -48,3 +57,13 @@ def component_variables(env: Mapping[str, str], index: int) -> dict[str, str]:
     Raises KeyError if the component does not exist.
     """
     return {f"SLURM_{name}": env[f"SLURM_{name}_HET_GROUP_{index}"] for name in COMPONENT_VARIABLES}
+
+
+def step_environment(env: Mapping[str, str], index: int) -> dict[str, str]:
+    """Return a script's environment for a step on one component. Raises KeyError if the component does not exist."""
+    changed = {**env, **component_variables(env, index)}
+    if index and GPUS_VARIABLE in env:
+        changed = {name: value for name, value in changed.items() if not name.startswith(("SLURM_GPU", "SLURM_TRES_"))}
+        if int(gpus := env[GPUS_VARIABLE].split(",")[index]):
+            changed["SLURM_GPUS_ON_NODE"] = gpus
+    return changed

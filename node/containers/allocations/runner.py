@@ -36,7 +36,6 @@ from node.containers.allocations.monitoring.conditions import Conditions
 from node.containers.allocations.monitoring.health import LOOPBACK, HealthChecker
 from node.containers.allocations.ranges.range_runner import RangeRunner
 from node.containers.allocations.services import RunnerServices
-from node.containers.allocations.slurm_variables import has_all_gpus
 from node.containers.allocations.task_logs.last_lines import last_lines
 from node.containers.allocations.task_logs.log_reading import LogReader
 from node.containers.images.errors import ImageUnreachable
@@ -47,6 +46,7 @@ from node.containers.runtime.errors import ContainerError, UnknownContainerError
 from node.containers.runtime.protocol import Exit, RecoveredContainer
 from node.containers.runtime.spec import ContainerSpec, without_unsupported
 from scheduler.executor.task_health import effective_check, uses_image_check
+from scheduler.model.allocated import has_all_gpus
 from scheduler.model.condition import HealthState
 from scheduler.model.events import ContainerEnded, ContainerEvent, ContainerStarted, ContainerUpdated
 from scheduler.model.job import JobSpec

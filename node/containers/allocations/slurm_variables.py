@@ -10,11 +10,10 @@ from __future__ import annotations
 from node.base.notation import job_components
 from node.base.notation.host_lists import format_repeated_counts, hosts_in_order
 from node.base.notation.task_ranges import id_of_element
-from scheduler.model.job import JobSpec
+from scheduler.model.allocated import GPU, whole_node
 from scheduler.model.spec.queueing import ALL_NODES
 from scheduler.model.task import Allocation
 
-GPU = "gpu"
 SUBMIT_DIR = "SLURM_SUBMIT_DIR"
 NODE_INDEX_VARIABLE = "FOFOCA_NODE_PLACE"
 """The variable with the node's index in SLURM_JOB_NODELIST, for `srun` (see node/containers/runtime/srun.c)."""
@@ -79,6 +78,10 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
     variables = {f"SLURM_{name}": str(value) for name, value in values.items() if value is not None}
     if components := dict(spec.env).get(job_components.VARIABLE):
         variables |= job_components.variables(components, nodes, str(number))
+        if not spec.queueing.exclusive:  # srun reads the capacity of all the job's nodes from this variable
+            layout = job_components.parse_components(components)
+            counts = [each.cpus_per_node for each in layout for _ in range(each.nodes)]
+            variables["SLURM_JOB_CPUS_PER_NODE"] = format_repeated_counts(counts)
     return {
         **variables,
         "SLURMD_NODENAME": node,
@@ -86,21 +89,6 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         "ENVIRONMENT": "BATCH",
         NODE_INDEX_VARIABLE: str(node_index),
     }
-
-
-def whole_node(spec: JobSpec) -> str:
-    """Return which resources of its nodes an exclusive job gets, as inferred from its Slurm variables."""
-    names = {name for name, _ in spec.env}
-    if "SLURM_CPUS_ON_NODE" in names:
-        return "memory"
-    if "SLURM_MEM_PER_CPU" in names:
-        return "cores"
-    return "cores-only" if "SLURM_MEM_PER_NODE" in names else "all"
-
-
-def has_all_gpus(spec: JobSpec) -> bool:
-    """Return whether a job is a script that requested whole nodes. In Slurm, such a job gets all their GPUs."""
-    return spec.is_batch_script and spec.queueing.exclusive and whole_node(spec) != "memory"
 
 
 def _inferred_variables(allocation: Allocation, members_here: int, nodes: int) -> dict[str, object]:

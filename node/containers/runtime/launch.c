@@ -48,6 +48,7 @@
 #include <sys/syscall.h>
 #include <sys/un.h>
 #include <sys/wait.h>
+#include <time.h>
 #include <unistd.h>
 
 enum { SOCKET_FD = 9, GROUPS_MAX = 1024, FILE_BYTES_MAX = 8 << 20, USAGE = 2, NOT_EXECUTED = 126, NOT_FOUND = 127, DIRECTORY_WAIT_S = 5,
@@ -147,6 +148,21 @@ static void reset_task_state(const char *file) {
     for (char **each = self.environment; *each; each++) if (!strncmp(*each, number, 15)) *each = number;
 }
 
+/* Shift a script's start and end times to now. The agent computes them once for all tasks of a range. */
+static void update_times(char **environment) {
+    static const char start[] = "SLURM_JOB_START_TIME=", end[] = "SLURM_JOB_END_TIME=";
+    static char start_text[48], end_text[48];
+    char **start_at = NULL, **end_at = NULL;
+    for (char **each = environment; *each; each++) {
+        if (!strncmp(*each, start, sizeof start - 1)) start_at = each;
+        if (!strncmp(*each, end, sizeof end - 1)) end_at = each;
+    }
+    if (!start_at || !end_at) return;
+    long long now = time(NULL), limit = atoll(*end_at + sizeof end - 1) - atoll(*start_at + sizeof start - 1);
+    snprintf(start_text, sizeof start_text, "%s%lld", start, now), *start_at = start_text;
+    snprintf(end_text, sizeof end_text, "%s%lld", end, now + limit), *end_at = end_text;
+}
+
 /* Apply the submitter's soft limits, which node/slurm/ulimits.py encodes as "RESOURCE:VALUE,...". */
 static void inherit_limits(void) {
     static const char name[] = "FOFOCA_ULIMITS=";
@@ -159,7 +175,7 @@ static int run(const char *file, char **command) {
     prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0);
     become(self.uid, self.gid, self.groups, self.group_count);
     umask(self.umask);
-    if (!command) reset_task_state(file), open_files();
+    if (!command) reset_task_state(file), update_times(self.environment), open_files();
     if (chdir(self.directory) < 0) {
         print_error("cannot change to %s: %s; going to /tmp instead", self.directory, strerror(errno));
         if (chdir("/tmp") < 0) die(NOT_EXECUTED, "/tmp");

@@ -123,7 +123,7 @@ class AgentClient(Api[Any]):
             print(f"{os.path.basename(sys.argv[0])}: {missing_jobs_warning(missing)}", file=sys.stderr)
         if any(job["asked"].get("whole_node") for job in listed):
             sizes = self._node_sizes()
-            listed = [{**job, "node_sizes": sizes} if job["asked"].get("whole_node") else job for job in listed]
+            listed = [{**job, **sizes} if job["asked"].get("whole_node") else job for job in listed]
         for job in listed:
             if len(job["listed"]) >= TASKS_PER_PAGE:
                 last = job["listed"][-1]["index"]
@@ -157,10 +157,16 @@ class AgentClient(Api[Any]):
             if row["job"] in waiting and row["start_in_s"] is not None:
                 waiting[row["job"]]["expected_start_unix_s"] = time() + row["start_in_s"]
 
-    def _node_sizes(self) -> dict[str, tuple[int, int]]:
-        """Return each node's cores and memory, which is what an exclusive job receives."""
-        offered = ((node["name"], node["allocatable"]) for node in self.list_nodes())
-        return {name: (resources["cpu_milli"] // 1000, resources["memory_bytes"]) for name, resources in offered}
+    def _node_sizes(self) -> dict[str, Any]:
+        """Return the job fields with each node's cores, memory and GPUs, which are what an exclusive job receives."""
+        offered = {node["name"]: node["allocatable"] for node in self.list_nodes()}
+        return {
+            "node_sizes": {node: (each["cpu_milli"] // 1000, each["memory_bytes"]) for node, each in offered.items()},
+            "node_gpus": {
+                node: {name: count for name, count in each.get("extra", {}).items() if name.partition("/")[0] == "gpu"}
+                for node, each in offered.items()
+            },
+        }
 
     def _job_from(self, job: int, first: int) -> Any:
         return self.get_job(job, first=first)

@@ -11,7 +11,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -57,10 +57,14 @@ class AllocationRequest(NamedTuple):
     program: str
     options: Mapping[str, str]
     submission: Submission
+    others: Sequence[Mapping[str, str]] = ()
+    """The options of the further components of a heterogeneous job."""
 
     def submit_with(self, send_request: SendRequest, send: Callable[[dict[str, Any]], int]) -> int:
         """Submit the job with as many nodes as its tasks need. Raises SubmissionRejected or InvalidValue."""
-        return on_enough_nodes(send_request, self.options, lambda options: send(job_body(options, self.submission)))
+        return on_enough_nodes(
+            send_request, self.options, lambda options: send(job_body(options, self.submission, self.others))
+        )
 
 
 def allocation_request(

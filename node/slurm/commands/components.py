@@ -10,7 +10,7 @@ import signal
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 
-from node.base.notation.job_components import VARIABLE, component_variables
+from node.base.notation.job_components import VARIABLE, step_environment
 from node.base.notation.task_ranges import parse_ranges
 from node.slurm.commands.step import FORWARDED_SIGNALS
 from node.slurm.option_parser import OptionError, ParsedOptions
@@ -20,7 +20,7 @@ from node.slurm.steps import PROGRAM, RANKS_VARIABLE, SlurmAllocation, kills_on_
 GROUP = ("--het-group", "--pack-group")
 
 
-def run_on_components(arguments: Sequence[str], parsed: ParsedOptions) -> int | None:
+def run_on_components(arguments: Sequence[str], parsed: ParsedOptions, program: str = PROGRAM) -> int | None:
     """Run one step per component and return the highest exit code.
 
     Returns None if there is only one step, which the caller must run. For a single component, the environment is first
@@ -32,31 +32,43 @@ def run_on_components(arguments: Sequence[str], parsed: ParsedOptions) -> int | 
     if len(runs) > 1:
         counts = [step_request(SRUN.parse(words), SlurmAllocation.read(_variables(at))).tasks for at, words in runs]
         commands = [
-            ([PROGRAM, f"{GROUP[0]}={index}", *words], {RANKS_VARIABLE: f"{sum(counts[:position])},{sum(counts)}"})
+            ([program, f"{GROUP[0]}={index}", *words], {RANKS_VARIABLE: f"{sum(counts[:position])},{sum(counts)}"})
             for position, (index, words) in enumerate(runs)
         ]
         return _run_concurrently(commands, kills_on_bad_exit(parsed))
-    os.environ.update(_variables(runs[0][0]))
+    variables = _variables(runs[0][0])
+    os.environ.clear()
+    os.environ.update(variables)
     return None
 
 
 def _variables(component: int) -> dict[str, str]:
     """Return the environment for a step on one component. Raises OptionError if the component does not exist."""
     try:
-        return {**os.environ, **component_variables(os.environ, component)}
+        return step_environment(os.environ, component)
     except KeyError:
         raise OptionError(f"error: Attempt to run a job step with het group value of {component}") from None
 
 
-def _runs(arguments: Sequence[str]) -> Iterator[tuple[int, list[str]]]:
-    """Yield each selected component's index and arguments. By default, the nth command runs on the nth component."""
+def split_commands(arguments: Sequence[str]) -> list[list[str]]:
+    """Split srun's arguments at each colon. Options without a command use the next command, as in `-n1 : -n2 prog`."""
     groups: list[list[str]] = [[]]
     for word in arguments:
         if word == ":":
             groups.append([])
         else:
             groups[-1].append(word)
-    for position, words in enumerate(groups):
+    command: list[str] = []
+    for words in reversed(groups):
+        if not (own := SRUN.parse(words).words):
+            words += command
+        command = own or command
+    return groups
+
+
+def _runs(arguments: Sequence[str]) -> Iterator[tuple[int, list[str]]]:
+    """Yield each selected component's index and arguments. By default, the nth command runs on the nth component."""
+    for position, words in enumerate(split_commands(arguments)):
         named = SRUN.parse(words).get("het-group", str(position))
         for first, last in parse_ranges(named, "het-group"):
             yield from ((index, list(_without_group(words))) for index in range(first, last + 1))

@@ -15,8 +15,10 @@ from node.slurm import job_changes
 from node.slurm.commands import scontrol_reservations
 from node.slurm.commands.agent_client import AgentClient
 from node.slurm.commands.scontrol_show import show
+from node.slurm.commands.scontrol_top import top
 from node.slurm.job_selection import matches_selector, resolve_element_ids
 from node.slurm.jobs import lines
+from node.slurm.limit_reasons import limit_reason
 from node.slurm.option_parser import OptionError, table_of
 from node.slurm.syntax import parse_time
 from scheduler.model.ranges import Ranges, ranges_contain
@@ -30,12 +32,23 @@ OPTIONS = table_of(
 
 INVALID_JOB = "Invalid job id specified"
 NODE_FIELDS = ("State", "Reason")
+ALTERNATIVES = {
+    **dict.fromkeys(
+        ("features", "availablefeatures", "activefeatures"),
+        "Set node.labels in the node's agent.toml and restart its agent. Running jobs continue.",
+    ),
+    "gres": "Set resources.extra in the node's agent.toml and restart its agent. Running jobs continue.",
+    "weight": "Nodes have no weights. Use a placement policy, or put the preferred nodes in the default partition.",
+    "qos": "Cancel the job and submit it again with --qos.",
+    "account": "Cancel the job and submit it again with --account.",
+}
+"""The advice for fields that `update` cannot change."""
 MORE_HELP = (
     "\n\nValid <COMMAND> values are:\n  show <ENTITY> [<ID>]                    job, step, node, partition, "
     "reservation, license, config, hostnames, hostlist\n  hold, release, requeue, requeuehold, suspend, resume "
     "<JOB_LIST>\n  update <SPECIFICATIONS>                 JobId=, NodeName= or PartitionName=, followed by the new "
     "values\n  create reservation <SPECIFICATIONS>\n  delete ReservationName=<NAME>\n"
-    "  wait_job <JOB>\n  write batch_script <JOB> [<FILE>]\n  ping, reconfigure, version\n"
+    "  top <JOB_LIST>\n  wait_job <JOB>\n  write batch_script <JOB> [<FILE>]\n  ping, reconfigure, version\n"
 )
 
 
@@ -55,6 +68,8 @@ def main(arguments: Sequence[str]) -> int:
         "requeuehold": lambda words: _each_job(words, "hold") or _each_job(words, "requeue"),
         "suspend": lambda words: _each_job(words, "freeze"),
         "resume": lambda words: _each_job(words, "thaw"),
+        "top": top,
+        "reboot": _reboot,
         "wait_job": _wait,
         "update": _update,
         "create": scontrol_reservations.create,
@@ -69,6 +84,13 @@ def main(arguments: Sequence[str]) -> int:
         print(f"invalid keyword: {verb}", file=sys.stderr)
         return 1
     return actions[matching[0]](words)
+
+
+def _reboot(_words: Sequence[str]) -> int:
+    raise OptionError(
+        "error: Fofoca does not reboot nodes. Run `fofoca drain NODE`, reboot the host when its jobs have finished, "
+        "and then run `fofoca uncordon NODE`."
+    )
 
 
 def _split_job_list(words: Sequence[str]) -> list[str]:
@@ -175,7 +197,8 @@ def _expand_names(given: Mapping[str, str], known: Sequence[str]) -> dict[str, s
     for name, value in given.items():
         full_name = next((each for each in known if len(name) > 2 and each.lower().startswith(name)), "")
         if not full_name:
-            raise OptionError(f"error: Update of this parameter is not supported: {name}")
+            advice = f". {ALTERNATIVES[name]}" if name in ALTERNATIVES else ""
+            raise OptionError(f"error: Update of this parameter is not supported: {name}{advice}")
         by_name[full_name] = value
     return by_name
 
@@ -207,7 +230,8 @@ def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
         nodes_max = len(agent.list_nodes()) if "NumNodes" in fields else 0
         agent.update_job(_selector(job), job_changes.change_body(fields, spec, nodes_max, start_unix_s))
     except ApiProblem as problem:
-        detail, sentence = str(problem), job_changes.rejection_message(problem, listed[0]["state"])
+        detail = str(problem).rpartition(" [")[0] if limit_reason(str(problem)) else str(problem)
+        sentence = job_changes.rejection_message(problem, listed[0]["state"])
     except InvalidValue as error:
         detail, sentence = str(error), job_changes.invalid_value_message(error)
     else:
@@ -238,6 +262,7 @@ def _update_node(names: str, given: dict[str, str]) -> int:
 
 
 def _update_partition(name: str, given: dict[str, str]) -> int:
+    given = {field.lower(): value for field, value in _expand_names(given, ("State", "MaxTime", "Default")).items()}
     agent = AgentClient()
     current = next(
         (each for each in agent.get("/v1/settings") if (each["kind"], each["name"]) == ("partition", name)), None

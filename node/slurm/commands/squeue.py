@@ -168,7 +168,7 @@ def _order(line: JobRow) -> tuple[object, ...]:
     return (
         line.partition,
         list(COMPACT).index(line.state),
-        -line.asked.get("priority", 0),
+        -line.signed_priority,
         line.job["id"],
         line.index or 0,
     )

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 
 from fofoca.transport.agents import Agents, parse_address
 from node.base.notation.task_ranges import parse_job
-from node.slurm.commands.components import run_on_components
+from node.slurm.commands.components import run_on_components, split_commands
 from node.slurm.commands.step import print_messages, run_step
 from node.slurm.commands.submission import print_warnings
 from node.slurm.host_files import expand_host_files
@@ -21,6 +21,11 @@ from node.slurm.programs import command as programs
 from node.slurm.programs import with_prolog_and_epilog
 from node.slurm.sbatch_options import SRUN, from_environment
 from node.slurm.steps import PROGRAM, SlurmAllocation, describe_options, ignored_option_warnings, step_request
+
+JOB_VARIABLES = ("SLURM_", "FOFOCA_NODES", "FOFOCA_COMPONENT")
+"""The prefixes of the variables that a step outside a job needs."""
+OPTIONS_APPLIED = "FOFOCA_OPTIONS_APPLIED"
+"""This variable is set for the steps of a heterogeneous job that was created from the same options."""
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -35,18 +40,23 @@ def main(arguments: Sequence[str]) -> int:
     if parsed.get("mpi") == "list":
         print("MPI plugin types are...\n\tnone\n\tpmi2\n\tpmix", file=sys.stderr)
         return 0
-    if not parsed.words:
+    if not parsed.words or parsed.words[-1] == ":":
         raise OptionError("fatal: No command given to execute.")
     if (code := run_on_components(arguments, parsed)) is not None:
         return code
+    if not job:
+        return _in_new_job(parsed, arguments if ":" in parsed.words else ())
+    return _in_existing_job(parsed, job)
+
+
+def _in_existing_job(parsed: ParsedOptions, job: str) -> int:
     if ":" in parsed.words:
         raise OptionError(
-            "error: ':' separates commands for the components of a heterogeneous job. "
-            "Submit one with sbatch (#SBATCH hetjob)."
+            "error: ':' separates commands for the components of a heterogeneous job, but this job has only one. "
+            "Add components with `#SBATCH hetjob`."
         )
-    if not job:
-        return _in_new_job(parsed)
-    print_warnings("srun", ignored_option_warnings(parsed, SRUN), parsed.values)
+    if not os.environ.pop(OPTIONS_APPLIED, ""):
+        print_warnings("srun", ignored_option_warnings(parsed, SRUN), parsed.values)
     if "verbose" in parsed:
         print_messages(describe_options(parsed))
     agents, is_current_job = _agents(), "jobid" not in parsed or parsed.get("jobid") == os.environ.get("SLURM_JOB_ID")
@@ -132,7 +142,8 @@ def _environment(parsed: ParsedOptions, allocation: SlurmAllocation) -> Mapping[
     return {**passed, **{name: value for name, value in allocation.variables.items() if name.startswith("SLURM_")}}
 
 
-def _in_new_job(parsed: ParsedOptions) -> int:
+def _in_new_job(parsed: ParsedOptions, components: Sequence[str] = ()) -> int:
+    """Run a step in a job of its own. `components` has all arguments if they describe a heterogeneous job."""
     from node.slurm.commands.allocation import (
         NewAllocation,
         allocation_request,
@@ -140,7 +151,11 @@ def _in_new_job(parsed: ParsedOptions) -> int:
         print_expected_start,
     )
 
+    if components:
+        parsed.words = SRUN.parse(split_commands(components)[0]).words
     nodes = allocation_request("srun", parsed, SRUN, os.path.basename(parsed.words[0]))
+    others = (allocation_request("srun", SRUN.parse(words), SRUN, "") for words in split_commands(components)[1:])
+    nodes = nodes._replace(others=[each.options for each in others])
     if "multi-prog" in parsed:
         multi_prog_command(parsed.words)  # validate before waiting for nodes
     agents = _agents()
@@ -149,7 +164,13 @@ def _in_new_job(parsed: ParsedOptions) -> int:
     placeholder = NewAllocation(agents, nodes, quiet="quiet" in parsed, within_s=immediate_timeout_s(parsed))
     code = 1
     try:
-        code = _run(agents, placeholder.allocation, parsed)
+        if components:
+            variables = placeholder.allocation.variables
+            os.environ.update({name: variables[name] for name in variables if name.startswith(JOB_VARIABLES)})
+            os.environ[OPTIONS_APPLIED] = "1"
+            code = run_on_components(components, SRUN.parse(components), sys.argv[0]) or 0
+        else:
+            code = _run(agents, placeholder.allocation, parsed)
     finally:
         placeholder.release(code)
     return code

@@ -36,6 +36,13 @@ def test_components_share_one_rank_space_and_inherit_ulimits(ana: User) -> None:
     assert lines == [f"{rank}/3 4096 2000" for rank in range(3)]
 
 
+def test_srun_creates_job_with_components_of_different_sizes(ana: User) -> None:
+    line = (
+        "srun -Q -J mixed --mem=50M : -n2 --mem=80M printenv SLURM_PROCID | sort; sacct -XnP --name mixed -o alloctres"
+    )
+    assert output_of(ana, line).split() == ["0", "1", "2", "billing=3,cpu=3,mem=130M,node=2"]
+
+
 def test_peak_memory_of_element_excludes_files_of_earlier_elements(ana: User) -> None:
     script = "head -c 2000000 /dev/zero >part.$SLURM_ARRAY_TASK_ID"
     job = output_of(ana, f"sbatch --parsable -W -a 0-49%1 -w n1 --mem=500M -o none --wrap '{script}' && rm part.*")

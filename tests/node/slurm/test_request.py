@@ -78,15 +78,16 @@ def test_features_follow_slurm_and_unsupported_forms_are_rejected_with_hint() ->
         body("-N", "2", "-C", "sky*2")
 
 
-def test_heterogeneous_job_sizes_nodes_for_largest_component() -> None:
+def test_heterogeneous_job_gives_each_component_its_own_size() -> None:
     first, second = {"nodes": "1", "cpus-per-task": "4", "mem": "1G"}, {"nodes": "2", "ntasks": "4", "gres": "gpu:1"}
     request = job_body(first, Submission(text=TEXT, name="job.sh", directory="/home/ana"), [second])
-    assert (request["gang"], request["cpu_milli"], request["memory_bytes"]) == ({"nodes": 3}, 4000, 1 << 30)
-    assert (request["extra"], request["script"]["tasks"]) == ({"gpu": 1}, 5)
+    sizes = [(each["nodes"], each["cpu_milli"], each["extra"]) for each in request["gang"]["components"]]
+    assert sizes == [(1, 4000, {}), (2, 2000, {"gpu": 1})]
+    assert (request["cpu_milli"], request["memory_bytes"], request["script"]["tasks"]) == (2000, 1 << 30, 5)
     env = variables(request["env"][VARIABLE], ["n1", "n2", "n3"], "7")
     assert (env["SLURM_HET_SIZE"], env["SLURM_JOB_NODELIST"], env["SLURM_NTASKS"]) == ("2", "n1", "1")
     assert component_variables(env, 1)["SLURM_JOB_NODELIST"] == env["SLURM_JOB_NODELIST_HET_GROUP_1"] == "n[2-3]"
-    with pytest.raises(InvalidValue, match=r"partition: 'gpu' is not valid\. .* only one kind of node"):
+    with pytest.raises(InvalidValue, match=r"partition: 'gpu' is not valid\. .* Only their sizes can differ"):
         job_body(first, Submission(text=TEXT, name="job.sh", directory="/"), [{"partition": "gpu"}])
 
 
@@ -254,3 +255,9 @@ def test_unreachable_output_path_gets_warning(options: dict[str, str], directory
 def test_ordinary_arrays_can_run_in_ranges(words, fits):
     spec = read_submission(msgspec.json.encode(body("--array=1-1000", *words.split())))
     assert can_use_ranges(spec) is fits
+
+
+def test_switches_option_has_a_maximum_waiting_time() -> None:
+    expected = {"nodes": 2, "within": "switch", "domains_max": 1, "within_wait_s": 90.0}
+    assert body("-N", "2", "--switches=1@1:30")["gang"] == expected
+    assert body("-N", "2", "--switches=1@0")["gang"] == {"nodes": 2, "prefer_within": "switch"}

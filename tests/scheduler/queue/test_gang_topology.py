@@ -90,3 +90,9 @@ def test_labels_are_read_from_topology_conf(tmp_path: Path) -> None:
         path.write_text(line)
         with pytest.raises(InvalidConfig, match="SwitchName=NAME"):
             read_topology_labels(str(path), "n1")
+
+
+def test_topology_rule_becomes_a_preference_after_the_maximum_wait(cluster: Cluster) -> None:
+    job = cluster.submit("n1", whole_nodes(cluster, Gang(nodes=4, within="rack", within_wait_s=15.0)))
+    assert racks_of(cluster, job) == ""
+    assert racks_of(cluster, job) == "bbbc"

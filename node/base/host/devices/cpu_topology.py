@@ -20,6 +20,7 @@ class PhysicalCore(NamedTuple):
 
     memory_node: int
     cpus: tuple[int, ...]
+    socket: str = ""
 
 
 def read_cores(root: Path = ROOT, usable: Sequence[int] | None = None) -> tuple[PhysicalCore, ...]:
@@ -29,7 +30,8 @@ def read_cores(root: Path = ROOT, usable: Sequence[int] | None = None) -> tuple[
     for memory_node, cpus in cores_by_memory_node(system / "node", usable).items():
         for cpu in cpus:
             siblings = parse_cpu_list(_read(system / f"cpu/cpu{cpu}/topology/thread_siblings_list"))
-            cores.add(PhysicalCore(memory_node, tuple(sorted({cpu, *siblings}.intersection(cpus)))))
+            socket = _read(system / f"cpu/cpu{cpu}/topology/physical_package_id")
+            cores.add(PhysicalCore(memory_node, tuple(sorted({cpu, *siblings}.intersection(cpus))), socket))
     return tuple(sorted(cores))
 
 

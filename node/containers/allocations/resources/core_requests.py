@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from node.base.host.devices.cpu_topology import memory_nodes_of
 from node.base.host.devices.dedicated_cores import CoreRequest
-from node.containers.allocations.slurm_variables import whole_node
 from node.containers.runtime.spec import ContainerSpec
+from scheduler.model.allocated import whole_node
 from scheduler.model.job import JobSpec
 
 CORES_VARIABLE = "FOFOCA_DEDICATED_CORES"

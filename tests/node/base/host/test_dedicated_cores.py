@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -75,3 +76,43 @@ def test_no_cpu_is_assigned_twice_while_requests_fit(cores: DedicatedCores) -> N
         used = cores.used()
         cpus = held[str(number)] = cores.assign(str(number), CoreRequest(count, rng.random() < 0.3))
         assert len(set(cpus) - used) == count
+
+
+# The numbering of two real machines, from the expected output of `lscpu` in the test suite of util-linux
+# (tests/expected/lscpu/lscpu-x86_64-epyc_7451 and lscpu-x86_64-dellr710). Each maps a CPU to (core, socket, NUMA node).
+RECORDED: dict[str, list[tuple[int, int, int]]] = {
+    "2 x AMD EPYC 7451": [(cpu % 48, cpu % 48 // 24, cpu % 48 // 6) for cpu in range(96)],
+    "Dell R710": [(cpu % 8, cpu % 2, cpu % 2) for cpu in range(16)],
+}
+
+
+def recorded_cores(root: Path, layout: list[tuple[int, int, int]]) -> DedicatedCores:
+    def cpus_with(field: int, value: int) -> str:
+        return ",".join(str(cpu) for cpu, each in enumerate(layout) if each[field] == value)
+
+    system = root / "sys/devices/system"
+    for cpu, (core, socket, node) in enumerate(layout):
+        write(system / f"node/node{node}/cpulist", cpus_with(2, node))
+        write(system / f"cpu/cpu{cpu}/topology/thread_siblings_list", cpus_with(0, core))
+        write(system / f"cpu/cpu{cpu}/topology/physical_package_id", str(socket))
+    return DedicatedCores(read_cores(root, range(len(layout))))
+
+
+@pytest.mark.parametrize("layout", RECORDED.values(), ids=RECORDED)
+def test_job_stays_on_one_socket_of_a_recorded_machine(tmp_path: Path, layout: list[tuple[int, int, int]]) -> None:
+    cores, rng, held = recorded_cores(tmp_path, layout), random.Random(1), list[str]()
+    for number in range(300):
+        count = 2 * rng.randint(1, len(layout) // 4)
+        while len(cores.used()) + count > len(layout):
+            cores.release(held.pop(rng.randrange(len(held))))
+        free = Counter(layout[cpu][1] for cpu in set(cores.cpus) - cores.used())
+        cpus = cores.assign(str(number), CoreRequest(count))
+        held.append(str(number))
+        assert len({layout[cpu][0] for cpu in cpus}) == count // 2
+        assert len({layout[cpu][1] for cpu in cpus}) == (1 if max(free.values()) >= count else 2)
+
+
+def test_job_larger_than_the_numa_node_of_its_gpu_stays_on_that_socket(tmp_path: Path) -> None:
+    layout = RECORDED["2 x AMD EPYC 7451"]
+    cpus = recorded_cores(tmp_path, layout).assign("a", CoreRequest(24, near=frozenset({6})))
+    assert {layout[cpu][1:] for cpu in cpus} == {(1, 4), (1, 6)}

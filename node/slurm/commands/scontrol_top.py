@@ -1,0 +1,51 @@
+"""scontrol top: move a pending job ahead of its owner's other pending jobs."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from node.base.notation.task_ranges import parse_job
+from node.slurm.associations import AccountTree
+from node.slurm.commands.agent_client import AgentClient
+from node.slurm.option_parser import OptionError
+
+QUEUED_MAX = 10_000
+
+
+def top(words: Sequence[str]) -> int:
+    """Put the listed jobs first, in the given order, among the jobs with the same owner, account, partition and QOS.
+
+    As in Slurm, the other jobs get a higher nice value, so no job overtakes those of other users.
+    """
+    wanted = [parse_job(word)[0] for word in ",".join(words).split(",") if word]
+    if not wanted:
+        raise OptionError("error: too few arguments for keyword:top")
+    agent = AgentClient()
+    point_s = AccountTree(agent.get("/v1/settings")).fields("ranking", "default").get("priority_s", 3600.0)
+    if not point_s:
+        raise OptionError("error: Cannot reorder jobs: the cluster's ranking ignores priorities.")
+    queue = {each["job"]: each for each in agent.get("/v1/queue", count=QUEUED_MAX)["jobs"]}
+    jobs = {job["id"]: job for job in agent.jobs(state="pending,running", tasks="live") if job["id"] in queue}
+    if missing := [job for job in wanted if job not in jobs]:
+        print(f"Job is no longer pending execution, or is not eligible yet, for job {missing[0]}", file=sys.stderr)
+        return 1
+    scores = {job: queue[job]["waiting_s"] + queue[job]["priority_s"] for job in jobs}
+    priorities = {job: each["asked"].get("priority", 0) for job, each in jobs.items()}
+    lowered: dict[int, int] = {}
+    for position, first in enumerate(wanted):
+        others = [job for job in jobs if job not in wanted[: position + 1] and _group(jobs[job]) == _group(jobs[first])]
+        # The same change for all of them preserves their order.
+        if others and (lead_s := max(scores[job] for job in others) - scores[first]) >= 0:
+            points = int(lead_s // point_s) + 1
+            for job in others:
+                scores[job] -= points * point_s
+                lowered[job] = lowered.get(job, priorities[job]) - points
+    for job, priority in lowered.items():
+        agent.update_job(job, {"priority": priority})
+    return 0
+
+
+def _group(job: Mapping[str, Any]) -> tuple[object, ...]:
+    return job["owner"], *map(job["asked"].get, ("account", "partition", "qos"))

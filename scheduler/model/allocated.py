@@ -1,0 +1,68 @@
+"""Compute the resources that a task gets if they differ from its job's request.
+
+An exclusive task gets more than it requested, and each member of a heterogeneous gang has its component's size.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from scheduler.model.job import JobSpec
+from scheduler.model.resources import WHOLE, Resources
+
+GPU = "gpu"
+
+
+def whole_node(spec: JobSpec) -> str:
+    """Return which resources of its nodes an exclusive job gets, as inferred from its Slurm variables."""
+    names = {name for name, _ in spec.env}
+    if "SLURM_CPUS_ON_NODE" in names:
+        return "memory"
+    if "SLURM_MEM_PER_CPU" in names:
+        return "cores"
+    return "cores-only" if "SLURM_MEM_PER_NODE" in names else "all"
+
+
+def has_all_gpus(spec: JobSpec) -> bool:
+    """Return whether a job is a script that requested whole nodes. In Slurm, such a job gets all their GPUs."""
+    return spec.is_batch_script and spec.queueing.exclusive and whole_node(spec) != "memory"
+
+
+def exclusive_amount(spec: JobSpec, request: Resources, node: Resources) -> Resources:
+    """Return what an exclusive task with this request gets on a node whose allocatable resources are `node`."""
+    kind = whole_node(spec)
+    cpu_milli = request.cpu_milli if kind == "memory" else max(request.cpu_milli, node.cpu_milli)
+    memory_bytes = request.memory_bytes
+    if kind != "cores-only":
+        scaled = memory_bytes * cpu_milli // max(1, request.cpu_milli) if kind == "cores" else node.memory_bytes
+        memory_bytes = max(memory_bytes, min(scaled, node.memory_bytes))
+    gpus = {name: count for name, count in node.extra if name.partition("/")[0] == GPU} if has_all_gpus(spec) else {}
+    return Resources(cpu_milli, memory_bytes, tuple(sorted((dict(request.extra) | gpus).items())))
+
+
+def component_requests(spec: JobSpec) -> list[tuple[int, Resources]]:
+    """Return (node count, request per node) for each component of a heterogeneous gang, or [] for any other job."""
+    components = spec.gang.components if spec.gang is not None else ()
+    return [(each.nodes, each.request + WHOLE if spec.queueing.exclusive else each.request) for each in components]
+
+
+def task_request(spec: JobSpec, index: int) -> Resources:
+    """Return the request of the task with this index."""
+    if spec.gang is not None:
+        for nodes, request in component_requests(spec):
+            if (index := index - nodes) < 0:
+                return request
+    return spec.request
+
+
+def task_spec(spec: JobSpec, index: int) -> JobSpec:
+    """Return the spec with the request of one task. Limits are raised to that request where necessary."""
+    if (request := task_request(spec, index)) is spec.request:
+        return spec
+    cpu_milli, memory_bytes = spec.limit.cpu_milli, spec.limit.memory_bytes
+    limit = replace(
+        spec.limit,
+        cpu_milli=cpu_milli and max(cpu_milli, request.cpu_milli),
+        memory_bytes=memory_bytes and max(memory_bytes, request.memory_bytes),
+    )
+    return replace(spec, request=request, limit=limit)
