@@ -12,6 +12,7 @@ from fofoca.errors import ClientError
 
 SECRET_BYTES_MAX = 32 * 1024
 """The nodes' limit. It also stops the client from reading an endless file."""
+STORED = "stored:"
 
 
 class InvalidContent(ClientError):
@@ -24,8 +25,13 @@ def parse_secret(text: str) -> dict[str, Any]:
     The content cannot be given inline, because all users on the host can read command lines.
     """
     name, equals, source = text.partition("=")
+    if name and source.startswith(STORED) and source != STORED:
+        return {"name": name, "stored": source.removeprefix(STORED)}
     if not (name and equals and (source == "-" or source[:1] in "@$") and source):
-        raise InvalidContent(f"secret: {name}=... is not valid. Use NAME=@FILE, NAME='$VARIABLE' or NAME=-.")
+        raise InvalidContent(
+            f"secret: {name}=... is not valid. Use NAME=@FILE, NAME='$VARIABLE' or NAME=-. For a stored secret, use "
+            "NAME=stored:SECRET."
+        )
     return {"name": name, "content": base64.b64encode(_content(f"--secret {name}", source)).decode()}
 
 
@@ -33,6 +39,8 @@ def parse_config(text: str) -> dict[str, Any]:
     """Parse a config and read its content. A file that is executable locally is also executable in the task."""
     target, _, source = text.partition("=")
     kind, colon, content = source.partition(":")
+    if target.startswith("/") and source.startswith(STORED) and content:
+        return {"target": target, "stored": content}
     if not target.startswith("/") or not (source == "-" or source[:1] in ("@", "$") or (colon and kind == "text")):
         raise InvalidContent(f"config: {target}=... is not valid. Use TARGET=@FILE, such as /etc/app.toml=@app.toml.")
     data = content.encode() if kind == "text" else _content(f"--config {target}", source)

@@ -424,7 +424,7 @@ class Agent:
 
         nursery.start_soon(base.events.run)
         nursery.start_soon(base.tokens.persist_forever)
-        for replicated in (base.tokens, base.images, base.registries):
+        for replicated in (base.tokens, base.images, base.registries, base.secrets):
             nursery.start_soon(replicated.retry_forever)
         for retry in (base.suspensions.retry, *base.volumes.retry_loops):
             nursery.start_soon(retry)
@@ -432,6 +432,7 @@ class Agent:
         nursery.start_soon(base.members.homes.persist_forever)
         nursery.start_soon(base.volumes.run)
         nursery.start_soon(base.volume_transfers.run)
+        nursery.start_soon(base.instance_volumes.run, parts.driver.machine.allocations)
         nursery.start_soon(self._stop_on_number_conflict, base.members)
         nursery.start_soon(identity.publish_newest_sequence, base.gossip)
         self._announce_images(base, parts.driver)
@@ -458,6 +459,7 @@ class Agent:
     def _apply_new_keys(base: BaseParts, nursery: trio.Nursery) -> None:
         """Re-encrypt stored secrets and renew the etcd certificates after the cluster's keys have changed."""
         nursery.start_soon(base.registries.reencrypt)
+        nursery.start_soon(base.secrets.reencrypt)
         if base.protection is not None:
             nursery.start_soon(base.protection.rotate_certificates)
 
@@ -546,5 +548,6 @@ class Agent:
         await parts.sites.call_handlers.compare(name)
         await base.images.sync_with(name)
         await base.registries.sync_with(name)
+        await base.secrets.sync_with(name)
         await base.volumes.sync_with(name)
         await base.tokens.sync_with(name)

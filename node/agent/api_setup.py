@@ -64,6 +64,7 @@ def services(
         images=base.images,
         files=parts.files,
         registries=base.registries,
+        secrets=base.secrets,
         volumes=base.volumes,
         volume_transfers=base.volume_transfers,
         peers=base.peers,

@@ -52,6 +52,7 @@ from node.containers.images.registry.client import RegistryClient
 from node.containers.images.registry.shared import SharedRegistries
 from node.containers.images.store import ImageStore
 from node.containers.runtime.runtime import Runtime
+from node.containers.volumes.instance_volumes import InstanceVolumes
 from node.containers.volumes.quotas import VolumeQuotas
 from node.containers.volumes.registry import VolumeRegistry
 from node.containers.volumes.transfers import VolumeTransfers
@@ -79,6 +80,8 @@ from node.peers.gossip import GossipService, GossipSettings
 from node.peers.gossip_throttle import GossipThrottle
 from node.peers.key_rotation import KeyRotation
 from node.peers.rpc import Peers, body_cipher
+from node.peers.stored_secrets import PURPOSE as STORED_SECRETS
+from node.peers.stored_secrets import StoredSecrets
 from node.peers.suspensions import Suspensions
 from node.peers.token_registry import TokenRegistry
 from scheduler import Scheduler, SchedulerConfig
@@ -159,6 +162,7 @@ class Assembly:
             events.local.emit,
             has_disk=not self._failover_host,
         )
+        instance_volumes, box = InstanceVolumes(volumes), SecretBox(gossip.key_ring, STORED_SECRETS)
         return BaseParts(
             limit_policy=policy,
             devices=devices,
@@ -173,10 +177,12 @@ class Assembly:
             suspensions=Suspensions(self._directory.suspensions, peers, members.alive),
             images=await self._images(peers, members, client, runtime),
             registries=SharedRegistries(allowed, client, peers, members.alive),
+            secrets=StoredSecrets(self._directory.stored_secrets, box, peers, members.alive),
             volumes=volumes,
+            instance_volumes=instance_volumes,
             volume_transfers=VolumeTransfers(volumes, peers),
             key_rotation=self._key_rotation(gossip.key_ring, peers, members),
-            grants=self._grants(gossip.key_ring, volumes),
+            grants=self._grants(gossip.key_ring, volumes, instance_volumes),
             new_work=self._new_work_check(record, reserve),
             backups=self._backups(record),
             protection=HighAvailability(local_etcd, gossip, peers, events.local.emit) if local_etcd else None,
@@ -231,12 +237,12 @@ class Assembly:
             return None
         return KeyRotation(self._keys, ring, path, peers, members.alive)
 
-    def _grants(self, ring: KeyRing | None, volumes: UserVolumes) -> Grants:
+    def _grants(self, ring: KeyRing | None, volumes: UserVolumes, instance_volumes: InstanceVolumes) -> Grants:
         allowances = read_allowances(
             self._config.files, self._config.security, self._directory.root, self._directory.user_volumes
         )
         files = SecretFiles(self._directory.root / "secrets")
-        return Grants(allowances, JobSecrets(ring), files, volumes.prepare, volumes.mark_created)
+        return Grants(allowances, JobSecrets(ring), files, volumes.prepare, volumes.mark_created, instance_volumes.add)
 
     def _new_work_check(self, record: HomeRecord, reserve: SpaceReserve) -> NewWorkCheck:
         disk = DiskSpace(self._directory.root, self._config.resources.reserve_disk_bytes, reserve)
@@ -375,7 +381,7 @@ class Assembly:
         return HomeService(
             driver,
             build_base.images,
-            JobSecrets(build_base.gossip.key_ring),
+            JobSecrets(build_base.gossip.key_ring, build_base.secrets.content),
             image_required="rootfs" in build_base.runtime.features,
             volumes=build_base.volumes,
             require_space=build_base.new_work.require,

@@ -51,6 +51,8 @@ class DataDirectory:
         """The list of suspended users (node.peers.suspensions)."""
         self.registries = root / "registries"
         """The allowed registries (node.containers.images.registry.allowed)."""
+        self.stored_secrets = root / "stored-secrets"
+        """Users' named secrets (node.peers.stored_secrets)."""
         self.images = root / "images"
         """The image store (node.containers.images)."""
         self.files = root / "files"
@@ -67,7 +69,8 @@ class DataDirectory:
     @property
     def replicated_files(self) -> list[Path]:
         """The files that are the same on all nodes, and that a cluster backup includes."""
-        return [self.tokens, self.suspensions, self.registries, self.volume_registry, self.volume_quotas, self.homes]
+        volumes = [self.volume_registry, self.volume_quotas]
+        return [self.tokens, self.suspensions, self.registries, self.stored_secrets, *volumes, self.homes]
 
     @property
     def was_used(self) -> bool:

@@ -23,6 +23,7 @@ from node.containers.images.exchange import ImageExchange
 from node.containers.images.registry.shared import SharedRegistries
 from node.containers.network.container_network import ContainerNetwork
 from node.containers.runtime.runtime import Runtime
+from node.containers.volumes.instance_volumes import InstanceVolumes
 from node.containers.volumes.transfers import VolumeTransfers
 from node.containers.volumes.user_volumes import UserVolumes
 from node.driver.disk_space import NewWorkCheck
@@ -38,6 +39,7 @@ from node.peers.events.cluster import ClusterEvents
 from node.peers.gossip import GossipService
 from node.peers.key_rotation import KeyRotation
 from node.peers.rpc import Peers
+from node.peers.stored_secrets import StoredSecrets
 from node.peers.suspensions import Suspensions
 from node.peers.token_registry import TokenRegistry
 
@@ -59,7 +61,9 @@ class BaseParts:
     suspensions: Suspensions
     images: ImageExchange
     registries: SharedRegistries
+    secrets: StoredSecrets
     volumes: UserVolumes
+    instance_volumes: InstanceVolumes
     volume_transfers: VolumeTransfers
     key_rotation: KeyRotation | None
     grants: Grants

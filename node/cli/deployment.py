@@ -24,6 +24,7 @@ from node.cli.service_progress import plan_text, wait_and_report, wait_for_all, 
 from node.command_support import connect
 from node.command_support.exit_codes import TASK_FAILED, CommandError
 from node.command_support.waiting import wait_for
+from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
 from scheduler.services import global_mode
 
 Waits = list[Callable[[], None]]
@@ -63,6 +64,16 @@ class Deployment:
         """The published ports, by the port on the nodes and the protocol."""
         published = self.body.get("networking", {}).get("publish", ())
         return {(each.get("host_port") or each["port"], each.get("protocol", "tcp")): each for each in published}
+
+    @property
+    def written_volumes(self) -> set[str]:
+        """The names of the user volumes that the service mounts writable."""
+        mounts = (each for each in self.body.get("files", {}).get("volumes", ()) if not each.get("read_only"))
+        prefix = f"{self.project}_" if self.project else ""
+        return {
+            each.get("folder", "").partition("/")[0] if each["name"] == PERSONAL_VOLUMES_ROOT else prefix + each["name"]
+            for each in mounts
+        }
 
     def without_ports(self, ports: Collection[tuple[int, str]]) -> Deployment:
         if not any(each in ports for each in self.ports):

@@ -37,6 +37,7 @@ from scheduler.model.events import (
     SubmitJobs,
     UpdateJob,
 )
+from scheduler.model.instance_volumes import LIFETIME
 from scheduler.model.job import Constraint, JobSpec, Operator, State
 from scheduler.model.messages import Draws
 from scheduler.model.schedule import Schedule, ScheduleView
@@ -311,6 +312,7 @@ class HomeService:
         except (ImageError, OSError) as error:
             paths = stored
             warnings.append(f"cannot check whether the image has a VOLUME that needs a new volume: {error}")
+        private: list[str] = []
         for path in implied.unmounted(spec, paths):
             extended = implied.with_image_volume(spec, path)
             if extended is None:
@@ -319,7 +321,9 @@ class HomeService:
                 spec = extended
                 continue
             elif replicas > 1:
-                reason = "the service has several instances"
+                private.append(path)
+                warnings.append(f"each instance has its own volume for the image's VOLUME {path}. {LIFETIME}")
+                continue
             elif not (reason := await self._volume_refusal(owner, extended)):
                 spec = extended
                 warnings.append(
@@ -328,7 +332,7 @@ class HomeService:
                 )
                 continue
             warnings.append(f"the files in the image's VOLUME {path} are lost when an instance restarts: {reason}")
-        return spec, warnings
+        return implied.with_instance_volumes(spec, private), warnings
 
     async def _volume_refusal(self, owner: str, spec: JobSpec) -> str:
         """Return why a spec's last volume cannot be created, or "" if it can be or exists."""

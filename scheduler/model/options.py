@@ -327,12 +327,12 @@ FILES = (
         "Give each task private scratch space on the node's disk, mounted at TARGET or /scratch.",
            "The space is deleted when the attempt finishes.", needs=("files", "scratch")),
     Option("secret", "files.secrets", many("NAME=SOURCE", "secret"),
-           "Provide a secret as the in-memory file /run/secrets/NAME. SOURCE is @FILE, $VARIABLE or - (stdin). "
-           "Example: key=@id_ed25519.", "A job can have up to 32 secrets.",
+           "Provide a secret as the in-memory file /run/secrets/NAME. SOURCE is @FILE, $VARIABLE, - (stdin) or "
+           "stored:SECRET. Example: key=@id_ed25519.", "A job can have up to 32 secrets.",
            needs=("files", "secrets")),
     Option("config", "files.configs", many("TARGET=SOURCE", "config"),
-           "Provide a read-only file at TARGET. SOURCE is @FILE, $VARIABLE, text:TEXT or - (stdin). "
-           "Example: /etc/app.toml=@app.toml.",
+           "Provide a read-only file at TARGET. SOURCE is @FILE, $VARIABLE, text:TEXT, - (stdin) or "
+           "stored:SECRET. Example: /etc/app.toml=@app.toml.",
            "A job can have up to 32 config files.", needs=("files", "configs"), since=2),
     Option("root-size", "files.root_bytes", SIZE,
         "Maximum amount of data that a task can write to its root file system.",

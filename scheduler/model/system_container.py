@@ -5,6 +5,8 @@ from __future__ import annotations
 _PREFIX = "container."
 ROOT_LAYER = "rootfs"
 """The directory of a root volume that holds the changes to the image. LXC uses `work` beside it."""
+POWEROFF_EXIT_CODE = 251
+"""The exit code with which a system container stops, instead of being restarted."""
 
 
 def root_volume_name(container: str) -> str:

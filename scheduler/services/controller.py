@@ -30,10 +30,12 @@ from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.model.actions import ServiceChanged
 from scheduler.model.errors import SchedulerError
 from scheduler.model.events import SubmitJob
+from scheduler.model.instance_volumes import instance_volume_paths
 from scheduler.model.job import Constraint, Operator, State
 from scheduler.model.messages import Admit, StopInstance
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 from scheduler.model.service import REPLICAS_MAX, Instance, Service, service_key
+from scheduler.model.system_container import POWEROFF_EXIT_CODE
 from scheduler.model.task import Allocation
 from scheduler.placement.image_locality import image_prefixes
 from scheduler.placement.node import Membership
@@ -292,6 +294,9 @@ class ServiceController(Component):
 
     def _advance_rollout(self, fx: Effects, service: Service) -> None:
         key, progress = service.key, self.progress(service.key)
+        if powered_off := [job.id for job in self.local_jobs(key) if _has_powered_off(job)]:
+            self._jobs.cancel_unfinished(fx, *powered_off)
+            progress.completed += 1
         if progress.completed:
             fewer, progress.completed = replace(service, replicas=max(0, service.replicas - progress.completed)), 0
             self.definitions.write(fx, key, fewer, status_only=True)
@@ -435,7 +440,9 @@ class ServiceController(Component):
         for number in range(len(same), len(same) + count):
             constraints = spread_over(self._job_policy.pin_to_volumes(service.owner, spec), self._view, nodes)
             if spec.files.has_writable_volume:
-                constraints += self._volume_affinity(progress, service, constraints)
+                constraints += self._volume_affinity(progress.vacated_nodes, service, constraints)
+            elif instance_volume_paths(spec.env):
+                constraints += self._volume_affinity([], service, constraints)
             job_spec = instance_spec(service, service.version, constraints, conflicting_versions(service, existing))
             # no other job may take the capacity that was freed for it
             if fits_in_place and number < progress.placed_peak:
@@ -453,17 +460,13 @@ class ServiceController(Component):
             nodes.append(job.task(0).node if job is not None else "")
 
     def _volume_affinity(
-        self, progress: ServiceProgress, service: Service, constraints: list[Constraint]
+        self, vacated_nodes: list[str], service: Service, constraints: list[Constraint]
     ) -> list[Constraint]:
         """Return a soft constraint that keeps an instance with a writable volume on one node, preferably its
         predecessor's.
         """
         spec = instance_spec(service, service.version, constraints)
-        nodes = (
-            [progress.vacated_nodes.pop(0)]
-            if progress.vacated_nodes
-            else [*self._view.place(spec.request, requirements(spec), 1, 0)]
-        )
+        nodes = [vacated_nodes.pop(0)] if vacated_nodes else [*self._view.place(spec.request, requirements(spec), 1, 0)]
         return [Constraint("node", Operator.IN, tuple(nodes), soft=True)] if nodes else []
 
     def _stop(self, fx: Effects, service: Service, chosen: list[RolloutInstance], reason: str = "") -> None:
@@ -496,6 +499,12 @@ class ServiceController(Component):
             version = job.spec.service.version
             progress.failures[version] = progress.failures.get(version, 0) + FAILURES_MAX
             progress.failure_reason = job.task(0).reason
+
+
+def _has_powered_off(job: Job) -> bool:
+    """Return whether a system container has exited because of `poweroff`."""
+    result = job.last_failure.result if job.last_failure is not None else None
+    return result is not None and result.exit_code == POWEROFF_EXIT_CODE and bool(job.spec.files.root_volume)
 
 
 def conflicting_versions(service: Service, instances: Sequence[RolloutInstance]) -> set[int]:

@@ -100,14 +100,15 @@ def share_files(first: JobSpec, second: JobSpec | None) -> bool:
     if second is None:
         return first.files.has_writable_volume
     return any(
-        (mine.name, True) == (theirs.name, _overlap(mine.folder, theirs.folder))
+        (mine.name, True) == (theirs.name, overlap(mine.folder, theirs.folder))
         and not (mine.read_only and theirs.read_only)
         for mine in first.files.volumes
         for theirs in second.files.volumes
     )
 
 
-def _overlap(first: str, second: str) -> bool:
+def overlap(first: str, second: str) -> bool:
+    """Return whether one of two directories in a volume contains the other."""
     first_parts, second_parts = (each.split("/") if each else [] for each in (first, second))
     return all(each == same for each, same in zip(first_parts, second_parts, strict=False))
 

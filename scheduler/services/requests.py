@@ -53,7 +53,7 @@ from scheduler.services.projects import (
     resolve_in_project,
     untagged,
 )
-from scheduler.services.shared_volumes import check_writers
+from scheduler.services.shared_volumes import check_other_writers, check_writers
 from scheduler.settings.job_policy import OWNER_SUSPENDED
 from scheduler.settings.shared import Component, Shared
 
@@ -101,6 +101,8 @@ class ServiceRequests(Component):
         self._check_ports(key, event)
         new = self._with_spec(old, event, replicas, at_once)
         check_writers(old, new, allowed=event.shared_volumes)
+        if not event.shared_volumes:
+            check_other_writers(old, new, self._definitions.all(new.owner))
         self._check(SubmitJob(event.owner, instance_spec(new, new.version), event.unix_s))
         if event.plan:
             return replace(self._plan(old, new, fx.now), warnings=self._warnings(old, new))
@@ -116,6 +118,8 @@ class ServiceRequests(Component):
         )
         new = replace(old, replicas=replicas_for_request(old.spec_of(old.version), event.replicas, old.replicas))
         check_writers(old, new, allowed=event.shared_volumes)
+        if not event.shared_volumes:
+            check_other_writers(old, new, self._definitions.all(new.owner))
         return self._write(fx, old, new, event.by)
 
     def on_roll_back(self, fx: Effects, event: RollBackService) -> ServiceView:

@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from node.ledger.managed_etcd.high_availability import HighAvailability
     from node.peers.key_rotation import KeyRotation
     from node.peers.rpc import Peers
+    from node.peers.stored_secrets import StoredSecrets
 from scheduler.model.spec.user import HostUser
 
 
@@ -103,6 +104,7 @@ class Services:
     load: LoadHistory
     task_history: TaskHistory
     registries: SharedRegistries
+    secrets: StoredSecrets
     volumes: UserVolumes
     suspensions: Suspensions
     exec_sessions: ExecSessions

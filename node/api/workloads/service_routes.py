@@ -70,7 +70,7 @@ class VolumePlanDocument(msgspec.Struct, frozen=True):
 
 _TO_PREVIOUS_VERSION = RollBackBody()
 _PLAN = Parameter("plan", YES, "report what would happen, without changing anything")
-_SHARED = Parameter("shared", YES, "let several instances write to the same user volume")
+_SHARED = Parameter("shared", YES, "let several instances or services write to the same user volume")
 
 
 @route("GET /v1/services", OWNER)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TypeVar
 
 import msgspec
@@ -23,9 +23,13 @@ class SecretUnreadable(NodeError):
 
 
 class JobSecrets:
-    """Encrypts and decrypts job secrets with the cluster's keys. If `ring` is None, the node rejects secrets."""
+    """Encrypts and decrypts job secrets with the cluster's keys. If `ring` is None, the node rejects secrets.
 
-    def __init__(self, ring: KeyRing | None) -> None:
+    `stored` returns the content of a stored secret by its owner and name, or raises InvalidValue.
+    """
+
+    def __init__(self, ring: KeyRing | None, stored: Callable[[str, str], bytes] = lambda _owner, _name: b"") -> None:
+        self._stored = stored
         self._box = SecretBox(ring, PURPOSE)
 
     def encrypt(self, owner: str, spec: JobSpec, existing: Files = _NO_FILES) -> JobSpec:
@@ -62,6 +66,10 @@ class JobSecrets:
 
     def _encrypt_one(self, owner: str, part: str, secret: _Kind, ciphertexts: Mapping[str, bytes]) -> _Kind:
         field = f"{part} {secret.path[:64]}"
+        if secret.stored and (secret.content or secret.sealed):
+            raise InvalidValue(field, secret.stored[:63], "Specify either `content` or `stored`.")
+        if secret.stored:
+            secret = msgspec.structs.replace(secret, content=self._stored(owner, secret.stored), stored="")
         existing = ciphertexts.get(secret.path)
         if existing is not None and self._is_same(owner, secret, existing):
             return msgspec.structs.replace(secret, content=b"", sealed=existing)

@@ -75,6 +75,8 @@ def up(services: tuple[str, ...], scale: tuple[str, ...], plan: bool, remove_orp
     flags["detach"] &= not flags["wait"]
     words = [f"--{each.replace('_', '-')}" for each in ("detach", "copy_folders", "shared_volumes") if flags[each]]
     deployments = [project.deployment(name, [*words, f"--replicas={replicas[name]}"]) for name in names]
+    if not remove_orphans and not flags["shared_volumes"]:
+        _refuse_volumes_of_orphans(project, deployments)
     removed = project.orphans() if remove_orphans else []
     full_names = [project.deployed[each]["name"] for each in removed]
     planned = plan_project(deployments, show=plan, require_nodes=True, removed=full_names)
@@ -94,6 +96,17 @@ def _scale(project: Project, names: Sequence[str], text: str) -> tuple[str, int]
     if (name := project.file.require(match[1])) not in names:
         raise CommandError(f"--scale: This command does not deploy {name}. Add it to the list of services.")
     return name, int(match[2])
+
+
+def _refuse_volumes_of_orphans(project: Project, deployments: Sequence[Deployment]) -> None:
+    """Raise CommandError if a service was renamed in the file, and would run twice on the same files."""
+    for orphan in (each for each in project.orphans() if project.deployed[each]["replicas"]):
+        for new in (each for each in deployments if each.name not in project.deployed):
+            if shared := sorted(new.written_volumes.intersection(project.deployed[orphan].get("volumes", ()))):
+                raise CommandError(
+                    f"Cannot deploy {new.name}: {orphan} still uses its volume {shared[0]}, although the file no "
+                    f"longer defines {orphan}. Add --remove-orphans, or --shared-volumes to run both."
+                )
 
 
 def _warn_about_orphans(project: Project) -> None:

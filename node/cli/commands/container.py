@@ -273,7 +273,8 @@ def _scale(name: str, replicas: int) -> None:
     """Start or stop a container and wait for it. Raises CommandError, and stops it again, if it exits at its start."""
     agents, last_activity = connect.agents(), ""
     earlier_jobs = {each["job"] for each in agents.get_service(name).json()["instances"]}
-    status = agents.scale_service(name, replicas).json()
+    # Containers may share the volumes from `--volume`. No request can share a root volume.
+    status = agents.scale_service(name, replicas, shared=1).json()
     if replicas and not status["version"]:  # Its first start failed, so it has no version to run.
         status = agents.restart_service(name).json()
     while _state(status) != ("running" if replicas else "stopped"):

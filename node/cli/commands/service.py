@@ -26,7 +26,7 @@ from node.cli.options.service_file import read_service_file
 from node.cli.service_progress import display_state, report_plan, summary, wait_and_report
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
-from scheduler.model.readable_secrets import readable_label
+from scheduler.model.readable_secrets import group_labels, readable_label
 from scheduler.services.projects import LABEL, PROJECT_LENGTH_MAX, truncate_with_hash
 
 LIST_REDUCTIONS = (
@@ -45,7 +45,7 @@ owner_option = click.option("--owner", metavar="USER", help="Owner of the servic
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the service as JSON.")
 detach_option = click.option("--detach", "-d", is_flag=True, help="Do not wait until the service is healthy.")
 shared_option = click.option(
-    "--shared-volumes", is_flag=True, help="Let several instances write to the same user volume."
+    "--shared-volumes", is_flag=True, help="Let several instances or services write to the same user volume."
 )
 
 
@@ -185,7 +185,7 @@ def _load_file(context: click.Context, _: click.Parameter, paths: tuple[str, ...
     help="Like --folder, but copied on every deploy.",
 )
 @click.option("--named-volume", "named_volumes", multiple=True, hidden=True, help="KEY=NAME[:external], from Compose.")
-@click.option("--secret-access", multiple=True, hidden=True, help="NAME:[UID]:all|owner, from Compose.")
+@click.option("--secret-access", multiple=True, hidden=True, help="NAME:[UID]:[GID]:all|owner, from Compose.")
 @click.option("--anew", is_flag=True, help="Do not inherit any settings from the previous version.")
 @click.option("--plan", is_flag=True, help="Show what would happen to each instance, without changing anything.")
 @shared_option
@@ -247,12 +247,18 @@ def _deployment(context: click.Context) -> Deployment:
 
 def _set_secret_access(body: dict[str, Any], entries: Sequence[str]) -> None:
     """Apply the owners and modes that a Compose file gives its secrets."""
-    access = {match[1]: match for each in entries if (match := re.fullmatch(r"(.+):([0-9]{0,20}):(all|owner)", each))}
+    matches = (re.fullmatch(r"(.+):([0-9]{0,5}):([0-9]{0,5}):(all|owner)", each) for each in entries)
+    access = {match[1]: match for match in matches if match}
     secrets = body.get("files", {}).get("secrets", ())
     for secret in secrets:
         if (match := access.get(secret["name"])) and match[2]:
             secret["user_id"] = int(match[2])
-    if readable := [name for name, match in access.items() if match[3] == "all"]:
+    if groups := {name: int(match[3]) for name, match in access.items() if match[3]}:
+        labels = body.setdefault("placement", {}).setdefault("labels", [])
+        labels += group_labels([each["name"] for each in secrets], groups)
+        if len(labels) > OWN_LABELS_MAX:
+            raise CommandError(f"{body['name']} has too many aliases and groups of secrets. Use fewer values of `gid`.")
+    if readable := [name for name, match in access.items() if match[4] == "all"]:
         labels = body.setdefault("placement", {}).setdefault("labels", [])
         if len(labels) < OWN_LABELS_MAX:
             labels.append(readable_label([each["name"] for each in secrets], readable))

@@ -11,9 +11,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from fofoca.content_syntax import STORED
 from node.cli.compose.keys import check_declaration
 from node.cli.compose.values import ComposeFieldError, ComposeFile, Table, interpolate, list_of, parse_bool, table_of
-from scheduler.model.spec.files import SECRET_BYTES_MAX, SECRETS_TARGET
+from scheduler.model.instance_volumes import LIFETIME
+from scheduler.model.spec.files import SECRET_BYTES_MAX, SECRETS_TARGET, USER_ID_MAX
 
 TMPFS_SIZE = "64M"
 """The size of a tmpfs for which the file specifies none."""
@@ -70,11 +72,9 @@ def volumes(value: Any, file: ComposeFile) -> Table:
         elif mount.target.startswith(outer) or _has_one_instance(file):
             pairs = [("volume", f"{_private_volume_name(file.service, mount.target)}:{mount.destination}")]
         else:
-            pairs = []
-            file.warnings.append(
-                f"the anonymous volume {mount.target} is not created, because the service has several instances. Its "
-                "files are lost whenever an instance restarts or is replaced."
-            )
+            pairs = [("instance-volume", mount.target)]
+            file.ignored += [f"read-only access to {mount.target}"] if mount.read_only else []
+            file.warnings.append(f"each instance has its own anonymous volume {mount.target}. {LIFETIME}.")
         for option, text in pairs:
             options[option].append(text)
     return dict(options)
@@ -98,6 +98,12 @@ def disposable_volumes(file: ComposeFile, project: str) -> Iterator[str]:
 def _is_external(declared: Table) -> bool:
     external = declared.get("external") or "false"
     return isinstance(external, dict) or parse_bool(external)
+
+
+def _external_name(key: str, declared: Table) -> str:
+    external = declared.get("external")
+    older_name = external.get("name") if isinstance(external, dict) else None  # Compose 2 had `external: {name: x}`
+    return str(older_name or declared.get("name") or key)
 
 
 def _has_one_instance(file: ComposeFile) -> bool:
@@ -125,11 +131,9 @@ def _named_volume(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
     declared = declaration("volumes", key, file)
     if (declared.get("driver") or "local") != "local":
         raise ComposeFieldError(f"volumes.{key}.driver: {declared['driver']!r} is not supported. Use local.")
-    external = declared.get("external") or "false"
-    older_name = external.get("name") if isinstance(external, dict) else None  # Compose 2 had `external: {name: x}`
     is_external = _is_external(declared)
     if is_external or declared.get("name"):
-        name = str(older_name or declared.get("name") or key)
+        name = _external_name(key, declared)
         if _VOLUME_NAME.fullmatch(name) is None:
             raise ComposeFieldError(
                 f"volumes.{key}.name: {name!r} is not valid. Use up to 100 letters, digits, periods, underscores or "
@@ -264,7 +268,7 @@ def secrets(value: Any, file: ComposeFile) -> Table:
     for name, target, reference in _references(value):
         key, text = _source("secrets", name, ("file", "environment"), file)
         path = file.directory / os.path.expanduser(text)
-        source = f"@{path}" if key == "file" else f"${text}"
+        source = f"@{path}" if key == "file" else f"{STORED}{text}" if key == "external" else f"${text}"
         if target.startswith("/") and not (
             os.path.dirname(target) == SECRETS_TARGET and reference.keys() & _ACCESS_KEYS
         ):
@@ -273,17 +277,33 @@ def secrets(value: Any, file: ComposeFile) -> Table:
             continue
         name = os.path.basename(target) if target.startswith("/") else target or name
         is_private = key == "file" and os.path.exists(path) and not path.stat().st_mode & stat.S_IROTH
-        mode = _mode(reference.get("mode")) if reference.get("mode") else 0o400 if is_private else 0o444
-        uid = str(reference.get("uid") or "")
-        if uid and not (uid.isascii() and uid.isdecimal()):
-            raise ComposeFieldError(f"{name}: uid: {uid!r} is not valid. Use a numeric user ID.")
-        file.ignored += ["secrets.gid"] if reference.get("gid") else []
-        file.ignored += [] if mode in (0o400, 0o444) else [f"secrets.mode {mode:04o} (only 0400 and 0444 exist)"]
+        access, needs_this_release = _secret_access(name, reference, file, is_private=is_private)
         options["secret"].append(f"{name}={source}")
-        options["secret-access"].append(f"{name}:{uid}:{'all' if mode & stat.S_IROTH else 'owner'}")
-        if reference.get("mode") and mode & stat.S_IROTH and _NOT_EARLIER_RELEASE not in options["constraint"]:
+        options["secret-access"].append(f"{name}:{access}")
+        if needs_this_release and _NOT_EARLIER_RELEASE not in options["constraint"]:
             options["constraint"].append(_NOT_EARLIER_RELEASE)
     return dict(options)
+
+
+def _secret_access(name: str, reference: Table, file: ComposeFile, *, is_private: bool) -> tuple[str, bool]:
+    """Return a secret's `UID:GID:all|owner`, and whether the file requests access that earlier releases ignore.
+
+    A GID means that the group can read the secret.
+    """
+    uid, gid = (str(reference.get(key) or "") for key in ("uid", "gid"))
+    for key, text in (("uid", uid), ("gid", gid)):
+        if text and not (re.fullmatch(r"[0-9]{1,5}", text) and int(text) <= USER_ID_MAX):
+            raise ComposeFieldError(f"{name}: {key}: {text!r} is not valid. Use a numeric ID up to {USER_ID_MAX}.")
+    default = (0o440 if gid else 0o400) if is_private else 0o444
+    mode = _mode(reference["mode"]) if reference.get("mode") else default
+    if mode not in (0o400, 0o440, 0o444):
+        file.ignored.append(f"secrets.mode {mode:04o} (only 0400, 0440 and 0444 exist)")
+    if mode & stat.S_IROTH:
+        return f"{uid}:{gid}:all", bool(gid or reference.get("mode"))
+    if mode & stat.S_IRGRP:
+        return f"{uid}:{gid or 0}:owner", True
+    file.ignored += ["secrets.gid (the mode gives the group no access)"] if gid else []
+    return f"{uid}::owner", False
 
 
 def _mode(value: Any) -> int:
@@ -310,6 +330,8 @@ def configs(value: Any, file: ComposeFile) -> Table:
             raise ComposeFieldError(f"{name}: The variable {text} is not set in the environment or in .env.")
         if key == "file":
             source = f"@{file.directory / os.path.expanduser(text)}"
+        elif key == "external":
+            source = f"{STORED}{text}"
         else:
             source = f"text:{text if key == 'content' else file.variables[text]}"
         contents.append(f"{target or f'/{name}'}={source}")
@@ -322,7 +344,9 @@ def _source(section: str, name: str, keys: tuple[str, ...], file: ComposeFile) -
     given = [key for key in keys if declared.get(key) is not None]
     expected = f"Declare it in the top-level `{section}` with exactly one of {', '.join(f'`{key}`' for key in keys)}."
     if _is_external(declared):
-        raise ComposeFieldError(f"{name}: Fofoca has no store for external {section}. {expected}")
+        if given:
+            raise ComposeFieldError(f"{name}: It is external, so it cannot also have `{given[0]}`.")
+        return "external", _external_name(name, declared)
     if len(given) != 1:
         raise ComposeFieldError(f"{name}: {expected}")
     return given[0], str(declared[given[0]])

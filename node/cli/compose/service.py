@@ -40,6 +40,7 @@ from node.cli.compose.values import (
 from node.cli.options import project
 from node.cli.options.environment import read_lines, read_variables
 from node.command_support.exit_codes import CommandError
+from scheduler.model.instance_volumes import ANONYMOUS_VARIABLE
 from scheduler.model.options import OPTIONS
 from scheduler.services import completion, global_mode
 from scheduler.services.aliases import labels_of
@@ -359,6 +360,8 @@ def _combine_options(options: Table) -> Table:
         options.pop("limit-memory", None)
     if files := options.pop("env-file", None):  # `environment` overrides `env_file`
         options["env"] = files + options.get("env", [])
+    if paths := options.pop("instance-volume", None):
+        options["env"] = [*options.get("env", []), f"{ANONYMOUS_VARIABLE}={':'.join(paths)}"]
     entrypoint = options.pop("entrypoint", None)
     if entrypoint is not None:
         options["command"] = entrypoint + options.get("command", [])

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from node.base import logs
 from node.base.host.durable_file import sync_directory
+from node.containers.volumes import staging
 from node.containers.volumes.registry import UserVolume, new_id
 
 _AT_FDCWD, _STATX_TYPE_INO_BTIME = -100, 0x1 | 0x100 | 0x800
@@ -91,7 +92,8 @@ def volume_paths(directory: Path) -> list[Path]:
 
 def sizes(directory: Path) -> dict[str, int]:
     """Return the disk usage of each volume in bytes. Files may disappear during the scan."""
-    return {f"{each.parent.name}/{each.name}": _size(each) for each in volume_paths(directory)}
+    paths = (*volume_paths(directory), *directory.glob(f"*/{staging.INSTANCE}*"))
+    return {f"{each.parent.name}/{each.name}": _size(each) for each in paths}
 
 
 def _size(path: Path) -> int:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from node.base.errors import InvalidValue
 from scheduler.model.errors import InvalidSpec
+from scheduler.model.instance_volumes import IMAGE_VARIABLE
 from scheduler.model.job import Constraint, JobSpec, Operator
 from scheduler.model.spec import files
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, ROOT_TARGET, Volume
@@ -67,7 +68,17 @@ def _image_volume(service: str, path: str) -> Volume:
 
 def with_image_volume(spec: JobSpec, path: str) -> JobSpec | None:
     """Return a service's spec with a volume of its own at `path`, or None if nothing can be mounted there."""
-    volume = _image_volume(spec.name, path)
+    return with_volume(spec, _image_volume(spec.name, path))
+
+
+def with_instance_volumes(spec: JobSpec, paths: Sequence[str]) -> JobSpec:
+    """Return a service's spec in which each instance has a private volume at exactly these paths of the image."""
+    env = tuple(each for each in spec.env if each[0] != IMAGE_VARIABLE)
+    return replace(spec, env=(*env, (IMAGE_VARIABLE, ":".join(paths))) if paths else env)
+
+
+def with_volume(spec: JobSpec, volume: Volume) -> JobSpec | None:
+    """Return the spec with one more volume, or None if that volume cannot be mounted at its target."""
     extended = replace(spec.files, volumes=(*spec.files.volumes, volume))
     try:
         files.check(extended)

@@ -23,6 +23,8 @@ PARTIAL = ".partial-"
 RECEIVED = ".received-"
 """The prefix of a complete copy from another node. It becomes the volume when that node commits the move."""
 REMOVED = ".removed-"
+INSTANCE = ".instance-"
+"""The prefix of a service instance's private volume (see `instance_volumes.py`)."""
 RECEIVED_S = 86_400.0
 """How long a node stores a copy whose move was never committed."""
 _AT_FDCWD, _RENAME_EXCHANGE = -100, 2

@@ -72,6 +72,8 @@ class Secret(Part, frozen=True):
     content: bytes = b""
     sealed: bytes = b""
     user_id: int | None = None
+    stored: str = ""
+    """The name of a stored secret, instead of `content`. It is only used in requests."""
 
     @property
     def path(self) -> str:
@@ -89,6 +91,8 @@ class Config(Part, frozen=True):
     content: bytes = b""
     sealed: bytes = b""
     executable: bool = False
+    stored: str = ""
+    """The name of a stored secret, instead of `content`. It is only used in requests."""
 
     @property
     def path(self) -> str:

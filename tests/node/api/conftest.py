@@ -519,6 +519,7 @@ def _make_node(
         services=SimpleNamespace(all_of=lambda owner: []),
         files=None,
         registries=None,  # tests supply their own or use a lab
+        secrets=None,
         exec_sessions=None,
         sites=SimpleNamespace(list_sites=_no_sites),
         events=_events(peers, wire, [other for other, _ in numbers if other != name]),

@@ -126,6 +126,7 @@ def test_compose_service_is_deployed_as_specified(fofoca: Callable[..., Any], ag
     body = agent.requests[0][2]
     assert (body["image"], body["arguments"], body["replicas"]) == ("shop:1.5", ["--port", "80"], 3)
     assert "argv" not in body
+    assert body["env"].pop("FOFOCA_ANONYMOUS_VOLUMES") == "/cache"
     assert body["env"] == {"TAG": "1.5", "MODE": "production", "DEBUG": "on", "OWN": "mine"}
     assert body["networking"]["publish"] == [
         {"port": 22, "host_port": 8022},
@@ -161,8 +162,8 @@ def test_compose_service_is_deployed_as_specified(fofoca: Callable[..., Any], ag
         ("services: {web: {image: x, privileged: true}}", "services.web.privileged: This field is not supported"),
         ("services: {web: {image: x, volumes: ['./html:/srv']}}", "./html: it is a local directory"),
         (
-            "services: {web: {image: x, configs: [a]}}\nconfigs: {a: {external: true}}",
-            "configs: a: Fofoca has no store",
+            "services: {web: {image: x, configs: [a]}}\nconfigs: {a: {external: true, content: a}}",
+            "configs: a: It is external",
         ),
         ("services: {web: {image: x, ports: ['127.0.0.1:80:80']}}", "binds only to 127.0.0.1"),
         ("services: {web: {image: 'x:${NOWHERE:?say it}'}}", "services.web.image: The variable NOWHERE is not set"),

@@ -65,6 +65,12 @@ def test_port_can_move_from_an_orphan_to_another_service(compose: Compose, agent
     assert changes(agent)[1:] == ["DELETE services/p-old", "PUT services/db", "PUT services/web"]
 
 
+def test_renamed_service_does_not_start_beside_its_predecessor(compose: Compose, agent: Any) -> None:
+    agent.prepare("GET", "/v1/services", [service(name="p-former", project="p", volumes=["p_rows"])])
+    result = compose("services: {renamed: {image: x, volumes: ['rows:/a']}}", "up")
+    assert ("former still uses its volume p_rows" in result.err, changes(agent)) == (True, [])
+
+
 def test_down_stops_dependents_first_and_spares_orphans(compose: Compose, agent: Any) -> None:
     assert compose(TWO, "down").code == 0
     stops, removals = changes(agent)[:2], changes(agent)[2:]

@@ -23,8 +23,8 @@ GROUPS = {key for key in KEYS for other in KEYS if other.startswith(f"{key}.")}
 NO_EFFECT = {
     "version": "obsolete, and without effect in Compose",
     "services.*.depends_on.*.required": "matters only if the dependency is disabled, as the conformance tests show",
-    "configs.*.name": "only names an external object",
-    "secrets.*.name": "only names an external object",
+    "configs.*.name": "only names an external config",
+    "secrets.*.name": "only names an external secret",
     "services.*.deploy.resources.reservations.devices.[].driver": "the nodes determine the driver of their GPUs",
     "services.*.gpus.[].driver": "the nodes determine the driver of their GPUs",
     "services.*.gpus.[].capabilities": "a task gets whole GPUs",

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from node.cli.compose.service import read_compose
+from scheduler.model.readable_secrets import readable_secrets, secret_groups
 from scheduler.services import completion
 from tests.node.cli.test_service_commands import service
 
@@ -80,7 +81,7 @@ def test_a_missing_external_volume_stops_the_deploy_before_the_first_service(dep
         ("volumes: [{type: bind, source: d, target: /d}]", "", "--copy-folders"),
         ("volumes: [{source: ./d, target: /d, bind: {propagation: rshared}}]", "", "'rshared'"),
         ("volumes: [{source: ./d, target: /d, bind: {create_host_path: false}}]", "", "./d does not exist"),
-        ("secrets: [s]", "secrets: {s: {file: s, external: true}}", "no store for external secrets"),
+        ("secrets: [s]", "secrets: {s: {file: s, external: true}}", "it cannot also have `file`"),
         ("secrets: [s]", "secrets: {s: {file: s, driver: vault}}", "secrets.s.driver is not supported"),
         ("configs: [c]", "configs: {c: {content: a, template_driver: golang}}", "template_driver"),
         ("configs: [c]", "configs: {c: {content: a, file: b}}", "exactly one"),
@@ -103,7 +104,7 @@ def test_unsupported_keys_are_refused_by_name(deploy: Deploy, fields: str, rest:
 @pytest.mark.parametrize(
     ("fields", "rest", "message"),
     [
-        ("volumes: [/data], scale: 2", "", "the anonymous volume /data is not created, because the service has"),
+        ("volumes: [/data], scale: 2", "", "each instance has its own anonymous volume /data"),
         ("volumes: [{source: d, target: /d, volume: {nocopy: true}}]", "", "volumes.volume.nocopy"),
         ("", "networks: {default: {internal: true}}", "is not isolated"),
         ("networks: {default: {ipv4_address: 10.0.0.2}}", "", "networks.default.ipv4_address"),
@@ -143,3 +144,12 @@ def test_copied_directory_is_refreshed_only_if_no_service_writes_to_its_volume(t
 def test_two_sources_cannot_share_the_volume_of_a_writable_directory(deploy: Deploy, other: str) -> None:
     result, sent = deploy(f"volumes: ['./a/d:/d', '{other}:/e']", "", "--copy-folders")
     assert (result.code, sent, "would share the volume a-d" in result.err) == (2, [], True)
+
+
+def test_external_secret_is_referred_to_by_name_and_readable_by_its_group(deploy: Deploy) -> None:
+    rest = "secrets: {key: {external: true, name: tls-key}}\nconfigs: {conf: {external: true}}"
+    result, (body,) = deploy("secrets: [{source: key, gid: '33', mode: 0440}], configs: [conf]", rest)
+    labels = body["placement"]["labels"]
+    assert (result.code, body["files"]["secrets"]) == (0, [{"name": "key", "stored": "tls-key"}])
+    assert body["files"]["configs"] == [{"target": "/conf", "stored": "conf"}]
+    assert (secret_groups(["key"], labels), readable_secrets(["key"], labels)) == ({"key": 33}, [])

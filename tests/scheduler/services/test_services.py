@@ -27,11 +27,12 @@ from scheduler.model.job import Constraint, JobKind, JobSpec, Operator
 from scheduler.model.resources import Resources
 from scheduler.model.service import Service, ServiceState, ServiceVersion, ServiceView
 from scheduler.model.settings import Reservation
-from scheduler.model.spec.files import Files, Volume
+from scheduler.model.spec.files import ROOT_TARGET, Files, Volume
 from scheduler.model.spec.health import Health
 from scheduler.model.spec.life import Life
 from scheduler.model.spec.networking import Networking, Publish
 from scheduler.model.spec.placement import Placement
+from scheduler.model.system_container import POWEROFF_EXIT_CODE
 from scheduler.model.task import AllocationId, Result
 from scheduler.placement.requirements import requirements
 from scheduler.services import completion, controller
@@ -207,6 +208,18 @@ def test_one_shot_instance_is_not_restarted_after_success():
             cluster.advance(30.0)
             assert (len(running(cluster)), cluster.show().service.replicas) == (left, left)
         assert (cluster.healthy(1), cluster.show().doing) == (True, "no instances to run")
+
+
+def test_system_container_restarts_after_reboot_and_stops_after_poweroff():
+    cluster = ServiceCluster(nodes=1)
+    spec = replace(version(1), files=Files(volumes=(Volume("data", ROOT_TARGET, "box"),)))
+    for _ in range(2):
+        cluster.request(cluster.deploy_event(spec, 1))
+        for code, left in ((0, 1), (POWEROFF_EXIT_CODE, 0)):
+            cluster.until(lambda: running(cluster) == ["1"])
+            exit_all(cluster, code)
+            cluster.advance(15.0)
+            assert (len(running(cluster)), cluster.show().service.replicas) == (left, left)
 
 
 def exit_all(cluster: ServiceCluster, code: int) -> None:

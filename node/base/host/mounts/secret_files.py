@@ -25,11 +25,11 @@ class SecretFiles:
         self._directory = directory
 
     def write(self, container: str, contents: Mapping[str, bytes], owners: Mapping[str, int], first_id: int,
-              modes: Mapping[str, int] = _NO_MODES) -> Path:  # fmt: skip
+              modes: Mapping[str, int] = _NO_MODES, groups: Mapping[str, int] = _NO_MODES) -> Path:  # fmt: skip
         """Write a container's files and return their directory.
 
         `owners` gives the host id that owns each file. Only the owner can read a file, unless `modes` sets another
-        mode. Raises MountError or OSError.
+        mode. `groups` overrides the host id of a file's group. Raises MountError or OSError.
         """
         self._ensure_mounted()
         directory = self._directory / container
@@ -41,7 +41,7 @@ class SecretFiles:
                 os.open(directory / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, MODE)
             ) as descriptor:
                 os.write(descriptor, content)
-                os.fchown(descriptor, owners[name], owners[name])
+                os.fchown(descriptor, owners[name], groups.get(name, owners[name]))
                 os.fchmod(descriptor, modes.get(name, MODE))
         return directory
 

@@ -18,16 +18,26 @@ from node.containers.allocations.resources.allowances import Allowances
 from node.containers.runtime.errors import UnsupportedError
 from node.containers.runtime.spec import ContainerSpec, Feature
 from scheduler.model.job import JobSpec
-from scheduler.model.readable_secrets import readable_secrets
+from scheduler.model.readable_secrets import readable_secrets, secret_groups
 from scheduler.model.spec.files import Config
+from scheduler.model.system_container import POWEROFF_EXIT_CODE
 from scheduler.model.task import Allocation
 
 CONFIGS_SUFFIX = "+configs"
 """The suffix added to a container's name for the directory of its config files, which are mounted individually."""
+POWEROFF_CONFIG = Config(
+    target="/run/systemd/system/systemd-poweroff.service.d/fofoca.conf",
+    content=b"[Unit]\nSuccessAction=exit-force\nSuccessActionExitStatus=%d\n" % POWEROFF_EXIT_CODE,
+)
+"""Containers may not call reboot(2), so systemd would otherwise exit with 0 after both `reboot` and `poweroff`."""
 
 
 async def no_user_volumes(owner: str, spec: JobSpec) -> None:
     """Do nothing. This is the `use_volumes` hook for nodes without user volumes."""
+
+
+async def no_instance_volumes(allocation: Allocation) -> Allocation:
+    return allocation
 
 
 class Grants(msgspec.Struct, frozen=True):
@@ -40,6 +50,7 @@ class Grants(msgspec.Struct, frozen=True):
     """Called for each task that uses volumes. It raises NodeError if the task must not start on this node."""
     volumes_mounted: Callable[[str, JobSpec], Awaitable[None]] = no_user_volumes
     """Called once such a task has started."""
+    add_instance_volumes: Callable[[Allocation], Awaitable[Allocation]] = no_instance_volumes
 
     async def add(
         self, spec: ContainerSpec, allocation: Allocation, runtime: str, features: frozenset[Feature]
@@ -52,6 +63,8 @@ class Grants(msgspec.Struct, frozen=True):
             await trio.to_thread.run_sync(self.allowances.check_free, free_bytes)
         if allocation.spec.files.volumes:
             await self.use_volumes(allocation.owner, allocation.spec)
+        if allocation.spec.service is not None and "volumes" in features:
+            allocation = await self.add_instance_volumes(allocation)
         secrets, configs = allocation.spec.files.secrets, allocation.spec.files.configs
         if (secrets or configs) and "secrets" not in features:
             raise UnsupportedError(runtime, ("secrets",))
@@ -61,11 +74,15 @@ class Grants(msgspec.Struct, frozen=True):
             readers = {each.name: spec.command_ids[0] if each.user_id is None else each.user_id for each in secrets}
             owners = {name: spec.ids.host_user(user) for name, user in readers.items()}
             self.files.discard(spec.name)  # left by an agent that exited during this setup
-            modes = dict.fromkeys(readable_secrets(list(contents), allocation.spec.placement.labels), 0o444)
+            names, labels = list(contents), allocation.spec.placement.labels
+            groups = {name: spec.ids.host_group(gid) for name, gid in secret_groups(names, labels).items()}
+            modes = dict.fromkeys(groups, 0o440) | dict.fromkeys(readable_secrets(names, labels), 0o444)
             directory = await trio.to_thread.run_sync(
-                self.files.write, spec.name, contents, owners, spec.user_base, modes
+                self.files.write, spec.name, contents, owners, spec.user_base, modes, groups
             )
         files, privileges = self.allowances.files(allocation, directory), self.allowances.privileges(allocation)
+        if spec.systemd and allocation.spec.files.root_volume and allocation.spec.service is not None:
+            configs = (*configs, POWEROFF_CONFIG)
         if configs:
             files = replace(files, configs=await self._write_configs(spec, allocation.owner, configs))
         if (files, privileges) == (spec.files, spec.privileges):
@@ -76,7 +93,7 @@ class Grants(msgspec.Struct, frozen=True):
         self, spec: ContainerSpec, owner: str, configs: tuple[Config, ...]
     ) -> tuple[HostFile, ...]:
         """Write the configs to their own directory, each named by its index in the list."""
-        contents = {str(index): self.secrets.decrypt(owner, each) for index, each in enumerate(configs)}
+        contents = {str(index): each.content or self.secrets.decrypt(owner, each) for index, each in enumerate(configs)}
         modes = {str(index): 0o555 if each.executable else 0o444 for index, each in enumerate(configs)}
         owners = dict.fromkeys(contents, spec.ids.host_user(0))
         name = f"{spec.name}{CONFIGS_SUFFIX}"

@@ -7,6 +7,8 @@ other core is left. Changes are serialized by a lock.
 
 from __future__ import annotations
 
+import os
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 
@@ -16,7 +18,7 @@ import trio
 from node.base import logs
 from node.base.host.devices.cores import CorePool
 from node.base.host.devices.dedicated_cores import CoreRequest, DedicatedCores
-from node.containers.allocations.resources.core_requests import CORES_VARIABLE, core_request
+from node.containers.allocations.resources.core_requests import CORES_VARIABLE, core_request, visible_core_count
 from node.containers.allocations.resources.limit_policy import LimitPolicy, NotOffered
 from node.containers.runtime.errors import ContainerError
 from node.containers.runtime.limits import AdditionalLimits
@@ -76,7 +78,7 @@ class Limiter:
             if requested.exclusive_cores:
                 limits = await self._with_exclusive_cores(spec.name, requested.exclusive_cores, limits)
             else:
-                limits = self._with_shared_cores(spec.name, limits, requested)
+                limits = self._with_visible_cores(spec, limits, requested)
             return spec if limits == spec.limits else replace(spec, limits=limits)
 
     def dedicate(self, spec: ContainerSpec, job: JobSpec) -> ContainerSpec:
@@ -159,7 +161,7 @@ class Limiter:
                 groups = replace(limits.groups, cores=current.cores, memory_nodes=current.memory_nodes)
                 limits = replace(limits, groups=groups)
             else:
-                limits = self._with_shared_cores(spec.name, limits, requested)
+                limits = self._with_visible_cores(spec, limits, requested)
             await self._apply(running, replace(spec, limits=limits))
             running.requested = requested
             if self._dedicated is not None:
@@ -203,6 +205,20 @@ class Limiter:
         rest = tuple(core for core in candidates if core not in taken)
         return rest if taken and rest else shared
 
+    def _with_visible_cores(self, spec: ContainerSpec, limits: AdditionalLimits, requested: Limits) -> AdditionalLimits:
+        """Return the limits with the shared cores. A system container gets only as many as its CPU limit needs.
+
+        lxcfs cannot change the result of `nproc`, which counts the cores in the CPU affinity mask.
+        """
+        limits = self._with_shared_cores(spec.name, limits, requested)
+        if requested.cores or self._pool is None or not (count := visible_core_count(spec, self._cpu_milli)):
+            return limits
+        candidates = limits.groups.cores or tuple(os.sched_getaffinity(0))
+        used = Counter(core for each in self._running.values() for core in each.spec.limits.groups.cores)
+        current = spec.limits.groups.cores
+        ranked = sorted(candidates, key=lambda core: (core not in current, used[core], hash((spec.name, core))))
+        return _with_cores(limits, tuple(sorted(ranked[:count])))
+
     def _with_shared_cores(self, name: str, limits: AdditionalLimits, requested: Limits) -> AdditionalLimits:
         """Return the limits without the cores of other containers. Raises NotOffered if no core remains."""
         requested_cores = parse_cpu_list(requested.cores)
@@ -222,7 +238,7 @@ class Limiter:
             running = self._running.get(name)
             if running is None or running.requested.exclusive_cores or self._pool is None:
                 continue
-            limits = self._with_shared_cores(name, running.spec.limits, running.requested)
+            limits = self._with_visible_cores(running.spec, running.spec.limits, running.requested)
             if limits == running.spec.limits:
                 continue
             try:

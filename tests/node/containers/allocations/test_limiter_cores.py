@@ -5,15 +5,18 @@ containers.
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
 
 from node.base.host.devices.cores import CorePool
+from node.base.host.mounts.volumes import VolumeRoot
 from node.containers.allocations.resources.limit_policy import LimitPolicy, NotOffered
 from node.containers.allocations.resources.limiter import Limiter
 from node.containers.runtime.errors import UpdateError
-from node.containers.runtime.spec import ContainerSpec
+from node.containers.runtime.spec import ContainerSpec, FileMounts, VolumeMount
+from scheduler.model.spec.files import ROOT_TARGET
 from scheduler.model.spec.limits import Limits
 from tests.node.containers.runtime.fake_runtime import FakeHost, FakeRuntime
 
@@ -31,10 +34,12 @@ class Bench:
 
     def restart_agent(self) -> None:
         self.pool = CorePool(self.directory / "cores.json", HOST_CORES, 7)
-        self.limiter = Limiter(LimitPolicy(), self.pool, self.runtime.features, self.runtime.update)
+        self.limiter = Limiter(LimitPolicy(), self.pool, self.runtime.features, self.runtime.update, cpu_milli=8000)
 
-    async def start(self, name: str, limits: Limits) -> ContainerSpec:
-        spec = await self.limiter.add(ContainerSpec(name=name, argv=("stubborn",), memory_bytes=64 << 20), limits)
+    async def start(self, name: str, limits: Limits, **fields: Any) -> ContainerSpec:
+        spec = await self.limiter.add(
+            ContainerSpec(name=name, argv=("stubborn",), memory_bytes=64 << 20, **fields), limits
+        )
         await self.runtime.prepare(spec)
         await self.runtime.start(spec)
         await self.limiter.started(spec, limits)
@@ -69,6 +74,17 @@ async def test_exclusive_cores_are_withheld_from_others_until_owner_exits(bench:
     await bench.end("2.0.1")
     assert bench.cores("1.0.1") == bench.cores("3.0.1") == ()
     assert bench.cores("4.0.1") == (1, 2, 3)
+
+
+async def test_system_containers_get_as_many_cores_as_their_cpu_limits_need(bench: Bench) -> None:
+    await bench.start("1.0.1", Limits(exclusive_cores=2))
+    files = FileMounts(volumes=(VolumeMount(VolumeRoot("own", Path("/")), "ana", "box", ROOT_TARGET, True),))
+    for name, limit_milli in (("2.0.1", 1500), ("3.0.1", 3000)):
+        await bench.start(name, Limits(), files=files, cpu_limit_milli=limit_milli)
+    first, second = bench.cores("2.0.1"), bench.cores("3.0.1")
+    assert (len(first), len(second), len({0, 1, *first, *second})) == (2, 3, 7)
+    await bench.start("4.0.1", Limits(), cpu_limit_milli=1500)
+    assert len(bench.cores("4.0.1")) == 6
 
 
 async def test_explicitly_requested_cores_are_not_assigned_exclusively(bench: Bench) -> None:

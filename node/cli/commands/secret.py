@@ -1,0 +1,67 @@
+"""`fofoca secret`: manages the secrets that are stored in the cluster."""
+
+from __future__ import annotations
+
+import base64
+import time
+from typing import Any, BinaryIO
+from urllib.parse import quote
+
+import click
+
+from node.cli import output
+from node.command_support import connect
+from node.command_support.exit_codes import CommandError
+from scheduler.model.spec.files import SECRET_BYTES_MAX
+
+owner_option = click.option("--owner", metavar="USER", help="Act on this user's secrets (operators only).")
+
+
+@click.group()
+def secret() -> None:
+    """Manage stored secrets, which jobs, services and Compose files use by name.
+
+    \b
+    fofoca secret create db-password password.txt
+    fofoca submit --image app --secret password=stored:db-password
+    """
+
+
+@secret.command("create", short_help="Store a secret.")
+@click.argument("name")
+@click.argument("file", type=click.File("rb"))
+@click.option("--replace", is_flag=True, help="Replace an existing secret. Services get it at their next deploy.")
+@owner_option
+@connect.connection_options
+def create(name: str, file: BinaryIO, replace: bool, owner: str | None) -> None:
+    """Store the content of FILE as a secret. Use - for standard input."""
+    if len(content := file.read(SECRET_BYTES_MAX + 1)) > SECRET_BYTES_MAX:
+        raise CommandError(f"Cannot store {name}: a secret has at most {SECRET_BYTES_MAX:,} bytes.")
+    body = {"content": base64.b64encode(content).decode()}
+    connect.agents().put(_path(name), body, owner=owner, replace="yes" if replace else None)
+
+
+@secret.command("ls", short_help="List stored secrets.")
+@click.option("--owner", metavar="USER", help="List only this user's secrets.")
+@connect.connection_options
+@output.json_option(output.table(
+    NAME="name", OWNER="owner",
+    CHANGED=lambda each: time.strftime("%Y-%m-%d %H:%M", time.localtime(each["changed_unix_s"])),
+))  # fmt: skip
+def list_secrets(owner: str | None) -> Any:
+    """List your secrets. Operators see the secrets of all users. No command prints a secret's content."""
+    return connect.agents().get("/v1/secrets", owner=owner).json()
+
+
+@secret.command("rm", short_help="Delete stored secrets.")
+@click.argument("names", nargs=-1, required=True, metavar="NAME...")
+@owner_option
+@connect.connection_options
+def remove(names: tuple[str, ...], owner: str | None) -> None:
+    """Delete secrets. Existing jobs, services and schedules retain their copies."""
+    for name in names:
+        connect.agents().delete(_path(name), owner=owner)
+
+
+def _path(name: str) -> str:
+    return f"/v1/secrets/{quote(name, safe='')}"
