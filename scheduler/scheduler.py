@@ -381,7 +381,7 @@ class Scheduler(Queries):
             messages.ServiceVersions: services.definitions.on_versions,
             messages.ServiceUpdate: lambda fx, _, item: services.definitions.on_entry(fx, item),
             messages.NodeInstances: services.table.on_announcement,
-            messages.NodeInstancesAck: lambda _, sender, item: node.instances.on_ack(sender, item),
+            messages.NodeInstancesAck: node.instances.on_ack,
             messages.StopInstance: services.on_stop_instance,
             messages.ScheduleVersions: schedules.definitions.on_versions,
             messages.ScheduleUpdate: lambda fx, _, item: schedules.definitions.on_entry(fx, item),

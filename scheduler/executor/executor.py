@@ -425,7 +425,9 @@ class Executor(Component):
     def on_instance_stop_timer(self, fx: Effects, id_: AllocationId) -> None:
         """Stop a departing service instance after its in-flight requests have had time to complete."""
         local = self._allocations.get(id_)
-        if local is not None and local.result is None:
+        if (rerouted_s := self.instances.rerouted_s(id_, fx.now)) > fx.now:
+            self._timers.set(("instance_stop", id_), rerouted_s)
+        elif local is not None and local.result is None:
             fx.act(StopContainer(id_, self.freezer.grace_s(local), "the service no longer needs this instance"))
 
     def stop_instances(self, fx: Effects, service: str, reason: str, should_stop: Callable[[Allocation], bool]) -> None:
@@ -579,7 +581,7 @@ class Executor(Component):
         grace_s = self.freezer.grace_s(local)
         if linger_s:
             self._timers.set(("instance_stop", id_), fx.now + linger_s)
-            self.instances.on_changed(local)
+            self.instances.on_leaving(local, fx.now)
         elif not lingers:
             fx.act(StopContainer(id_, grace_s, reason))
         if not lingers:

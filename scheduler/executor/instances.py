@@ -11,6 +11,7 @@ nodes use the previous announcement.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 
 from scheduler.core.effects import Effects
 from scheduler.executor.allocation import LocalAllocation
@@ -24,6 +25,20 @@ from scheduler.settings.shared import Component, Shared
 
 ALL = ""
 """The service key that stands for all instances announced before this agent started."""
+REROUTE_S = 3.0
+"""The time that a node needs to change its routes after it has acknowledged an announcement."""
+LINGER_MAX_S = 30.0
+
+
+@dataclass(slots=True)
+class _Departure:
+    """An instance that is leaving, and the nodes that may still route new connections to it."""
+
+    service: str
+    after_sequence: int
+    uninformed: set[str]
+    deadline_s: float
+    rerouted_s: float = 0.0
 
 
 class InstanceAnnouncer(Component):
@@ -42,6 +57,7 @@ class InstanceAnnouncer(Component):
         self._announced: dict[str, NodeInstances] = {}
         self._dirty: dict[str, None] = {}
         self._unconfirmed: set[AllocationId] = set()
+        self._departures: dict[AllocationId, _Departure] = {}
         self._reset_sent = False
         self._messages = self._retransmitter("instances", self._send_pending)
         self._peers = peers
@@ -68,6 +84,7 @@ class InstanceAnnouncer(Component):
             ids[allocation.id] = None
         else:
             ids.pop(allocation.id, None)
+            self._departures.pop(allocation.id, None)
         if local.result is not None or _is_state_known(local):
             self._unconfirmed.discard(allocation.id)
         self._dirty[key] = None
@@ -80,6 +97,23 @@ class InstanceAnnouncer(Component):
         serves = local.allocation.spec.service is not None and _state(local) is InstanceState.READY
         return SITE_LINGER_S if serves and not local.unhealthy else 0.0
 
+    def on_leaving(self, local: LocalAllocation, now: float) -> None:
+        """Announce that a ready instance is about to stop, and track which nodes have received that."""
+        nodes, key = {self._me, *self._peers()}, _key(local.allocation)
+        self._departures[local.allocation.id] = _Departure(key, self._sequence, nodes, now + LINGER_MAX_S)
+        self.on_changed(local)
+
+    def rerouted_s(self, id_: AllocationId, now: float) -> float:
+        """Return the time until which a leaving instance may still receive new connections.
+
+        A node sends and applies announcements only after its earlier ledger writes, which can take seconds on a busy
+        host. A fixed delay is therefore not enough.
+        """
+        if (departure := self._departures.get(id_)) is None:
+            return now
+        is_waiting = not departure.uninformed.isdisjoint((self._me, *self._peers()))
+        return min(now + 1.0 if is_waiting else departure.rerouted_s, departure.deadline_s)
+
     def of_service(self, key: str) -> list[AllocationId]:
         return list(self._by_service.get(key, ()))
 
@@ -90,7 +124,12 @@ class InstanceAnnouncer(Component):
         for key in self._announced:
             self._messages.send(node, key)
 
-    def on_ack(self, node: str, ack: NodeInstancesAck) -> None:
+    def on_ack(self, fx: Effects, node: str, ack: NodeInstancesAck) -> None:
+        for each in self._departures.values():
+            is_informed = (ack.service, ack.boot_epoch) == (each.service, self._boot_epoch)
+            if is_informed and ack.sequence > each.after_sequence and node in each.uninformed:
+                each.uninformed.remove(node)
+                each.rerouted_s = fx.now + REROUTE_S
         announced = self._announced.get(ack.service)
         if announced is None or (announced.boot_epoch, announced.sequence) != (ack.boot_epoch, ack.sequence):
             return

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from scheduler.core.effects import Effects
+from scheduler.model.condition import HealthState
 from scheduler.model.messages import NodeInstances, NodeInstancesAck
 from scheduler.model.service import Instance, InstanceState
 from scheduler.model.task import AllocationId
@@ -125,4 +126,7 @@ class InstanceTable(Component):
         ]
         steady = [each for each in best if each[1].is_healthy and each[1].id not in self._warming_up]
         leaving = [each for each in instances if each[1].state is InstanceState.LEAVING]
-        return steady or best or ready or leaving or [each for each in instances if each[1].reported]
+        reported = [each for each in instances if each[1].reported]
+        # On a busy node, the checks of working instances time out. An instance that is starting may not listen yet.
+        started = [each for each in reported if each[1].reported is not HealthState.STARTING]
+        return steady or best or ready or leaving or started or reported

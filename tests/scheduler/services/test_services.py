@@ -5,10 +5,12 @@ from __future__ import annotations
 import random
 import re
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
+from scheduler.core.effects import Effects
 from scheduler.model.condition import Condition, HealthState
 from scheduler.model.errors import OperationNotAllowed, Overloaded, UnknownService
 from scheduler.model.events import (
@@ -24,8 +26,9 @@ from scheduler.model.events import (
     SetSetting,
 )
 from scheduler.model.job import Constraint, JobKind, JobSpec, Operator
+from scheduler.model.messages import NodeInstances
 from scheduler.model.resources import Resources
-from scheduler.model.service import Service, ServiceState, ServiceVersion, ServiceView
+from scheduler.model.service import Instance, InstanceState, Service, ServiceState, ServiceVersion, ServiceView
 from scheduler.model.settings import Reservation
 from scheduler.model.spec.files import ROOT_TARGET, Files, Volume
 from scheduler.model.spec.health import Health
@@ -195,6 +198,36 @@ def test_crash_loop_is_never_healthy_even_if_exits_are_reported_late():
     cluster.until(lambda: cluster.healthy(2))
     exit_all(cluster, 1)
     assert crash_slowly(cluster, 30.0) == {ServiceState.DEGRADED}
+
+
+def test_leaving_instance_runs_until_a_slow_node_has_rerouted_its_requests(monkeypatch: pytest.MonkeyPatch):
+    cluster = ServiceCluster()
+    cluster.request(cluster.deploy_event(version(1), 1))
+    cluster.until(lambda: cluster.healthy(1))
+    slow, send = next(name for name in ("n2", "n3") if name != cluster.show().instances[0].node), Effects.send
+
+    def send_unless_announcement(fx: Effects, to: str, message: Any) -> None:
+        if to != slow or not isinstance(message, NodeInstances):
+            send(fx, to, message)
+
+    with monkeypatch.context() as stall:
+        stall.setattr(Effects, "send", send_unless_announcement)
+        cluster.request(cluster.deploy_event(version(2)))
+        cluster.advance(20.0)
+        assert (cluster.serving(slow), sorted(running(cluster))) == ([1], ["1", "2"])
+    cluster.until(lambda: running(cluster) == ["2"])
+
+
+def test_starting_instance_gets_no_requests_while_an_unhealthy_one_can_respond():
+    cluster = ServiceCluster(nodes=1)
+    table = cluster.agent("n1").parts.services.table
+    starting, overloaded = (
+        Instance(AllocationId(job, 0, 1), "n1", 1, 1, InstanceState.STARTING, reported=health)
+        for job, health in ((1001, HealthState.STARTING), (2001, HealthState.UNHEALTHY))
+    )
+    for instances, expected in (((starting, overloaded), overloaded), ((starting,), starting)):
+        table._announcements[KEY] = {"n1": NodeInstances(KEY, 1, 1, instances)}
+        assert table.serving(KEY, 1) == [("n1", expected)]
 
 
 def test_one_shot_instance_is_not_restarted_after_success():
