@@ -45,13 +45,13 @@ def fingerprint(path: Path) -> str:
 def is_present(root: Path, entry: UserVolume) -> bool:
     """Return whether the directory at a volume's path is the volume, or a restored copy of it."""
     path = root / entry.key
-    if not (found := fingerprint(path)):
+    if not (current := fingerprint(path)):
         return False
-    if entry.fingerprint in ("", found):
+    if entry.fingerprint in ("", current):
         return True
     try:
         with os.scandir(path) as files:
-            return any(each.name != "lost+found" for each in files)  # mkfs creates it on a blank disk
+            return any(each.name != "lost+current" for each in files)  # mkfs creates it on a blank disk
     except OSError:
         return False
 
@@ -68,8 +68,8 @@ def record(root: Path, entries: Iterable[UserVolume], *, replaced: bool) -> list
     """
     recorded = []
     for entry in entries:
-        found = fingerprint(root / entry.key)
-        if not found or not (replaced or is_present(root, entry)):
+        current = fingerprint(root / entry.key)
+        if not current or not (replaced or is_present(root, entry)):
             continue
         try:
             sync_directory(root / entry.owner)
@@ -77,10 +77,10 @@ def record(root: Path, entries: Iterable[UserVolume], *, replaced: bool) -> list
         except OSError as error:
             log.warning("cannot flush a volume's directory", volume=entry.key, why=str(error))
             continue
-        if entry.fingerprint not in ("", found) and not replaced:
+        if entry.fingerprint not in ("", current) and not replaced:
             log.warning("another directory with files has replaced a volume, and is used from now on", volume=entry.key)
         recorded.append(
-            replace(entry, created=True, id=entry.id or new_id(), fingerprint=found, revision=entry.revision + 1)
+            replace(entry, created=True, id=entry.id or new_id(), fingerprint=current, revision=entry.revision + 1)
         )
     return recorded
 

@@ -107,7 +107,8 @@ compose.down compose.exec compose.logs compose.run compose.start compose.stop co
 run logs exec cp top history lab.exec lab.console lab.log lab.demo image.export completion version
 files.rm cancel hold release requeue freeze thaw schedule.pause schedule.resume schedule.run schedule.rm
 service.rm site.rm site.sleep site.wake image.rm cordon uncordon drain reserve
-settings.set settings.load settings.remove registry.allow registry.login registry.rm token.create token.revoke
+settings.set settings.load settings.remove registry.allow registry.login registry.rm
+    secret.create secret.rm token.create token.revoke
 keys.create keys.add keys.use keys.remove agent app.check node.restore node.repair node.shutdown slurm.install
 cluster.remove site.restart volume.rm volume.export volume.import volume.move
 container.create container.start container.stop container.attach container.move container.snapshot
