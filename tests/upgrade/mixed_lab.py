@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -114,6 +115,31 @@ class MixedLab:
         others.symlink_to(released.REPOSITORY)
         self._starting.ok("lab", "start", name, "--")  # otherwise the last argument would select the code
         self.lab = self._read()
+
+    def start_together(self, names: Iterable[str]) -> None:
+        """Power on several hosts without waiting for each agent, which may need the others for a quorum."""
+        starting = []
+        for name in names:
+            starting.append(self._starting.start("lab", "start", name, "--"))
+            # Lab commands exclude each other until the host is on.
+            eventually(f"{name} is on", lambda: self._is_on(name), START_TIMEOUT_S)  # noqa: B023
+        for process in starting:
+            process.communicate(timeout=4 * START_TIMEOUT_S)
+
+    def _is_on(self, name: str) -> bool:
+        self.lab = self._read()
+        return state.is_on(self.node(name))
+
+    def set_clock(self, name: str, offset_s: float) -> None:
+        """Shift the wall clock that a node's agent reads. `enable_clocks` must be called before the lab starts."""
+        staged = self._links / "staged"
+        staged.write_text(str(offset_s))
+        staged.replace(self._links / f"{name}.clock")
+
+    def enable_clocks(self) -> None:
+        """Make agents that start from now on follow `set_clock`."""
+        for name in self.nodes:
+            self.set_clock(name, 0.0)
 
     def has_converged(self) -> bool:
         """Return whether every node sees all nodes as alive and accepting tasks."""

@@ -8,9 +8,8 @@
 The test needs root, LXC and BusyBox. It submits jobs of all kinds to all nodes (load.py), rolls out services and wakes
 sites (service_load.py), and creates and removes reservations (reservations.py). Meanwhile it kills agents and hosts,
 cuts links, fills disks, removes and returns data directories, restores backups and flushes firewalls (faults.py). With
---protected, it also cuts the power of all hosts, damages etcd members, changes addresses and retires hosts.
-Otherwise, one
-agent is never killed. Users keep querying their jobs, and no response may be wrong (queries.py).
+--protected, the lab has five nodes, and the faults are those of an HA cluster (ha_faults.py). A schedule then runs
+throughout (schedule_load.py). Users keep querying their jobs, and no response may be wrong (queries.py).
 
 At the end, all faults are repaired and the remaining jobs are cancelled. The cluster's records are then compared with
 the logs that the tasks wrote themselves (audit.py). The agents' resource usage and response times must not have grown
@@ -25,6 +24,8 @@ from __future__ import annotations
 import argparse
 import os
 import random
+import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -36,10 +37,12 @@ from node.lab import status
 from tests.end_to_end.command_line import CommandLine, lab_leftovers
 from tests.end_to_end.endurance.audit import Audit
 from tests.end_to_end.endurance.faults import Faults
+from tests.end_to_end.endurance.ha_faults import HA_NODES, HaFaults
 from tests.end_to_end.endurance.load import Load
 from tests.end_to_end.endurance.queries import Queries
 from tests.end_to_end.endurance.reservations import Reservations
 from tests.end_to_end.endurance.samples import Samples
+from tests.end_to_end.endurance.schedule_load import ScheduleLoad
 from tests.end_to_end.endurance.service_load import ServiceLoad
 from tests.end_to_end.slurm.accounts import User
 from tests.upgrade import released
@@ -47,7 +50,7 @@ from tests.upgrade.mixed_lab import NODES, MixedLab
 
 LOG_LINES = 40
 """The number of log lines to print from each node if the run itself fails."""
-PAUSE_MAX_S = 1.5
+PAUSE_S = 0.75
 MEMORY = "512M"
 """Each node's memory. It is small, so that a few greedy tasks exceed it."""
 REPORT_EVERY_S = 60.0
@@ -61,6 +64,9 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--released", default="", metavar="NODES", help=f"of {', '.join(NODES)}, separated by commas")
     parser.add_argument("--mixed", action="store_true", help="nodes go to the released commit and back meanwhile")
     parser.add_argument("--protected", action="store_true", help="hosts and their disks are lost one after the other")
+    parser.add_argument("--only", default="", metavar="FAULTS", help="with --protected, such as power_cut,clock_jump")
+    parser.add_argument("--pause", type=float, default=PAUSE_S, metavar="SECONDS", help="the mean time between jobs")
+    parser.add_argument("--logs", type=Path, metavar="DIRECTORY", help="copy the agents' logs there at the end")
     options = parser.parse_args(arguments)
     print(f"seed {options.seed}", file=sys.stderr)
     with tempfile.TemporaryDirectory(prefix="fofoca-endurance.") as directory:
@@ -73,7 +79,9 @@ def main(arguments: list[str]) -> int:
             parser.error("--released, --mixed and --protected don't go together")
         if (former or options.mixed) and (error := released.export(old)):
             parser.error(error)
-        lab = MixedLab(f"endure{os.getpid()}", old, links)
+        lab = MixedLab(f"endure{os.getpid()}", old, links, HA_NODES if options.protected else NODES)
+        if options.protected:
+            lab.enable_clocks()
         slurm = Path(directory) / "slurm"
         user = User(f"fofoca-e{os.getpid() % 100_000}", CommandLine(lab.fofoca.lab), str(slurm))
         try:
@@ -83,11 +91,14 @@ def main(arguments: list[str]) -> int:
                 lab.run_present_on(frozenset(NODES) - former)
             else:
                 protected = ["--protected"] if options.protected else []
-                lab.up("--memory", MEMORY, "--overcommit", "auto", *protected, present=frozenset(NODES))
+                lab.up("--memory", MEMORY, "--overcommit", "auto", *protected, present=frozenset(lab.nodes))
                 lab.fofoca.ok("slurm", "install", slurm)
-            rng, duration_s = random.Random(options.seed), parse_duration(options.lasts)
-            differences = endure(lab, user, rng, duration_s, mixed=options.mixed, protected=options.protected)
+            differences = endure(lab, user, options)
         finally:
+            if options.logs and lab.present:
+                options.logs.mkdir(parents=True, exist_ok=True)
+                for path in Path(lab.node("n1").log).parent.glob("n*.log*"):
+                    shutil.copy(path, options.logs)
             lab.fofoca("lab", "down")
             subprocess.run(["userdel", "--remove", user.name], capture_output=True, check=False)
     differences += [f"left behind: {line}" for line in lab_leftovers(lab.fofoca.lab)]
@@ -95,20 +106,25 @@ def main(arguments: list[str]) -> int:
     return 1 if differences else 0
 
 
-def endure(
-    lab: MixedLab, user: User, rng: random.Random, duration_s: float, *, mixed: bool, protected: bool
-) -> list[str]:
+def endure(lab: MixedLab, user: User, options: argparse.Namespace) -> list[str]:
     """Apply load and faults, repair all faults, and return the differences that the final audit finds."""
+    rng, duration_s = random.Random(options.seed), parse_duration(options.lasts)
     load = Load(lab, user, random.Random(rng.random()))
-    faults = Faults(lab, load, random.Random(rng.random()), mixed=mixed, protected=protected)
+    faults: Faults
+    if options.protected:
+        faults = HaFaults(lab, load, random.Random(rng.random()), duration_s, options.only)
+    else:
+        faults = Faults(lab, load, random.Random(rng.random()), mixed=options.mixed)
+    schedule = ScheduleLoad(lab, load, enabled=options.protected)
     services, samples = ServiceLoad(lab, load, random.Random(rng.random())), Samples(lab, load)
     queries = Queries(lab, load, Path(user.commands), random.Random(rng.random()))
     reservations = Reservations(lab, load, random.Random(rng.random()))
-    parts = load, services, reservations, queries, faults
+    parts = load, services, reservations, queries, schedule, faults
     try:
         faults.prepare()
         services.warm_up()
         audit = Audit(lab, load)
+        schedule.create()
         started_s = reported_s = time.monotonic()
         while (now := time.monotonic()) < started_s + duration_s:
             load.step()
@@ -116,15 +132,17 @@ def endure(
             reservations.step(now)
             queries.step(now, faults.affected)
             samples.step(now)
+            schedule.step(now)
             faults.step(now)
             if now > reported_s + REPORT_EVERY_S:
                 reported_s = now
                 print(f"{now - started_s:5.0f} s:", *parts, sep="; ", file=sys.stderr, flush=True)
-            time.sleep(rng.uniform(0.0, PAUSE_MAX_S))
+            time.sleep(rng.uniform(0.0, 2 * options.pause))
         faults.heal()
         print("all is healed", *parts, f"\n{samples}", sep="; ", file=sys.stderr, flush=True)
         differences = [
             *faults.differences,
+            *schedule.differences(),
             *queries.differences(),
             *reservations.differences(),
             *services.differences(),
@@ -140,4 +158,5 @@ def endure(
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # The lab is removed in that case too.
     sys.exit(main(sys.argv[1:]))

@@ -17,7 +17,7 @@ from node.lab import status
 from tests.end_to_end.census import Node, diff_resources
 from tests.end_to_end.command_line import eventually
 from tests.end_to_end.endurance.load import Load, Submission
-from tests.upgrade.mixed_lab import NODES, MixedLab
+from tests.upgrade.mixed_lab import MixedLab
 
 END_TIMEOUT_S = 300.0
 CLEANUP_TIMEOUT_S = 150.0
@@ -38,12 +38,12 @@ class Audit:
         self._lab = lab
         self._load = load
         self._warm_up()
-        self._before = {name: self._resources(name) for name in NODES}
-        self._memory = {name: self._memory_bytes(name) for name in NODES}
+        self._before = {name: self._resources(name) for name in self._lab.nodes}
+        self._memory = {name: self._memory_bytes(name) for name in self._lab.nodes}
 
     def _warm_up(self) -> None:
         """Run some jobs on each node, so that all resources that are created only once exist."""
-        for node, kind in [(node, kind) for node in NODES for kind in WARM_UP_KINDS]:
+        for node, kind in [(node, kind) for node in self._lab.nodes for kind in WARM_UP_KINDS]:
             job = self._load.submit_now(kind, node)
             eventually("it ends", lambda: self._state(node, job) in FINAL, END_TIMEOUT_S)  # noqa: B023
         time.sleep(2.0)
@@ -85,7 +85,7 @@ class Audit:
                 yield from self._check_job(each)
 
     def _check_job(self, submission: Submission) -> Iterator[str]:
-        via_node = NODES[submission.id // 1000 % len(NODES)]
+        via_node = self._lab.nodes[submission.id // 1000 % len(self._lab.nodes)]
         number, response = self._load.request(via_node, "GET", f"/v1/jobs/{submission.id}")
         if number != 200:
             yield f"lost: {submission.kind} {submission.id} of {submission.node}: {number} {response}"
@@ -153,7 +153,7 @@ class Audit:
     # --- Nodes
 
     def _leaks(self) -> Iterator[str]:
-        for name in NODES:
+        for name in self._lab.nodes:
             yield from (f"{name}: {line}" for line in diff_resources(self._before[name], self._resources(name)))
             grown = self._memory_bytes(name) / self._memory[name]
             if grown > GROWTH_MAX:

@@ -6,15 +6,13 @@ A node has at most one fault at a time, and at least one node has none. Each fau
 from __future__ import annotations
 
 import heapq
-import ipaddress
-import json
 import os
 import random
 import shutil
 import signal
 import subprocess
+import sys
 import time
-import tomllib
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -26,7 +24,7 @@ from node.lab.state import LabNode
 from tests.end_to_end.command_line import eventually
 from tests.end_to_end.endurance.firewall import Firewall
 from tests.end_to_end.endurance.load import Load
-from tests.upgrade.mixed_lab import NODES, MixedLab
+from tests.upgrade.mixed_lab import MixedLab
 
 EVERY_S = 12.0
 START_TIMEOUT_S = 90.0
@@ -35,6 +33,13 @@ DISTURBED_S = 15.0
 ORPHAN_GRACE_S = 60.0
 DISK = "8G"
 """The size of the separate disk. Its backing file is sparse, so only written data takes space."""
+
+Fault = Callable[[str], None]
+
+
+def trace(text: str) -> None:
+    """Print a line with the time of day, so that it can be matched with the agents' logs."""
+    print(time.strftime("%H:%M:%S"), text, file=sys.stderr, flush=True)
 
 
 class Faults:
@@ -45,13 +50,9 @@ class Faults:
     it.
     """
 
-    def __init__(self, lab: MixedLab, load: Load, rng: random.Random, *, mixed: bool, protected: bool) -> None:
-        """If `mixed` is true, nodes switch between releases.
-
-        If `protected` is true, no job may be lost with its host.
-        """
+    def __init__(self, lab: MixedLab, load: Load, rng: random.Random, *, mixed: bool = False) -> None:
+        """If `mixed` is true, nodes switch between releases."""
         self._lab = lab
-        self._protected = protected
         self._mixed = mixed
         self._load = load
         self._rng = rng
@@ -87,38 +88,45 @@ class Faults:
         self._restart_crashed_agents()
         while self._repairs and self._repairs[0][0] <= now:
             heapq.heappop(self._repairs)[2]()
-        if now < self._next_s or len(self.affected) >= (1 if self._protected else len(NODES) - 1):
-            return
-        if self._protected and not self._can_lose_host():
+        if not self._may_inject() or now < self._next_s:
             return
         self._next_s = now + self._rng.expovariate(1 / EVERY_S)
-        node = self._rng.choice([name for name in NODES if name not in self.affected])
+        node, kind = self._choose()
+        self.affected.add(node)
+        self.counts[kind.__name__.replace("_", " ")] += 1
+        trace(f"{kind.__name__} {node}")
+        kind(node)
+
+    def _may_inject(self) -> bool:
+        return len(self.affected) < len(self._lab.nodes) - 1
+
+    def _choose(self) -> tuple[str, Fault]:
+        """Return the next fault and its node."""
+        node = self._rng.choice([name for name in self._lab.nodes if name not in self.affected])
         kinds = [self.link] if node == self.spared else [self.agent, self.agent, self.link]
-        if self._protected:
-            of_etcd = [self.damaged_member, self.new_address, self.retirement, self.power_cut]
-            kinds += [self.lost_disk, self.lost_disk, self.host, *of_etcd] if node != self.spared else []
-        elif node in self._lab.present and node != self.spared:
+        if node in self._lab.present and node != self.spared:
             kinds += [self.host, self.lost_directory, self.old_ledger]
-        if node == self._with_disk != self.spared and not self._protected:
+        if node == self._with_disk != self.spared:
             kinds += [self.full_disk]
         if self._mixed and node != self.spared:
             kinds += [self.release, self.release]
         if node in self._lab.present:
             kinds += [self.firewall]
-        if self._lab.present == frozenset(NODES):
+        if self._lab.present == frozenset(self._lab.nodes):
             kinds += [self.worker]
-        kind = self._rng.choice(kinds)
-        self.affected.add(node)
-        self.counts[kind.__name__.replace("_", " ")] += 1
-        kind(node)
+        return node, self._rng.choice(kinds)
 
     def _restart_crashed_agents(self) -> None:
-        for name in NODES:
+        for name in self._lab.nodes:
             node = self._lab.node(name)
             if name not in self.affected and not status.agent_pid(node) and not _agent_appears(node):
                 last_lines = " | ".join(status.last_log_lines(node))
-                self.differences.append(f"fell: the agent of {name}: {last_lines}")
+                self._report(f"fell: the agent of {name}: {last_lines}")
                 self._lab.start(name)
+
+    def _report(self, difference: str) -> None:
+        trace(difference)
+        self.differences.append(difference)
 
     def heal(self) -> None:
         """Repair all faults and wait until all nodes see each other."""
@@ -127,13 +135,14 @@ class Faults:
         self._lab.fofoca("lab", "heal")
         eventually("all nodes see each other", self._lab.has_converged, START_TIMEOUT_S)
         if self._mixed:
-            self._lab.run_present_on(frozenset(NODES))
+            self._lab.run_present_on(frozenset(self._lab.nodes))
 
     def _schedule_repair(self, node: str, repair: Callable[[], object], longest_s: float = 20.0) -> None:
         """Schedule the fault's repair after a random delay. After the repair, the node may get another fault."""
 
         def finish() -> None:
             repair()
+            trace(f"repaired {node}")
             self.affected.discard(node)
             self._healed_s = time.monotonic()
 
@@ -170,7 +179,7 @@ class Faults:
 
     def link(self, node: str) -> None:
         """Cut the node off from all other nodes, or from one of them."""
-        others = [name for name in NODES if name != node]
+        others = [name for name in self._lab.nodes if name != node]
         self._lab.fofoca("lab", "cut", node, *([] if self._rng.random() < 0.5 else others[:1]))
         self._schedule_repair(node, lambda: self._lab.fofoca("lab", "heal"))
 
@@ -189,7 +198,7 @@ class Faults:
         def repair() -> None:
             if returns:
                 self._lab.fofoca("lab", "kill", node, "--host")
-                _empty(data)
+                empty(data)
                 _move(aside, data)
                 self._load.record_directory_change(node, former)
                 self._lab.start(node)
@@ -197,78 +206,6 @@ class Faults:
                 self._lab.fofoca("image", "import", "busybox", self._image)
 
         self._schedule_repair(node, repair, longest_s=40.0)
-
-    def lost_disk(self, node: str) -> None:
-        """Destroy the host and its disk, and later start a new host with the same name."""
-        self._lab.fofoca("lab", "kill", node, "--host")
-        self._reinstall_later(node)
-
-    def _reinstall_later(self, node: str) -> None:
-        _empty(Path(self._lab.node(node).data))
-
-        def repair() -> None:
-            self._lab.start(node)
-            self._lab.fofoca("image", "import", "busybox", self._image)
-
-        self._schedule_repair(node, repair, longest_s=60.0)
-
-    def damaged_member(self, node: str) -> None:
-        """Power off the host, and overwrite a part of its etcd member's log."""
-        self.host(node)
-        for path in Path(self._lab.node(node).data).glob("etcd/data/member/wal/*.wal"):
-            with path.open("r+b") as file:
-                file.seek(1_024)
-                file.write(self._rng.randbytes(512))
-
-    def new_address(self, node: str) -> None:
-        """Restart the agent at another address. The host later reboots with its first address."""
-        lab_node = self._lab.node(node)
-        config = Path(lab_node.config)
-        original = config.read_text()
-        old = tomllib.loads(original)["gossip"]["host"]
-        new = str(ipaddress.ip_address(old) + 100)
-        add = f"ip address add {new}/24 dev $(ip -o -4 address show to {old} | cut -d' ' -f2)"
-        self._lab.fofoca.ok("lab", "exec", node, "--", "sh", "-c", add)
-        self._lab.stop_agent(node)
-        config.write_text(original.replace(f'"{old}"', f'"{new}"'))
-        self._lab.start_agent(node)
-
-        def repair() -> None:
-            self._lab.fofoca("lab", "kill", node, "--host")
-            config.write_text(original)
-            self._lab.start(node)
-
-        self._schedule_repair(node, repair, longest_s=60.0)
-
-    def retirement(self, node: str) -> None:
-        """Remove the host as the manual describes, and later start a new host with the same name."""
-        self._lab.stop_agent(node)
-        shutdown = ("fofoca", "node", "shutdown", "--for-good", "--config", self._lab.node(node).config)
-        result = self._lab.fofoca("lab", "exec", node, "--", *shutdown, timeout_s=2 * START_TIMEOUT_S)
-        if result.code != 0:
-            self.differences.append(f"the retirement of {node} failed: {result.err}")
-        self.lost_disk(node)
-
-    def power_cut(self, node: str) -> None:
-        """Power off all hosts. `node` loses its disk, and the others return at once."""
-        for name in NODES:
-            self._lab.fofoca("lab", "kill", name, "--host")
-        first, second = (name for name in NODES if name != node)
-        starting = self._lab.fofoca.start("lab", "start", first)  # It waits for a quorum, which needs the second host.
-        eventually("the first host is on", lambda: self._lab.fofoca("lab", "exec", first, "--", "true").code == 0, 60)
-        self._lab.start(second)
-        starting.communicate(timeout=START_TIMEOUT_S)
-        eventually(
-            "the first agent responds",
-            lambda: self._lab.fofoca("nodes", "--node-api", self._lab.url(first)).code == 0,
-            60,
-        )
-        self._reinstall_later(node)
-
-    def _can_lose_host(self) -> bool:
-        """Return whether the cluster reports that it can lose another host without losing a job."""
-        result = self._lab.fofoca("cluster", "--json")
-        return result.code == 0 and json.loads(result.out)["hosts_that_may_be_lost"] > 0
 
     def old_ledger(self, node: str) -> None:
         """Take a backup now and restore it later, as an operator would."""
@@ -384,7 +321,7 @@ def _move(source: Path, target: Path) -> None:
     if source.is_mount() or target.is_mount():
         target.mkdir(mode=0o711, exist_ok=True)
         subprocess.run(["cp", "-a", f"{source}/.", target], check=True)
-        _empty(source)
+        empty(source)
         return
     if target.exists():
         target.rmdir()
@@ -392,7 +329,7 @@ def _move(source: Path, target: Path) -> None:
     source.mkdir(mode=0o711)
 
 
-def _empty(directory: Path) -> None:
+def empty(directory: Path) -> None:
     for entry in directory.iterdir():
         if entry.is_dir() and not entry.is_symlink():
             shutil.rmtree(entry)

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.end_to_end.slurm.accounts import User
-from tests.upgrade.mixed_lab import NODES, MixedLab
+from tests.upgrade.mixed_lab import MixedLab
 
 DIRECTORY = "endurance"
 ANA_DIRECTORY = f"ana/{DIRECTORY}"
@@ -120,7 +120,9 @@ class Load:
         self._rng = rng
         # A lab that the released version created does not support host accounts.
         self._kinds = [
-            kind for kind in KINDS if kind not in (*HOST_ACCOUNT_KINDS, "short") or lab.present == frozenset(NODES)
+            kind
+            for kind in KINDS
+            if kind not in (*HOST_ACCOUNT_KINDS, "short") or lab.present == frozenset(self.lab.nodes)
         ]
         self.submissions: list[Submission] = []
         self._unanswered: list[Submission] = []
@@ -150,7 +152,7 @@ class Load:
             self._send(self._unanswered.pop(0))
             return
         kind = self._rng.choice(self._kinds)
-        node = "n1" if kind in HOST_ACCOUNT_KINDS else self._rng.choice([node.name for node in self.lab.lab.nodes])
+        node = "n1" if kind in HOST_ACCOUNT_KINDS else self._rng.choice(self.lab.nodes)
         self.submit(kind, node)
         services = [each for each in self.submissions if each.kind == "service" and not each.excused]
         if len(services) > SERVICES_MAX:
@@ -235,6 +237,18 @@ class Load:
         status, jobs = self.request("n1", "GET", "/v1/jobs?state=pending,running&tasks=live")
         running = [task.get("node") for job in jobs if job["name"] in HOST_ACCOUNT_KINDS for task in job["listed"]]
         return status != OK or node in running
+
+    def scheduled_body(self, line: str) -> dict[str, Any]:
+        """Return the body of a small job that runs a shell command with `$SHARED` mounted."""
+        return {**self._body("batch", "first"), "name": "scheduled", "argv": ["sh", "-c", line]}
+
+    def submit_blocked(self, node: str) -> int:
+        """Submit a held job through this node, and return its ID. It stays unfinished until it is cancelled."""
+        status, response = self.request(
+            node, "POST", "/v1/jobs", {**self._body("batch", "first"), "queueing": {"hold": True}}
+        )
+        assert 0 < status < REFUSED, response
+        return int(response["id"])
 
     def submit_now(self, kind: str, node: str) -> int:
         """Submit a short job that runs on this node, and return its ID."""

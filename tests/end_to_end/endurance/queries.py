@@ -18,6 +18,7 @@ from pathlib import Path
 
 from node.lab import status
 from tests.end_to_end.command_line import CommandResult, stop
+from tests.end_to_end.endurance.faults import trace
 from tests.end_to_end.endurance.load import Load, Submission
 from tests.upgrade.mixed_lab import MixedLab
 
@@ -177,6 +178,7 @@ class Queries:
         submission = query.submission
         self.counts[f"WRONG {key}"] += 1
         output = " ".join(f"{result.err} {result.out[:200]}".split())[-300:]
+        trace(f"wrong answer: {key}: {submission.id} of {submission.node} at {query.via_node}: {output}")
         self._wrong.setdefault(
             key,
             f"{submission.kind} {submission.id} of {submission.node}, asked at {query.via_node}: exit code "

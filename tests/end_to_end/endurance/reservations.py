@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from tests.end_to_end.endurance.load import REFUSED, Load
-from tests.upgrade.mixed_lab import NODES, MixedLab
+from tests.upgrade.mixed_lab import MixedLab
 
 EVERY_S = 20.0
 NOW_S = 20.0
@@ -48,7 +48,7 @@ class Reservations:
         if name in self._active:
             self._remove(name, node)
         else:
-            self._create(name, node, [self._rng.choice(NODES)] if name == NOW else NODES)
+            self._create(name, node, [self._rng.choice(self._lab.nodes)] if name == NOW else self._lab.nodes)
 
     def _create(self, name: str, node: str, nodes: Any) -> None:
         start_s, duration_s = (time.time(), NOW_S) if name == NOW else (time.time() + MONTH_S, DAY_S)
@@ -72,8 +72,8 @@ class Reservations:
         """
         home = min(self._lab.present)
         self._remove(NOW, home)
-        self._create(NEXT_MONTH, home, NODES)
-        jobs = {node: self._load.submit_now("batch", node) for node in NODES}
+        self._create(NEXT_MONTH, home, self._lab.nodes)
+        jobs = {node: self._load.submit_now("batch", node) for node in self._lab.nodes}
         deadline_s = time.monotonic() + STARTS_S_MAX
         for node, job in jobs.items():
             while (state := self._state(node, job)) not in FINAL and time.monotonic() < deadline_s:

@@ -20,7 +20,7 @@ from statistics import median
 from node.lab import state, status
 from tests.end_to_end.command_line import files_below
 from tests.end_to_end.endurance.load import Load
-from tests.upgrade.mixed_lab import NODES, MixedLab
+from tests.upgrade.mixed_lab import MixedLab
 
 EVERY_S = 10.0
 SETTLED_S = 15.0
@@ -63,7 +63,7 @@ class Samples:
         self._lab = lab
         self._load = load
         self._next_s = 0.0
-        self._samples: dict[str, list[Sample]] = {name: [] for name in NODES}
+        self._samples: dict[str, list[Sample]] = {name: [] for name in self._lab.nodes}
 
     def step(self, now: float) -> None:
         """Periodically sample every node whose current-version agent has run long enough."""

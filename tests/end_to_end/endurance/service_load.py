@@ -19,7 +19,7 @@ from typing import Any
 from tests.end_to_end import gateway_client
 from tests.end_to_end.command_line import eventually, stop
 from tests.end_to_end.endurance.load import REFUSED, Load
-from tests.upgrade.mixed_lab import NODES, MixedLab
+from tests.upgrade.mixed_lab import MixedLab
 
 SERVICES = ("web", "worker")
 SITES = ("b:u:endure1:1", "b:u:endure2:1")
@@ -41,7 +41,6 @@ class ServiceLoad:
         self._next_s = 0.0
         self._visitor: subprocess.Popen[str] | None = None
         """Requests a site in the background, because gateways hold requests while a node is unreachable."""
-        self._gateways = [f"10.78.0.{number}:8650" for number in range(1, len(NODES) + 1)]
         self.counts: Counter[str] = Counter()
 
     def __str__(self) -> str:
@@ -49,7 +48,7 @@ class ServiceLoad:
 
     def warm_up(self) -> None:
         """Deploy and remove a service and the sites, so that all resources that are created only once exist."""
-        self._deploy("web", replicas=len(NODES))
+        self._deploy("web", replicas=REPLICAS_MAX)
         eventually("the service stands", lambda: self._is_healthy("web"), SETTLE_TIMEOUT_S)
         for site in SITES:
             eventually("the site answers", lambda: self._visit(site) == {"200"}, SETTLE_TIMEOUT_S)  # noqa: B023
@@ -124,7 +123,8 @@ class ServiceLoad:
 
     def _visit_command(self, site: str) -> tuple[object, ...]:
         """Return the command that requests a site at all gateways."""
-        client = (sys.executable, gateway_client.__file__, "many", len(NODES), site, *self._gateways)
+        gateways = [f"{node.host}:{node.door_port}" for node in map(self._lab.node, self._lab.nodes)]
+        client = (sys.executable, gateway_client.__file__, "many", len(gateways), site, *gateways)
         return ("lab", "exec", min(self._lab.present), "--", *client)
 
     def _remove(self) -> None:

@@ -1,9 +1,12 @@
 """On a lab's PYTHONPATH, this module makes each agent run the code that the symlink with its node's name points to at
 startup.
+
+If a file NODE.clock exists next to the symlink, it holds the seconds by which that agent's wall clock is shifted.
 """
 
 import os
 import sys
+import time
 from pathlib import Path
 
 _links = Path(os.environ["LINKS_TO_CODE"])
@@ -15,3 +18,19 @@ _code = os.readlink(_node_link if _is_agent else _links / "others")
 sys.path.insert(0, _code)
 if _is_agent and "--first-start" in sys.argv and not Path(_code).samefile(Path(__file__).parents[3]):
     del sys.argv[-2:]  # current lab hosts pass this option, which released agents lack
+
+
+def _shift_clock(offset_file: Path) -> None:
+    real_time, offset_s, read_s = time.time, 0.0, -1.0
+
+    def shifted_time() -> float:
+        nonlocal offset_s, read_s
+        if time.monotonic() > read_s + 0.5:
+            offset_s, read_s = float(offset_file.read_text()), time.monotonic()
+        return real_time() + offset_s
+
+    time.time, time.time_ns = shifted_time, lambda: int(shifted_time() * 1e9)
+
+
+if _is_agent and _node_link.with_suffix(".clock").exists():
+    _shift_clock(_node_link.with_suffix(".clock"))
