@@ -236,13 +236,13 @@ class Gossip:
             core.spread_once(LEAVE_FANOUT)
         return self._take_effects()
 
-    def remove(self, now: float, name: str) -> list[Effect]:
+    def remove(self, now: float, name: str, *, has_stopped: bool = False) -> list[Effect]:
         """Mark a failed member as having left, so that all nodes forget it soon.
 
-        Members in other states are not affected.
+        With `has_stopped`, which means that its containers have stopped, a down member is also affected.
         """
         self._advance_time(now)
-        self._membership.remove(name)
+        self._membership.remove(name, has_stopped=has_stopped)
         return self._take_effects()
 
     # -- Queries

@@ -142,13 +142,13 @@ class MemberStateMachine:
             self._core.counters.downs += 1
             self._mark_departed(entry, Status.DOWN, f"refused {', '.join(refused_by)}", self._core.identity.name, "")
 
-    def remove(self, name: str) -> None:
+    def remove(self, name: str, *, has_stopped: bool = False) -> None:
         """Mark a failed member as having left.
 
-        Other members are not removed, because their containers may still run.
+        A down member's containers may still run, so it is removed only if it `has_stopped` them.
         """
         entry = self._core.table.get(name)
-        if entry is not None and entry.status == Status.FAILED:
+        if entry is not None and (entry.status == Status.FAILED or (has_stopped and entry.status == Status.DOWN)):
             self._mark_departed(entry, Status.LEFT, "removed", self._core.identity.name, "")
 
     def confirm_down(self, entry: MemberEntry) -> None:

@@ -44,7 +44,7 @@ TRANSITIONS: Final[dict[tuple[Status | None, Status | None], str]] = {
     (Status.SUSPECT, Status.LEFT): "leaves",
     (Status.DOWN, Status.ALIVE): "restarts, or refutes",
     (Status.DOWN, Status.FAILED): "timeout, two others confirm",
-    (Status.DOWN, Status.LEFT): "its leave message arrives late",
+    (Status.DOWN, Status.LEFT): "retired, or its leave message arrives late",
     (Status.FAILED, Status.ALIVE): "restarts, or refutes",
     (Status.FAILED, Status.LEFT): "removed, or its leave message arrives late",
     (Status.LEFT, Status.ALIVE): "restarts",

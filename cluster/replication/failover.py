@@ -1,9 +1,8 @@
 """Decide when this node tries to take over the ledger of another home node.
 
 A ledger needs a failover node if gossip reports that its host has failed. It also needs one if it has unfinished jobs
-and no owner, and gossip has no record of its host. That happens after a power failure of all hosts, and after gossip
-has
-forgotten a node that left.
+and no owner, and gossip has no record of its host. That happens after a power failure of all hosts, after a node has
+retired, and after gossip has forgotten a node that left.
 
 etcd's lock decides which node gets a ledger. Nodes try one after another only to avoid useless attempts.
 """

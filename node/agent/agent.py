@@ -523,9 +523,11 @@ class Agent:
                 config, failover_host=self._name, event_sink=store_events, location=self._location
             ).run_failover()
 
-        return FailoverManager(
-            self._config, base.gossip.document, lambda: base.gossip.address, run_failover_agent, self._location
-        )
+        def members() -> list[dict[str, object]]:
+            """Omit retired nodes, so that their ledgers are taken over if they have unfinished jobs."""
+            return [each for each in base.gossip.document() if not base.members.is_retired(each["name"])]
+
+        return FailoverManager(self._config, members, lambda: base.gossip.address, run_failover_agent, self._location)
 
     def _announce_images(self, base: BaseParts, driver: SchedulerDriver) -> None:
         """Start publishing this node's image list to its peers and to its own scheduler."""

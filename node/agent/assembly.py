@@ -35,6 +35,7 @@ from node.base.errors import Busy, NodeError
 from node.base.host.device_watch import DeviceWatch
 from node.base.host.mounts.secret_files import SecretFiles
 from node.base.security.job_secrets import JobSecrets
+from node.base.security.keys import ClusterKeys
 from node.base.security.secret_box import SecretBox
 from node.containers.allocations.hooks import NodeHooks
 from node.containers.allocations.resources.allowances import read_allowances
@@ -95,6 +96,27 @@ LEFT_GRACE_S = 600.0
 
 def _drain_for_hook(driver: SchedulerDriver, reason: str) -> None:
     driver.post(Drain(None, time.time(), "agent", reason, only_if_accepting=True))
+
+
+def gossip_settings(config: AgentConfig, keys: ClusterKeys | None) -> GossipSettings:
+    settings = config.gossip
+    return GossipSettings(
+        name=config.node_name,
+        host=settings.host,
+        port=settings.port,
+        advertise=config.node.address or "",
+        cluster_key=keys.primary if keys else None,
+        other_keys=keys.keys[1:] if keys else (),
+        seeds=tuple(split_address("cluster.seeds", seed) for seed in config.cluster.seeds),
+        label=config.cluster.name,
+        data_directory=DataDirectory(config.data_dir).root,
+        config=GossipConfig(
+            probe_interval_s=settings.probe_interval_s,
+            probe_timeout_s=settings.probe_timeout_s,
+            suspicion_min_s=settings.suspicion_min_s,
+            sync_interval_s=settings.sync_interval_s,
+        ),
+    )
 
 
 class Assembly:
@@ -201,24 +223,7 @@ class Assembly:
         return lambda: None if record.in_etcd else backups
 
     def gossip_settings(self) -> GossipSettings:
-        settings = self._config.gossip
-        return GossipSettings(
-            name=self._name,
-            host=settings.host,
-            port=settings.port,
-            advertise=self._config.node.address or "",
-            cluster_key=self._keys.primary if self._keys else None,
-            other_keys=self._keys.keys[1:] if self._keys else (),
-            seeds=tuple(split_address("cluster.seeds", seed) for seed in self._config.cluster.seeds),
-            label=self._config.cluster.name,
-            data_directory=self._directory.root,
-            config=GossipConfig(
-                probe_interval_s=settings.probe_interval_s,
-                probe_timeout_s=settings.probe_timeout_s,
-                suspicion_min_s=settings.suspicion_min_s,
-                sync_interval_s=settings.sync_interval_s,
-            ),
-        )
+        return gossip_settings(self._config, self._keys)
 
     async def _images(self, peers: Peers, members: Members, client: RegistryClient, runtime: Runtime) -> ImageExchange:
         settings = self._config.images

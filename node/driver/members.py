@@ -18,9 +18,9 @@ from node.base import logs
 from node.base.errors import Busy, PeerError
 from node.driver.home_registry import HomeRegistry, decode
 from node.peers.gossip import GossipService
-from node.peers.rpc import Peers
+from node.peers.rpc import Peers, call_all
 from scheduler.core.records import SCHEDULES, SERVICES
-from scheduler.model.events import Event, MemberForgotten, MemberUp
+from scheduler.model.events import Event, MemberFailed, MemberForgotten, MemberUp
 from scheduler.model.gossip import to_gossip_event, to_member_event
 from scheduler.model.job_id import NODE_NUMBER_MAX, SHORT_NUMBER_MAX
 from scheduler.model.node_numbers import NumberClaim, choose_number
@@ -31,6 +31,8 @@ JOIN_LOG_S = 10.0
 HOMES_METHOD = "homes"
 HOMES_TIMEOUT_S = 2.0
 REGISTRY_SOURCES_MAX = 3
+RETIRED_METHOD = "node.retired"
+RETIRED_TIMEOUT_S = 2.0
 
 log = logs.get("members")
 
@@ -48,7 +50,7 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
     timelines: Timelines = ()
 
 
-_decode_announcement = msgspec.msgpack.Decoder(NodeAnnouncement).decode
+decode_announcement = msgspec.msgpack.Decoder(NodeAnnouncement).decode
 
 
 class Members:
@@ -73,7 +75,10 @@ class Members:
         self.number_conflict = trio.Event()
         """Set when this node must take a new number, because an older node has the same one."""
         self._post: Callable[[Event], None] | None = None
+        self._retired: dict[str, int] = {}
+        """The last boot epoch of each node that has left permanently."""
         peers.register(HOMES_METHOD, self._on_homes)
+        peers.register(RETIRED_METHOD, self._on_retired)
         self._on_up: Callable[[str], None] = lambda name: None
 
     def alive(self) -> Sequence[str]:
@@ -233,6 +238,29 @@ class Members:
         else:
             self._post_state(change.name, change.key, change.value)
 
+    def is_retired(self, name: str) -> bool:
+        """Return whether a node has stopped its containers and left permanently."""
+        member = self._gossip.member(name)
+        return member is not None and member.state is Status.LEFT and self._retired.get(name) == member.boot_epoch
+
+    async def _on_retired(self, sender: str, payload: bytes) -> bytes:
+        """Handle the notification of node/agent/departure.py. The node that receives it first forwards it."""
+        name, boot_epoch = msgspec.msgpack.decode(payload, type=tuple[str, int])
+        member = self._gossip.member(name)
+        if member is not None and member.boot_epoch == boot_epoch:
+            self._retired[name] = boot_epoch
+            self._gossip.remove(name, has_stopped=True)
+            self._sync_member(self._gossip.member(name) or member)
+
+        async def forward(node: str) -> None:
+            try:
+                await self._peers.call(node, RETIRED_METHOD, payload, RETIRED_TIMEOUT_S)
+            except (PeerError, Busy) as error:
+                log.info("cannot notify a node that another one has retired", node=node, why=str(error))
+
+        await call_all(self.alive() if sender == name else (), forward)
+        return b""
+
     def _post_state(self, name: str, key: str, value: bytes | None) -> None:
         if name != self._me and self._post and (event := to_gossip_event(name, key, value)) is not None:
             self._post(event)
@@ -242,7 +270,7 @@ class Members:
             self._announcements.pop(name, None)
             return
         try:
-            announcement = _decode_announcement(value)
+            announcement = decode_announcement(value)
             number = announcement.number if announcement.settled else None
             self._peers.set_member(
                 name, number, announcement.api_address, announcement.timelines, announcement.boot_epoch
@@ -289,6 +317,8 @@ class Members:
         if (absence := to_member_event(name, member.state.name, None)) is None:
             self._mark_up(member)
         else:
+            if self.is_retired(name):  # Its tasks get the short grace period of a failed node.
+                self._post(MemberFailed(name))
             self._mark_absent(name, absence)
 
     def _mark_up(self, member: Member) -> None:
@@ -312,6 +342,7 @@ class Members:
     def _forget(self, name: str) -> None:
         self._announcements.pop(name, None)
         self._claimants.discard(name)
+        self._retired.pop(name, None)
         self._peers.remove_member(name)
         self._mark_absent(name, MemberForgotten(name))
 

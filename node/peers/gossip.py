@@ -152,9 +152,9 @@ class GossipService:
         """
         self._perform(self.machine.set_state(trio.current_time(), key, value, often))
 
-    def remove(self, name: str) -> None:
-        """Make all nodes forget a node that has failed permanently."""
-        self._perform(self.machine.remove(trio.current_time(), name))
+    def remove(self, name: str, *, has_stopped: bool = False) -> None:
+        """Make all nodes forget a node that has failed permanently. See `Gossip.remove`."""
+        self._perform(self.machine.remove(trio.current_time(), name, has_stopped=has_stopped))
 
     def members(self) -> Sequence[Member]:
         """Return all members, with this node first. `since_s` is the trio time of the last state change."""

@@ -110,9 +110,13 @@ def shutdown(config: Path | None, for_good: bool, force: bool, leave_volumes: bo
     click.echo(f"Stopping {len(containers)} container{'' if len(containers) == 1 else 's'}")
     trio.run(runtime.stop_all, containers)
     if for_good:
-        from node.agent import removal
+        from node.agent import departure, removal
 
         removal.remove_from_host(settings)
+        if not trio.run(departure.announce_departure, settings):
+            click.echo(
+                "No other node confirmed the removal. They will wait ten minutes for this node's jobs and tasks."
+            )
 
 
 def _check_volumes(directory: Path, *, leave: bool) -> None:

@@ -17,7 +17,7 @@ import trio
 from cluster import Member, MemberChanged, StateChanged, Status
 from node.driver import home_registry
 from node.driver.home_registry import HomeRegistry, decode
-from node.driver.members import ANNOUNCEMENT_KEY, Members, NodeAnnouncement
+from node.driver.members import ANNOUNCEMENT_KEY, RETIRED_METHOD, Members, NodeAnnouncement
 from node.peers.rpc import Peers
 from scheduler.core.records import SERVICES
 from scheduler.model.events import (
@@ -103,6 +103,10 @@ class GossipNode:
         self.published[key] = value
         self._network.spread(self.name, key, value, next(self._versions))
 
+    def remove(self, name: str, *, has_stopped: bool) -> None:
+        if has_stopped and self._known[name].state is Status.DOWN:
+            self.set_member_status(name, Status.LEFT)
+
     def set_member_status(self, name: str, state: Status | None = Status.ALIVE) -> None:
         member = Member(name, ("127.0.0.1", 1), Status.FAILED if state is None else state, 1, 1)
         self._known[name] = member
@@ -156,6 +160,25 @@ def test_down_failed_left_and_return_each_produce_their_event(state: Status, eve
     assert n1.members_.alive() == []
     n1.set_member_status("n2")
     assert n1.events[-1] == MemberUp("n2", 2, 1, TIMELINES)
+
+
+@pytest.mark.parametrize("state", [Status.LEFT, Status.DOWN])
+async def test_retired_node_gets_the_short_grace_period_on_all_nodes(state: Status) -> None:
+    network = FakeGossipNetwork()
+    *others, retiring = nodes = [network.join(name) for name in ("n1", "n2", "n3")]
+    for number, node in enumerate(nodes, 1):
+        node.members_.publish(number, 1, settled=True)
+        node.connect()
+    for node in others:
+        node.set_member_status("n3", state)
+    await retiring.peers.call("n1", RETIRED_METHOD, msgspec.msgpack.encode(("n3", 0)), 5.0)
+    assert not others[0].members_.is_retired("n3"), "the notification is about an earlier start"
+    await retiring.peers.call("n1", RETIRED_METHOD, msgspec.msgpack.encode(("n3", 1)), 5.0)
+    for node in others:
+        assert node.events[-2:] == [MemberFailed("n3"), MemberLeft("n3")]
+        assert node.members_.is_retired("n3")
+        node.set_member_status("n3")
+        assert not node.members_.is_retired("n3")
 
 
 def test_new_boot_epoch_is_reported_without_intervening_failure(n1: GossipNode) -> None:
