@@ -129,13 +129,25 @@ def _choose_founders(hosts: Mapping[str, HostView], requested: Sequence[str]) ->
     return founders
 
 
-def choose_survivor(location: LedgerLocation, probes: Mapping[str, MemberProbe]) -> str:
-    """Return the host that continues alone after a loss of quorum. `probes` is keyed by host. Raises Refusal."""
+def choose_survivor(location: LedgerLocation, probes: Mapping[str, MemberProbe], hosts: Mapping[str, HostView]) -> str:
+    """Return the host that continues alone after a loss of quorum. `probes` is keyed by host. Raises Refusal.
+
+    A member that has restarted without a quorum does not respond to probes, so the age of its data is unknown.
+    """
     if not location.etcd or failure_tolerance(len(location.members), len(probes)) >= 0:
         raise Refusal("There is nothing to recover: etcd has not lost its quorum.")
-    if not probes:
-        raise Refusal(f"Cannot recover etcd: none of its members is reachable ({', '.join(dict(location.members))}).")
-    return max(sorted(probes), key=lambda name: probes[name].index)
+    names = list(dict(location.members))
+    statuses = {name: hosts[name].status for name in names if name in hosts and hosts[name].alive}
+    restarted = {name for name, each in statuses.items() if each and each.member_of == location.etcd and not each.fault}
+    survivors = sorted(restarted | probes.keys())
+    if not survivors:
+        raise Refusal(f"Cannot recover etcd: none of its members is reachable ({', '.join(names)}).")
+    if len(survivors) > 1 and restarted - probes.keys():
+        raise Refusal(
+            f"Cannot determine which of {', '.join(survivors)} has the newest data. If etcd does not resume within a "
+            "minute, run `fofoca cluster recover --here CONFIG` on the one that was running last."
+        )
+    return max(survivors, key=lambda name: probes[name].index if name in probes else 0)
 
 
 class Retirement(enum.Enum):

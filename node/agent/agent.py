@@ -32,9 +32,11 @@ from node.agent.etcd_wait import EtcdWait
 from node.agent.failover import FailoverManager
 from node.agent.garbage_collection import collect_garbage_periodically, tune_garbage_collector, use_single_malloc_arena
 from node.agent.home_identity import HomeIdentity, NodeNumber, check_name, previous_name_in_use
+from node.agent.host_id import ensure_host_id, refuse_copy_of_running_host
 from node.agent.network import join_cluster
 from node.agent.parts import BaseParts, SchedulerParts
 from node.agent.systemd import ServiceManager
+from node.agent.waiting_gossip import WaitingGossip
 from node.api.framework.auth import Authenticator
 from node.api.framework.rpc import serve_calls
 from node.api.framework.server import serve
@@ -61,7 +63,7 @@ from node.ledger.row_check import check_rows
 from node.ledger.sqlite.space_reserve import SpaceReserve
 from node.ledger.witness import WitnessedLedger
 from node.peers.events.log import EventSink
-from node.peers.gossip import GossipService
+from node.peers.gossip import HOST_ID_KEY, GossipService
 from scheduler.core.records import ALLOCATIONS, AllocationRecord, encode_allocation, read_table
 from scheduler.home.job_ids import last_sequence
 from scheduler.model.actions import Delete, Put
@@ -239,6 +241,9 @@ class Agent:
         """Start the agent, serve until a signal arrives, and shut down in order."""
         self._directory.prepare()
         if self._managed_etcd is not None:
+            if self._location.etcd is not None:
+                gossip = GossipService(self._assembly.gossip_settings())
+                await refuse_copy_of_running_host(self._directory.host_id, gossip)
             await trio.to_thread.run_sync(self._managed_etcd.start)
             if not await self._wait_for_etcd(self._managed_etcd):
                 return
@@ -265,7 +270,8 @@ class Agent:
             return True
         gossip = GossipService(self._assembly.gossip_settings())
         homes, authenticator = HomeRegistry(self._directory.homes), Authenticator(gossip.key_ring)
-        wait = EtcdWait(local, gossip, homes, authenticator, self._manager.notify)
+        membership = WaitingGossip(local, gossip.settings, self._directory, self._assembly.api_address)
+        wait = EtcdWait(local, gossip, homes, authenticator, self._manager.notify, membership)
         with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals, trio.CancelScope() as interrupted:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._handle_signals, signals, interrupted)
@@ -342,7 +348,11 @@ class Agent:
             if not record.in_etcd and (identity.may_be_a_copy or base.gossip.moved):
                 base.gossip.require_name_check()
             await nursery.start(base.gossip.run)
-            if self._failover_host and isinstance(self._location, ManagedLocator):
+            if not self._failover_host:
+                base.gossip.set_state(
+                    HOST_ID_KEY, await trio.to_thread.run_sync(ensure_host_id, self._directory.host_id)
+                )
+            elif isinstance(self._location, ManagedLocator):
                 HaStatusTable(base.gossip).publish(failover_status(self._location.now, self._failover_host))
             number = await identity.number(base.members, base.gossip.boot_epoch, self._excluded_number)
             parts = await self._start_scheduler(record, rows, base, identity, number, nursery)
@@ -524,8 +534,11 @@ class Agent:
             ).run_failover()
 
         def members() -> list[dict[str, object]]:
-            """Omit retired nodes, so that their ledgers are taken over if they have unfinished jobs."""
-            return [each for each in base.gossip.document() if not base.members.is_retired(each["name"])]
+            """Omit retired and waiting nodes, so that their ledgers are taken over if they have unfinished jobs."""
+            is_retired, is_waiting = base.members.is_retired, base.gossip.is_waiting
+            return [
+                each for each in base.gossip.document() if not (is_retired(each["name"]) or is_waiting(each["name"]))
+            ]
 
         return FailoverManager(self._config, members, lambda: base.gossip.address, run_failover_agent, self._location)
 

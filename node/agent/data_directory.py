@@ -61,6 +61,8 @@ class DataDirectory:
         """The work directories of tasks (node.containers.allocations.work_directories)."""
         self.containers = root / "containers"
         """One directory per container (node.containers.runtime)."""
+        self.host_id = root / "host-id"
+        """The random ID of this host (node.agent.host_id)."""
         self.boot = root / "boot"
         """The id of the host boot in which the other files were last written (node.base.host.boot)."""
         self.run = root / "run"

@@ -1,26 +1,30 @@
 """Wait for the managed etcd when the agent starts, and report what the agent is waiting for.
 
-The agent needs its ledger before it can join the cluster under its name, because a failover node may be using that
-name. Until etcd has a quorum, the agent therefore only queries its peers' gossip state for a newer ledger location. It
-also supervises the local member, and responds to API requests with the reason for the wait.
+Until etcd has a quorum, the agent supervises the local member, queries its peers for a newer ledger location, and
+responds to API requests with the reason for the wait. If the wait lasts, it also joins gossip (see
+node/agent/waiting_gossip.py) and accepts the command that recovers etcd.
 """
 
 from __future__ import annotations
 
 import itertools
 from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import dataclass
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+import msgspec
 import trio
 
 from cluster.replication.model import describe_fault
 from cluster.replication.planner import quorum
+from node.agent.waiting_gossip import WaitingGossip, WaitingServices
 from node.api.framework.auth import Authenticator
+from node.api.framework.rpc import serve_calls
 from node.api.framework.server import ListenConfig, serve
 from node.base import logs
-from node.base.errors import NodeError, Starting
+from node.base.errors import NodeError, NotPermitted, Starting
+from node.base.http.streams import BufferedStream
 from node.driver.home_registry import HomeRegistry
 from node.ledger.etcd.client import EtcdError
 from node.ledger.managed_etcd import member_calls
@@ -29,6 +33,7 @@ from node.ledger.managed_etcd.local_member import LocalMember
 from node.peers.gossip import GossipService
 
 if TYPE_CHECKING:
+    from starlette.responses import Response
     from starlette.types import ASGIApp, Receive, Scope, Send
 
 QUIET_S = 4.0
@@ -36,6 +41,7 @@ QUIET_S = 4.0
 POLL_S = 0.5
 ROUND_S = 2.0
 REPORT_S = 30.0
+RECOVERY_REQUEST = ("POST", "/v1/cluster/recovery")
 
 log = logs.get("agent")
 
@@ -51,7 +57,9 @@ class EtcdWait:
     authenticator: Authenticator
     notify: Callable[[str], None]
     """Sends a state line to the service manager."""
+    membership: WaitingGossip
     reason: str = "etcd has no quorum."
+    _recovering: trio.Lock = field(default_factory=trio.Lock)
 
     async def run(self, listening: ListenConfig) -> None:
         """Return once etcd has a quorum, or the ledgers no longer belong in etcd."""
@@ -60,8 +68,15 @@ class EtcdWait:
             nursery.start_soon(self._supervise_and_report, nursery, listening)
             while self.local.place.now.etcd and not await self._has_quorum():  # noqa: ASYNC110
                 await trio.sleep(POLL_S)
+            await self._finish_recovery()
             nursery.cancel_scope.cancel()
         self.notify("STATUS=")
+
+    async def _finish_recovery(self) -> None:
+        """Wait for a recovery that is in progress. It restores the quorum before its last step."""
+        if self.membership.services is not None:
+            async with self._recovering, self.local.rounds:
+                await trio.sleep(POLL_S)  # The response is still on its way.
 
     async def _has_quorum(self) -> bool:
         """Query all members concurrently, because each one without a quorum takes a timeout to fail."""
@@ -94,7 +109,8 @@ class EtcdWait:
 
     async def _supervise_and_report(self, nursery: trio.Nursery, listening: ListenConfig) -> None:
         await trio.sleep(QUIET_S)
-        await nursery.start(serve, self._load, _ignore_calls, listening)
+        await nursery.start(serve, self._load, self._serve_calls, listening)
+        nursery.start_soon(self.membership.run)
         reported_s = -REPORT_S
         while True:
             reason = await self._describe()
@@ -103,10 +119,8 @@ class EtcdWait:
                 log.warning("waiting for etcd", why=reason)
             self.notify(f"STATUS=Waiting: {reason}\nEXTEND_TIMEOUT_USEC={int(4 * REPORT_S * 1e6)}")
             try:
-                with self.local.exclusive(wait=False):
+                if self.membership.services is None:  # Otherwise its high availability service supervises the member.
                     await self.local.supervise({})
-            except BlockingIOError:
-                log.info("another process is recovering the local etcd member")
             except (OSError, NodeError) as error:
                 log.warning("cannot run the local etcd member", why=str(error))
             await trio.sleep(ROUND_S)
@@ -117,9 +131,11 @@ class EtcdWait:
         parts = [f"etcd has no quorum, which needs {quorum(len(urls))} of the members {', '.join(urls)}."]
         parts += [f"Unreachable: {', '.join(down)}."] if down else []
         parts += [f"This host {describe_fault(fault)}."] if fault else []
-        parts.append(
-            "If the missing hosts are permanently gone, run `fofoca cluster recover --here CONFIG` on a member."
-        )
+        waiting = self.membership.other_waiting_nodes()
+        parts += [f"Also waiting: {', '.join(waiting)}."] if waiting else []
+        command = "`fofoca cluster recover`"
+        command = command if self.membership.services else "`fofoca cluster recover --here CONFIG` on a member"
+        parts.append(f"If the missing hosts are permanently gone, run {command}.")
         return " ".join(parts)
 
     async def _load(self) -> ASGIApp:
@@ -129,13 +145,35 @@ class EtcdWait:
         from node.api.framework import problems  # imports Starlette, which a normal start does not need
 
         headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in scope["headers"]}
+        services = self.membership.services
         try:
-            self.authenticator.principal(headers, scope["state"])
-            text = f"Node {self.gossip.settings.name} is waiting for its ledger: {self.reason}"
+            principal = (services or self).authenticator.principal(headers, scope["state"])
         except NodeError:  # The token may be one that only a running agent can verify.
-            text = "This node is starting."
-        await problems.from_error(Starting(text))(scope, receive, send)
+            await problems.from_error(Starting("This node is starting."))(scope, receive, send)
+            return
+        try:
+            if services is None or (scope["method"], scope["path"]) != RECOVERY_REQUEST:
+                raise Starting(f"Node {self.gossip.settings.name} is waiting for its ledger: {self.reason}")
+            if not principal.admin:
+                raise NotPermitted("Only administrators can recover the cluster from a loss of quorum.")
+            response = await self._recover(services)
+        except (NodeError, OSError) as error:
+            response = problems.from_error(error)
+        await response(scope, receive, send)
 
+    async def _recover(self, services: WaitingServices) -> Response:
+        from starlette.responses import Response
 
-async def _ignore_calls(*_: object) -> None:
-    """Close a connection from another node, which then treats this node as unreachable."""
+        from node.api.cluster.high_availability import cluster_document
+
+        async with self._recovering:
+            await services.protection.recover()
+            document = cluster_document(self.gossip.settings.label, services.protection)
+        # Waiting nodes cannot report where their ledgers are, which would count as a migration.
+        document = msgspec.structs.replace(document, unprotected=(), moving=())
+        return Response(msgspec.json.encode(document), media_type="application/json")
+
+    async def _serve_calls(self, stream: BufferedStream, idle: Callable[[], AbstractContextManager[object]]) -> None:
+        """Serve another node's calls, or close the connection, so that the caller treats this node as unreachable."""
+        if self.membership.services is not None:
+            await serve_calls(self.membership.services, stream, idle)

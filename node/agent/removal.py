@@ -26,7 +26,7 @@ from node.ledger.protocol import LedgerError
 from node.ledger.replacement import read_backup
 from scheduler.core.records import JOBS
 
-IDENTITY_FILES = ("ledger.*", "homes", "gossip.json", "boot")
+IDENTITY_FILES = ("ledger.*", "homes", "gossip.json", "boot", "host-id")
 """The files that store a node's identity."""
 
 

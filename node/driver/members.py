@@ -17,10 +17,10 @@ from cluster import Member, MemberChanged, StateChanged, Status
 from node.base import logs
 from node.base.errors import Busy, PeerError
 from node.driver.home_registry import HomeRegistry, decode
-from node.peers.gossip import GossipService
+from node.peers.gossip import WAITING_KEY, GossipService
 from node.peers.rpc import Peers, call_all
 from scheduler.core.records import SCHEDULES, SERVICES
-from scheduler.model.events import Event, MemberFailed, MemberForgotten, MemberUp
+from scheduler.model.events import Event, MemberDown, MemberFailed, MemberForgotten, MemberUp
 from scheduler.model.gossip import to_gossip_event, to_member_event
 from scheduler.model.job_id import NODE_NUMBER_MAX, SHORT_NUMBER_MAX
 from scheduler.model.node_numbers import NumberClaim, choose_number
@@ -235,6 +235,10 @@ class Members:
             self._apply_announcement(change.name, change.value)
             if (member := self._gossip.member(change.name)) is not None:
                 self._sync_member(member)
+        elif change.key == WAITING_KEY and change.value is not None:
+            self._peers.set_address(change.name, change.value.decode(errors="replace"))
+            if change.name in self._up:
+                self._mark_absent(change.name, MemberDown(change.name))
         else:
             self._post_state(change.name, change.key, change.value)
 

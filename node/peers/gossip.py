@@ -56,6 +56,10 @@ STATE_NAMES: Final = {state: state.name.lower() for state in Status}
 SAVED_PEERS_MAX: Final = 64
 PEERS_SAVE_INTERVAL_S: Final = 30.0
 LEAVE_S: Final = 0.5
+HOST_ID_KEY: Final = "host"
+"""The key under which a node publishes the ID in its data directory."""
+WAITING_KEY: Final = "waiting"
+"""The key under which an agent that waits for its ledger publishes its API address."""
 NAME_CHECK_BACKOFF_MIN_S, NAME_CHECK_BACKOFF_MAX_S = 0.2, 5.0
 
 Notification: TypeAlias = MemberChanged | StateChanged | NameConflict
@@ -179,11 +183,23 @@ class GossipService:
         return self.machine.identity.boot_epoch
 
     def states(self) -> dict[str, str]:
-        return {member.name: STATE_NAMES[member.state] for member in self.members()}
+        """Return the state of each node. An agent that waits for its ledger counts as down."""
+        return {member.name: self._state_name(member) for member in self.members()}
 
     def state(self, name: str) -> str:
         member = self.member(name)
-        return STATE_NAMES[member.state] if member is not None else ""
+        return self._state_name(member) if member is not None else ""
+
+    def _state_name(self, member: Member) -> str:
+        return STATE_NAMES[Status.DOWN if self._is_waiting(member) else member.state]
+
+    def is_waiting(self, name: str) -> bool:
+        """Return whether a node's agent is reachable, but waits for its ledger."""
+        member = self.member(name)
+        return member is not None and self._is_waiting(member)
+
+    def _is_waiting(self, member: Member) -> bool:
+        return member.state <= Status.SUSPECT and WAITING_KEY in self.state_of(member.name)
 
     def document(self) -> list[dict[str, Any]]:
         """Return the members as JSON-compatible dictionaries for the API."""
@@ -194,6 +210,7 @@ class GossipService:
                 "host": member.address[0],
                 "port": member.address[1],
                 "state": STATE_NAMES[member.state],
+                "host_id": self.state_of(member.name).get(HOST_ID_KEY, b"").decode(errors="replace"),
                 "incarnation": member.incarnation,
                 "boot_epoch": member.boot_epoch,
                 "since_s": round(now_s - self._since.get(member.name, now_s), 1),

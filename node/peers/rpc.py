@@ -128,6 +128,10 @@ class Peers:
         if number is not None:
             self._homes.set(name, number, timelines, boot_epoch)
 
+    def set_address(self, name: str, api_address: str) -> None:
+        """Set only the API address of a node."""
+        self._addresses[name] = api_address
+
     def set_local_home(self, number: int, timelines: Sequence[Timeline], boot_epoch: int = 0) -> None:
         self._homes.set(self.name, number, timelines, boot_epoch)
 

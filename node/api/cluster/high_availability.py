@@ -53,9 +53,12 @@ class ClusterDocument(msgspec.Struct, frozen=True, kw_only=True):
 @route("GET /v1/cluster")
 async def show(context: RequestContext) -> ClusterDocument:
     """Show how many host failures the cluster tolerates."""
-    protection = _protection(context)
+    return cluster_document(context.services.cluster, _protection(context))
+
+
+def cluster_document(name: str, protection: HighAvailability) -> ClusterDocument:
     status = msgspec.structs.asdict(protection.status())
-    return ClusterDocument(name=context.services.cluster, decided=protection.place.now.version > 0, **status)
+    return ClusterDocument(name=name, decided=protection.place.now.version > 0, **status)
 
 
 @route("POST /v1/cluster/protection", admins="configure high availability")

@@ -11,19 +11,32 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import trio
 
-from node.api.framework.services import Services
+from node.api.framework.auth import Authenticator
+from node.api.framework.services import RequestLimits
 from node.base.errors import DecryptionFailed, InvalidValue, NotFound, TooLarge
 from node.base.http.heads import Malformed
 from node.base.http.streams import BufferedStream
 from node.peers.connections import RPC_PATH, TICKET_HEADER
 from node.peers.minimal_http import Head, take_body, take_head
+from node.peers.rpc import Peers
 
 MEDIA_TYPE = "application/octet-stream"
 FIRST_LINE = f"POST {RPC_PATH} HTTP/1.1"
+
+
+class CallServices(Protocol):
+    """The components that serving a call requires."""
+
+    @property
+    def authenticator(self) -> Authenticator: ...
+    @property
+    def peers(self) -> Peers: ...
+    @property
+    def bounds(self) -> RequestLimits: ...
 
 
 class _Response(NamedTuple):
@@ -32,7 +45,9 @@ class _Response(NamedTuple):
     body: bytes
 
 
-async def execute_call(services: Services, fields: Mapping[str, str], body: Callable[[int], Awaitable[bytes]]) -> bytes:
+async def execute_call(
+    services: CallServices, fields: Mapping[str, str], body: Callable[[int], Awaitable[bytes]]
+) -> bytes:
     """Execute the call in a request body and return the reply.
 
     A large body is rejected unless `fields` has a valid ticket. Raises DecryptionFailed if authentication fails.
@@ -46,7 +61,7 @@ async def execute_call(services: Services, fields: Mapping[str, str], body: Call
 
 
 async def serve_calls(
-    services: Services, stream: BufferedStream, idle: Callable[[], AbstractContextManager[object]]
+    services: CallServices, stream: BufferedStream, idle: Callable[[], AbstractContextManager[object]]
 ) -> None:
     """Serve calls on one connection until it closes, times out, or carries something other than a valid call.
 
@@ -69,7 +84,7 @@ async def serve_calls(
         await stream.send(_head_of(response, keep_alive) + response.body, services.bounds.stall_timeout_s)
 
 
-async def _serve_next(services: Services, head: Head, stream: BufferedStream) -> bytes:
+async def _serve_next(services: CallServices, head: Head, stream: BufferedStream) -> bytes:
     if head.line != FIRST_LINE:
         raise NotFound("This connection is used for calls between nodes and accepts no other requests.")
 

@@ -89,7 +89,10 @@ class NodeOrderDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MemberDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """A cluster member in one node's gossip view. `since_s` is the time that it has spent in its current state."""
+    """A cluster member in one node's gossip view. `since_s` is the time that it has spent in its current state.
+
+    `host_id` is the random ID in its data directory. It is empty for failover agents and earlier releases.
+    """
 
     name: str
     state: str
@@ -98,6 +101,7 @@ class MemberDocument(msgspec.Struct, frozen=True, kw_only=True):
     incarnation: int = 0
     boot_epoch: int = 0
     since_s: float = 0.0
+    host_id: str = ""
 
 
 class VersionDocument(msgspec.Struct, frozen=True, kw_only=True):

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from node.base.client.high_availability import set_high_availability
-from node.base.errors import ClientError, Conflict
+from node.base.errors import ApiProblem, ClientError, Conflict
 from node.cli import output
 from node.cli.names import NODE
 from node.command_support import connect
@@ -51,7 +51,7 @@ def protect(hosts: tuple[str, ...], off: bool) -> Any:
     metavar="CONFIG",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     help="Recover from this host's records, using the agent configuration CONFIG. "
-    "Use this if the agents are waiting for etcd.",
+    "Use this if no agent accepts the command.",
 )
 @output.json_option(lambda status: click.echo(summary(status)))
 @connect.connection_options
@@ -68,9 +68,20 @@ def recover(yes: bool, config: Path | None) -> Any:
         return _recover_here(config, yes)
     agents = connect.agents()
     if not yes:
-        unreachable = [each["node"] for each in agents.get("/v1/cluster").json()["members"] if each["away"]]
-        click.confirm(f"Are these hosts permanently gone: {', '.join(unreachable) or '(none)'}?", abort=True, err=True)
+        click.confirm(_recovery_question(agents), abort=True, err=True)
     return agents.post("/v1/cluster/recovery", {}).json()
+
+
+def _recovery_question(agents: Agents) -> str:
+    try:
+        members = agents.get("/v1/cluster").json()["members"]
+    except ApiProblem as problem:
+        if not problem.type.endswith("starting"):
+            raise
+        return f"{problem}\nAre the unreachable hosts permanently gone?"
+    return (
+        f"Are these hosts permanently gone: {', '.join(each['node'] for each in members if each['away']) or '(none)'}?"
+    )
 
 
 def _recover_here(path: Path, yes: bool) -> Any:

@@ -30,6 +30,7 @@ AUTH_ERROR_TEXTS = ("auth", "user name is empty")
 """Substrings of etcd's authentication errors, many of which have the code for a bad request."""
 
 TRANSACTION = "/v3/kv/txn"
+HASH_KEYS = "/v3/maintenance/hashkv"
 AUTH_DISABLED_TEXT = "authentication is not enabled"
 LOGINS_MAX = 3
 """Maximum number of logins per call. A change to any etcd user invalidates all sessions."""
@@ -149,6 +150,8 @@ class EtcdClient:
             with trio.fail_after(self.timeout_s):
                 if self._grpc is not None and path == TRANSACTION:
                     return await self._grpc.transact(url, body)
+                if self._grpc is not None and path == HASH_KEYS:
+                    return await self._grpc.hash_keys(url, int(body["revision"]))
                 status, response = await self._connections.post(url, path, _encode(body), fields)
             document = msgspec.json.decode(response)
         except GrpcError as error:

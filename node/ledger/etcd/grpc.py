@@ -22,10 +22,10 @@ from node.base.http.streams import BufferedStream, StreamPool
 from node.ledger.etcd.connection import GrpcError, open_stream
 
 READ_BYTES = 256 << 10
+TXN, HASH_KV = "/etcdserverpb.KV/Txn", "/etcdserverpb.Maintenance/HashKV"
 HEAD = (
     (":method", "POST"),
     (":scheme", "https"),
-    (":path", "/etcdserverpb.KV/Txn"),
     (":authority", "etcd"),
     ("te", "trailers"),
     ("content-type", "application/grpc"),
@@ -44,16 +44,15 @@ class GrpcConnection(BufferedStream):
         self._http.initiate_connection()
         self._http.increment_flow_control_window(1 << 30)
 
-    async def transact(self, body: Mapping[str, Any]) -> dict[str, Any]:
-        """Execute a transaction.
+    async def call(self, method: str, message: bytes) -> bytes:
+        """Call a method with an encoded request, and return the encoded response.
 
         Raises GrpcError for an error response, and OSError, h2's ProtocolError or one of trio's stream errors if the
         connection fails.
         """
         http = self._http
         stream = http.get_next_available_stream_id()
-        http.send_headers(stream, HEAD)
-        message = _request(body)
+        http.send_headers(stream, ((":path", method), *HEAD))
         unsent = memoryview(b"\0" + len(message).to_bytes(4) + message)
         response = bytearray()
         status: dict[str, str] = {}
@@ -77,7 +76,7 @@ class GrpcConnection(BufferedStream):
                 elif isinstance(event, h2.events.StreamEnded):
                     if (code := int(status.get("grpc-status", "2"))) != 0:
                         raise GrpcError(status.get("grpc-message", "no reason given"), code)
-                    return _decode_response(bytes(response[5:]))
+                    return bytes(response[5:])
 
     def is_reusable(self) -> bool:
         """Return True, because a healthy HTTP/2 connection may receive frames between calls."""
@@ -99,9 +98,17 @@ class GrpcConnections:
 
         Raises GrpcError for an error response, and OSError on failure.
         """
+        return _decode_response(await self._call(url, TXN, _request(body)))
+
+    async def hash_keys(self, url: str, revision: int) -> dict[str, Any]:
+        """Return a member's hash of all keys up to `revision`. The gateways of etcd 3.4 and 3.5 lack this call."""
+        fields = dict(_read(await self._call(url, HASH_KV, _field(1, revision))))
+        return {"hash": fields.get(2, 0), "compact_revision": fields.get(3, 0)}
+
+    async def _call(self, url: str, method: str, message: bytes) -> bytes:
         connection = self._idle.take(url) or GrpcConnection(*await open_stream(url, self._tls))
         try:
-            response = await connection.transact(body)
+            response = await connection.call(method, message)
         except BaseException as error:
             connection.close()
             if isinstance(error, trio.BrokenResourceError | trio.ClosedResourceError | ProtocolError):

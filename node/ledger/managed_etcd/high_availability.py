@@ -252,7 +252,7 @@ class HighAvailability:
                 for name, url in current.members
             }
             try:
-                best = choose_survivor(current, await member_calls.probe_all(self.place, urls))
+                best = choose_survivor(current, await member_calls.probe_all(self.place, urls), hosts)
                 await self._peers.call(best, RECOVER_METHOD, b"", START_TIMEOUT_S)
             except (Refusal, PeerError) as error:
                 raise Conflict(str(error)) from None

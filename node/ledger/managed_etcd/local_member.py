@@ -85,31 +85,38 @@ class LocalMember:
     async def supervise(self, hosts: Mapping[str, HostView]) -> MemberProbe | None:
         """Run one round of the supervisor. Return the member's status if this host must run the reconciler.
 
-        May raise OSError or NodeError.
+        The round is skipped while another process recovers the member. May raise OSError or NodeError.
         """
-        process, supervisor = self.process, self.supervisor
         async with self.rounds:
-            await trio.to_thread.run_sync(self.repair)
-            location, membership = self.place.now, process.membership()
-            exited = await trio.to_thread.run_sync(process.take_exit)
-            probe = await member_calls.probe(self.place, process.client_url) if membership else None
-            view = LocalView(
-                location=location,
-                membership=membership,
-                has_data=process.has_data,
-                exit=exited[0] if exited else None,
-                probe=probe,
-                hosts=hosts,
-                peer_url=process.peer_url,
-                members=await self.list_members() if supervisor.needs_member_list(location, membership) else None,
-            )
-            former_fault = supervisor.fault
-            actions = supervisor.step(trio.current_time(), view)
-            if supervisor.fault and supervisor.fault != former_fault:
-                output = exited[1][:LOGGED_OUTPUT_MAX] if exited else "its data directory is missing"
-                log.error(f"this host {describe_fault(supervisor.fault)}", etcd=output)
-            for action in actions:
-                await self._perform(action, probe)
+            if not self._directory.exists():
+                return await self._run_round(hosts)
+            with suppress(BlockingIOError), self.exclusive(wait=False):
+                return await self._run_round(hosts)
+            return None
+
+    async def _run_round(self, hosts: Mapping[str, HostView]) -> MemberProbe | None:
+        process, supervisor = self.process, self.supervisor
+        await trio.to_thread.run_sync(self.repair)
+        location, membership = self.place.now, process.membership()
+        exited = await trio.to_thread.run_sync(process.take_exit)
+        probe = await member_calls.probe(self.place, process.client_url) if membership else None
+        view = LocalView(
+            location=location,
+            membership=membership,
+            has_data=process.has_data,
+            exit=exited[0] if exited else None,
+            probe=probe,
+            hosts=hosts,
+            peer_url=process.peer_url,
+            members=await self.list_members() if supervisor.needs_member_list(location, membership) else None,
+        )
+        former_fault = supervisor.fault
+        actions = supervisor.step(trio.current_time(), view)
+        if supervisor.fault and supervisor.fault != former_fault:
+            output = exited[1][:LOGGED_OUTPUT_MAX] if exited else "its data directory is missing"
+            log.error(f"this host {describe_fault(supervisor.fault)}", etcd=output)
+        for action in actions:
+            await self._perform(action, probe)
         return probe if Action.RECONCILE in actions else None
 
     async def _perform(self, action: Action, probe: MemberProbe | None) -> None:

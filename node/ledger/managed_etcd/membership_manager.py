@@ -24,6 +24,7 @@ from cluster.replication.reconciler import (
 from node.base import logs
 from node.ledger.etcd.client import Body, EtcdClient, EtcdError
 from node.ledger.managed_etcd import member_calls
+from node.ledger.managed_etcd.consistency_check import ConsistencyCheck
 from node.ledger.managed_etcd.ha_status import HaStatusTable
 from node.ledger.managed_etcd.ledger_location import ManagedLocator
 from node.peers.events.log import EventSink
@@ -57,6 +58,7 @@ class MembershipManager:
         self._start_member = start_member
         self._emit = emit
         self._reconciler = Reconciler(replace_after_s)
+        self._consistency = ConsistencyCheck(locator, emit)
 
     async def reconcile(self, etcd: EtcdClient, leader: MemberProbe) -> bool:
         """Perform the next membership or maintenance step, and return whether the membership changed.
@@ -64,6 +66,9 @@ class MembershipManager:
         `etcd` is a client for the local member, and `leader` is that member's status. May raise NodeError.
         """
         etcd_id = self._locator.now.etcd
+        alarms = (await etcd.call("/v3/maintenance/alarm", {"action": "GET"})).get("alarms", [])
+        if await self._consistency.run_if_due(etcd, leader, alarms):
+            return True
         members = await member_calls.list_members(etcd)
         probes = await member_calls.probe_members(self._locator, members)
         retiring = await member_calls.retiring_members(etcd)
@@ -82,18 +87,21 @@ class MembershipManager:
         for host, membership in learners_to_start(self._locator.now, members, hosts).items():
             await self._start_member(host, membership)
         if change is None:
-            await self._reclaim_space(etcd, members, probes)
+            await self._reclaim_space(etcd, members, probes, alarms)
         return change is not None
 
     async def _reclaim_space(
-        self, etcd: EtcdClient, members: Sequence[ListedMember], probes: Mapping[str, MemberProbe]
+        self,
+        etcd: EtcdClient,
+        members: Sequence[ListedMember],
+        probes: Mapping[str, MemberProbe],
+        alarms: Sequence[Body],
     ) -> None:
         """Defragment one member at a time, because a member is unresponsive meanwhile.
 
         If etcd ran out of space, compact its history, defragment the members and clear the alarm. Writes have stopped
         anyway in that case. Otherwise, defragmentation waits until all members are healthy.
         """
-        alarms = (await etcd.call("/v3/maintenance/alarm", {"action": "GET"})).get("alarms", [])
         full = [alarm for alarm in alarms if alarm.get("alarm") == NO_SPACE_ALARM]
         healthy = [each for each in members if each.id in probes]
         if full and healthy:

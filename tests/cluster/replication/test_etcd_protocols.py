@@ -6,7 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.replication import founding, supervisor
-from cluster.replication.founding import Founding, Phase, Refusal, Retirement, retirement_step
+from cluster.replication.consistency import DataHash, Verdict, compare_hashes
+from cluster.replication.founding import Founding, Phase, Refusal, Retirement, choose_survivor, retirement_step
 from cluster.replication.model import (
     EtcdMembership,
     Fault,
@@ -105,3 +106,27 @@ def test_retirement_waits_for_a_successor_and_refuses_to_cost_the_quorum_or_the_
         retirement_step("id-n1", MEMBERS, {key: PROBES[key] for key in ("id-n1", "id-n2")}, ["n2"], late_s)
     with pytest.raises(Refusal, match="only copy of the job records of n4"):
         retirement_step("id-n1", MEMBERS[:1], PROBES, ["n4"], late_s)
+
+
+def test_recovery_uses_a_member_that_restarted_without_a_quorum_only_if_it_is_the_sole_survivor() -> None:
+    known = {"n2": host("n2", serves=False), "n3": host("n3", member_of="", fault=Fault.DAMAGED)}
+    assert choose_survivor(LOCATION, {}, known) == "n2"
+    with pytest.raises(Refusal, match="which of n1, n2 has the newest data"):
+        choose_survivor(LOCATION, {"n1": PROBES["id-n1"]}, known)
+
+
+@pytest.mark.parametrize(
+    ("hashes", "expected"),
+    [
+        ([DataHash(1, 0), DataHash(1, 0), DataHash(1, 0)], (Verdict.CONSISTENT, "")),
+        ([DataHash(2, 0), DataHash(1, 0), DataHash(1, 0)], (Verdict.MINORITY_DIFFERS, "n1")),
+        ([DataHash(2, 9), DataHash(1, 0), DataHash(1, 0)], (Verdict.UNKNOWN, "")),
+        ([DataHash(2, 0, (3, 5)), DataHash(1, 0), DataHash(1, 0)], (Verdict.UNKNOWN, "")),
+        ([DataHash(1, 0), DataHash(1, 0)], (Verdict.UNKNOWN, "")),
+        ([DataHash(2, 0), DataHash(1, 0)], (Verdict.NO_MAJORITY, "")),
+    ],
+)
+def test_member_is_blamed_for_different_data_only_if_a_quorum_agrees(
+    hashes: list[DataHash], expected: tuple[Verdict, str]
+) -> None:
+    assert compare_hashes(dict(zip(NAMES, hashes, strict=False)), len(NAMES)) == expected

@@ -1,0 +1,57 @@
+"""Identify a host by a random ID in its data directory, which survives changes of its name and its address.
+
+A reinstalled host gets a new ID. Two running hosts with the same ID are copies of one disk.
+"""
+
+from __future__ import annotations
+
+import secrets
+from contextlib import suppress
+from pathlib import Path
+
+from node.base import logs
+from node.base.config.addresses import join_address
+from node.base.errors import IdentityTaken
+from node.base.host.durable_file import write_durably
+from node.peers.gossip import HOST_ID_KEY, GossipService
+
+ID_BYTES = 8
+
+log = logs.get("agent")
+
+
+def read_host_id(path: Path) -> bytes | None:
+    """Return the stored ID, or None if there is no valid one."""
+    with suppress(OSError):
+        stored = path.read_bytes().strip()
+        return stored if len(stored) == 2 * ID_BYTES and stored.isalnum() else None
+    return None
+
+
+def ensure_host_id(path: Path) -> bytes | None:
+    """Return the stored ID, and create one if necessary. Return None if it cannot be stored. This call blocks."""
+    if read_host_id(path) is None:
+        try:
+            write_durably(path, f"{secrets.token_hex(ID_BYTES)}\n".encode())
+        except OSError as error:
+            log.warning("cannot store this host's ID; the agent will retry at its next start", why=str(error))
+    return read_host_id(path)
+
+
+async def refuse_copy_of_running_host(path: Path, gossip: GossipService) -> None:
+    """Raise IdentityTaken if a running node has the ID in `path`. `gossip` is used only for queries.
+
+    Call this before the etcd member starts. Two members with one identity could vote twice in an election, and the copy
+    could take the original's ledger.
+    """
+    host_id, former_name = read_host_id(path), gossip.last_start()[0]
+    if host_id is None or not former_name or not (gossip.moved or former_name != gossip.settings.name):
+        return
+    known = await gossip.query_name(former_name)
+    if known.alive_at is not None and known.state.get(HOST_ID_KEY) == host_id:
+        raise IdentityTaken(
+            "node.data_dir",
+            str(path.parent),
+            f"It is a copy of the data directory of node {former_name}, which is running at "
+            f"{join_address(*known.alive_at)}. Give this node an empty directory.",
+        )
