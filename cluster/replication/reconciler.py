@@ -67,9 +67,12 @@ class Reconciler:
         self._replace_after_s = replace_after_s
         self._silent, self._drained, self._unknown = DurationTracker(), DurationTracker(), DurationTracker()
         self._learner_failed_s: dict[str, float] = {}
+        self._requested: tuple[str, ...] = ()
 
     def step(self, now_s: float, view: ClusterView) -> Change | None:
         """Return the next change, or None if none is needed or safe now."""
+        if view.location.asked != self._requested:  # An operator has chosen hosts, possibly after repairing them.
+            self._requested, self._learner_failed_s = view.location.asked, {}
         members = self._members(now_s, view)
         for listed, member in zip(view.members, members, strict=True):
             host = view.hosts.get(member.host)

@@ -1,13 +1,15 @@
 """Maps that are replicated to all nodes. For each key the newest entry wins, regardless of arrival order.
 
 Every node stores the whole map in a file. A change is sent to all nodes at once, and the whole map is sent to each node
-that comes up. An entry's version is the writer's clock in milliseconds, raised above the previous version if necessary.
+that comes up, unless the digests show that it is equal. An entry's version is the writer's clock in milliseconds,
+raised above the previous version if necessary.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Generic, TypeVar
 
@@ -15,12 +17,20 @@ import msgspec
 import trio
 
 from node.base import logs
+from node.base.aligned_sleep import aligned_sleep
+from node.base.errors import Busy, PeerError
 from node.base.host.durable_file import write_durably
 from node.base.host.errors import HostError
-from node.peers.replication import Replication
+from node.peers.replication import SYNC_TIMEOUT_S, Replication
 from node.peers.rpc import Peers
+from scheduler.core.replicated_map import ReplicatedMap
 
 VERSION_MAX = 1 << 53
+TOMBSTONE_TTL_S = 366 * 86_400.0
+"""A host that was off for longer can restore a removed entry. That includes permissions, so the time is generous."""
+EXPIRY_INTERVAL_S = 3_600.0
+DIGEST_ENTRIES_MIN = 32
+"""A smaller map is sent at once, which costs less than a second call."""
 
 log = logs.get("peers")
 
@@ -32,11 +42,12 @@ def encode(entries: Iterable[msgspec.Struct]) -> bytes:
     return msgspec.msgpack.encode(list(entries))
 
 
-class SharedMap(Generic[E]):
+class SharedMap(ReplicatedMap[E]):
     """One node's replica of a map. Changes apply in memory at once, and `persist` makes them durable.
 
     `decode` parses the output of `encode`, dropping implausible entries, and raises ValueError for anything else.
-    `rank` returns an entry's version and a tiebreaker. The constructor raises HostError if the file is damaged.
+    `rank` returns an entry's version and a tiebreaker. Entries for which `is_tombstone` is true expire.
+    The constructor raises HostError if the file is damaged.
     """
 
     def __init__(
@@ -45,34 +56,29 @@ class SharedMap(Generic[E]):
         decode: Callable[[bytes], list[E]],
         key: Callable[[E], str],
         rank: Callable[[E], tuple[int, object]],
+        is_tombstone: Callable[[E], bool],
     ) -> None:
+        super().__init__(key, rank, lambda each: rank(each)[0] / 1000 + TOMBSTONE_TTL_S if is_tombstone(each) else 0.0)
         self.decode = decode
-        self.key = key
-        self._rank = rank
         self._path = path
-        self._entries: dict[str, E] = {}
         self._persisted = True
         self._write_lock = trio.Lock()
         try:
-            self._entries = {key(entry): entry for entry in sorted(decode(path.read_bytes()), key=rank)}
+            self.store_newer(sorted(decode(path.read_bytes()), key=rank))
         except FileNotFoundError:
             pass
         except ValueError as error:
             raise HostError(f"{path} is damaged ({error}). Delete it; the other nodes have a copy.") from None
 
-    def entries(self) -> list[E]:
-        """Return all entries, including tombstones."""
-        return list(self._entries.values())
-
     def merge(self, entries: Iterable[E]) -> list[E]:
-        """Apply the entries that are newer than the stored ones, and return them."""
-        newer: dict[str, E] = {}
-        for entry in entries:
-            current = self._entries.get(key := self.key(entry))
-            if current is None or self._rank(entry) > self._rank(current):
-                self._entries[key] = newer[key] = entry
+        """Apply the entries that are newer than the stored ones, and return the newest of each key."""
+        newer = {self.key(entry): entry for entry in self.store_newer(entries)}
         self._persisted = self._persisted and not newer
         return list(newer.values())
+
+    def discard(self, key: str) -> None:
+        super().discard(key)
+        self._persisted = False
 
     def assign(self, entry: E) -> E:
         """Store an entry, raising its version above the current one if necessary. Return the stored entry."""
@@ -93,8 +99,8 @@ class SharedMap(Generic[E]):
             await self.persist()
         except OSError:
             if not keep_on_error and self._entries.get(key) is entry:
-                del self._entries[key]
-                self._entries |= {key: current} if current is not None else {}
+                self.discard(key)
+                self.store_newer([] if current is None else [current])
             raise
         return entry
 
@@ -134,6 +140,29 @@ class MapExchange(Replication, Generic[E]):
         )
         self._map = shared
         self._on_merged = on_merged
+        peers.register(f"{method}.digest", self._on_digest)
+
+    async def sync_with(self, node: str) -> bool:
+        """Exchange the whole map with a node unless it has the same one, and return whether the node responded."""
+        if len(self._map.entries()) >= DIGEST_ENTRIES_MIN:
+            with suppress(PeerError, Busy):  # Earlier releases refuse the call. The full exchange reports errors.
+                digest = await self._peers.call(node, f"{self._method}.digest", b"", SYNC_TIMEOUT_S)
+                if digest == self._map.replica_digest:
+                    self._unconfirmed.discard(node)
+                    return True
+        return await super().sync_with(node)
+
+    async def _on_digest(self, _sender: str, _payload: bytes) -> bytes:
+        return self._map.replica_digest
+
+    async def retry_forever(self) -> None:
+        """Repeat failed exchanges and drop expired tombstones, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(super().retry_forever)
+            while True:
+                await aligned_sleep(EXPIRY_INTERVAL_S)
+                if self._map.drop_expired(time.time()):
+                    await self.apply(())
 
     async def broadcast(self, *entries: E) -> None:
         """Send entries to all live nodes, and merge the full maps that they return."""

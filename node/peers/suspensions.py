@@ -45,7 +45,13 @@ class Suspensions:
     """
 
     def __init__(self, path: Path, peers: Peers, alive: Callable[[], Sequence[str]]) -> None:
-        self._map = SharedMap(path, _decode, lambda each: each.user, lambda each: (each.version, each.suspended))
+        self._map = SharedMap(
+            path,
+            _decode,
+            lambda each: each.user,
+            lambda each: (each.version, each.suspended),
+            lambda each: not each.suspended,
+        )
         self._exchange = MapExchange(self._map, METHOD, peers, alive, self._on_entry)
         self.sync = self._exchange.sync_with
         self.retry = self._exchange.retry_forever

@@ -1,15 +1,14 @@
-"""A replicated last-writer-wins map (Shapiro et al. 2011).
+"""The replicated map for entries that are stored in the ledger, such as settings, services and schedules.
 
-If two nodes have different versions of an entry, the higher (version, author) wins. A removed entry remains as a
-tombstone for some time, so that an older copy cannot restore it. The map performs no I/O, and its user sends the
-entries to other nodes.
+If two nodes have different versions of an entry, the higher (version, author) wins. The map has a size limit.
 """
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterable
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
+
+from scheduler.core.replicated_map import ReplicatedMap
 
 TOMBSTONE_TTL_S = 30 * 86_400.0
 
@@ -49,21 +48,12 @@ def next_version(old: VersionedEntry | None, unix_s: float) -> int:
     return max(old.version + 1 if old is not None else 1, int(unix_s))
 
 
-class VersionedMap(Generic[E]):
+class VersionedMap(ReplicatedMap[E]):
     """The local replica of a map with at most `entries_max` entries."""
 
     def __init__(self, entries_max: int) -> None:
-        self._entries: dict[str, E] = {}
+        super().__init__(lambda entry: entry.name, version_key, lambda entry: entry.forget_unix_s)
         self._entries_max = entries_max
-        self._digest = b""
-
-    def entries(self) -> list[E]:
-        """Return all entries, including tombstones."""
-        return list(self._entries.values())
-
-    def entry(self, name: str) -> E | None:
-        """Return an entry, which can be a tombstone, or None if the name is unknown."""
-        return self._entries.get(name)
 
     @property
     def full(self) -> bool:
@@ -87,7 +77,7 @@ class VersionedMap(Generic[E]):
         oldest = self._oldest_tombstone() if self.full and entry.name not in self._entries else None
         if oldest is None or version_key(oldest) >= version_key(entry):
             return ""
-        del self._entries[oldest.name]
+        self.discard(oldest.name)
         return oldest.name
 
     def _oldest_tombstone(self) -> E | None:
@@ -99,31 +89,14 @@ class VersionedMap(Generic[E]):
 
     def merge(self, entries: Iterable[E], unix_s: float) -> list[E]:
         """Merge entries into the map, and return those that were newer than the local ones."""
-        merged = []
-        for entry in entries:
-            old = self._entries.get(entry.name)
-            stale = entry.forget_unix_s and entry.forget_unix_s < unix_s
-            if stale or (old is not None and version_key(old) >= version_key(entry)) or not self.accepts(entry):
-                continue
-            if old is None and self.full:
-                continue
-            self._entries[entry.name] = entry
-            merged.append(entry)
-        self._digest = b""
-        return merged
 
-    def drop_expired(self, unix_s: float) -> list[str]:
-        """Discard expired entries and return their names."""
-        names = [name for name, each in self._entries.items() if 0 < each.forget_unix_s < unix_s]
-        for name in names:
-            del self._entries[name]
-        self._digest = b""
-        return names
+        def is_allowed(entry: E) -> bool:
+            has_space = entry.name in self._entries or not self.full
+            return not 0 < entry.forget_unix_s < unix_s and self.accepts(entry) and has_space
+
+        return self.store_newer(entries, is_allowed)
 
     @property
     def digest(self) -> bytes:
-        """An eight-byte hash of the names and versions, for comparing replicas."""
-        if not self._digest:
-            lines = [f"{name} {version_key(self._entries[name])}" for name in sorted(self._entries)]
-            self._digest = hashlib.blake2b("\n".join(lines).encode(), digest_size=8).digest()
-        return self._digest
+        """The replica's digest, which nodes gossip."""
+        return self.replica_digest

@@ -7,7 +7,10 @@ from collections import Counter
 import pytest
 
 from cluster.replication import planner, reconciler
+from scheduler import volume_claims
+from scheduler.volume_claims import Phase, Response
 from sim.faults.replication import ReplicationWorld
+from sim.faults.volume_claims import run_claims
 
 SEEDS = range(25)
 
@@ -32,3 +35,9 @@ def test_simulation_detects_a_broken_rule(
 ) -> None:
     monkeypatch.setattr(module, name, replacement)
     assert any(ReplicationWorld(seed).run() for seed in SEEDS)
+
+
+def test_concurrent_volume_claims_agree_and_need_the_retry_after_a_tombstone(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert [(seed, found) for seed in range(500) if (found := run_claims(seed))] == []
+    monkeypatch.setitem(volume_claims.TRANSITIONS[Phase.ASK_ARBITER], Response.OUTDATED, Phase.DONE)
+    assert any(run_claims(seed) for seed in range(500))

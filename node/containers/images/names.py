@@ -58,7 +58,7 @@ def decode(data: bytes) -> list[NamedImage]:
 
 class ImageNames(SharedMap[NamedImage]):
     def __init__(self, path: Path) -> None:
-        super().__init__(path, decode, lambda entry: entry.name, _rank)
+        super().__init__(path, decode, lambda entry: entry.name, _rank, lambda entry: not entry.digest)
 
     def digest(self, name: str) -> str | None:
         entry = self.find(name)
@@ -96,7 +96,7 @@ class ImageNames(SharedMap[NamedImage]):
         if (surplus := len(self._entries) - NAMES_MAX) > 0:
             known = sorted(self._entries.values(), key=lambda entry: (entry.digest != "", entry.version))
             for entry in [each for each in known if not each.digest or each.registry_digest][:surplus]:
-                del self._entries[entry.name]
+                self.discard(entry.name)
         return newer
 
     def require_capacity(self, name: str) -> None:

@@ -65,7 +65,13 @@ class VolumeQuotas(SharedMap[QuotaEntry]):
     """This node's replica of all volume quotas."""
 
     def __init__(self, path: Path) -> None:
-        super().__init__(path, decode, lambda each: each.name, lambda each: (each.version, repr(each.quota)))
+        super().__init__(
+            path,
+            decode,
+            lambda each: each.name,
+            lambda each: (each.version, repr(each.quota)),
+            lambda each: each.quota is None,
+        )
 
     def settings(self) -> dict[str, VolumeQuota]:
         """Return the quotas that are set, by KIND/NAME."""

@@ -67,7 +67,7 @@ class VolumeRegistry(SharedMap[UserVolume]):
     """This node's replica of the registry of user volumes."""
 
     def __init__(self, path: Path) -> None:
-        super().__init__(path, decode, lambda each: each.key, _rank)
+        super().__init__(path, decode, lambda each: each.key, _rank, lambda each: not each.node)
 
     def merge(self, entries: Iterable[UserVolume]) -> list[UserVolume]:
         """Store and return the entries that are newer than the known ones, then drop the oldest excess tombstones."""
@@ -75,7 +75,7 @@ class VolumeRegistry(SharedMap[UserVolume]):
         if newer and len(self._entries) > TOMBSTONES_MAX:
             tombstones = sorted((each.version, key) for key, each in self._entries.items() if not each.node)
             for _, key in tombstones[:-TOMBSTONES_MAX]:
-                del self._entries[key]
+                self.discard(key)
         return newer
 
     def get(self, owner: str, name: str) -> UserVolume | None:

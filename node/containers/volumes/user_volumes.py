@@ -1,7 +1,7 @@
 """Manage user volumes. Each is a directory on one node, and every task that uses it runs there.
 
 A job creates a user volume by naming a volume that no operator has defined. The volume is assigned to a node that has
-quota and could run the job. An arbiter node, chosen by hashing the name, decides between concurrent requests.
+quota and could run the job. scheduler/volume_claims.py decides between concurrent requests.
 
 Both sides of a network partition can create a volume with the same name, and a host that was given up can return. The
 newer registry entry then wins, and the other node renames its directory to a separate volume.
@@ -47,7 +47,7 @@ from scheduler.model.task import Allocation
 from scheduler.scheduler import Scheduler
 from scheduler.services.projects import project_of
 from scheduler.settings.job_policy import NODE
-from scheduler.sites.rendezvous import rendezvous_choice
+from scheduler.volume_claims import VolumeClaim
 
 SYNC_METHOD, CLAIM_METHOD, CHECK_QUOTA_METHOD, SYNC_QUOTAS_METHOD = (
     "volumes.tell",
@@ -327,17 +327,18 @@ class UserVolumes:
 
     async def _claim(self, owner: str, name: str, node: str) -> str:
         """Assign a new volume to `node` unless it has been assigned meanwhile, and return its node."""
-        proposed = self.registry.next_entry(owner, name, node, time.time())
         providers = _providers(self._machine) if self._machine is not None else []
-        for arbiter in (rendezvous_choice(proposed.key, providers or [self._peers.name]), self._peers.name):
+        claim = VolumeClaim(f"{owner}/{name}", self._peers.name, providers)
+        while arbiter := claim.recipient:
+            proposed = self.registry.next_entry(owner, name, node, time.time())
             try:
                 response = await self._peers.call(arbiter, CLAIM_METHOD, encode((proposed,)), TIMEOUT_S)
-                await self._registry_exchange.apply(decode(response))
-                break
             except PeerError as error:
-                log.info(
-                    "the node that coordinates a new volume's placement is unreachable", node=arbiter, why=str(error)
-                )
+                log.info("cannot reach the arbiter of a new volume", node=arbiter, why=str(error))
+                claim.on_unreachable()
+            else:
+                await self._registry_exchange.apply(decode(response))
+                claim.on_response(self.registry.node_of(owner, name))
         return self.registry.node_of(owner, name) or node
 
     # --- Synchronization between nodes

@@ -110,7 +110,9 @@ class HighAvailability:
                 await self.place.adopt(newest_location(self.statuses.all().values()))
             except OSError as error:
                 log.error("cannot save the ledger location", why=str(error))
-            await self._status_changed.wait()
+                await trio.sleep(RECONCILE_INTERVAL_S)
+            else:
+                await self._status_changed.wait()
 
     def status(self) -> ProtectionStatus:
         """Return the cluster's high availability status as seen from this node."""

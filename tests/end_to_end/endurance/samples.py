@@ -84,7 +84,7 @@ class Samples:
         return {
             "memory (MiB)": int((process / "statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 2**20,
             "descriptors": len(os.listdir(process / "fd")),
-            "disk (MiB)": sum(map(_disk_bytes, files_below(Path(node.data)))) / 2**20,
+            "disk (MiB)": sum(map(_disk_bytes, _files_outside_etcd(Path(node.data)))) / 2**20,
             **({"answers (ms)": 1000 * median(latencies_s)} if latencies_s else {}),
         }
 
@@ -119,6 +119,11 @@ def _age_s(pid: int) -> float:
     """Return how long a process has been running, or 0 if there is no such process."""
     started_s = state.start_ticks(pid) / os.sysconf("SC_CLK_TCK") if pid else 0.0
     return time.clock_gettime(time.CLOCK_BOOTTIME) - started_s if started_s else 0.0
+
+
+def _files_outside_etcd(data: Path) -> list[Path]:
+    """Return the files of a node. etcd's files are left out, because their size depends on the membership."""
+    return [path for path in files_below(data) if not path.is_relative_to(data / "etcd")]
 
 
 def _disk_bytes(path: Path) -> int:

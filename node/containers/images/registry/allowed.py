@@ -131,7 +131,13 @@ def _is_valid(registry: Registry) -> bool:
 
 class AllowedRegistries(SharedMap[Registry]):
     def __init__(self, path: Path, box: SecretBox) -> None:
-        super().__init__(path, decode, lambda each: each.host, lambda each: (each.version, encode([each])))
+        super().__init__(
+            path,
+            decode,
+            lambda each: each.host,
+            lambda each: (each.version, encode([each])),
+            lambda each: not each.allowed,
+        )
         self._box = box
 
     def find(self, host: str) -> Registry | None:
