@@ -73,6 +73,8 @@ def test_another_host_is_tried_after_a_learner_has_failed() -> None:
     assert reconciler.step(0.0, replace(short, members=[*MEMBERS, learner])) is None
     assert isinstance(reconciler.step(200.0, replace(short, members=[*MEMBERS, learner])), Remove)
     assert reconciler.step(300.0, short) == Add("n5")
+    requested = replace(short, location=replace(LOCATION, asked=("n1", "n2", "n4")))
+    assert reconciler.step(301.0, requested) == Add("n4"), "an operator's choice is tried at once"
 
 
 def test_broken_member_keeps_its_data_until_etcd_has_removed_it() -> None:
