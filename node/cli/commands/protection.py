@@ -191,6 +191,7 @@ def _ha_summary(status: Any) -> list[str]:
         "Run `fofoca cluster recover` only if they are permanently gone.",
     ]
     if len(members) < HOSTS_MIN:
+        lines[1] = f"High availability is degraded. Jobs continue, but etcd has fewer than {HOSTS_MIN} members."
         lines[3] = "More hosts with etcd will replicate the records as soon as they are available."
     if unreachable:
         lines[2] = (

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import ipaddress
 import random
+import subprocess
 import time
 import tomllib
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.end_to_end.command_line import eventually
-from tests.end_to_end.endurance.faults import START_TIMEOUT_S, Fault, Faults, empty, trace
+from tests.end_to_end.command_line import FOFOCA, eventually
+from tests.end_to_end.endurance.faults import Fault, Faults, empty, trace
 from tests.end_to_end.endurance.load import OK, Load
 from tests.upgrade.mixed_lab import MixedLab
 
@@ -167,13 +168,16 @@ class HaFaults(Faults):
         )
 
     def retirement(self, node: str) -> None:
-        """Remove the host as the manual describes, and later start a new host with the same name."""
+        """Remove the host without draining it first, and later start a new host with the same name."""
         witness = self._load.submit_blocked(node)
         self._lab.stop_agent(node)
-        shutdown = ("fofoca", "node", "shutdown", "--for-good", "--config", self._lab.node(node).config)
-        result = self._lab.fofoca("lab", "exec", node, "--", *shutdown, timeout_s=2 * START_TIMEOUT_S)
-        if result.code != 0:
-            self._report(f"the retirement of {node} failed: {result.err}")
+        host = self._lab.node(node)
+        # `lab exec` does not enter the PID namespace, which the command needs to stop the containers.
+        inside = ("nsenter", "--target", str(host.keeper_pid), "--net", "--mount", "--pid", "--uts")
+        shutdown = (FOFOCA, "node", "shutdown", "--for-good", "--config", host.config)
+        result = subprocess.run([*inside, *shutdown], capture_output=True, text=True, timeout=660, check=False)
+        if result.returncode != 0:
+            self._report(f"the retirement of {node} failed: {result.stderr}")
         self._lab.fofoca("lab", "kill", node, "--host")
         self._reinstall_once_replaced(node, witness)
 

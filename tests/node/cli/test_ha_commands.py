@@ -29,6 +29,7 @@ HEALTHY = cluster_status(True, True, True)
         (HEALTHY, "no new tasks start until one of them returns"),
         (cluster_status(True, True, False, away=("n3",), to_lose=0), "High availability is degraded"),
         (cluster_status(True, True, False, away=("n3",), to_lose=0), "If 1 more of these hosts fails, no new tasks"),
+        (cluster_status(True, to_lose=0), "High availability is degraded"),
         (cluster_status(True, False, True, to_lose=0), "Unhealthy etcd member: n2."),
         (
             cluster_status(True, True, False, away=("n3",), to_lose=0),
