@@ -130,6 +130,8 @@ class _CannedResponses:
         self.queries.append((path, query))
         if words[0] == "services" and len(words) > 1:
             return next(each for each in self.workloads["services"] if each["name"] == words[1])
+        if words[0] == "trends":
+            return self._trends(query)
         if words[0] == "nodes" and len(words) > 1:
             return self._tasks_on(words[1])
         if words[0] == "jobs" and len(words) > 1:
@@ -143,7 +145,6 @@ class _CannedResponses:
             **self.workloads,
             "events": [*self._events(query)],
             "images": [],
-            "trends": self._trends(query),
             "usage": self._usage(),
         }.get(words[0])  # fmt: skip
 

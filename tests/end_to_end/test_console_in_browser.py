@@ -337,9 +337,8 @@ def test_scheduler_page_of_1000_nodes_needs_no_request_per_node() -> None:
     with CannedCluster(1000) as cluster, Browser() as browser:
         browser.open(f"{cluster.url}#/scheduler")
         browser.until_text("nodes left")
-        browser.until("document.getElementById('fresh').innerText !== ''")
+        browser.until("!!document.querySelector('.segment .filled')")
         assert len(set(cluster.responses.requests)) < 20
-        assert browser.run("document.querySelectorAll('.segment .filled').length") > 0
         browser.run("location.hash = '#/queue/all'")
         deadline = time.monotonic() + TIMEOUT_S
         while not any(query.get("cache") == "use" for _, query in cluster.responses.queries):
