@@ -9,6 +9,7 @@ from __future__ import annotations
 import csv
 import io
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from math import ceil
 from typing import Any
@@ -19,13 +20,25 @@ from scheduler.text_encoding import check_json_depth
 
 MIB = 1 << 20
 JOBS = ("JobIDRaw", "User", "Account", "Partition", "Submit", "Start", "ElapsedRaw", "TimelimitRaw", "AllocCPUS",
-        "ReqCPUS", "AllocTRES", "Eligible")  # fmt: skip
+        "ReqCPUS", "AllocTRES", "Eligible", "QOS")  # fmt: skip
 PODS = ("name", "cpu_milli", "memory_mib", "num_gpu", "gpu_milli", "creation_time", "deletion_time")
 NODES = ("sn", "cpu_milli", "memory_mib", "gpu", "model")
-UNSIMULATED = {
-    "Node": ("taints",),
-    "Pod": ("nodeSelector", "affinity", "topologySpreadConstraints", "priority", "resourceClaims"),
+KNOWN = {
+    "Job": re.compile(
+        "job_id|user|account|partition|time|tres|required|qos(req)?|name|state|(derived_)?exit_code|cluster|group|nodes"
+        "|allocation_nodes|array|association|comment|steps|flags|wckey|working_directory|std.*|submit_line|script|extra"
+        "|kill_request_user|failed_node|used_gres|container|mcs|block|hold|licenses|restart_cnt"
+    ),
+    "Node": re.compile("unschedulable|podCIDRs?|providerID|externalID|configSource"),
+    # The notes about priority and taints also cover preemptionPolicy, priorityClassName and tolerations.
+    "Pod": re.compile(
+        "(init|ephemeral)?[cC]ontainers|overhead|nodeName|volumes|restartPolicy|dns.*|host(name|Aliases|PID|IPC|Users)"
+        "|(automountS|s)erviceAccount.*|securityContext|imagePullSecrets|terminationGracePeriodSeconds|subdomain"
+        "|activeDeadlineSeconds|enableServiceLinks|shareProcessNamespace|setHostnameAsFQDN|readinessGates|hostNetwork"
+        "|schedulerName|preemptionPolicy|priorityClassName|tolerations"
+    ),
 }
+"""The fields of a job, or of an object's spec, that are either used or irrelevant. Other fields are reported."""
 _SCALES = {"": 1.0, "m": 1e-3, "n": 1e-9, "u": 1e-6, **{unit: 1000.0 ** (1 + at) for at, unit in enumerate("kMGTPE")},
            **{f"{unit}i": 1024.0 ** (1 + at) for at, unit in enumerate("KMGTPE")}}  # fmt: skip
 _QUANTITY = re.compile(r"([+-]?[\d.]+(?:[eE][+-]?\d+)?)([a-zA-Z]{0,2})", re.ASCII)
@@ -48,7 +61,10 @@ def as_table(text: str, assume: Callable[[str], None] = lambda _text: None) -> s
     if not isinstance(document, dict):
         return None
     if isinstance(document.get("jobs"), list) and all(_is_job(each) for each in document["jobs"]):
-        return _table(JOBS, _job_row, document["jobs"])
+        table = _table(JOBS, _job_row, document["jobs"])
+        if unused := _unused_job_fields(document["jobs"]):
+            assume(f"these fields may affect scheduling but are not simulated: {', '.join(unused)}")
+        return table
     items = document.get("items", [document])
     for kind, names, row in (("Pod", PODS, _pod_row), ("Node", NODES, _node_row)):
         if isinstance(items, list) and items and all(_is_kind(kind, each) for each in items):
@@ -68,14 +84,36 @@ def _notes(kind: str, items: list[Any]) -> Iterable[str]:
     specs = [each["spec"] for each in items if isinstance(each.get("spec"), dict)]
     if kind == "Node" and (count := sum(map(_is_cordoned, items))):
         yield f"{count} cordoned nodes are left out"
-    for field in UNSIMULATED[kind]:
-        if count := sum(bool(spec.get(field)) for spec in specs):
-            yield f"{field} of {count} {kind.lower()}s is ignored"
+    for field, count in Counter(name for spec in specs for name in _unused_fields(kind, spec)).items():
+        yield f"the field {field} of {count} {kind.lower()}{'s'[: count != 1]} is ignored"
+    amounts = (each["status"]["allocatable"] for each in items) if kind == "Node" else map(_requested, specs)
+    if names := sorted({name for each in amounts for name in each if _is_unused_resource(name, each[name])}):
+        yield f"these resources are ignored: {', '.join(names)}"
     if kind == "Node" and any("pods" in each["status"]["allocatable"] for each in items):
         yield "the maximum number of pods per node is ignored"
     owners = (str((each.get("metadata") or {}).get("ownerReferences")) for each in items if kind == "Pod")
     if count := sum("'DaemonSet'" in each for each in owners):
         yield f"{count} DaemonSet pods are placed like other pods, although each added node would run its own"
+
+
+def _containers(spec: Mapping[str, Any]) -> list[Any]:
+    return [*(spec.get("containers") or ()), *(spec.get("initContainers") or ())]
+
+
+def _unused_fields(kind: str, spec: Mapping[str, Any]) -> Iterable[str]:
+    yield from (name for name, value in spec.items() if value and not KNOWN[kind].fullmatch(name))
+    if any("hostPort" in str(each.get("ports")) for each in _containers(spec)):
+        yield "hostPort"
+    if "persistentVolumeClaim" in str(spec.get("volumes")):
+        yield "persistentVolumeClaim"
+
+
+def _requested(spec: Mapping[str, Any]) -> dict[str, object]:
+    return {name: amount for each in _containers(spec) for name, amount in _requests(each).items()}
+
+
+def _is_unused_resource(name: str, amount: object) -> bool:
+    return name not in ("cpu", "memory", "pods") and not name.endswith("/gpu") and str(amount) != "0"
 
 
 def _is_kind(kind: str, item: object) -> bool:
@@ -104,6 +142,17 @@ def _is_job(job: object) -> bool:
     return isinstance(job, dict) and "job_id" in job and isinstance(job.get("time"), dict)
 
 
+def _unused_job_fields(jobs: Iterable[Mapping[str, Any]]) -> list[str]:
+    return sorted({name for job in jobs for name in job if not KNOWN["Job"].fullmatch(name) and _is_set(job[name])})
+
+
+def _is_set(value: object) -> bool:
+    """Return whether a value contains anything but defaults. Slurm's `set` flag marks even a zero as set."""
+    if isinstance(value, dict):
+        return any(_is_set(each) for name, each in value.items() if name != "set")
+    return bool(value)
+
+
 def _job_row(job: Mapping[str, Any]) -> Row:
     time, tres = job["time"], job.get("tres") or {}
     allocated = {
@@ -115,7 +164,8 @@ def _job_row(job: Mapping[str, Any]) -> Row:
     names = (job.get(name) or "" for name in ("user", "account", "partition"))
     resources = ",".join(f"{name}={count}" for name, count in allocated.items())
     eligible = _number(time.get("eligible"))
-    return (_number(job["job_id"]), *names, *times, allocated.get("cpu", 0), requested_cpus or 0, resources, eligible)
+    cpus = allocated.get("cpu", 0), requested_cpus or 0
+    return (_number(job["job_id"]), *names, *times, *cpus, resources, eligible, job.get("qos") or "")
 
 
 def _number(value: object) -> object:
@@ -151,8 +201,12 @@ def _pod_row(pod: Mapping[str, Any]) -> Row:
 
 def _container_request(container: Mapping[str, Any], name: str) -> float:
     """Return a container's request for a resource, or its limit if it has no request."""
+    return _amount(_requests(container), name)
+
+
+def _requests(container: Mapping[str, Any]) -> dict[str, object]:
     resources = container.get("resources") or {}
-    return _amount({**(resources.get("limits") or {}), **(resources.get("requests") or {})}, name)
+    return {**(resources.get("limits") or {}), **(resources.get("requests") or {})}
 
 
 def _end_time(meta: Mapping[str, Any], status: Mapping[str, Any]) -> str:

@@ -78,9 +78,9 @@ def _size(rng: Random, partition: str) -> tuple[int, int, int, int]:
     return cpus, 1, cpus * rng.choice((500, 1000, 2000, 3000, 4000)), 0
 
 
-def _generate_jobs(rng: Random) -> Iterator[SyntheticJob]:
+def _generate_jobs(rng: Random, span_s: int) -> Iterator[SyntheticJob]:
     while True:
-        submit_s = rng.randrange(WEEK_S)
+        submit_s = rng.randrange(span_s)
         if rng.random() > 0.6 - 0.4 * math.cos(2 * math.pi * (submit_s / DAY_S - 0.1)):
             continue
         user = int(USERS * rng.random() ** 3)
@@ -91,12 +91,12 @@ def _generate_jobs(rng: Random) -> Iterator[SyntheticJob]:
             yield SyntheticJob(submit_s, user, partition, typical_s * rng.uniform(0.7, 1.3), *size)
 
 
-def write_site(directory: Path, count: int, load: float) -> None:
+def write_site(directory: Path, count: int, load: float, span_s: int = WEEK_S, conf: str = CONF) -> None:
     """Write the files slurm.conf, assoc and dump. In the dump, every job starts immediately."""
     rng = Random(1)
-    jobs = sorted(job for job, _ in zip(_generate_jobs(rng), range(count), strict=False))
+    jobs = sorted(job for job, _ in zip(_generate_jobs(rng, span_s), range(count), strict=False))
     stretch = {
-        name: load * processors * WEEK_S / sum(job.run_s * job.cpus for job in jobs if job.partition == name)
+        name: load * processors * span_s / sum(job.run_s * job.cpus for job in jobs if job.partition == name)
         for name, processors in PROCESSORS.items()
     }
     lines = ["JobIDRaw|User|Account|Partition|Submit|Start|ElapsedRaw|TimelimitRaw|AllocCPUS|AllocTRES"]
@@ -110,7 +110,7 @@ def write_site(directory: Path, count: int, load: float) -> None:
     associations = ["Cluster|Account|User|Share|GrpTRES|MaxJobs"]
     associations += [f"week|a{each}||{1 + each % 3}|cpu=6000|" for each in range(ACCOUNTS)]
     associations += [f"week|a{each % ACCOUNTS}|u{each}|1||200" for each in range(USERS)]
-    (directory / "slurm.conf").write_text(CONF)
+    (directory / "slurm.conf").write_text(conf)
     (directory / "assoc").write_text("\n".join(associations) + "\n")
     (directory / "dump").write_text("\n".join(lines) + "\n")
 

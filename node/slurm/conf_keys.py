@@ -26,6 +26,7 @@ IRRELEVANT = {
         "|def(mem|cpu)per).*|.*(prolog|epilog|timeout|dir|file|location).*|grestypes|returntoservice|inactivelimit"
         "|killwait|killonbadexit|minjobage|waittime|fastschedule|firstjobid|maxjobid|maxarraysize|maxjobcount"
         "|maxstepcount|tmpfs|treewidth|usepam|cachegroups|disablerootjobs|rebootprogram|enforcepartlimits"
+        "|defaultstorage.*|schedulerport|jobcontainertype|privatedata|trackwckey"
     ),
 }
 

@@ -7,7 +7,8 @@ not imported are reported by name.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from math import inf
 from typing import Any, NamedTuple
@@ -24,6 +25,8 @@ _PAIR = re.compile(r'([A-Za-z][\w/]*)\s*=\s*("[^"]*"|\S*)')
 INCLUDED_MAX = 1000
 UNAVAILABLE = ("DOWN", "DRAIN", "FAIL", "FAILING", "FUTURE")
 _GRES_GPU = re.compile(r"gpu(?::([a-z0-9][\w.-]*?))??(?::no_consume)?(?::(\d{1,4}))?", re.IGNORECASE)
+_SELECT_OPTIONS = re.compile("(cr_(cpu|core)(_memory)?|cr_memory|cr_core_default_dist_block)?", re.IGNORECASE)
+"""The values of SelectTypeParameters that are imported or irrelevant."""
 NEUTRAL_VALUES = ("none", "no", "all", "preempt/none", "0", "unlimited")
 NEUTRAL_AT_ONE = ("weight", "priorityjobfactor", "minnodes", "jobrequeue", "fairsharedampeningfactor", "fastschedule")
 """The keys whose default in Slurm is 1. For other keys, such as MaxNodes, 1 changes the schedule."""
@@ -79,7 +82,8 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
     rules: dict[str, str] = {}
     sets: dict[str, dict[str, str]] = {}
     down: list[str] = []
-    for pairs in map(_pairs, _with_included(text, included)):
+    for line in _with_included(text, included):
+        pairs = _pairs(site, line)
         kind = next(iter(pairs), "")
         if kind in defaults:
             if pairs[kind].upper() == "DEFAULT":
@@ -89,7 +93,7 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
             if not pairs[kind]:
                 raise InvalidValue(f"{kind[:-4].title()}Name", "", "Add a name after the equals sign.")
             _note(site, f"{kind[:-4]} {pairs[kind]}", kind, pairs)
-            partitions.append(pairs) if kind == "partitionname" else site.nodes.append(_nodes(pairs))
+            partitions.append(pairs) if kind == "partitionname" else site.nodes.append(_nodes(site, pairs))
             if kind == "nodename" and pairs.get("state", "").upper() in UNAVAILABLE:
                 down += site.nodes[-1].names
         elif kind == "downnodes":
@@ -103,7 +107,9 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
     if not site.nodes:
         skipped = f" Not imported: {'; '.join(site.not_taken)}." if site.not_taken else ""
         raise InvalidValue("slurm.conf", "", f"The file must contain at least one NodeName= line.{skipped}")
-    defined = {name for each in site.nodes for name in each.names}
+    defined = Counter(name for each in site.nodes for name in each.names)
+    if twice := [name for name, count in defined.items() if count > 1]:
+        raise InvalidValue("NodeName", twice[0], "Define each node only once.")
     site.nodes = _merge_identical(_available(site, down))
     site.name = rules.get("clustername", "")
     site.counts_memory = _counts_memory(rules)
@@ -153,9 +159,12 @@ def _with_included(text: str, included: Callable[[str], str | None]) -> Iterator
             remaining += [*_lines(more)][::-1]
 
 
-def _pairs(line: str) -> dict[str, str]:
+def _pairs(site: SlurmSite, line: str) -> dict[str, str]:
+    """Return the parameters of a line, and report any other text in it."""
     if line.lower().startswith("include "):
         return {"include": line[8:].strip()}
+    if rest := " ".join(_PAIR.sub("", line).split()):
+        site.not_taken.append(f"{rest[:60]!r} in the line {line[:40]!r} (not in the form KEY=VALUE)")
     return {name.lower(): value.strip('"') for name, value in _PAIR.findall(line)}
 
 
@@ -164,7 +173,8 @@ def _note(site: SlurmSite, where: str, kind: str, pairs: Mapping[str, str]) -> N
     others = [name for name in pairs if name not in NOT_IMPORTED[kind] and not is_accounted_for(kind, name)]
     for name, meaning in (NOT_IMPORTED[kind] | dict.fromkeys(others, "not simulated")).items():
         value = pairs.get(name, "")
-        if value and value.lower() not in NEUTRAL_VALUES and not (value == "1" and name in NEUTRAL_AT_ONE):
+        neutral = ("1",) if name in NEUTRAL_AT_ONE else NEUTRAL_VALUES
+        if value and value.lower() not in neutral:
             site.not_taken.append(f"{f'{where}: ' if where else ''}{name}={value} ({meaning})")
 
 
@@ -175,6 +185,9 @@ def _note_algorithms(site: SlurmSite, rules: Mapping[str, str]) -> None:
     ):
         if rules.get(name, "").lower() == value:
             site.not_taken.append(f"{name}={value} ({meaning})")
+    options = rules.get("selecttypeparameters", "").split(",")
+    if others := [each for each in options if not _SELECT_OPTIONS.fullmatch(each)]:
+        site.not_taken.append(f"selecttypeparameters={','.join(others)} (not simulated)")
 
 
 def _available(site: SlurmSite, down: Iterable[str]) -> list[SlurmNodes]:
@@ -196,7 +209,7 @@ def _rank_tiers(partitions: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return partitions
 
 
-def _nodes(pairs: Mapping[str, str]) -> SlurmNodes:
+def _nodes(site: SlurmSite, pairs: Mapping[str, str]) -> SlurmNodes:
     names = tuple(expand_hosts(pairs["nodename"], "NodeName"))
     sockets = _number(pairs, "sockets", 0) or _number(pairs, "socketsperboard", 1) * _number(pairs, "boards", 1)
     cores = sockets * _number(pairs, "corespersocket", 1) * _number(pairs, "threadspercore", 1)
@@ -205,6 +218,11 @@ def _nodes(pairs: Mapping[str, str]) -> SlurmNodes:
     matches = [match for each in entries if (match := _GRES_GPU.fullmatch(each))]
     gpus, models = sum(int(each[2] or 1) for each in matches), {(each[1] or "").lower() for each in matches}
     features = re.split(r"[,\s]+", pairs.get("feature", "") or pairs.get("features", ""))
+    where = f"node {pairs['nodename']}"
+    if others := [each for each in entries if each and not _GRES_GPU.fullmatch(each)]:
+        site.not_taken.append(f"{where}: gres={','.join(others)} (generic resources other than GPUs)")
+    if len(models) > 1:
+        site.not_taken.append(f"{where}: gres={pairs['gres']} (several GPU models in a node, which count as any model)")
     model = models.pop() if len(models) == 1 else ""
     return SlurmNodes(names, processors, _number(pairs, "realmemory", 1), gpus, tuple(filter(None, features)), model)
 
@@ -227,7 +245,7 @@ def _number(pairs: Mapping[str, str], name: str, default: int) -> int:
 
 
 def _partition(
-    site: SlurmSite, pairs: Mapping[str, str], sets: Mapping[str, list[str]], defined: set[str]
+    site: SlurmSite, pairs: Mapping[str, str], sets: Mapping[str, list[str]], defined: Container[str]
 ) -> dict[str, Any]:
     partition: dict[str, Any] = {"kind": "partition", "name": pairs["partitionname"]}
     nodes = pairs.get("nodes", "")
@@ -309,5 +327,5 @@ def _preemption(site: SlurmSite, rules: Mapping[str, str]) -> Iterator[dict[str,
 
 def _licences(rules: Mapping[str, str]) -> Iterator[dict[str, Any]]:
     for each in filter(None, rules.get("licenses", "").split(",")):
-        name, _, count = each.partition(":")
+        name, _, count = each.replace("*", ":").partition(":")  # Old versions of Slurm use an asterisk.
         yield {"kind": "licence", "name": name, "count": int(count) if count.isdigit() else 1}

@@ -45,6 +45,8 @@ class EndedTask(msgspec.Struct, frozen=True, kw_only=True):
     """The number of nodes of the gang, or 1."""
     gpus: int = 0
     """The task's number of GPUs of all types."""
+    qos: str = ""
+    """The job's QOS, or "" for the default."""
 
 
 class EndedPage(msgspec.Struct, frozen=True):
@@ -107,4 +109,5 @@ def _make_row(job: Job, index: int) -> EndedTask:
         partition=spec.queueing.partition,
         nodes=spec.gang.nodes if spec.gang is not None else 1,
         gpus=spec.request.get("gpu"),
+        qos=spec.queueing.qos,
     )

@@ -24,7 +24,14 @@ from scheduler.model.spec.queueing import ALL_NODES
 from scheduler.model.task_range import occupancy_s
 from scheduler.model.volume_jobs import pinned_volumes, volume_pin
 from scheduler.placement.requirements import requirements
-from scheduler.settings.associations import charged_account, is_member, qos_setting, resolve_qos, user_setting
+from scheduler.settings.associations import (
+    account_path,
+    charged_account,
+    is_member,
+    qos_setting,
+    resolve_qos,
+    user_setting,
+)
 from scheduler.settings.exclusive_jobs import AS_REQUESTED, ExclusiveDemand
 from scheduler.settings.quotas import Violation, default_time_limit_s, exceeded_quotas, job_limit_violations
 from scheduler.settings.store import ClusterSettings
@@ -184,8 +191,9 @@ class JobPolicy:
 
     def _apply_partition(self, owner: str, account: str, spec: JobSpec, name: str, partition: Partition) -> JobSpec:
         account = charged_account(self.settings, owner, account)
-        if (partition.users or partition.accounts) and not _is_listed(
-            owner, account, partition.users, partition.accounts
+        accounts = (account, *account_path(self.settings, account)) if partition.accounts else (account,)
+        if (partition.users or partition.accounts) and not any(
+            _is_listed(owner, each, partition.users, partition.accounts) for each in accounts
         ):
             raise InvalidSpec("queueing.partition", name, "Neither you nor your account may use this partition.")
         limit_s = spec.time_limit_s

@@ -15,8 +15,10 @@ from scheduler.model.job import Operator
 from scheduler.model.settings import AnySetting, Partition
 from scheduler.settings.job_policy import NODE
 from sim.planning.cluster import Cluster, NodeType
-from sim.replay.agents_queue import AgentsQueue, Rules
+from sim.replay.agents_queue import AgentsQueue
 from sim.replay.failing import replay_failing
+from sim.replay.fast_queue import FastQueue, JobCache, supports
+from sim.replay.job_resolver import Rules
 from sim.replay.job_shapes import Host
 from sim.replay.jobs import AGENTS, Schedule, Watch, replay_jobs
 from sim.replay.outages import Outage, to_processor_outages
@@ -40,6 +42,8 @@ class Scenario(NamedTuple):
     queue_policy: str = "easy"
     """The backfilling policy of the agents' queue."""
     clairvoyant: bool = False
+    fast: JobCache | None = None
+    """With a cache, `FastQueue` replaces the agents' queue if it supports the scenario."""
 
     @property
     def processors(self) -> int:
@@ -68,14 +72,21 @@ class Scenario(NamedTuple):
 
     def queue(self, on_start: OnStart | None = None) -> AgentsQueue:
         """Create the agents' queue. Without a cluster, only the processors of the jobs count."""
+        rules = self._rules(on_start)
+        if self.cluster is None and not self.outages:  # Only failures need individual nodes.
+            return AgentsQueue([Host("machine", self.processors)], rules, pool=True)
+        return AgentsQueue(self.hosts, rules)
+
+    def _rules(self, on_start: OnStart | None = None) -> Rules:
         details: Callable[[int], Details] = self.source.workload.details_of
         if self.cluster is None:
             details = _processors_only(details)
         begin_unix_s = self.source.begin_unix_s
-        rules = Rules(details, self.effective_settings, self.queue_policy, begin_unix_s, self.outages, on_start)
-        if self.cluster is None and not self.outages:  # Only failures need individual nodes.
-            return AgentsQueue([Host("machine", self.processors)], rules, pool=True)
-        return AgentsQueue(self.hosts, rules)
+        return Rules(details, self.effective_settings, self.queue_policy, begin_unix_s, self.outages, on_start)
+
+    @property
+    def uses_fast_queue(self) -> bool:
+        return bool(self.fast and self.cluster) and self.policy == AGENTS and supports(self._rules())
 
     def replay(self, watch: Watch | None = None, on_start: OnStart | None = None) -> Schedule:
         """Replay the workload. The agents' queue calls `on_start` with each job that starts and its nodes.
@@ -92,7 +103,9 @@ class Scenario(NamedTuple):
         if any(each.speed != 1 for each in types):
             speeds = {spec.name: each.speed for each in types for spec in each.specs()}
             work, on_start = _with_speeds(work, speeds, on_start)
-        return replay_jobs(work, self.processors, AGENTS, self.clairvoyant, watch, self.queue(on_start))
+        fast = self.fast if self.uses_fast_queue else None
+        queue = self.queue(on_start) if fast is None else FastQueue(self.hosts, self._rules(on_start), fast)
+        return replay_jobs(work, self.processors, AGENTS, self.clairvoyant, watch, queue)
 
 
 def _with_speeds(work: Workload, speeds: dict[str, float], then: OnStart | None) -> tuple[Workload, OnStart]:

@@ -6,6 +6,7 @@ are already in the file are skipped. A line that was truncated by a crash is dis
 
 from __future__ import annotations
 
+import gc
 import json
 import multiprocessing
 import os
@@ -103,7 +104,7 @@ def sweep(runs: Iterable[Parameters], work: Work, processes: int = 0) -> Iterato
         yield from ((run, work(run)) for run in todo)
         return
     context = multiprocessing.get_context("fork")
-    with context.Pool(count, initializer=_init_worker_signals) as pool:
+    with context.Pool(count, initializer=_init_worker) as pool:
         yield from pool.imap_unordered(_run, todo)
 
 
@@ -114,12 +115,13 @@ def parallel_map(work: Callable[[Item], Result], items: Sequence[Item], processe
     return [each["result"] for _, each in sorted(done, key=lambda pair: pair[0]["index"])]
 
 
-def _init_worker_signals() -> None:
+def _init_worker() -> None:
     """Ignore SIGINT, which the parent handles, and restore the default SIGTERM handler so that the pool can terminate
     its workers.
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    gc.freeze()  # Collecting the parent's objects would take time and copy their pages.
 
 
 def _run(run: Parameters) -> tuple[Parameters, Mapping[str, Any]]:

@@ -18,6 +18,7 @@ from sim.purchase.growth import grow
 from sim.purchase.offers import Expansion
 from sim.purchase.request import AUTO, PurchaseRequest, parse_wait_target
 from sim.purchase.result import Basis, Forecast, ModelRange, Purchase, PurchasePlan
+from sim.replay.fast_queue import JobCache
 from sim.replay.jobs import AGENTS
 from sim.replay.outages import by_rate
 from sim.results.measures import mean
@@ -26,6 +27,10 @@ from sim.results.validation import GOOD, compare_waits
 JOB_REPLAYS = 1_500_000
 """The default effort of a search, as the number of jobs times the number of replays."""
 REPLAYS_MIN, REPLAYS_MAX = 12, 400
+FAST_JOBS_MIN = 5000
+"""Traces of this length are replayed with `FastQueue`, unless the request is exact."""
+FAST_EFFORT = 2
+"""The factor by which `FastQueue` raises the default effort."""
 THOROUGH_REPLAYS = 40
 """With a lower limit, the plan omits the resampled workloads and the searches in the other wait models."""
 VARIATIONS = 10
@@ -51,6 +56,8 @@ def plan_purchase(
     request.check(scenario.source.workload)
     if any(each.node.speed != 1 for each in request.offers):
         scenario = scenario._replace(policy=AGENTS)
+    if len(scenario.source.workload) >= FAST_JOBS_MIN and not request.exact:
+        scenario = scenario._replace(fast=JobCache())
     return _Planner(scenario, request, failures, progress).plan()
 
 
@@ -70,7 +77,9 @@ class _Planner:
         jobs = len(self._future.source.workload)
         if not jobs:
             raise BadValue("growth", "a decline that leaves no job", "Use a smaller decline.")
-        self._replays = request.replays or max(REPLAYS_MIN, min(REPLAYS_MAX, JOB_REPLAYS // jobs))
+        self._is_fast = scenario.uses_fast_queue and failures is None
+        effort = JOB_REPLAYS * (FAST_EFFORT if self._is_fast else 1)
+        self._replays = request.replays or max(REPLAYS_MIN, min(REPLAYS_MAX, effort // jobs))
         self._processes = int(jobs < PARALLEL_JOBS_MIN)
         self._costs = [each.cost(request.years) for each in self._request.offers]
         self._forecasts: dict[tuple[str, Fleet], Forecast] = {}
@@ -97,6 +106,7 @@ class _Planner:
             fleet, exhaustive = self._search(model)
         nothing = (0,) * len(self._costs)
         chosen = fleet or nothing
+        self._compare_models(models, chosen)
         self._warn(starts.count(None), calibration)
         return PurchasePlan(
             request=request,
@@ -227,6 +237,14 @@ class _Planner:
         self._evaluate(model, [tuple(count // 2 for count in fleet), tuple(ceil(count * 1.5) for count in fleet)])
         return [self._purchase(model, each) for name, each in self._forecasts if name == model.name]
 
+    def _compare_models(self, models: Sequence[WaitModel], fleet: Fleet) -> None:
+        """Forecast a fleet in all wait models, in parallel."""
+        if new := [each for each in models if (each.name, fleet) not in self._forecasts]:
+            self._progress("replaying the recommendation in the other models")
+            bought = self._expansion.apply(self._future, fleet)
+            results = parallel_map(lambda each: self._forecast(each, bought), new, self._processes)
+            self._forecasts |= {(each.name, fleet): result for each, result in zip(new, results, strict=True)}
+
     def _range(self, model: WaitModel, chosen: Fleet, cheapest: Fleet | None) -> ModelRange:
         searched = cheapest is not None or (self._replays >= THOROUGH_REPLAYS and self._request.budget is None)
         if cheapest is None and searched:
@@ -281,7 +299,7 @@ class _Planner:
         bought = self._expansion.apply(self._today, fleet)
         left_out = bought.queue().refusals(work).total() if bought.policy == AGENTS else 0
         span_s, gpus = work.submit_s[-1] - work.submit_s[0], sum(each.gpus for each in hosts)
-        return Basis(len(work), span_s, len(hosts), self._today.processors, gpus, left_out)
+        return Basis(len(work), span_s, len(hosts), self._today.processors, gpus, left_out, self._failures)
 
     def _warn(self, not_started: int, calibration: Calibration | None) -> None:
         self._warnings += calibration.warnings() if calibration else []
@@ -304,6 +322,8 @@ class _Planner:
         ]
         if self._today.policy != AGENTS:
             notes.append("The trace records only processors, so the nodes are simulated as one pool of processors.")
+        if self._is_fast:
+            notes.append("The trace is long, so a faster approximation of the queue was used. --exact turns this off.")
         if self._failures is None:
             notes.append("No node fails.")
         if request.spare:

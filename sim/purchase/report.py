@@ -123,6 +123,9 @@ def _basis(plan: PurchasePlan) -> list[str]:
     ]
     if basis.span_s < SHORT_HISTORY_S:
         lines.append("A history of less than two weeks may not be typical. Use several weeks if you can.")
+    if plan.basis.failures is not None:
+        every, repair = map(format_wait, plan.basis.failures)
+        lines.append(f"In the forecasts, each node fails every {every} on average, and a repair takes {repair}.")
     if any(each.running for each in plan.request.offers):
         lines.append(f"Each cost is the purchase price plus {plan.request.years:g} years of running costs.")
     return lines

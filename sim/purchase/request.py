@@ -76,6 +76,8 @@ class PurchaseRequest(NamedTuple):
     model: str = AUTO
     replays: int = 0
     """The number of replays after which the search stops refining. With 0, it depends on the number of jobs."""
+    exact: bool = False
+    """Whether to replay even a long trace with the agents' queue, and not with its faster approximation."""
 
     def check(self, work: Workload) -> None:
         """Raise BadValue if the request is incomplete, or names a partition or account that has no jobs."""

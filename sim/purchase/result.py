@@ -48,6 +48,8 @@ class Basis(NamedTuple):
     gpus: int
     jobs_left_out: int
     """The number of jobs in the history that cannot run even after the recommended purchase."""
+    failures: tuple[float, float] | None = None
+    """Each node's mean time between failures and its mean repair time in the forecasts, in seconds."""
 
 
 class PurchasePlan(NamedTuple):

@@ -12,92 +12,46 @@ A job that loses a node or is preempted returns to its original position in the 
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from math import inf
 from typing import NamedTuple
 
-from scheduler.core.clock import WallClock
 from scheduler.core.effects import Effects
 from scheduler.core.timers import Timers
 from scheduler.model.config import SchedulerConfig
-from scheduler.model.errors import InvalidSpec, OperationNotAllowed
-from scheduler.model.job import Constraint, JobSpec
 from scheduler.model.job_id import make_job_id, split_job_id
 from scheduler.model.messages import Draws, PendingJob, QuotaUsage
 from scheduler.model.report import Report
 from scheduler.model.resources import WHOLE, Resources
-from scheduler.model.settings import AnySetting, Partition, Reservation, SettingEntry
+from scheduler.model.settings import Reservation
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.node import Membership
-from scheduler.placement.requirements import requirements
 from scheduler.placement.score import POLICIES
 from scheduler.queue.backfill import BackfillPlan
 from scheduler.queue.releases import ReleaseEstimates
 from scheduler.queue.waitlist import Waitlist
-from scheduler.settings.associations import charged_account
-from scheduler.settings.billing import billing_milli
-from scheduler.settings.job_policy import JobPolicy
 from scheduler.settings.quotas import (
     MINUTES,
     UNTIMED_S,
-    describe_exceeded_quotas,
     has_budgets,
-    quota_demands,
-    quota_usage,
 )
 from scheduler.settings.shared import Shared
-from scheduler.settings.store import ClusterSettings
-from sim.errors import BadValue
 from sim.replay.charges import Charges
 from sim.replay.instant_orders import InstantOrders, InstantPass, NoHolds
-from sim.replay.job_shapes import Host, JobShapes
+from sim.replay.job_resolver import JobResolver, ResolvedJob, Rules
+from sim.replay.job_shapes import Host
 from sim.replay.outages import Outage
 from sim.replay.preempting import InstantPreemption, Preempted, RunningJob
 from sim.replay.processor_pool import PoolOrders, PoolPlan, PoolReleases
-from sim.replay.workload import Details, Workload
 
 USAGE_REPORT_INTERVAL_S = 300.0
 """The interval between fair-share usage updates. A share that is computed over a week barely changes in this time."""
 HOME = "home"
 PLANNER = "planner"
-EXCEEDS_CAPACITY = "request exceeds the capacity"
-TOO_LARGE = f"{EXCEEDS_CAPACITY} of the nodes"
 NO_JOBS: tuple[int, ...] = ()
 
 
-class Rules(NamedTuple):
-    """The scheduling inputs other than job size and arrival order."""
-
-    details: Callable[[int], Details]
-    """Returns the owner, account and other details of a job, given its index in the workload."""
-    settings: Sequence[tuple[str, AnySetting]] = ()
-    queue_policy: str = "easy"
-    begin_unix_s: float = 0.0
-    """The time at which the trace begins."""
-    outages: Sequence[Outage] = ()
-    """Node outages. Nodes are identified by their index in the host list."""
-    on_start: Callable[[int, tuple[str, ...]], None] | None = None
-    """Called with a job's index and its nodes whenever the job starts."""
-
-
-class _ResolvedJob(NamedTuple):
-    """The scheduling properties that identical jobs share, after the cluster's settings have been applied."""
-
-    spec: JobSpec
-    owner: str
-    account: str
-    draws: Draws
-    """The amounts that one job needs from quotas to start."""
-    held: Draws
-    """The amounts that one running job counts against quotas."""
-    billing: float
-    nodes: int
-    tier: int
-    constraints: tuple[Constraint, ...]
-    is_open: bool
-
-
-class AgentsQueue:
+class AgentsQueue(JobResolver):
     """A `sim.replay.backfill.Planner` that uses the agents' queue.
 
     `preempted` counts the preemptions of each job, and `failures` counts node failures. With `pool`, the single host is
@@ -105,23 +59,19 @@ class AgentsQueue:
     """
 
     def __init__(self, hosts: Sequence[Host], rules: Rules, *, pool: bool = False) -> None:
+        super().__init__(hosts, rules)
         self.wake_s = inf
         self.preempted: Preempted = Counter()
         self.failures = 0
-        self._rules = rules
         self._hosts = hosts
-        self._config = SchedulerConfig(queue_policy=rules.queue_policy)
-        self._policy = _policy_of(rules, self._config)
-        settings = self._policy.settings
+        settings = self.policy.settings
         self._has_reservations = any(isinstance(each, Reservation) for _, each in rules.settings)
-        self.shapes = JobShapes(hosts, settings)
-        self._view = _view_of(hosts, self._config)
+        self._view = _view_of(hosts, self.config)
         self._charges = Charges(settings.ranking.half_life_s, rules.begin_unix_s)
         self._usage_reported_s = -inf
         self._versions = 0
         self._used: dict[str, Resources] = {}
-        self._resolved: dict[tuple[int, float, Details], _ResolvedJob | str] = {}
-        self._jobs: dict[int, tuple[_ResolvedJob, float]] = {}
+        self._jobs: dict[int, tuple[ResolvedJob, float]] = {}
         self._waiting: dict[int, None] = {}
         self._running: dict[int, RunningJob] = {}
         self._interrupted: Counter[int] = Counter()
@@ -129,7 +79,7 @@ class AgentsQueue:
         self._changes = _changes_of(rules.outages)
         self._down: Counter[int] = Counter()
         self._reservation_change_s = self._next_reservation_change_s(0.0)
-        self._build(Shared(self._config, self._view, Timers(), 1, 1, self._policy), pool=pool)
+        self._build(Shared(self.config, self._view, Timers(), 1, 1, self.policy), pool=pool)
 
     def _build(self, shared: Shared, *, pool: bool) -> None:
         """Assemble the components of a queue leader."""
@@ -158,23 +108,12 @@ class AgentsQueue:
         """Return the jobs that are still waiting."""
         return self._waiting
 
-    def refusals(self, work: Workload) -> Counter[str]:
-        """Count the jobs that would be rejected at submission, by reason, without running the replay."""
-        jobs = zip(work.needs, work.estimate_s, map(self._rules.details, range(len(work))), strict=True)
-        return Counter(reason for each in jobs if isinstance(reason := self._resolve_cached(0.0, *each), str))
-
-    def request_of(self, work: Workload, job: int) -> tuple[Resources, int]:
-        """Return the resources per node and the node count of a job that is not rejected."""
-        resolved = self._resolve_cached(0.0, work.needs[job], work.estimate_s[job], self._rules.details(job))
-        assert not isinstance(resolved, str)
-        return resolved.spec.request, resolved.nodes
-
     # --- Planner events
 
     def submitted(self, now_s: float, job: int, need: int, estimate_s: float) -> Sequence[int]:
         if not self._jobs:
             self._skip_idle_time(now_s)
-        resolved = self._resolve_cached(now_s, need, estimate_s, self._rules.details(job))
+        resolved = self.resolve(now_s, need, estimate_s, self._rules.details(job))
         if isinstance(resolved, str):
             return NO_JOBS
         self._jobs[job] = resolved, now_s
@@ -209,39 +148,9 @@ class AgentsQueue:
 
     # --- Jobs
 
-    def _resolve_cached(self, now_s: float, need: int, estimate_s: float, details: Details) -> _ResolvedJob | str:
-        """Return a job's cached scheduling properties, or the reason why the job is rejected."""
-        key = need, estimate_s, details
-        known = self._resolved.get(key)
-        if known is None:
-            known = self._resolved[key] = self._resolve(now_s, need, estimate_s, details)
-        return known
-
-    def _resolve(self, now_s: float, need: int, estimate_s: float, details: Details) -> _ResolvedJob | str:
-        spec, owner, settings = self.shapes.job(need, estimate_s, details), details.user, self._policy.settings
-        if spec is None:
-            in_partition = details.partition and settings.get(Partition, details.partition)
-            return f"{EXCEEDS_CAPACITY} of partition {details.partition}" if in_partition else TOO_LARGE
-        try:
-            spec = self._policy.apply(owner, spec, self._policy.wall.unix_s(now_s))
-        except (InvalidSpec, OperationNotAllowed) as error:
-            return str(error)
-        if violation := next(describe_exceeded_quotas(settings, owner, spec), ""):
-            return violation
-        nodes = spec.gang.nodes if spec.gang is not None else 1
-        draws, held = quota_demands(settings, owner, spec), quota_usage(settings, owner, spec, nodes, 0)
-        account = charged_account(settings, owner, spec.queueing.account)
-        is_open = not any(True for _ in self._policy.pending_reasons(spec, now_s))
-        billing = nodes * billing_milli(settings, spec.queueing.partition, spec.request) / 1000
-        return _ResolvedJob(
-            spec, owner, account, draws, held, billing, nodes, self._policy.tier(spec), requirements(spec), is_open
-        )
-
     def _enqueue(self, now_s: float, job: int, order_seen: int = 0) -> None:
-        """Add a job to the waitlist, unless the cluster's settings prevent it from starting."""
+        """Add a job to the waitlist."""
         resolved, since_s = self._jobs[job]
-        if not resolved.is_open:
-            return
         self._versions += 1
         spec = resolved.spec
         pending = PendingJob(
@@ -251,11 +160,11 @@ class AgentsQueue:
             wanted=1,
             epoch=1,
             last_directive_id=order_seen,
-            priority=self._policy.priority(spec),
+            priority=self.policy.priority(spec),
             since_s=since_s,
             clock_s=now_s,
             request=spec.request,
-            constraints=self._policy.constraints(spec, now_s) if self._has_reservations else resolved.constraints,
+            constraints=self.policy.constraints(spec, now_s) if self._has_reservations else resolved.constraints,
             estimate_s=spec.time_limit_s or 0.0,
             nodes=resolved.nodes if resolved.nodes > 1 else 0,
             draws=resolved.draws,
@@ -265,9 +174,9 @@ class AgentsQueue:
         )
         self._waitlist.enter(now_s, HOME, pending, 1)
 
-    def _place_now(self, now_s: float, job: int, resolved: _ResolvedJob) -> bool:
+    def _place_now(self, now_s: float, job: int, resolved: ResolvedJob) -> bool:
         """Try to start a job immediately, as a home does while the queue is empty (`scheduler.home.fast_path`)."""
-        if self._has_reservations or resolved.held or not resolved.is_open:
+        if self._has_reservations or resolved.held:
             return False
         request, nodes = resolved.spec.request, resolved.nodes
         places = self._view.place(request, resolved.constraints, nodes, _id_of(job), per_node=int(nodes > 1))
@@ -295,7 +204,7 @@ class AgentsQueue:
         for number, id_, nodes in self._orders.take():
             job = _job_of(id_)
             if self._has_reservations and any(
-                self._policy.refusal(self._jobs[job][0].spec, node, fx.now) for node in nodes
+                self.policy.refusal(self._jobs[job][0].spec, node, fx.now) for node in nodes
             ):
                 self._orders.expire(number)  # The job would now overlap a reservation.
                 self._enqueue(fx.now, job, order_seen=number)
@@ -358,9 +267,9 @@ class AgentsQueue:
             used = self._used[name] = self._used.get(name, Resources()) + amount * sign
             self._waitlist.quotas.on_quota_usage(HOME, QuotaUsage(name, 1, self._versions, used))
 
-    def _spend(self, resolved: _ResolvedJob, run_s: float) -> None:
+    def _spend(self, resolved: ResolvedJob, run_s: float) -> None:
         """Count a finished run against its budgets. In a replay, the spent part of a budget does not decay."""
-        if has_budgets(self._policy.settings):
+        if has_budgets(self.policy.settings):
             part = run_s / (resolved.spec.time_limit_s or UNTIMED_S)
             for name, amount in resolved.held:
                 spent = tuple((each, round(count * part)) for each, count in amount.extra if each.endswith(MINUTES))
@@ -383,7 +292,7 @@ class AgentsQueue:
 
     def _next_reservation_change_s(self, now_s: float) -> float:
         """Return the next time at which a reservation starts or ends."""
-        _, turn_s = self._policy.reservations(now_s) if self._has_reservations else ({}, inf)
+        _, turn_s = self.policy.reservations(now_s) if self._has_reservations else ({}, inf)
         return turn_s if turn_s > now_s else inf
 
     def _apply_outage_change(self, now_s: float) -> None:
@@ -396,7 +305,7 @@ class AgentsQueue:
             self._view.set_membership(name, Membership.FAILED)
             for job in [job for job, run in self._running.items() if name in run.nodes]:
                 self._stop(now_s, job)
-                self._lost.append((now_s + self._config.lost_grace_s, job))  # The node could still return with the job.
+                self._lost.append((now_s + self.config.lost_grace_s, job))  # The node could still return with the job.
         elif not self._down[index]:
             self._view.set_membership(name, Membership.ALIVE, index + 1)
 
@@ -423,17 +332,6 @@ def _id_of(job: int) -> int:
 
 def _job_of(id_: int) -> int:
     return split_job_id(id_)[0] - 1
-
-
-def _policy_of(rules: Rules, config: SchedulerConfig) -> JobPolicy:
-    policy = JobPolicy(config, ClusterSettings(len(rules.settings)), WallClock())
-    policy.wall.sync(0.0, rules.begin_unix_s)
-    entries = [SettingEntry(name, 1, 1, each) for name, each in rules.settings]
-    if len(policy.settings.merge(entries, rules.begin_unix_s)) < len(entries):
-        raise BadValue(
-            "settings", f"{len(entries)} entries", "Each setting must be valid for a cluster and appear only once."
-        )
-    return policy
 
 
 def _view_of(hosts: Iterable[Host], config: SchedulerConfig) -> ClusterView:

@@ -9,13 +9,13 @@ simulate the same jobs.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from math import ceil
 from typing import NamedTuple
 
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import Resources
-from scheduler.model.settings import Account, Licence, Partition
+from scheduler.model.settings import DEFAULT_QOS, Account, Licence, Partition, Qos
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.queueing import Queueing
 from scheduler.placement.fit import first_unmet, fits
@@ -60,17 +60,19 @@ class JobShapes:
         self._models = {model for host in hosts if host.gpus for model in host.gpu_models}
         self._partitions = dict(settings.of_kind(Partition))
         self._default = next((name for name, each in self._partitions.items() if each.default), "")
+        self._shares: dict[Hashable, tuple[int, Resources]] = {}
         self._members: dict[str, list[Host]] = {}
         self._capacities: dict[str, Counter[Resources]] = {}
 
     def job(self, need: int, estimate_s: float, details: Details) -> JobSpec | None:
         """Return the spec that the job's owner would submit, or None if the job can never fit in its partition."""
         partition = details.partition if self._partitions else ""
-        capacities = self._partition_capacities(partition or self._default)
-        nodes, share = self._share(need, details, capacities)
+        nodes, share = self.share(need, details)
         if not nodes:
             return None
         account = details.account if self._settings.get(Account, details.account) else ""
+        qos = details.qos.lower() if details.qos and not self._settings.get(Qos, details.qos) else details.qos
+        qos = qos if qos == DEFAULT_QOS or self._settings.get(Qos, qos) else ""
         licences = {name: ceil(count / nodes) for name, count in details.licences if self._settings.get(Licence, name)}
         return JobSpec(
             name="job",
@@ -78,7 +80,7 @@ class JobShapes:
             request=share,
             time_limit_s=self._limit_s(partition or self._default, estimate_s),
             gang=Gang(nodes=nodes) if nodes > 1 else None,
-            queueing=Queueing(account=account, partition=partition, licences=licences),
+            queueing=Queueing(account=account, partition=partition, qos=qos, licences=licences),
         )
 
     def _limit_s(self, partition: str, estimate_s: float) -> float:
@@ -89,8 +91,15 @@ class JobShapes:
         max_s = self._partitions[partition].time_limit_max_s if partition in self._partitions else None
         return max_s if max_s is not None and max_s < estimate_s <= max_s + OVERRUN_S else estimate_s
 
-    def _share(self, need: int, details: Details, capacities: Counter[Resources]) -> tuple[int, Resources]:
+    def share(self, need: int, details: Details) -> tuple[int, Resources]:
         """Return the job's node count and its resources per node. The count is 0 if too few nodes are large enough."""
+        partition = (details.partition or self._default) if self._partitions else ""
+        key = partition, need, details.nodes, details.memory_mib, details.gpus, details.gpu_model, details.cpu_milli
+        if (known := self._shares.get(key)) is None:
+            known = self._shares[key] = self._split(need, details, self._partition_capacities(partition))
+        return known
+
+    def _split(self, need: int, details: Details, capacities: Counter[Resources]) -> tuple[int, Resources]:
         largest = max((capacity.cpu_milli for capacity in capacities), default=1) // 1000
         models = [details.gpu_model] if details.gpu_model in self._models else []
         nodes_max = 1 if details.nodes == 1 else capacities.total()
@@ -105,6 +114,14 @@ class JobShapes:
             if sum(count for capacity, count in capacities.items() if fits(share, capacity)) >= nodes:
                 return nodes, share
         return 0, Resources()
+
+    def needs_unequal_shares(self, need: int, details: Details) -> bool:
+        """Return whether a job that has no spec ran on several nodes, and the largest nodes have enough in total."""
+        hosts = sorted(self.hosts_in(details.partition), key=lambda host: -host.processors)[: details.nodes]
+        total = sum((host.capacity for host in hosts), Resources())
+        memory_bytes = details.memory_mib * MIB if self._has_memory_data else 0
+        request = Resources(need * 1000, memory_bytes, _gpu_resources(details.gpus, ()))
+        return len(hosts) == details.nodes and len({host.capacity for host in hosts}) > 1 and fits(request, total)
 
     def hosts_in(self, partition: str) -> list[Host]:
         """Return the nodes of a partition, or of the default partition for "". An unknown partition has all nodes."""

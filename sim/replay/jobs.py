@@ -13,8 +13,9 @@ from math import inf
 from typing import NamedTuple
 
 from sim.errors import BadValue
-from sim.replay.agents_queue import AgentsQueue, Rules
+from sim.replay.agents_queue import AgentsQueue
 from sim.replay.backfill import PLANNERS, Planner
+from sim.replay.job_resolver import JobResolver, Rules
 from sim.replay.job_shapes import Host
 from sim.replay.workload import Details, Workload
 
@@ -66,7 +67,7 @@ def replay_jobs(
 
     Raises BadValue if the policy is unknown or a job does not fit in the pool.
     """
-    if not isinstance(planner, AgentsQueue):  # The agents' queue rejects individual jobs instead.
+    if not isinstance(planner, JobResolver):  # A resolver rejects individual jobs instead.
         check_workload(workload, processors, policy)
     starts: list[float | None] = [None] * len(workload)
     planner = planner or (agents_queue(workload, processors) if policy == AGENTS else PLANNERS[policy](processors))

@@ -52,6 +52,7 @@ class Details(NamedTuple):
     """The exact CPU request, if it is not a whole number of cores."""
     requeued: bool = False
     """Whether this run was interrupted, and the trace has another row for the job's next run."""
+    qos: str = ""
 
 
 class Workload:

@@ -28,6 +28,7 @@ COLUMNS = (
     "job", "index", "name", "owner", "account", "kind", "batch", "state", "node", "attempt", "exit_code",
     "submit_unix_s", "start_unix_s", "end_unix_s", "run_s", "limit_s", "processors", "cpu_milli", "memory_bytes",
     "gang", "cpu_used_s", "memory_peak_bytes", "ran", "partition", "nodes", "gpus", "job_memory_bytes", "job_gpus",
+    "qos",
 )  # fmt: skip
 BATCH = Mapping(
     submit=TraceColumn("submit_unix_s", unit="s"),
@@ -68,7 +69,8 @@ def mapping_of(head: Sequence[str], base: Mapping) -> Mapping:
         return replace(base, gpus=TraceColumn("gpus"))
     memory, gpus = TraceColumn("job_memory_bytes", unit="bytes"), TraceColumn("job_gpus")
     cpu, partition = TraceColumn("cpu_milli", unit="millicores"), TraceColumn("partition")
-    return replace(base, partition=partition, nodes=TraceColumn("nodes"), memory=memory, gpus=gpus, cpu=cpu)
+    qos = TraceColumn("qos")  # Optional, like the partition.
+    return replace(base, qos=qos, partition=partition, nodes=TraceColumn("nodes"), memory=memory, gpus=gpus, cpu=cpu)
 
 
 def write_history(out: IO[str], tasks: Iterable[EndedTask]) -> None:
@@ -121,7 +123,7 @@ def _row(task: EndedTask) -> Iterator[object]:
     yield from (_processors(task), task.cpu_milli, task.memory_bytes, task.gang)
     yield from (round(task.cpu_ns / 1e9, 3), task.memory_peak_bytes, int(run_s > 0))
     ranks = max(1, task.gang)
-    yield from (task.partition, task.nodes, task.gpus, task.memory_bytes * ranks, task.gpus * ranks)
+    yield from (task.partition, task.nodes, task.gpus, task.memory_bytes * ranks, task.gpus * ranks, task.qos)
 
 
 def _time(unix_s: float) -> object:

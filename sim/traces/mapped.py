@@ -147,6 +147,7 @@ class Mapping(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     user: TraceColumn | None = None
     account: TraceColumn | None = None
     partition: TraceColumn | None = None
+    qos: TraceColumn | None = None
     keep: Keep | None = None
 
 
@@ -159,7 +160,7 @@ UNITS: dict[str, dict[str, float]] = {
     "memory_used": {**MEMORIES, OF_REQUEST: 1.0},
     "processors": COUNTS,
     "nodes": COUNTS,
-    **dict.fromkeys(("user", "account", "partition"), COUNTS),
+    **dict.fromkeys(("user", "account", "partition", "qos"), COUNTS),
 }
 REQUIRED_KEYS = {"arrive": ("arrive", "cpu"), "event": ("event", "time", "cpu"), "submit": ("submit", "processors")}
 
@@ -233,7 +234,13 @@ def read_jobs(path: str | Path, mapping: Mapping, processors: int = 0, strict: b
         with _open(findings, mapping) as (table, values):
             return values.read(table, _JobParser(values, mapping, table.names).parse_row)
 
-    return trace_of_rows(findings, read_with_format_detection(findings, read), processors)
+    trace = trace_of_rows(findings, read_with_format_detection(findings, read), processors)
+    if DUPLICATE in trace.left_out and not mapping.id:
+        findings.assume(
+            "rows that are equal in every column, including the job ID, count as one job; if they are separate jobs, "
+            "give each row its own ID or remove that column"
+        )
+    return trace
 
 
 @contextmanager
@@ -247,7 +254,7 @@ def _open(findings: Findings, mapping: Mapping) -> Iterator[tuple[Table, _FieldR
     wanted = [*(column.column for column in columns.values()), *mapping.id, *mapping.alike]
     if mapping.header:
         names = {str(column): (str(column),) for column in wanted}
-        optional_columns = mapping.cpu_used, mapping.memory_used, mapping.account, mapping.partition
+        optional_columns = mapping.cpu_used, mapping.memory_used, mapping.account, mapping.partition, mapping.qos
         optional = [str(each.column) for each in optional_columns if each is not None]
         optional += map(str, [*mapping.alike, *(mapping.id if mapping.event is None else ())])
         with open_table(findings, names, optional, mapping.delimiter) as table:
@@ -295,8 +302,8 @@ class _FieldReaders:
         self.end = reader_for("end")
         self.processors, self.nodes = reader_for("processors"), reader_for("nodes")
         self.user = columns_by_name[str(mapping.user.column)] if mapping.user else None
-        groups = mapping.account, mapping.partition
-        self.account, self.partition = (columns_by_name[str(each.column)] if each else -1 for each in groups)
+        groups = mapping.account, mapping.partition, mapping.qos
+        self.account, self.partition, self.qos = (columns_by_name[str(each.column)] if each else -1 for each in groups)
         self.id = [columns_by_name[str(each)] for each in mapping.id]
         self._alike = [columns_by_name[str(each)] for each in mapping.alike]
         self._relatives: dict[tuple[str, ...], Relatives] = {}
@@ -579,13 +586,14 @@ class _JobParser:
         values = self._values
         if values.user is None and not (values.memory or values.gpus or values.nodes or values.partition >= 0):
             return None
-        account, partition = (row[index].strip() if index >= 0 else "" for index in (values.account, values.partition))
+        groups = values.account, values.partition, values.qos
+        account, partition, qos = (row[index].strip() if index >= 0 else "" for index in groups)
         amounts = (0.0 if read is None else read(row) for read in (values.memory, values.gpus, values.nodes))
         memory_mib, gpus, nodes = (ceil(amount) if 0 < amount <= AMOUNT_MAX else 0 for amount in amounts)
         cpu_milli = values.cpu(row) if values.cpu and nodes <= 1 else 0
         exact = ceil(cpu_milli) if need * 1000 - 1000 < cpu_milli < need * 1000 else 0
         user = "user" if values.user is None else row[values.user].strip()
-        return Details(user, account, partition, memory_mib, gpus, nodes, cpu_milli=exact)
+        return Details(user, account, partition, memory_mib, gpus, nodes, cpu_milli=exact, qos=qos)
 
     def _duration_s(self, row: Row, start_s: float) -> float:
         assert self._values.end is not None

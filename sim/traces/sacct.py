@@ -54,19 +54,28 @@ COLUMNS = {
     "resources": ("alloctres", "reqtres"),
     "memory": ("reqmem",),
     "nodes": ("allocnodes", "nnodes"),
+    "qos": ("qos",),
 }
-OPTIONAL = ("limit", "user", "start", "account", "partition", "resources", "memory", "nodes", "eligible", "requested")
-UNSIMULATED = frozenset(("constraints", "reservation", "reservationid", "priority", "suspended"))
+OPTIONAL = (
+    "limit", "user", "start", "account", "partition", "resources", "memory", "nodes", "eligible", "requested", "qos",
+)  # fmt: skip
+IRRELEVANT = re.compile(
+    "(ave|max|min|tresusage|consumedenergy|cputime|reqcpufreq|wckey|std|planned|resvcpu|unnamed).*|.*(comment|cpu)"
+    "|jobname|state|(derived)?exitcode|cluster|group|gid|nodelist|ntasks|reqnodes|reserved|reason|workdir|submitline"
+    "|associd|dbindex|flags|layout|failednode|mcslabel|container|extra|restarts|sluid|qosraw|qosreq|blockid|"
+)
+"""The columns that describe a job's identity, outcome or measured usage. Other unused columns are reported."""
 ALLOCATED = COLUMNS["need"][:3]
 SIGNATURE_COLUMNS = frozenset(chain(("jobname", "partition", "state", "exitcode"), *COLUMNS.values())) - set(
     COLUMNS["job"]
 )
 """Columns that identify sacct output. A job ID column is not sufficient, because other programs write one too."""
-ADVICE = "; run sacct with --parsable2 and without --noheader"
+ADVICE = "; run sacct with --parsable2 and without --noheader, or add --mapping if the file is not sacct output"
 _CPUS = re.compile(rf"(?:^|,)cpu=(\d{{1,{DIGITS_MAX}}})(?:,|$)")
 _NODES = re.compile(r"(?:^|,)node=(\d{1,9})(?:,|$)")
 _GPUS = re.compile(r"(?:^|,)gres/gpu(?::([\w.-]+))?=(\d{1,9})(?=,|$)")
 _LICENCES = re.compile(r"(?:^|,)license/([\w.-]+)(?:@[\w.-]+)?=(\d{1,9})(?=,|$)")
+_OTHER_TRES = re.compile(r"(?:^|,)((?:gres/(?!gpu)|bb/)[\w.:-]+)=")
 _SIZE = r"(\d{1,15}(?:\.\d+)?)([KMGTP]?)"
 _MEMORY = re.compile(rf"(?:^|,)mem={_SIZE}()(?=,|$)")
 _REQUESTED_MEMORY = re.compile(rf"{_SIZE}([nc]?)")
@@ -132,8 +141,9 @@ def _mark_requeued(rows: list[TraceRow]) -> list[TraceRow]:
 
 
 def _report_unused_columns(findings: Findings, names: Sequence[str]) -> None:
-    if unused := [name for name in names if normalize_name(name) in UNSIMULATED]:
-        findings.assume(f"these columns affect scheduling but are not simulated: {', '.join(unused)}")
+    known = set(chain(*COLUMNS.values()))
+    if unused := [name for name in names if not ((key := normalize_name(name)) in known or IRRELEVANT.fullmatch(key))]:
+        findings.assume(f"these columns may affect scheduling but are not simulated: {', '.join(unused)}")
 
 
 class _Reader:
@@ -179,9 +189,9 @@ class _Reader:
 
     def _details(self, row: Cells, need: int) -> Details:
         """Return the job's owner, account, partition and resources other than processors."""
-        user, account, partitions, resources, memory, nodes = (
+        user, account, partitions, resources, memory, nodes, qos = (
             row[self._columns[name]].strip() if self._columns[name] >= 0 else ""
-            for name in ("user", "account", "partition", "resources", "memory", "nodes")
+            for name in ("user", "account", "partition", "resources", "memory", "nodes", "qos")
         )
         nodes_match = _NODES.search(resources)
         count = (
@@ -195,7 +205,10 @@ class _Reader:
         requested = row[self._columns["requested"]] if gpu_count else ""
         models = [kind.lower() for kind, _ in _GPUS.findall(requested) if kind]
         model = models[0] if len(models) == 1 else ""
-        return Details(user, account, partitions.partition(",")[0], memory_mib, gpu_count, count, licences, model)
+        for name in _OTHER_TRES.findall(resources):
+            self._findings.assume(f"the resource {name} of jobs is ignored")
+        partition = partitions.partition(",")[0]
+        return Details(user, account, partition, memory_mib, gpu_count, count, licences, model, qos=qos)
 
     def _check_width(self, row: Cells) -> None:
         width = len(self._names)

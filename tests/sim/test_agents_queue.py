@@ -30,8 +30,9 @@ from scheduler.model.settings import (
 from scheduler.queue.backfill import BackfillPlan
 from scheduler.settings.store import ClusterSettings
 from sim.agents.many_homes import ManyHomesConfig, replay_homes
-from sim.replay.agents_queue import AgentsQueue, Rules
+from sim.replay.agents_queue import AgentsQueue
 from sim.replay.charges import Charges
+from sim.replay.job_resolver import Rules
 from sim.replay.job_shapes import Host
 from sim.replay.jobs import replay_jobs
 from sim.replay.outages import Outage

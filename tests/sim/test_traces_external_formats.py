@@ -252,6 +252,22 @@ def test_kubernetes_pods_and_nodes_are_read_from_kubectl_output(tmp_path: Path) 
     assert read_nodes(nodes)[0] == [NodeSpec("a", 7910, 32_012, 4, "A100")]
 
 
+def test_kubernetes_fields_are_used_or_reported(tmp_path: Path) -> None:
+    sidecar = {"restartPolicy": "Always", "resources": {"requests": {"cpu": "1", "hugepages-2Mi": "1Gi"}}}
+    main = {"resources": {"requests": {"cpu": "2"}}, "ports": [{"hostPort": 80}]}
+    spec = {"containers": [main], "initContainers": [sidecar], "dnsPolicy": "Default", "newField": 1}
+    tainted, cordoned = ({**NODE, "spec": each} for each in ({"taints": [{"key": "a"}]}, {"unschedulable": True}))
+    pods, nodes = tmp_path / "pods.json", tmp_path / "nodes.json"
+    pods.write_text(json.dumps({**POD, "spec": spec}))
+    nodes.write_text(json.dumps({"items": [tainted, cordoned]}))
+    (visits, about_pods), (specs, about_nodes) = read_visits(pods), read_nodes(nodes)
+    assert (visits[0].demand.cpu_milli, len(specs)) == (3000, 1)
+    notes = "\n".join(about_pods.assumed + about_nodes.assumed)
+    for expected in ("newField of 1 pod", "hostPort", "hugepages-2Mi", "taints of 1 node", "1 cordoned", "per node"):
+        assert expected in notes
+    assert "dnsPolicy" not in notes
+
+
 def test_omissions_and_assumptions_are_reported_and_many_bad_rows_abort(tmp_path: Path) -> None:
     trace, mapping, report = tmp_path / "jobs.csv", tmp_path / "jobs.toml", tmp_path / "report.html"
     mapping.write_text(

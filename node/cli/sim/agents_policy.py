@@ -110,10 +110,11 @@ def validate_recorded_cluster(scenario: Scenario) -> Validation:
 
 
 def record_rejected_jobs(queue: AgentsQueue, source: BatchTrace, findings: Findings) -> None:
-    from sim.replay.agents_queue import TOO_LARGE
+    from sim.replay.job_resolver import TOO_LARGE, UNEQUAL_SHARES
 
     for reason, count in queue.refusals(source.workload).items():
-        findings.leave_out(reason if reason == TOO_LARGE else f"rejected by the settings: {reason}", count)
+        is_size = reason in (TOO_LARGE, UNEQUAL_SHARES)
+        findings.leave_out(reason if is_size else f"rejected by the settings: {reason}", count)
 
 
 def note_ignored_requests(source: BatchTrace, policies: Sequence[str], nodes_option: str, *, on_nodes: bool) -> None:

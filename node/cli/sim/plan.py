@@ -44,6 +44,7 @@ TEXT_WIDTH = 110
 @click.argument("trace", required=False, metavar="[TRACE]")
 @click.option("--slurm-conf", metavar="FILE", help="The existing cluster, as a slurm.conf.")
 @click.option("--assoc", metavar="FILE", help="With --slurm-conf: output of `sacctmgr --parsable2 show associations`.")
+@click.option("--qos", metavar="FILE", help="With --slurm-conf: output of `sacctmgr --parsable2 show qos`.")
 @click.option("--cluster", metavar="FILE",
               help="The existing cluster, as a cluster file or a snapshot.  [default: the live cluster]")  # fmt: skip
 @click.option(
@@ -70,6 +71,7 @@ TEXT_WIDTH = 110
 @click.option("--replays", type=click.IntRange(1, 100_000), metavar="N",
               help="Stop refining the search after N replays.  [default: 12 to 400, fewer for longer "
                    "traces]")  # fmt: skip
+@click.option("--exact", is_flag=True, help="Replay even a long trace with the agents' queue. This is much slower.")
 @click.option("--mapping", metavar="MAPPING.toml", help="Column mapping for a CSV file.")
 @strict_option
 @click.option("--report", metavar="OUT.html", help="Write an HTML report for a budget holder.")
@@ -78,7 +80,7 @@ TEXT_WIDTH = 110
 def plan(
     type_texts: Sequence[str], target_texts: Sequence[str], growth_texts: Sequence[str], budget: float | None,
     months: int, years: float, spare: int, failures: str | None, model: str, replays: int | None, report: str | None,
-    as_json: bool, **inputs: Any,
+    exact: bool, as_json: bool, **inputs: Any,
 ) -> None:  # fmt: skip
     """Find the cheapest nodes to add so that waits meet the targets, or the best use of a budget.
 
@@ -100,7 +102,8 @@ def plan(
         raise CommandError("There is nothing to plan for. Add --target, such as --target 'p95_wait<2h', or --budget.")
     check_writable("--report", report)
     offers, targets = list(map(parse_offer, type_texts)), list(map(parse_wait_target, target_texts))
-    request = PurchaseRequest(offers, targets, budget, _growth(growth_texts), months, years, spare, model, replays or 0)
+    growth = _growth(growth_texts)
+    request = PurchaseRequest(offers, targets, budget, growth, months, years, spare, model, replays or 0, exact)
     rate = None if failures is None else parse_rate(failures)
     scenario, name, findings = _scenario(**inputs)
     warn_about_node_sizes([each.node for each in offers], findings[0])
@@ -141,7 +144,7 @@ def _growth(texts: Sequence[str]) -> dict[str, float]:
 
 def _scenario(
     trace: str | None, slurm_conf: str | None, assoc: str | None, cluster: str | None, settings: str | None,
-    mapping: str | None, strict: bool,
+    mapping: str | None, strict: bool, qos: str | None,
 ) -> tuple[Scenario, str, list[Findings]]:  # fmt: skip
     """Return the existing cluster with its history, a name for it, and the diagnostics of the inputs."""
     from sim.planning.scenario import Scenario, default_policy
@@ -151,12 +154,12 @@ def _scenario(
 
     if slurm_conf is not None and cluster is not None:
         raise CommandError("--slurm-conf cannot be combined with --cluster, because both describe the existing nodes.")
-    if assoc is not None and slurm_conf is None:
-        raise CommandError("--assoc can only be used with --slurm-conf.")
+    if (assoc or qos) and slurm_conf is None:
+        raise CommandError(f"{'--assoc' if assoc else '--qos'} can only be used with --slurm-conf.")
     if trace is None and (slurm_conf or mapping):
         raise CommandError("There are no jobs to replay. Specify a TRACE, such as the output of sacct.")
     findings = Findings(slurm_conf or cluster or "live cluster")
-    site = None if slurm_conf is None else read_site(slurm_conf, assoc)
+    site = None if slurm_conf is None else read_site(slurm_conf, assoc, qos)
     if site is None:
         nodes, rules = _nodes_and_settings(cluster, findings)
     else:

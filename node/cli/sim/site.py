@@ -62,8 +62,7 @@ def site(
 
     \b
     sacct --allusers --parsable2 --duplicates --starttime 2026-11-01 --endtime now \\
-          --format=JobIDRaw,User,Account,Partition,Submit,Eligible,Start,ElapsedRaw,TimelimitRaw,AllocCPUS,AllocTRES
-          >DUMP
+          --format=JobIDRaw,User,Account,Partition,QOS,Submit,Eligible,Start,ElapsedRaw,TimelimitRaw,AllocTRES >DUMP
     fofoca sim site /etc/slurm/slurm.conf --sacct DUMP --report weeks.html
     """
     if report is not None and dump is None:

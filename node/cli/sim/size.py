@@ -181,7 +181,7 @@ def _batch(
     from sim.planning.node_fit import describe_oversized
     from sim.planning.sweep import parallel_map
     from sim.planning.trials import BatchInputs
-    from sim.replay.agents_queue import EXCEEDS_CAPACITY
+    from sim.replay.job_resolver import EXCEEDS_CAPACITY
     from sim.replay.jobs import AGENTS, check_policy
 
     check_policy(policy)

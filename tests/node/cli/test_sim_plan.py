@@ -12,8 +12,10 @@ from typing import Any
 import pytest
 
 import sim
+from node.base.errors import InvalidValue
 from node.slurm.slurm_conf import read_slurm_conf
 from sim.purchase.report import summary
+from sim.traces.batch import read_batch
 
 Fofoca = Callable[..., Any]
 CONF = """\
@@ -272,3 +274,70 @@ def test_slurm_conf_follows_slurm_syntax_and_reports_other_keys() -> None:
     assert (partition["constraints"], partition["time_limit_default_s"]) == (["node in (a1, a2)"], 1800)
     assert partition["tier"] == 0
     assert [each.split(" (")[0] for each in site.not_taken] == ["partition p: preemptmode=OFF", "2 nodes such as b1"]
+
+
+def test_long_trace_uses_the_fast_queue_and_finds_the_same_purchase(
+    fofoca: Fofoca, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sim.purchase.planner.FAST_JOBS_MIN", 8)
+    fast, exact = planned(fofoca, *TARGET), planned(fofoca, *TARGET, "--exact")
+    assert fast["recommendation"] == exact["recommendation"]
+    assert ["--exact" in str(each["assumed"]) for each in (fast, exact)] == [True, False]
+
+
+def test_plan_states_the_failure_rate(fofoca: Fofoca) -> None:
+    assert "each node fails every 30" in fofoca(*PLAN, *TARGET, "--failures", "every=30d,repair=4h").out
+
+
+def test_replay_applies_the_limits_of_each_jobs_qos(fofoca: Fofoca) -> None:
+    rows = (f"{job}|ana|lab|batch|{BEGIN}|{BEGIN}|{BEGIN}|3600|60|cpu=1|{qos}\n" for job, qos in enumerate("aabb"))
+    Path("dump").write_text(HEADER.replace("\n", "|QOS\n") + "".join(rows))
+    Path("qos").write_text("Name|GrpJobs\na|1\nb|\n")
+    Path("assoc").write_text("Account|User|Share|QOS\nlab||1|a,b\nlab|ana|1|a,b\n")
+    plan = planned(fofoca, "--budget", "0", "--assoc", "assoc", "--qos", "qos")
+    assert (plan["validation"]["jobs"], plan["validation"]["replayed_mean_wait_s"]) == (4, 900)
+
+
+def test_partition_admits_the_sub_accounts_of_its_accounts(fofoca: Fofoca) -> None:
+    Path("slurm.conf").write_text(CONF.replace("Default=YES", "Default=YES AllowAccounts=science"))
+    Path("assoc").write_text("Account|User|Share|ParentName\nscience||1|root\nlab||1|science\nlab|ana|1|\n")
+    assert planned(fofoca, *TARGET, "--assoc", "assoc")["validation"]["jobs"] == 8
+
+
+def test_jobs_of_closed_partitions_and_jobs_with_unequal_shares_are_reported(fofoca: Fofoca) -> None:
+    conf = CONF.replace("c[1-2] CPUs=16", "c1 CPUs=32 RealMemory=65536\nNodeName=c2 CPUs=16")
+    Path("slurm.conf").write_text(conf.replace("Nodes=g1", "Nodes=g1 State=DOWN"))
+    write_dump(("batch", "cpu=48,mem=8G,node=2"), WHOLE, ON_GPU)
+    notes = fofoca("sim", "site", "slurm.conf", "--sacct", "dump").err
+    assert "partition gpu is closed" in notes
+    assert "unless they get unequal shares" in notes
+
+
+def test_preempted_run_is_not_repeated_beside_its_recorded_next_run(fofoca: Fofoca) -> None:
+    Path("slurm.conf").write_text(
+        "PreemptType=preempt/partition_prio\nPreemptMode=REQUEUE\nNodeName=c1 CPUs=16\n"
+        "PartitionName=low Nodes=c1 Default=YES\nPartitionName=high Nodes=c1 PriorityTier=2\n"
+    )
+    runs = ((1, "low", 0, 1010), (2, "high", 1000, 1000), (1, "low", 2000, 3000))
+    rows = (f"{job}|ana||{to}|{BEGIN + at}|{BEGIN + at}|{BEGIN + at}|{run}|60|cpu=16\n" for job, to, at, run in runs)
+    Path("dump").write_text(HEADER + "".join(rows))
+    assert planned(fofoca, *TARGET)["validation"]["replayed_mean_wait_s"] == 0
+
+
+def test_unused_columns_and_resources_of_a_dump_are_reported() -> None:
+    row = f"1|ana|lab|batch|{BEGIN}|{BEGIN}|{BEGIN}|60|60|cpu=1,gres/fpga=1|x|y|1K\n"
+    Path("dump").write_text(HEADER.replace("\n", "|JobName|NewColumn|MaxRSS\n") + row)
+    assert read_batch("dump", 4).bad.assumed == [
+        "these columns may affect scheduling but are not simulated: NewColumn",
+        "the resource gres/fpga of jobs is ignored",
+    ]
+
+
+def test_slurm_conf_reports_stray_text_and_values_that_it_cannot_import() -> None:
+    text = "NodeName=a1 Gres=gpu:a100:1,gpu:t4:1,mps:8\nPartitionName=p Nodes=a1, a2\nJobRequeue=0\n"
+    site = read_slurm_conf(text + "SelectTypeParameters=CR_Core,CR_LLN\nLicenses=foo*4\n")
+    for expected in ("gres=mps:8", "several GPU models", "'a2' in the line", "jobrequeue=0", "=CR_LLN"):
+        assert expected in "\n".join(site.not_taken)
+    assert site.settings[-1] == {"kind": "licence", "name": "foo", "count": 4}
+    with pytest.raises(InvalidValue, match="Define each node only once"):
+        read_slurm_conf("NodeName=a[1-2]\nNodeName=a2\n")

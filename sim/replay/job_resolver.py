@@ -1,0 +1,124 @@
+"""Apply a cluster's settings to the jobs of a trace, as a home node does at submission."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from scheduler.core.clock import WallClock
+from scheduler.model.config import SchedulerConfig
+from scheduler.model.errors import InvalidSpec, OperationNotAllowed
+from scheduler.model.job import Constraint, JobSpec
+from scheduler.model.messages import Draws
+from scheduler.model.resources import Resources
+from scheduler.model.settings import AnySetting, Partition, SettingEntry
+from scheduler.placement.requirements import requirements
+from scheduler.settings.associations import charged_account
+from scheduler.settings.billing import billing_milli
+from scheduler.settings.job_policy import JobPolicy
+from scheduler.settings.quotas import describe_exceeded_quotas, quota_demands, quota_usage
+from scheduler.settings.store import ClusterSettings
+from sim.errors import BadValue
+from sim.replay.job_shapes import Host, JobShapes
+from sim.replay.outages import Outage
+from sim.replay.workload import Details, Workload
+
+EXCEEDS_CAPACITY = "request exceeds the capacity"
+TOO_LARGE = f"{EXCEEDS_CAPACITY} of the nodes"
+UNEQUAL_SHARES = f"{EXCEEDS_CAPACITY} of the nodes unless they get unequal shares, which Fofoca does not support"
+
+
+class Rules(NamedTuple):
+    """The scheduling inputs other than job size and arrival order."""
+
+    details: Callable[[int], Details]
+    """Returns the owner, account and other details of a job, given its index in the workload."""
+    settings: Sequence[tuple[str, AnySetting]] = ()
+    queue_policy: str = "easy"
+    begin_unix_s: float = 0.0
+    """The time at which the trace begins."""
+    outages: Sequence[Outage] = ()
+    """Node outages. Nodes are identified by their index in the host list."""
+    on_start: Callable[[int, tuple[str, ...]], None] | None = None
+    """Called with a job's index and its nodes whenever the job starts."""
+
+
+class ResolvedJob(NamedTuple):
+    """The scheduling properties that identical jobs share, after the cluster's settings have been applied."""
+
+    spec: JobSpec
+    owner: str
+    account: str
+    draws: Draws
+    """The amounts that one job needs from quotas to start."""
+    held: Draws
+    """The amounts that one running job counts against quotas."""
+    billing: float
+    nodes: int
+    tier: int
+    constraints: tuple[Constraint, ...]
+
+
+class JobResolver:
+    """Converts the jobs of a trace to their scheduling properties on one cluster."""
+
+    def __init__(self, hosts: Sequence[Host], rules: Rules) -> None:
+        self._rules = rules
+        self.config = SchedulerConfig(queue_policy=rules.queue_policy)
+        self.policy = _policy_of(rules, self.config)
+        self.shapes = JobShapes(hosts, self.policy.settings)
+        self._resolved: dict[tuple[int, float, Details], ResolvedJob | str] = {}
+
+    def refusals(self, work: Workload) -> Counter[str]:
+        """Count the jobs that would be rejected at submission, by reason, without running the replay."""
+        jobs = zip(work.needs, work.estimate_s, map(self._rules.details, range(len(work))), strict=True)
+        return Counter(reason for each in jobs if isinstance(reason := self.resolve(0.0, *each), str))
+
+    def request_of(self, work: Workload, job: int) -> tuple[Resources, int]:
+        """Return the resources per node and the node count of a job that is not rejected."""
+        resolved = self.resolve(0.0, work.needs[job], work.estimate_s[job], self._rules.details(job))
+        assert not isinstance(resolved, str)
+        return resolved.spec.request, resolved.nodes
+
+    def resolve(self, now_s: float, need: int, estimate_s: float, details: Details) -> ResolvedJob | str:
+        """Return a job's cached scheduling properties, or the reason why the job is rejected."""
+        key = need, estimate_s, details
+        known = self._resolved.get(key)
+        if known is None:
+            known = self._resolved[key] = self._resolve(now_s, need, estimate_s, details)
+        return known
+
+    def _resolve(self, now_s: float, need: int, estimate_s: float, details: Details) -> ResolvedJob | str:
+        spec, owner, settings = self.shapes.job(need, estimate_s, details), details.user, self.policy.settings
+        if spec is None and self.shapes.needs_unequal_shares(need, details):
+            return UNEQUAL_SHARES
+        if spec is None:
+            in_partition = details.partition and settings.get(Partition, details.partition)
+            return f"{EXCEEDS_CAPACITY} of partition {details.partition}" if in_partition else TOO_LARGE
+        try:
+            spec = self.policy.apply(owner, spec, self.policy.wall.unix_s(now_s))
+        except (InvalidSpec, OperationNotAllowed) as error:
+            return str(error)
+        if violation := next(describe_exceeded_quotas(settings, owner, spec), ""):
+            return violation
+        nodes = spec.gang.nodes if spec.gang is not None else 1
+        draws, held = quota_demands(settings, owner, spec), quota_usage(settings, owner, spec, nodes, 0)
+        account = charged_account(settings, owner, spec.queueing.account)
+        for reason, _ in self.policy.pending_reasons(spec, now_s):  # A replay never opens a closed partition.
+            return reason.text
+        billing = nodes * billing_milli(settings, spec.queueing.partition, spec.request) / 1000
+        return ResolvedJob(
+            spec, owner, account, draws, held, billing, nodes, self.policy.tier(spec), requirements(spec)
+        )
+
+
+def _policy_of(rules: Rules, config: SchedulerConfig) -> JobPolicy:
+    policy = JobPolicy(config, ClusterSettings(len(rules.settings)), WallClock())
+    policy.wall.sync(0.0, rules.begin_unix_s)
+    entries = [SettingEntry(name, 1, 1, each) for name, each in rules.settings]
+    if len(policy.settings.merge(entries, rules.begin_unix_s)) < len(entries):
+        raise BadValue(
+            "settings", f"{len(entries)} entries", "Each setting must be valid for a cluster and appear only once."
+        )
+    return policy

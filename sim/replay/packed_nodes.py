@@ -1,0 +1,99 @@
+"""Track the free resources of nodes as packed integers, so that one subtraction tests whether a job fits on a node.
+
+From the lowest bits to the highest, a node's integer has these fields:
+
+- The node's index.
+- One field per resource. Its top bit is a guard, which a subtraction clears if the amount is insufficient. The field is
+  wide enough to subtract two requests without borrowing from the next field.
+- One bit per partition, which is set if the node belongs to it.
+- The best-fit level, which is the sum of the free shares of all resources. The fullest node therefore sorts first.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections.abc import Iterable, Mapping, Sequence
+from math import inf
+
+from scheduler.model.resources import Resources
+from sim.replay.job_shapes import Host
+
+LEVEL_BITS = 64
+
+
+class PackedNodes:
+    """The free resources and the expected releases of all nodes. `partitions` has the nodes of each partition.
+
+    A request is a pair of a packed amount and a mask. It fits on a node if `(free - amount) & mask == mask`.
+    """
+
+    def __init__(self, hosts: Sequence[Host], partitions: Mapping[str, Iterable[Host]]) -> None:
+        capacities = [host.capacity for host in hosts]
+        bits: dict[str, int] = {}
+        for name, amount in (each for capacity in dict.fromkeys(capacities) for each in capacity.items()):
+            bits[name] = max(bits.get(name, 0), amount.bit_length())
+        position = len(hosts).bit_length()
+        self.index_mask = (1 << position) - 1
+        self._guards: dict[str, int] = {}
+        self._units: dict[str, int] = {}
+        for name, width in bits.items():
+            self._units[name], self._guards[name] = 1 << position, 1 << position + width + 1
+            position += width + 2
+        self._flags = {name: 1 << position + number for number, name in enumerate(partitions)}
+        for name, width in bits.items():
+            self._units[name] += 1 << position + len(partitions) + LEVEL_BITS - width
+        indexes = {host.name: index for index, host in enumerate(hosts)}
+        self.members = {name: [indexes[host.name] for host in members] for name, members in partitions.items()}
+        self.free = [self._pack(each) + sum(self._guards.values()) + index for index, each in enumerate(capacities)]
+        for name, members in self.members.items():
+            for index in members:
+                self.free[index] += self._flags[name]
+        self._millicore, self._cpu_guard = self._units.get("cpu", 0), self._guards.get("cpu", 0)
+        self._fullest_first = sorted(self.free)
+        """The nodes that have any free CPU."""
+        self._releases: list[list[tuple[float, int]]] = [[] for _ in hosts]
+
+    def _pack(self, resources: Resources) -> int:
+        return sum(self._units[name] * amount for name, amount in resources.items())
+
+    def request(self, resources: Resources, partition: str) -> tuple[int, int]:
+        """Return the amount and the mask of a request that fits on an empty node of the partition."""
+        guards = sum(self._guards[name] for name, amount in resources.items() if amount)
+        return self._pack(resources), guards + self._flags[partition]
+
+    def take(self, index: int, amount: int, end_s: float) -> None:
+        insort(self._releases[index], (end_s, amount))
+        self._change(index, -amount)
+
+    def release(self, index: int, amount: int, end_s: float) -> None:
+        self._releases[index].remove((end_s, amount))
+        self._change(index, amount)
+
+    def _change(self, index: int, amount: int) -> None:
+        old, order = self.free[index], self._fullest_first
+        new = self.free[index] = old + amount
+        if (old - self._millicore) & self._cpu_guard:
+            del order[bisect_left(order, old)]
+        if (new - self._millicore) & self._cpu_guard:
+            insort(order, new)
+
+    def best_fit(self, amount: int, mask: int, count: int, avoid: frozenset[int]) -> list[int]:
+        """Return up to `count` of the fullest nodes on which a request fits, except the nodes in `avoid`."""
+        found, order = [], self._fullest_first
+        for free in order[bisect_left(order, amount) :]:
+            if (free - amount) & mask == mask and (index := free & self.index_mask) not in avoid:
+                found.append(index)
+                if len(found) == count:
+                    break
+        return found
+
+    def earliest_s(self, index: int, amount: int, mask: int) -> float:
+        """Return when a request is expected to fit on a node: -infinity for now, and infinity for never."""
+        left = self.free[index] - amount
+        if left & mask == mask:
+            return -inf
+        for end_s, released in self._releases[index]:
+            left += released
+            if left & mask == mask:
+                return end_s
+        return inf
