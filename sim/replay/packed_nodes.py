@@ -79,13 +79,13 @@ class PackedNodes:
 
     def best_fit(self, amount: int, mask: int, count: int, avoid: frozenset[int]) -> list[int]:
         """Return up to `count` of the fullest nodes on which a request fits, except the nodes in `avoid`."""
-        found, order = [], self._fullest_first
+        nodes, order = [], self._fullest_first
         for free in order[bisect_left(order, amount) :]:
             if (free - amount) & mask == mask and (index := free & self.index_mask) not in avoid:
-                found.append(index)
-                if len(found) == count:
+                nodes.append(index)
+                if len(nodes) == count:
                     break
-        return found
+        return nodes
 
     def earliest_s(self, index: int, amount: int, mask: int) -> float:
         """Return when a request is expected to fit on a node: -infinity for now, and infinity for never."""

@@ -62,6 +62,8 @@ def test_fair_share_is_worth_same_wait_time_as_in_slurm() -> None:
 def test_unsupported_scheduling_settings_are_reported() -> None:
     assert read_slurm_conf(CONF).not_taken == [
         "node gpu[1-2]: weight=10 (node ordering)",
+        "node gpu[1-2]: gres=shard:8 (generic resources other than GPUs)",
+        "node gpu[1-2]: gres=gpu:a100:2,gpu:t4:1,shard:8 (several GPU models in a node, which count as any model)",
         "preempttype=preempt/partition_prio, preemptmode=OFF (preemption)",
     ]
 
