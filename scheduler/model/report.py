@@ -8,6 +8,9 @@ import msgspec
 
 from scheduler.model.resources import Resources
 
+RANGES = "ranges"
+"""The label of nodes that support task ranges. See `task_range.py` for its values."""
+
 
 class ExpectedRelease(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """Resources that are estimated to become free at `at_ms` on the node's clock."""

@@ -17,6 +17,7 @@ import msgspec
 from scheduler.model.config import SchedulerConfig, expected_run_s
 from scheduler.model.job import JobKind, JobSpec, OnLost
 from scheduler.model.ranges import Ranges, RangeSequence
+from scheduler.model.report import RANGES as RANGES
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
 from scheduler.model.spec.placement import Placement
 from scheduler.model.task import Allocation, AllocationId, Result
@@ -31,8 +32,8 @@ ARRAY_TASKS_MIN = 50
 FIRST_ATTEMPT = 1
 """Ranges contain only tasks that have never been attempted."""
 
-RANGES, RANGES_FOR_ALL, RANGES_FOR_REUSE = "ranges", "all", "kept"
-"""The label of nodes that support ranges, and its values: for all arrays (plain processes), or only for arrays that
+RANGES_FOR_ALL, RANGES_FOR_REUSE = "all", "kept"
+"""The values of the label RANGES: ranges are supported for all arrays (plain processes), or only for arrays that
 reuse containers.
 """
 

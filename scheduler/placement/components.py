@@ -10,11 +10,14 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from math import inf
+from typing import TYPE_CHECKING
 
 from scheduler.model.allocated import component_requests
 from scheduler.model.job import Constraint, JobSpec, Operator
 from scheduler.model.resources import Resources
-from scheduler.placement.node import Node
+
+if TYPE_CHECKING:  # `fofoca nodes` loads this module, and would start noticeably slower.
+    from scheduler.placement.node import Node
 
 SIZES_LABEL = "~components"
 """The label of the constraint that carries the sizes. No node has this label."""

@@ -12,11 +12,10 @@ from operator import attrgetter
 
 from scheduler.model.job import Constraint, JobSpec, Operator, format_constraint
 from scheduler.model.options import OPTIONS
-from scheduler.model.report import Report
+from scheduler.model.report import RANGES, Report
 from scheduler.model.resources import EXCLUSIVE_CORES, Resources
 from scheduler.model.spec import files, health, networking, security, user
 from scheduler.model.spec.limits import UNLIMITED, Limits, parse_cpu_list
-from scheduler.model.task_range import RANGES
 from scheduler.model.volume_jobs import pinned_volumes
 from scheduler.placement import affinity
 from scheduler.placement.affinity import affinity_constraints

@@ -12,14 +12,16 @@ from __future__ import annotations
 import heapq
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from scheduler.model.job import Constraint, Operator
 from scheduler.model.resources import Resources
 from scheduler.model.spec.gang import SWITCH, Gang
 from scheduler.placement.components import assign_nodes, members_in
 from scheduler.placement.fit import fits
-from scheduler.placement.node import Node
+
+if TYPE_CHECKING:  # `fofoca nodes` loads this module, and would start noticeably slower.
+    from scheduler.placement.node import Node
 
 RULE_LABEL = "~topology"
 """The label of the constraint that carries a rule. No node has this label."""
@@ -114,7 +116,8 @@ def shortest_prefix(candidates: Iterable[Node], count: int, rule: TopologyRule) 
 
     Use this function if the order matters more than a preference does, as for the times at which nodes become free.
     """
-    prefix, counts = list[Node](), Counter[str | None]()
+    prefix: list[Node] = []
+    counts = Counter[str | None]()
     for node in candidates:
         prefix.append(node)
         counts[rule.domain_of(node.labels)] += 1
