@@ -56,7 +56,7 @@ class SharedMap(ReplicatedMap[E]):
         decode: Callable[[bytes], list[E]],
         key: Callable[[E], str],
         rank: Callable[[E], tuple[int, object]],
-        is_tombstone: Callable[[E], bool],
+        is_tombstone: Callable[[E], bool] = lambda entry: False,
     ) -> None:
         super().__init__(key, rank, lambda each: rank(each)[0] / 1000 + TOMBSTONE_TTL_S if is_tombstone(each) else 0.0)
         self.decode = decode

@@ -55,7 +55,7 @@ class _SecretMap(SharedMap[StoredSecret]):
         if (newer := super().merge(entries)) and len(self._entries) > TOMBSTONES_MAX:
             tombstones = sorted((each.version, key) for key, each in self._entries.items() if not each.sealed)
             for _, key in tombstones[:-TOMBSTONES_MAX]:
-                del self._entries[key]
+                self.discard(key)
         return newer
 
 
@@ -63,7 +63,9 @@ class StoredSecrets:
     """This node's replica of all users' secrets. `alive` returns the other reachable nodes."""
 
     def __init__(self, path: Path, box: SecretBox, peers: Peers, alive: Callable[[], Iterable[str]]) -> None:
-        self._map = _SecretMap(path, _decode, lambda each: each.key, lambda each: (each.version, each.sealed))
+        self._map = _SecretMap(
+            path, _decode, lambda each: each.key, lambda each: (each.version, each.sealed), lambda each: not each.sealed
+        )
         self._box = box
         self._exchange = MapExchange(self._map, METHOD, peers, alive)
         self.sync_with, self.retry_forever = self._exchange.sync_with, self._exchange.retry_forever
