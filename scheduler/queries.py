@@ -33,7 +33,7 @@ from scheduler.model.spec.script import ULIMITS_VARIABLE
 from scheduler.model.task import Allocation, AllocationId
 from scheduler.model.timeline import Timeline
 from scheduler.model.validate import validate
-from scheduler.placement.requirements import IS_EARLIER_RELEASE, RUNTIME, VERSION, requirements
+from scheduler.placement.requirements import LIMITS, RUNTIME, ULIMITS, requirements
 from scheduler.services.projects import project_of
 from scheduler.settings.associations import has_qos
 from scheduler.settings.billing import billing_weights
@@ -428,10 +428,11 @@ class Queries:
         """Warn if a script inherits resource limits and may run on a node whose release ignores them."""
         if spec.script is None or all(name != ULIMITS_VARIABLE for name, _ in spec.env):
             return []
-        if not self.parts.view.is_feasible(spec.request, (*requirements(spec), IS_EARLIER_RELEASE)):
+        features = self.parts.view.label_values(LIMITS, spec.request, requirements(spec))
+        if all(ULIMITS in each.split(",") for each in features):
             return []
-        text = "the job may run on a node with an earlier release, which ignores your ulimit settings. "
-        return [JobWarning(f"{text}Use --constraint={VERSION} to avoid such nodes.", WarningCode.ULIMITS_IGNORED)]
+        text = "the job may run on a node with an earlier release, which ignores your ulimit settings"
+        return [JobWarning(f"{text}. `fofoca nodes` shows the releases.", WarningCode.ULIMITS_IGNORED)]
 
     def _as_queued(self, owner: str, spec: JobSpec, now: float) -> JobSpec:
         """Return the spec with its default QOS and time limit, or unchanged if the policy rejects it."""

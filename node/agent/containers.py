@@ -67,6 +67,7 @@ from scheduler.placement.requirements import (
     SERVICES,
     SHARED,
     TIME,
+    ULIMITS,
     VERSION,
 )
 
@@ -245,7 +246,7 @@ class NodeContainers:
     def meter(self, base: BaseParts) -> UsageMeter:
         runtime, network, policy = base.runtime, base.network, base.limit_policy
         guaranteed = {GUARANTEED} if self._config.resources.can_guarantee_requests else set()
-        built_in = policy.labels(runtime.abilities | guaranteed | {TIME, ACCOUNTING, ELEMENT_DEPENDENCIES})
+        built_in = policy.labels(runtime.abilities | guaranteed | {TIME, ACCOUNTING, ELEMENT_DEPENDENCIES, ULIMITS})
         built_in |= self._host_grants(base.peers).labels(runtime.features)
         built_in |= network.labels() if network is not None else {}
         built_in |= {CHECKS: supported_checks(runtime.features, addressed=network is not None), PULLS: REGISTRY}

@@ -64,6 +64,7 @@ def earlier_release_warnings(
     settings: Sequence[str], names: Sequence[str], nodes: Sequence[Mapping[str, Any]]
 ) -> Iterator[str]:
     """Yield a warning for each of a step's settings if some of its nodes run a release that ignores them."""
-    earlier = [each["name"] for each in nodes if each["name"] in names and "fofoca" not in each["labels"]]
+    features = {each["name"]: each["labels"].get("limits", "").split(",") for each in nodes}
+    earlier = [name for name in names if name in features and "ulimits" not in features[name]]
     for setting in settings if earlier else ():
         yield f"{setting} is ignored on {compress_hosts(earlier)}: an earlier release of Fofoca runs there"

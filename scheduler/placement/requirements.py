@@ -46,7 +46,6 @@ RUNTIME, PLAIN_PROCESSES = "runtime", "process"
 """The label with a node's runtime, and its value on nodes that do not use containers."""
 MEASURED_LABELS = frozenset({"arch", "cgroup", "kernel", "node", RUNTIME, VERSION})
 """Labels that every node has."""
-IS_EARLIER_RELEASE = Constraint(VERSION, Operator.ABSENT)
 FAILOVER_LABEL = "stand-in"
 """The label of a failover agent that has taken over a lost home's jobs.
 
@@ -73,6 +72,9 @@ HAS_ACCOUNTING = Constraint(LIMITS, Operator.HAS, (ACCOUNTING,), others=(Constra
 
 ELEMENT_DEPENDENCIES = "element-deps"
 """The `limits` feature of reporting the status of one array element to the home node of a dependent job."""
+
+ULIMITS = "ulimits"
+"""The `limits` feature of applying the inherited resource limits and the binding options of scripts and steps."""
 
 MISSING_LIMITS = {
     **{option.needs[1]: option.missing_reason for option in OPTIONS if option.needs and option.missing_reason},

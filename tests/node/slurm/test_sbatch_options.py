@@ -236,6 +236,8 @@ def test_more_gpus_than_job_has_are_rejected() -> None:
 
 
 def test_step_settings_that_an_earlier_release_ignores_are_reported() -> None:
-    nodes = [{"name": f"n{number}", "labels": {"fofoca": "1"} if number == 1 else {}} for number in (1, 2, 3)]
+    nodes = [
+        {"name": f"n{number}", "labels": {"limits": "time,ulimits" if number == 1 else "time"}} for number in (1, 2, 3)
+    ]
     (warning,) = earlier_release_warnings(["ulimit"], ["n1", "n2"], nodes)
     assert warning.startswith("ulimit is ignored on n2:")
