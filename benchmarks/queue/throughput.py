@@ -1,22 +1,26 @@
 """Measure the throughput of an array of short jobs on eight nodes, compared with Slurm, HyperQueue and raw LXC.
 
-    python benchmarks/queue/throughput.py [--jobs 1000] [--rounds 3] [--runtimes process,lxc,sbatch]
-                                          [--hyperqueue PYTHON] [--json]
+    python benchmarks/queue/throughput.py [--jobs 10000] [--containers 1000] [--rounds 3] [--json]
+        [--runtimes process,lxc,sbatch] [--kinds array,separate,reuse,network] [--hyperqueue PYTHON]
 
 Every job runs /bin/true on one processor, and each node has 16. The time is measured from submission until the last job
 finishes.
 
 - Fofoca receives one array through the API of the first of eight agents, each with a ledger on disk. The array is
-  durable before the response. Containers are also measured with --reuse.
+  durable before the response. With LXC, --kinds selects the rows. `array` gives each task a new container
+  without a network, and `network` gives it the default network too. `separate` submits each task as its own job, with
+  one request per job. `reuse` runs the array with --reuse.
+- The posix_spawn limit is the rate of loops that do nothing but start /bin/true.
 - Slurm is tuned for short jobs. It is compared with Fofoca's `sbatch --array` of an empty script, run by an
   unprivileged account on four nodes with LXC.
 - HyperQueue runs its server and eight workers in the given Python, which must have its package. It has no journal, so a
-  crash loses its queue.
+  crash loses its queue. Its client polls once a second, so the comparison needs at least 10,000 tasks.
 - Raw LXC runs `lxc-execute` eight at a time, with the configuration that Fofoca's runtime writes (overlay, limits,
   seccomp, no network). Everything else is prepared beforehand.
 
-The systems run one after the other. The output shows the median rate, the machine's load average, and the total CPU
-time per job, which does not depend on background load. Systems that are not installed are skipped with a message.
+The systems run one after the other. The output shows the median rate and three CPU times per task: of Fofoca's agents,
+of all the system's processes, and of the whole machine. Only the last includes kernel threads, and only the last
+depends much on background load. Systems that are not installed are skipped with a message.
 Requires root. Slurm requires slurm-wlm and munge.
 """
 
@@ -33,11 +37,12 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from pathlib import Path
 
+import psutil
 import slurm
 import steps
 import trio
@@ -56,7 +61,14 @@ NODES, SBATCH_NODES, CPUS = 8, 4, 16
 AT_ONCE = 8
 CONTAINER: dict[str, object] = {"image": "busybox", "network": "none"}
 RAW_COUNT = 320
-"""The number of jobs in runs where each job has its own container."""
+"""The number of containers in a round of raw LXC. All of them are prepared at once."""
+SCRIPTS = 1000
+"""The number of tasks for `sbatch`, at which a round of Slurm takes about 20 s."""
+HYPERQUEUE_JOBS_MIN = 10_000
+WARM_UP = 64
+SETTLE_S = 1.0
+"""The time that the agents get to clean up after the last tasks."""
+CPU_COLUMNS = ("agents_cpu_ms_per_job", "cpu_ms_per_job", "host_cpu_ms_per_job")
 HYPERQUEUE = """
 import os, resource, sys, tempfile, time
 os.environ["TQDM_DISABLE"] = "1"
@@ -88,62 +100,102 @@ Watched = Callable[[], AbstractContextManager[None]]
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--jobs", type=int, default=1000)
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--runtimes", default="process,lxc,sbatch")
-    parser.add_argument("--hyperqueue", metavar="PYTHON", help="Python interpreter with the hyperqueue package.")
-    parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
-    options = parser.parse_args()
+    options = parse_options()
     rows: dict[str, Row] = {}
-    runtimes = options.runtimes.split(",")
-    for runtime in runtimes:
-        measure = measure_sbatch if runtime == "sbatch" else partial(ours, runtime)
-        rows |= measure(options.jobs, options.rounds)
+    runtimes, rounds = options.runtimes.split(","), options.rounds
+    containers, scripts = min(options.jobs, options.containers), min(options.jobs, SCRIPTS)
+    if "process" in runtimes:
+        with lab(NODES, CPUS, "process") as client:
+            rows["fofoca, process"] = ours(partial(run_array, client, fields={}), options.jobs, rounds)
+        rows["posix_spawn limit"] = spawn_limit(options.jobs, rounds)
+    if options.hyperqueue:
+        rows["hyperqueue"] = hyperqueue(options.hyperqueue, options.jobs, rounds)
+    if "lxc" in runtimes:
+        with lab(NODES, CPUS, "lxc") as client:
+            for name, run, fields in map(LXC_KINDS.__getitem__, options.kinds.split(",")):
+                count = options.jobs if fields.get("reuse") else containers
+                rows[name] = ours(partial(run, client, fields=fields), count, rounds)
+        rows["raw lxc-execute"] = raw_lxc(rounds, count=min(containers, RAW_COUNT))
     if "sbatch" in runtimes:
+        rows |= measure_sbatch(scripts, rounds)
         if reason := slurm.missing():
             print(f"skipping Slurm: {reason}", file=sys.stderr)
         else:
             with slurm.slurm(SBATCH_NODES, CPUS) as slurm_cluster:
-                rows["slurm"] = summary(
-                    [options.jobs / slurm_cluster.array(options.jobs) for _ in range(options.rounds)]
-                )
-    if options.hyperqueue:
-        rows["hyperqueue"] = hyperqueue(options.hyperqueue, options.jobs, options.rounds)
-    if "lxc" in runtimes:
-        rows["raw lxc-execute"] = raw_lxc(options.rounds)
+                rows["slurm"] = summary([scripts / slurm_cluster.array(scripts) for _ in range(rounds)], scripts)
     report(rows, options.jobs, options.json)
 
 
-def summary(rates: list[float]) -> Row:
-    return {"jobs_per_s": statistics.median(rates), "slowest": min(rates), "fastest": max(rates)}
+def parse_options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--jobs", type=int, default=HYPERQUEUE_JOBS_MIN, help="Maximum number of tasks in a round.")
+    parser.add_argument("--containers", type=int, default=1000, help="Number of tasks if each has a new container.")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--runtimes", default="process,lxc,sbatch")
+    parser.add_argument("--kinds", default="array,separate,reuse", help=f"Rows for LXC, from {', '.join(LXC_KINDS)}.")
+    parser.add_argument("--hyperqueue", metavar="PYTHON", help="Python interpreter with the hyperqueue package.")
+    parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
+    options = parser.parse_args()
+    if options.hyperqueue and options.jobs < HYPERQUEUE_JOBS_MIN:
+        parser.error(f"--hyperqueue needs at least {HYPERQUEUE_JOBS_MIN} jobs, because its client polls once a second")
+    if unknown := set(options.kinds.split(",")) - LXC_KINDS.keys():
+        parser.error(f"--kinds: {', '.join(sorted(unknown))} is not one of {', '.join(LXC_KINDS)}")
+    return options
 
 
-def ours(runtime: str, jobs: int, rounds: int) -> dict[str, Row]:
-    """Measure Fofoca with one runtime. With LXC, also measure container reuse."""
-    kinds: dict[str, dict[str, object]] = {f"fofoca, {runtime}": {}}
-    if runtime == "lxc":
-        kinds = {"fofoca, lxc": CONTAINER, "fofoca, lxc, --reuse": {**CONTAINER, "reuse": True}}
-    figures = {}
-    with lab(NODES, CPUS, runtime) as client:
-        for name, fields in kinds.items():
-            run_array(client, 64, fields)  # Warm up images and connections.
-            count = min(jobs, RAW_COUNT) if fields == CONTAINER else jobs
-            cpu_s, all_s = agents_cpu_s(), agents_cpu_s(with_children=True)
-            rates = [run_array(client, count, fields) for _ in range(rounds)]
-            time.sleep(1.0)  # Include the cleanup after the last jobs.
-            figures[name] = {
-                **summary(rates),
-                "agents_cpu_ms_per_job": (agents_cpu_s() - cpu_s) * 1000 / (count * rounds),
-                "cpu_ms_per_job": (agents_cpu_s(with_children=True) - all_s) * 1000 / (count * rounds),
-            }
-    return figures
+def summary(rates: list[float], count: int) -> Row:
+    return {"tasks": count, "jobs_per_s": statistics.median(rates), "slowest": min(rates), "fastest": max(rates)}
+
+
+def host_cpu_s() -> float:
+    """Return the CPU time of the whole machine, which includes kernel threads and unrelated programs."""
+    times = psutil.cpu_times()
+    return float(times.user + times.nice + times.system + times.irq + times.softirq)
+
+
+def ours(run: Callable[[int], float], count: int, rounds: int) -> Row:
+    """Measure one row in the running lab. `run` runs a number of tasks and returns their rate."""
+    run(min(count, WARM_UP))  # Transfer the image and open the connections.
+    time.sleep(SETTLE_S)
+    before = agents_cpu_s(), agents_cpu_s(with_children=True), host_cpu_s()
+    rates = [run(count) for _ in range(rounds)]
+    time.sleep(SETTLE_S)
+    after = agents_cpu_s(), agents_cpu_s(with_children=True), host_cpu_s()
+    used_ms = ((end - begin) * 1000 / (count * rounds) for begin, end in zip(before, after, strict=True))
+    return {**summary(rates, count), **dict(zip(CPU_COLUMNS, used_ms, strict=True))}
+
+
+def spawn_limit(jobs: int, rounds: int) -> Row:
+    """Measure loops that only start /bin/true and wait for it. No scheduler of plain processes can be faster."""
+    loops = 2 * len(os.sched_getaffinity(0))
+    share, rates, cpu_s = -(-jobs // loops), [], 0.0
+    with ProcessPoolExecutor(loops) as pool:
+        list(pool.map(_spawn_loop, [1] * loops))
+        host_s = host_cpu_s()
+        for _ in range(rounds):
+            begin = time.monotonic()
+            cpu_s += sum(pool.map(_spawn_loop, [share] * loops))
+            rates.append(share * loops / (time.monotonic() - begin))
+        return {**summary(rates, jobs), **cpu_columns(cpu_s, host_cpu_s() - host_s, share * loops * rounds)}
+
+
+def _spawn_loop(count: int) -> float:
+    """Run /bin/true `count` times, and return the CPU time that this took."""
+    before = os.times()
+    for _ in range(count):
+        os.waitpid(os.posix_spawn("/bin/true", ["true"], {}), 0)
+    return sum(os.times()[:4]) - sum(before[:4])
+
+
+def cpu_columns(own_s: float, host_s: float, tasks: int) -> Row:
+    return {"cpu_ms_per_job": own_s * 1000 / tasks, "host_cpu_ms_per_job": host_s * 1000 / tasks}
 
 
 def measure_sbatch(jobs: int, rounds: int) -> dict[str, Row]:
     with steps.fofoca_lab(SBATCH_NODES, CPUS) as (run, directory):
         sbatch = empty_array_command(directory, jobs)
-        return {"fofoca, sbatch": summary([jobs * 1000 / took_ms for took_ms in steps.times_ms(run, rounds, sbatch)])}
+        rates = [jobs * 1000 / took_ms for took_ms in steps.times_ms(run, rounds, sbatch)]
+        return {"fofoca, sbatch": summary(rates, jobs)}
 
 
 def empty_array_command(directory: Path, jobs: int) -> list[str]:
@@ -162,52 +214,75 @@ def run_array(client: Client, jobs: int, fields: dict[str, object]) -> float:
     return jobs / (time.monotonic() - begin)
 
 
+def run_separately(client: Client, jobs: int, fields: dict[str, object]) -> float:
+    """Run separate jobs with one task each, and return jobs per second."""
+    body = job(["/bin/true"], **fields)
+    begin = time.monotonic()
+    states = {client.wait(each) for each in reversed([client.submit(body) for _ in range(jobs)])}
+    assert states == {"succeeded"}, states
+    return jobs / (time.monotonic() - begin)
+
+
+LXC_KINDS = {
+    "array": ("fofoca, lxc", run_array, CONTAINER),
+    "network": ("fofoca, lxc, network", run_array, {"image": CONTAINER["image"]}),
+    "separate": ("fofoca, lxc, separate jobs", run_separately, CONTAINER),
+    "reuse": ("fofoca, lxc, --reuse", run_array, {**CONTAINER, "reuse": True}),
+}
+"""The name, runner and job fields of each row that uses LXC."""
+
+
 def hyperqueue(python: str, jobs: int, rounds: int) -> Row:
     with tempfile.TemporaryDirectory(prefix="fofoca-bench.") as directory:
         script = Path(directory) / "rival.py"
         script.write_text(HYPERQUEUE)
         arguments = [str(number) for number in (jobs, rounds, NODES, CPUS)]
+        host_s = host_cpu_s()
         done = subprocess.run([python, script, *arguments], capture_output=True, text=True, check=True)
+        host_s = host_cpu_s() - host_s
     took = [line.split()[1:] for line in done.stdout.splitlines() if line.startswith("took ")]
     cpu_s = sum(float(cpu_s) for _, cpu_s in took)
-    return {**summary([jobs / float(wall_s) for wall_s, _ in took]), "cpu_ms_per_job": cpu_s * 1000 / (jobs * rounds)}
+    return {**summary([jobs / float(wall_s) for wall_s, _ in took], jobs), **cpu_columns(cpu_s, host_s, jobs * rounds)}
 
 
-def raw_lxc(rounds: int, watched: Watched = nullcontext) -> Row:
+def raw_lxc(rounds: int, watched: Watched = nullcontext, count: int = RAW_COUNT) -> Row:
     """Measure raw `lxc-execute`. The context manager from `watched` is active while the containers run."""
     top = Path(tempfile.mkdtemp(prefix="fofoca-bench."))
     top.chmod(0o711)
     try:
-        rates, cpu_s = zip(*trio.run(_raw_rounds, top, rounds, watched), strict=True)
-        return {**summary(list(rates)), "cpu_ms_per_job": sum(cpu_s) * 1000 / (RAW_COUNT * rounds)}
+        rates, cpu_s, host_s = zip(*trio.run(_raw_rounds, top, rounds, watched, count), strict=True)
+        return {**summary(list(rates), count), **cpu_columns(sum(cpu_s), sum(host_s), count * rounds)}
     finally:
         shutil.rmtree(top)
 
 
-async def _raw_rounds(top: Path, rounds: int, watched: Watched) -> list[tuple[float, float]]:
+async def _raw_rounds(top: Path, rounds: int, watched: Watched, count: int) -> list[tuple[float, float, float]]:
     image = make_image(top / "image")
     runtime = raw_lxc_runtime(top / "run", build(top / "bin"), f"fofoca-bench-{os.getpid()}")
     try:
-        return [await _raw_round(runtime, image, number, watched) for number in range(rounds)]
+        return [await _raw_round(runtime, image, number, watched, count) for number in range(rounds)]
     finally:
         await runtime.purge()
 
 
-async def _raw_round(runtime: LxcRuntime, image: Path, number: int, watched: Watched) -> tuple[float, float]:
-    """Return one round's containers per second and CPU time, excluding preparation and cleanup."""
-    containers = [spec(f"r.{number}.{index}", image, network=False) for index in range(RAW_COUNT)]
+async def _raw_round(
+    runtime: LxcRuntime, image: Path, number: int, watched: Watched, count: int
+) -> tuple[float, float, float]:
+    """Return one round's rate, its own CPU time and the machine's, excluding preparation and cleanup."""
+    containers = [spec(f"r.{number}.{index}", image, network=False) for index in range(count)]
     for container in containers:
         await runtime.prepare(container)
-    begin, before = time.monotonic(), resource.getrusage(resource.RUSAGE_CHILDREN)
+    begin, before, host_s = time.monotonic(), resource.getrusage(resource.RUSAGE_CHILDREN), host_cpu_s()
     with watched(), ThreadPoolExecutor(AT_ONCE) as pool:
         codes = list(pool.map(lambda container: _execute(runtime, container), containers))
-    rate, after = RAW_COUNT / (time.monotonic() - begin), resource.getrusage(resource.RUSAGE_CHILDREN)
+    rate, after = count / (time.monotonic() - begin), resource.getrusage(resource.RUSAGE_CHILDREN)
+    host_s = host_cpu_s() - host_s
     assert not any(codes), codes
     for container in containers:
         for path in runtime._cgroups.directories(container.name):
             remove_tree(path)
         await runtime.remove(container.name)
-    return rate, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+    return rate, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime, host_s
 
 
 def _execute(runtime: LxcRuntime, container: ContainerSpec) -> int:
@@ -234,7 +309,8 @@ def goals(rows: dict[str, Row]) -> list[Goal]:
         *compare("fofoca, process", "hyperqueue", 2.0),
         *compare("fofoca, lxc, --reuse", "hyperqueue", 1.5),
         *compare("fofoca, sbatch", "slurm", 10.0),
-        *compare("fofoca, lxc", "raw lxc-execute", 0.9),
+        *compare("fofoca, lxc", "raw lxc-execute", 1.1),
+        *compare("fofoca, lxc, separate jobs", "raw lxc-execute", 0.8),
     ]
 
 
@@ -243,12 +319,15 @@ def report(rows: dict[str, Row], jobs: int, in_json: bool) -> None:
         figures = {f"{system}: {metric}": round(v, 1) for system, row in rows.items() for metric, v in row.items()}
         print(json.dumps({"jobs": jobs, **figures, "goals": as_json(goals(rows))}))
         return
-    print(f"{jobs} short jobs as one array, eight nodes; load before {os.getloadavg()[2]:.1f}")
-    print(f"{'':22}{'jobs/s':>9}{'slowest':>9}{'fastest':>9}{'agents ms/job':>15}{'CPU ms/job':>12}")
+    print(f"short tasks on eight nodes; load before {os.getloadavg()[2]:.1f}")
+    print(f"{'':63}{'CPU ms per task':>27}")
+    print(
+        f"{'':27}", *(f"{each:>8}" for each in ("tasks", "tasks/s", "slowest", "fastest", "agents", "total", "machine"))
+    )
     for system, row in rows.items():
-        cpu_ms = f"{row['agents_cpu_ms_per_job']:15.2f}" if "agents_cpu_ms_per_job" in row else " " * 15
-        cpu_ms += f"{row['cpu_ms_per_job']:12.2f}" if "cpu_ms_per_job" in row else ""
-        print(f"{system:22}{row['jobs_per_s']:9.1f}{row['slowest']:9.1f}{row['fastest']:9.1f}{cpu_ms}")
+        rates = (f"{row[each]:8.1f}" for each in ("jobs_per_s", "slowest", "fastest"))
+        cpu_ms = (f"{row[each]:8.2f}" if each in row else " " * 8 for each in CPU_COLUMNS)
+        print(f"{system:27}", f"{row['tasks']:8.0f}", *rates, *cpu_ms)
     show(goals(rows))
 
 

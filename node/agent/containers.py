@@ -50,7 +50,7 @@ from node.driver.usage import UsageMeter
 from node.peers.rpc import Peers
 from scheduler.model.resources import EXCLUSIVE_CORES, Resources
 from scheduler.model.spec.health import CHECKS
-from scheduler.model.task_range import RANGES, RANGES_FOR_ALL, RANGES_FOR_REUSE
+from scheduler.model.task_range import RANGES, RANGES_FOR_ALL
 from scheduler.placement.requirements import (
     ACCOUNTING,
     ARGUMENTS,
@@ -254,7 +254,7 @@ class NodeContainers:
             SERVICES: INSTANCES,
             IMAGES: ",".join((ARGUMENTS, INIT, *([PREFETCH] if "rootfs" in runtime.features else ()))),
         }
-        built_in |= {RANGES: RANGES_FOR_REUSE if runtime.workers.need_containers else RANGES_FOR_ALL}
+        built_in |= {RANGES: RANGES_FOR_ALL}
         built_in |= {CPU_BINDING: mode} if (mode := self._core_mode(base)) else {}
         labels = {"node": self._name, VERSION: version(), **self._labels, **built_in}
         sampler = None if self._uses_part_of_host else UsageSampler()

@@ -42,6 +42,9 @@ from scheduler.model.task_range import (
     can_use_ranges,
     occupancy_s,
 )
+from scheduler.placement.image_locality import image_prefixes
+from scheduler.placement.node import Node
+from scheduler.placement.requirements import PLAIN_PROCESSES, RUNTIME
 
 SHORT_S = LONG_RUNNING_S / 2
 """The maximum average run time for ranges. Longer tasks would mostly leave their ranges."""
@@ -126,7 +129,9 @@ class HomeRanges(HomeComponent):
 
     def _should_use_range(self, job: Job, name: str) -> bool:
         node = self._view.get(name) if job.spec.array is not None else None
-        offered = node.labels.get(RANGES) if node is not None else None
+        if node is None or _awaits_image(job, node):
+            return False
+        offered = node.labels.get(RANGES)
         supported = offered == RANGES_FOR_ALL or (offered == RANGES_FOR_REUSE and job.spec.shares_containers)
         short = job.range_sizer.run_s < SHORT_S and name not in job.range_sizer.no_range_nodes
         return supported and short and not job.has_retries and can_use_ranges(job.spec)
@@ -311,6 +316,16 @@ class HomeRanges(HomeComponent):
             fx.send(
                 node, bound.request if bound.request and is_new else CheckRange(bound.id, bound.boot_epoch, bound.keep)
             )
+
+
+def _awaits_image(job: Job, node: Node) -> bool:
+    """Return whether a job's first containers on a node must wait for their image.
+
+    These tasks are sent individually, because only an individual task reports the progress of the transfer.
+    """
+    if job.range_sizer.known or job.spec.shares_containers or node.labels.get(RUNTIME) == PLAIN_PROCESSES:
+        return False
+    return not node.images.issuperset(image_prefixes(job.spec.image_digest))
 
 
 def _range_length(job: Job, slots: int, all_slots: int) -> int:

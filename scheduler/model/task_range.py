@@ -33,8 +33,9 @@ FIRST_ATTEMPT = 1
 """Ranges contain only tasks that have never been attempted."""
 
 RANGES_FOR_ALL, RANGES_FOR_REUSE = "all", "kept"
-"""The values of the label RANGES: ranges are supported for all arrays (plain processes), or only for arrays that
-reuse containers.
+"""The values of the label RANGES: ranges are supported for all arrays, or only for arrays that reuse containers.
+
+Only the LXC nodes of an earlier release report the second value.
 """
 
 Indices = Annotated[tuple[int, ...], msgspec.Meta(max_length=RANGE_TASKS_MAX)]

@@ -13,6 +13,7 @@ ROOT = Path(__file__).parents[2]
 SHORT = ("tests/end_to_end/test_lxc_limits.py", "tests/end_to_end/test_lxc_extra_limits.py")
 REST = (
     "tests/node/contract/test_runtime_contract.py",
+    "tests/node/containers/allocations/test_range_containers.py",
     "tests/end_to_end/test_lxc_entering.py",
     "tests/end_to_end/test_lxc_escapes.py",
     "tests/end_to_end/test_lxc_files.py",

@@ -64,6 +64,7 @@ class Disk:
         self.digest = digest
         self.containers = FakeHost(start_delay_s=1.0)
         self.events: list[Event] = []
+        self.allowances = Allowances()
 
     def create_runner(
         self,
@@ -84,7 +85,7 @@ class Disk:
             network=self.network(),
             output=OutputStore(self.directory / "output", 100, 1 << 20),
             work=WorkDirectories(self.directory / "work", files, peers, mounted=False),
-            grants=Grants(Allowances(), JobSecrets(None), SecretFiles(self.directory / "secrets")),
+            grants=Grants(self.allowances, JobSecrets(None), SecretFiles(self.directory / "secrets")),
             limiter=Limiter(LimitPolicy(), self.cores, handle.features, handle.update),
             devices=DeviceGrants(DevicePool(self.directory / "devices", DEVICES), handle.features),
             settings=settings or RuntimeSettings(),

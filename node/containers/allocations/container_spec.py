@@ -94,7 +94,7 @@ def container_spec(
         sysctls=spec.networking.sysctls,
         terminal=spec.life.terminal,
         stdin_open=spec.life.stdin_open,
-        hostname=_hostname(allocation),
+        hostname=hostname_of(allocation),
         hosts=(*map(_host, spec.networking.hosts), *((name, OWN_ADDRESS) for name in _own_names(spec))),
         reuse=str(allocation.id.job) if spec.shares_containers else "",
         first=first,
@@ -120,7 +120,7 @@ def _tmpfs_bytes(settings: RuntimeSettings, memory_bytes: int) -> int:
     return min(configured, memory_bytes // TMPFS_SHARE_MAX or configured)
 
 
-def _hostname(allocation: Allocation) -> str:
+def hostname_of(allocation: Allocation) -> str:
     id_ = allocation.id
     return allocation.spec.networking.hostname or f"job{id_.job}{'' if allocation.spec.reuse else f'-{id_.index}'}"
 
@@ -218,7 +218,7 @@ def _environment(
     }
     defaults = {
         "PATH": DEFAULT_PATH,
-        **({"HOSTNAME": _hostname(allocation)} if user is not None else {}),
+        **({"HOSTNAME": hostname_of(allocation)} if user is not None else {}),
         **({"HOME": user.home} if user is not None else {}),
         **({"TERM": "xterm"} if allocation.spec.life.terminal else {}),
         **({"TMPDIR": "/tmp"} if allocation.spec.script is not None else {}),  # noqa: S108 (private to the job)

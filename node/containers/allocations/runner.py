@@ -107,7 +107,7 @@ class AllocationRunner:
         self.conditions = Conditions(post, self._live.__contains__)
         self._health = HealthChecker(services.runtime, self.conditions)
         self.freezer = Freezer(services.runtime, post, self._live.__contains__, self.conditions.set_frozen, nursery)
-        self.ranges = RangeRunner(services, self._spec, self._adopt, post, nursery)
+        self.ranges = RangeRunner(services, self._spec, self._adopt, self._remove_soon, post, nursery)
 
     def _adopt(self, spec: ContainerSpec) -> None:
         """Track a task that has left its range. The following `start` call finds it already running."""

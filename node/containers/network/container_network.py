@@ -11,7 +11,7 @@ import hashlib
 import shutil
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Set
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network
 from math import inf
@@ -209,6 +209,37 @@ class ContainerNetwork:
             attachment = self._attach(allocation, allocation.spec.networking, owner_mark)
             self._notify_subscribers()
         return self._spec(allocation, attachment)
+
+    def attach_all(self, allocations: Sequence[Allocation], owner_mark: int) -> list[NetworkSpec]:
+        """Set up the networks of several new containers with one change of the rules.
+
+        The containers must neither publish ports nor share a network. The caller must detach them even if this method
+        raises NetworkError or OSError.
+        """
+        attachments = [self._attach(each, each.spec.networking, owner_mark, add_rules=False) for each in allocations]
+        self._add_rules(*attachments)
+        self._notify_subscribers()
+        return list(map(self._spec, allocations, attachments))
+
+    def detach_all(self, names: Iterable[str]) -> None:
+        """Undo `attach_all` for these containers with one change of the rules. Unknown names are ignored."""
+        attachments = list(filter(None, map(self._records.attachments.get, names)))
+        for each in attachments:
+            self._forget(each.name)
+        if attachments:
+            text = "\n".join(rules.remove_attachment(self._context.table, each) for each in attachments)
+            self._remove_rules(attachments[0].name, text)
+            self._notify_subscribers()
+
+    def spec_of(self, allocation: Allocation) -> NetworkSpec | None:
+        """Return the network of a container, or None if it is not attached."""
+        attachment = self._find_attachment(str(allocation.id))
+        return None if attachment is None else self._spec(allocation, attachment)
+
+    def free_addresses(self, requested: Networking) -> int:
+        """Return how many more containers with these networks could get addresses now."""
+        pools = (self._pools[name] for name in (DEFAULT_NETWORK, *requested.networks) if name in self._pools)
+        return min(pool.free_count(time.time()) for pool in pools)
 
     def _find_attachment(self, name: str) -> Attachment | None:
         """Return a container's attachment, which may be shared. The fast lookup by its own name comes first."""
@@ -431,7 +462,9 @@ class ContainerNetwork:
             self._rule_loader.run(rules.all_rules(self._context, containers, self._remotes, *services))
         self._redirect_udp(udp_backends(services[0]) | _udp_ports(containers))
 
-    def _attach(self, allocation: Allocation, requested: Networking, owner_mark: int) -> Attachment:
+    def _attach(
+        self, allocation: Allocation, requested: Networking, owner_mark: int, *, add_rules: bool = True
+    ) -> Attachment:
         name = str(allocation.id)
         ports: tuple[PublishedPort, ...] = ()
         try:
@@ -457,25 +490,26 @@ class ContainerNetwork:
                 gang_nodes=allocation.gang_nodes,
             )
             self._records.put(attachment)
-            self._add_rules(attachment)
+            if add_rules:
+                self._add_rules(attachment)
         except (NetworkError, OSError):
             self._ports.release(port.key for port in ports)
             self._forget(name)
             raise
         return attachment
 
-    def _add_rules(self, attachment: Attachment) -> None:
+    def _add_rules(self, *attachments: Attachment) -> None:
         try:
-            self._rule_loader.run(rules.add_attachment(self._context.table, attachment))
+            self._rule_loader.run("\n".join(rules.add_attachment(self._context.table, each) for each in attachments))
         except NetworkError as error:
             log.warning(
                 "cannot add a container's firewall rules, reloading all rules",
-                container=attachment.name,
+                container=attachments[0].name,
                 why=str(error),
             )
             self.load_rules()
         else:
-            self._redirect_udp(_udp_ports([attachment]))
+            self._redirect_udp(_udp_ports(attachments))
 
     def _service_ports(self, allocation: Allocation) -> tuple[Publish, ...]:
         """Return the ports to publish for a service instance whose address is not routable from other nodes."""

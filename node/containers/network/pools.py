@@ -94,6 +94,12 @@ class AddressPool:
         self._quarantined[address] = now_s + QUARANTINE_S
         return str(IPv4Address(address))
 
+    def free_count(self, now_s: float) -> int:
+        """Return the number of addresses that `allocate` could return now."""
+        reusable_until_s = now_s + QUARANTINE_S - QUARANTINE_MIN_S
+        resting = sum(until_s > reusable_until_s for until_s in self._quarantined.values())
+        return max(0, self.range.network.num_addresses - 2 - len(self._taken) - resting)
+
     def _find_free(self, now_s: float) -> int:
         first, count = int(self.range.network[1]), self.range.network.num_addresses - 2
         for step in range(count):

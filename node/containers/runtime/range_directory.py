@@ -6,7 +6,9 @@
     session   The host user to run as, if any, as encoded by launcher.py.
     tasks     One fixed-length record per task: NUL-terminated fields, NUL padding, and a
               dot. A field's first letter gives its type: p for position, n for name,
-              l for label, and otherwise as in `session`.
+              l for label, and otherwise as in `session` or in lxc/template.py.
+    config, groups, layer
+              The template for the tasks' containers, if each gets a new one (lxc/template.py).
     orders.N  The supervisor directives for the workers from number N on.
     journal   One line per event: `STEP WORKER POSITION DETAILS .`. A line that was cut
               short by a full disk lacks the dot.
@@ -75,7 +77,7 @@ class RangeDirectory(ContainerDirectory):
         records = [text.encode("utf-8", "surrogateescape") for text in joined]
         self._task_bytes = max(map(len, records)) + 3
         if self._task_bytes > TASK_BYTES_MAX:
-            raise SpecError(f"A task's file names are longer than {TASK_BYTES_MAX} bytes in total.")
+            raise SpecError(f"A task's own settings are longer than {TASK_BYTES_MAX} bytes in total.")
         self.create(spec)
         padded = b"".join(record.ljust(self._task_bytes - 1, b"\0") + b"." for record in records)
         for name, content in {**files, "tasks": padded, "journal": b""}.items():

@@ -6,7 +6,8 @@
  *   supervise --guest DIR
  *       Run DIR/command as a guest, that is, inside an existing warm container (supervise_guest.c).
  *   supervise --range DIR CONFIG FIRST COUNT
- *       Start COUNT workers for a range (supervise_range.c). They read their tasks from fd 0.
+ *       Start COUNT workers for a range (supervise_range.c). They read their tasks from fd 0. With a template, they
+ *       create a container for each task (supervise_template.c).
  *   supervise --join GROUP
  *       Join a cgroup and exit. See `prewarm_cgroup_move` in supervisor.py for the reason.
  *   supervise --native [NAME=VALUE...] COMMAND...
@@ -69,6 +70,8 @@ static struct {                       /* the settings from DIR/orders */
     int64 start_timeout_ms, time_limit_ms, grace_ms, log_bytes, owner, stop_signal, warn_signal, warn_ms, warn_whom, writer, native, guest, first, label_fd, terminal, stdin_open;
     char cgroups[CGROUPS_MAX][TEXT_MAX], memory[TEXT_MAX], cpu[TEXT_MAX], join[TEXT_MAX], workdir[TEXT_MAX], label[TEXT_MAX];
     int64 task_bytes, until_ms, lasting_ms;        /* range workers only */
+    int64 starts_at_once;                          /* this line and the next: workers that create a container for each task */
+    char placeholder[TEXT_MAX], shape[TEXT_MAX], lxc_lock[TEXT_MAX];
     char containers[TEXT_MAX], within[TEXT_MAX];   /* the parent of all container directories; the warm container's name */
     char steps[TEXT_MAX], library[TEXT_MAX], monitor[TEXT_MAX], home[TEXT_MAX], limits[LIMITS_MAX][TEXT_MAX];    /* for join.c */
     int cgroup_count, limit_count, group_count;
@@ -117,6 +120,7 @@ static void kill_all(void), on_started(void), start(char **command), supervise(v
 #include "supervise_groups.c"
 #include "supervise_calls.c"
 #include "supervise_guest.c"
+#include "supervise_template.c"
 #include "supervise_range.c"
 
 /* ---- lifecycle ---- */
@@ -329,7 +333,7 @@ static void on_started(void) {
         self.find_at = now_ms(CLOCK_BOOTTIME) + SIGNAL_RETRY_MS, self.find_slowly_at = self.find_at + CHECK_MS;
     self.started_at = now_ms(CLOCK_BOOTTIME);
     set_time_limit(config.time_limit_ms);
-    if (range.active) { schedule_timer(); return; }
+    if (range.active) { on_task_started(), schedule_timer(); return; }
     record_running();
     if (write(STATUS_FD, "started\n", 8) < 0) { /* the agent has exited; its successor reads DIR/running */ }
     close(STATUS_FD);
@@ -390,7 +394,7 @@ static void start(char **command) {
     if (config.stdin_open) open_input();
     if (self.error[0]) return;
     int piped = pipe2(report, O_CLOEXEC) == 0 && pipe2(made, O_CLOEXEC) == 0;
-    if (!piped || (self.child = range.active ? vfork() : fork()) < 0) { fail("cannot start a process: %s", strerror(errno)); return; }
+    if (!piped || (self.child = range.active && !config.lxc ? vfork() : fork()) < 0) { fail("cannot start a process: %s", strerror(errno)); return; }
     if (self.child == 0) execute(command, out, err, report[1], made[0]);
     close(out), close(err), close(report[1]), close(made[0]);
     if (config.library[0]) make_groups(), watch_memory();
@@ -487,7 +491,7 @@ static void supervise(void) {
         if (fds[6].revents) on_guest_exit();
         if (fds[1].revents && read(self.timer, &ignored, sizeof ignored) > 0) on_deadline();
         if (fds[0].revents) on_signal();
-        if (self.long_running_at && left_ms <= 0 && !self.ended) leave_range();
+        if (wait_ms == 0 && !self.ended) leave_range();
     }
     struct pollfd ready = {self.ready, POLLIN, 0};  /* the container may have started and exited between two polls */
     if (self.phase == STARTING && poll(&ready, 1, 0) > 0 && is_ready()) on_started();
@@ -530,9 +534,10 @@ static int finish(void) {
              "started_unix_ms %lld\nended_unix_ms %lld\nstdout_bytes %lld\nstderr_bytes %lld\nerror %s\n", exit_code, own,
              kills > 0 && !own, self.timed_out, self.lease_expired, peak, cpu_ns, self.started_unix_ms, ended_unix_ms, self.out.size, self.err.size,
              self.error);
+    if (range.active && config.placeholder[0]) remove_container();
     if (range.active) return append_journal(range.has_directory ? "wrote" : "ended", buffer);
     record(".exit", "exit", buffer);               /* disk space for this file was preallocated */
-    remove_groups();
+    if (config.library[0]) remove_groups();
     return 1;
 }
 

@@ -58,6 +58,8 @@ static void apply_setting(const char *key, const char *value) {
         {"steps", 0, config.steps}, {"label", 0, config.label}, {"label_fd", &config.label_fd, 0},
         {"memory", 0, config.memory}, {"cpu", 0, config.cpu}, {"join", 0, config.join}, {"workdir", 0, config.workdir},
         {"task_bytes", &config.task_bytes, 0}, {"until_ms", &config.until_ms, 0}, {"lasting_ms", &config.lasting_ms, 0},
+        {"starts_at_once", &config.starts_at_once, 0}, {"placeholder", 0, config.placeholder},
+        {"shape", 0, config.shape}, {"lxc_lock", 0, config.lxc_lock},
         {"containers", 0, config.containers}, {"within", 0, config.within},
         {"library", 0, config.library}, {"monitor", 0, config.monitor}, {"home", 0, config.home},
     };
@@ -74,11 +76,15 @@ static void apply_setting(const char *key, const char *value) {
     }
 }
 
-static void read_config(const char *file) {
+static void parse_config(char *text) {
     char *rest = NULL;
-    if (read_text("", file, buffer, sizeof buffer) < 0) fail("cannot read the supervisor's settings: %s", strerror(errno));
-    for (char *line = strtok_r(buffer, "\n", &rest); line; line = strtok_r(NULL, "\n", &rest)) {
+    for (char *line = strtok_r(text, "\n", &rest); line; line = strtok_r(NULL, "\n", &rest)) {
         char *space = strchr(line, ' ');
         if (space) *space = 0, apply_setting(line, space + 1);
     }
+}
+
+static void read_config(const char *file) {
+    if (read_text("", file, buffer, sizeof buffer) < 0) fail("cannot read the supervisor's settings: %s", strerror(errno));
+    parse_config(buffer);
 }

@@ -48,15 +48,17 @@ static void watch_memory(void) {
     self.oom_above = watch_oom(above), self.oom = watch_oom(config.memory);
 }
 
-/* Remove the cgroups. The agent later removes any that are still busy. */
-static void remove_groups(void) {
+/* Remove the cgroups, and return whether all are gone. The agent later removes any that are still busy. */
+static int remove_groups(void) {
     static const char *names[] = {"payload/lxc", "payload", "monitor", ""};
     char path[2 * TEXT_MAX];
-    for (int i = 0; config.library[0] && i < config.cgroup_count; i++)
+    int gone = 1;
+    for (int i = 0; i < config.cgroup_count; i++)
         for (size_t each = 0; each < sizeof names / sizeof *names; each++) {
             snprintf(path, sizeof path, "%s/%s", config.cgroups[i], names[each]);
-            rmdir(path);
+            if (rmdir(path) < 0 && errno != ENOENT) gone = 0;
         }
+    return gone;
 }
 
 /* Return the name of the file for joining a cgroup. Prefer `tasks`, because writing to it avoids a global kernel

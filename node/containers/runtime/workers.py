@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from node.containers.runtime.directory import all_directories, finish_removals
@@ -14,32 +14,14 @@ from node.containers.runtime.spec import ContainerSpec
 Directives = list[tuple[str, object]]
 
 
-class Workers(ABC):
-    """A runtime's support for range workers. A worker is identified by the name of the spec that it passes to `enter`.
+class WorkerEnvironment(ABC):
+    """The place in which the workers of a range run its tasks.
 
-    `containers` is the directory in which long-running tasks get their container directories. `program` is the
-    supervisor command.
+    A worker is identified by the name of the spec that it passes to `enter`.
     """
 
     need_containers = False
     """Whether each worker needs its own container. Otherwise `enter` is called once for all workers of a range."""
-
-    def __init__(self, containers: Path, program: Sequence[str]) -> None:
-        self.containers, self.program = containers, program
-        self._root = containers.with_name("ranges")
-        self._root.mkdir(mode=0o700, exist_ok=True)
-        finish_removals(self._root)
-
-    def directory(self, name: str) -> RangeDirectory:
-        return RangeDirectory(self._root / name)
-
-    def directories(self) -> list[RangeDirectory]:
-        return [RangeDirectory(each.path) for each in all_directories(self._root)]
-
-    def purge(self) -> None:
-        for directory in self.directories():
-            directory.discard()
-        self._root.rmdir()
 
     @abstractmethod
     def files(self, spec: ContainerSpec) -> Mapping[str, bytes]:
@@ -60,6 +42,54 @@ class Workers(ABC):
 
     def hand_over(self, name: str, container: str) -> None:  # noqa: B027
         """Transfer a worker's environment to its long-running task `container`."""
+
+
+class Template(WorkerEnvironment):
+    """The files from which the workers of one range create a new container for each task."""
+
+    @abstractmethod
+    def task_fields(self, spec: ContainerSpec) -> Iterable[str]:
+        """Return the fields of a task's record. `spec` is the template's, with the task's own values."""
+
+
+class Workers(WorkerEnvironment):
+    """A runtime's support for range workers. It is also their environment, unless the range needs a template.
+
+    `containers` is the directory in which long-running tasks get their container directories. `program` is the
+    supervisor command.
+    """
+
+    def __init__(self, containers: Path, program: Sequence[str]) -> None:
+        self.containers, self.program = containers, program
+        self._root = containers.with_name("ranges")
+        self._root.mkdir(mode=0o700, exist_ok=True)
+        finish_removals(self._root)
+
+    def directory(self, name: str) -> RangeDirectory:
+        return RangeDirectory(self._root / name)
+
+    def directories(self) -> list[RangeDirectory]:
+        return [RangeDirectory(each.path) for each in all_directories(self._root)]
+
+    def purge(self) -> None:
+        for directory in self.directories():
+            directory.discard()
+        self._root.rmdir()
+
+    def needs_template(self, spec: ContainerSpec) -> bool:
+        """Return whether each task with this spec needs a new container."""
+        return self.need_containers and not spec.reuse
+
+    def template_unsupported_reason(self, spec: ContainerSpec) -> str:
+        """Return the option or host property that prevents a template for this spec, or "" if there is none."""
+        return "this runtime"
+
+    async def make_template(self, spec: ContainerSpec) -> Template:
+        """Prepare the container `spec` as a template. The caller must remove that container later, even after an error.
+
+        Raises ContainerError or OSError.
+        """
+        raise NotImplementedError
 
     def explain(self, spec: ContainerSpec, exit_: Exit) -> Exit:
         return exit_

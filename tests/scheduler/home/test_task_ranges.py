@@ -22,6 +22,7 @@ from scheduler.model.settings import Licence
 from scheduler.model.spec.queueing import Queueing
 from scheduler.model.task import PreviousAttempt, Result, TaskRecord
 from scheduler.model.task_range import LONG_RUNNING_S, RANGE_S, RANGES, RANGES_FOR_ALL, RANGES_FOR_REUSE
+from scheduler.placement.image_locality import image_prefixes
 from sim.faults.plan import SHORT, FaultKinds, draw_plan
 from sim.faults.world import World, format_world, run_world
 from tests.scheduler.test_whole_cluster import SPEC, Cluster, plan
@@ -95,6 +96,16 @@ def test_ranges_are_not_used_for_unsupported_nodes_or_ineligible_jobs(offer, fac
     job = cluster.submit("n1", array(60, **facts))
     cluster.run(20)
     assert (cluster.agent("n1").job_state(job), cluster.checks.in_ranges) == (State.SUCCEEDED, 0)
+
+
+@pytest.mark.parametrize("has_image", [True, False])
+def test_first_containers_are_sent_individually_to_node_that_must_fetch_their_image(has_image):
+    cluster, digest = RangeCluster(RANGES_FOR_ALL), "sha256:" + "ab" * 32
+    cluster.agent("n1").parts.view.update_images("n1", frozenset(image_prefixes(digest if has_image else "")))
+    job = cluster.submit("n1", array(200, image="busybox", image_digest=digest))
+    cluster.run(20)
+    assert cluster.counts(job) == {State.SUCCEEDED: 200}
+    assert cluster.checks.in_ranges == (200 if has_image else 196)
 
 
 def test_long_tasks_leave_their_ranges_and_rest_returns_to_queue():

@@ -217,6 +217,15 @@ class Cgroups:
                 plan_writes.append((f"{self._payload(controller, name)}/{group}/{file}", change.child_text))
         return plan_writes
 
+    def applied_writes(self, name: str, limits: Limits) -> list[tuple[str, str]]:
+        """Return the (file, value) writes that `create` has performed for the container's limits, in order."""
+        files = ((self._file_of(name, change), change.text) for change in self._writes(Limits(), limits))
+        return [(file, text) for file, text in files if file is not None]
+
+    def has_summed_limits(self, limits: Limits) -> bool:
+        """Return whether a container with these limits also changes the values of its ancestor groups."""
+        return any(change.file.is_summed for change in self._writes(Limits(), limits))
+
     def remove_stale(self, name: str) -> None:
         if self.exists(name):
             self.remove(name)
@@ -351,17 +360,21 @@ class Cgroups:
             return int(read(f"{payload}/{MEMSW_V1}"))
         return 1 << 63
 
+    def _file_of(self, name: str, change: ControlWrite) -> str | None:
+        """Return the container's file for a write, or None if this kernel does not have it."""
+        group = (self._group if change.file.weight else self._payload)(change.file.controller, name)
+        return next(filter(os.path.exists, (f"{group}/{each}" for each in change.file.names)), None)
+
     def _apply(self, name: str, change: ControlWrite, *, is_empty: bool = False) -> None:
         """Perform one write and verify it. `is_empty` means that the group has no processes or children yet."""
-        group = (self._group if change.file.weight else self._payload)(change.file.controller, name)
-        names = (f"{group}/{each}" for each in change.file.names)
-        file = next(filter(os.path.exists, names), None)
+        file = self._file_of(name, change)
         if file is None:
             if change.optional:
                 return
             raise CgroupError(
                 f"cannot set {change.file.names[0]} to {change.text}: this kernel does not have that file"
             )
+        group = os.path.dirname(file)
         try:
             if is_empty:
                 write(file, change.text)

@@ -147,6 +147,10 @@ class StagedMounts:
         with suppress(FileNotFoundError):
             directory.rmdir()
 
+    def directory_of(self, container: str) -> Path:
+        """Return the directory that holds a container's mount points."""
+        return self._directory / container
+
     def names(self) -> set[str]:
         return {path.name for path in self._directory.glob("*")}
 

@@ -13,16 +13,14 @@ import msgspec
 from node.base import logs
 from node.containers.allocations.container_spec import result
 from node.containers.allocations.faults import is_node_fault
-from node.containers.allocations.ranges.range_tasks import full_spec
-from node.containers.allocations.resources.host_grants import HostGrants
+from node.containers.allocations.ranges.range_tasks import full_spec, task_spec
+from node.containers.allocations.services import RunnerServices
 from node.containers.allocations.task_logs.last_lines import last_lines
-from node.containers.allocations.task_logs.output import OutputStore
 from node.containers.runtime.directory import ContainerDirectory
 from node.containers.runtime.limits import AdditionalLimits
 from node.containers.runtime.range_directory import JournalEntry, JournalStep, RangeDirectory
 from node.containers.runtime.spec import ContainerSpec
 from node.containers.runtime.start_failure import start_error_for
-from node.containers.runtime.workers import Workers
 from scheduler.model.task import AllocationId, Result
 from scheduler.model.task_range import FIRST_ATTEMPT, RangeProgress, TaskRange
 
@@ -35,13 +33,19 @@ class RangeJournal:
     `long_running` holds the specs of the tasks that have left the range to run as ordinary containers.
     """
 
-    def __init__(self, work: TaskRange, workers: Workers, output: OutputStore, host: HostGrants) -> None:
+    def __init__(self, work: TaskRange, services: RunnerServices) -> None:
+        workers = services.runtime.workers
         self.work, self.indices = work, work.indices()
         self.directory: RangeDirectory = workers.directory(str(work.id))
         self.long_running: dict[int, ContainerSpec] = {}
         self.worker_limits: dict[int, AdditionalLimits] = {}
         """The limits of each worker's container, which differ in their dedicated cores."""
-        self._workers, self._output, self._host = workers, output, host
+        self.returns_failed_starts = False
+        """Whether a task whose container failed to start counts as unstarted, so that it gets an individual start."""
+        self.start_error = ""
+        """The reason for the last such failure."""
+        self._workers, self._output, self._host = workers, services.output, services.host
+        self._network = services.network
         self._unstarted = set(range(len(self.indices)))
         self._running: dict[int, int] = {}
         """The worker of each task that has started and not finished."""
@@ -59,7 +63,7 @@ class RangeJournal:
                 log.warning("cannot store a task's output", allocation=name, why=str(error))
 
     def apply(self, entries: Iterable[JournalEntry], common: ContainerSpec) -> None:
-        ended, long_running = [], []
+        ended, long_running, unstarted = [], [], []
         for entry in entries:
             if entry.step is JournalStep.LEFT:
                 self.worker_exited(entry.worker)  # mid-task if the disk was too full to record the exit
@@ -69,6 +73,8 @@ class RangeJournal:
             if entry.step is JournalStep.LASTS:
                 long_running.append(self.indices[entry.place])
                 self._write_spec(entry, common)
+            elif entry.step is not JournalStep.BEGAN and self._is_returned(entry):
+                unstarted.append(self.indices[entry.place])
             elif entry.step is not JournalStep.BEGAN:
                 ended.append((self.indices[entry.place], self._result(entry, common)))
             if entry.step is not JournalStep.BEGAN:
@@ -78,7 +84,14 @@ class RangeJournal:
             take_progress,
             ended=(*take_progress.ended, *ended),
             long_running=(*take_progress.long_running, *long_running),
+            untouched=(*take_progress.untouched, *unstarted),
         )
+
+    def _is_returned(self, entry: JournalEntry) -> bool:
+        if not self.returns_failed_starts or (exit_ := entry.exit).started_unix_s is not None:
+            return False
+        self.start_error = f"a container failed to start: {exit_.error}"
+        return True
 
     def worker_exited(self, worker: int) -> None:
         """Record that a worker has exited. The outcome of the task that it was running is unknown."""
@@ -128,7 +141,9 @@ class RangeJournal:
         If a spec exists or the directory is gone, a previous agent has already handled the task.
         """
         directory = ContainerDirectory(self._workers.containers / self.name(entry.place))
-        spec = full_spec(common, self.work.allocation(self.indices[entry.place]), self._host, entry.details)
+        allocation = self.work.allocation(self.indices[entry.place])
+        network = self._network.spec_of(allocation) if self._network is not None else None
+        spec = full_spec(task_spec(common, allocation, network), allocation, self._host, entry.details)
         spec = replace(spec, limits=self.worker_limits.get(entry.worker, spec.limits))
         self.long_running[entry.place] = spec
         try:

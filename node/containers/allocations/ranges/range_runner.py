@@ -10,17 +10,17 @@ own error when it is started individually.
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field, replace
 from math import inf
 
 import trio
 
 from node.base import logs
-from node.base.errors import NodeError
 from node.containers.allocations.faults import EXPECTED_ERRORS
 from node.containers.allocations.ranges.range_journal import RangeJournal
 from node.containers.allocations.ranges.range_tasks import common_spec, range_of, task_fields
+from node.containers.allocations.ranges.task_containers import NeedsIndividualStart, TaskContainers
 from node.containers.allocations.services import RunnerServices
 from node.containers.images.reference import split_stack
 from node.containers.images.stack import ImageStack
@@ -28,7 +28,7 @@ from node.containers.runtime.errors import UnsupportedError
 from node.containers.runtime.range_directory import JournalEntry, JournalStep, RangeDirectory
 from node.containers.runtime.spec import ContainerSpec, missing_features
 from node.containers.runtime.supervisor import POLL_INTERVAL_S, SpawnedSupervisor
-from node.containers.runtime.workers import Workers
+from node.containers.runtime.workers import WorkerEnvironment, Workers
 from scheduler.model.events import RangeProgressed
 from scheduler.model.task import Allocation
 from scheduler.model.task_range import LONG_RUNNING_S, RANGE_S, RangeId, TaskRange
@@ -41,8 +41,11 @@ POLL_S = 0.1
 Free slots also wait this long for the range's other slots, because slots that are released separately would stay
 fragmented.
 """
+CONTAINERS_POLL_S = 0.4
+"""POLL_S for ranges that create a container for each task. Such tasks finish too rarely to fill a report sooner."""
 PREVIOUS_WORKERS_TIMEOUT_S = 2 * LONG_RUNNING_S + 2.0
 """How long a new agent waits for the previous agent's workers to finish their tasks or to leave the range with them."""
+REMEMBERED_JOBS_MAX = 64
 
 
 @dataclass(slots=True, eq=False)
@@ -50,6 +53,7 @@ class _Run:
     """The state of a range between its start and its removal. Workers are identified by number."""
 
     journal: RangeJournal
+    environment: WorkerEnvironment
     keep: int
     slots: int
     """The number of slots that was last reported to the scheduler."""
@@ -62,6 +66,10 @@ class _Run:
     cause: str = ""
     images: tuple[str, ...] = ()
     """The images that the range holds."""
+    containers: TaskContainers | None = None
+    """Set if each task gets a new container."""
+    started: int = 0
+    """The number of tasks that the workers have taken."""
     setting_up: trio.CancelScope = field(default_factory=trio.CancelScope)
     changed: trio.Event = field(default_factory=trio.Event)
 
@@ -69,6 +77,10 @@ class _Run:
     def is_expired(self) -> bool:
         """Whether the deadline has passed, so that no more workers are needed."""
         return trio.current_time() >= self.until_s
+
+    @property
+    def poll_s(self) -> float:
+        return POLL_S if self.containers is None else CONTAINERS_POLL_S
 
     def expire(self) -> None:
         self.until_s = min(self.until_s, trio.current_time())
@@ -81,7 +93,7 @@ class RangeRunner:
     """Runs the ranges of one node.
 
     `spec_of` returns the container spec for an allocation and its images. `on_long_running` is called when a task gets
-    its own container directory, before the scheduler is notified.
+    its own container directory, before the scheduler is notified. `remove_soon` removes a container in the background.
     """
 
     def __init__(
@@ -89,22 +101,26 @@ class RangeRunner:
         services: RunnerServices,
         spec_of: Callable[[Allocation, ImageStack | None], Awaitable[ContainerSpec]],
         on_long_running: Callable[[ContainerSpec], None],
+        remove_soon: Callable[[str], None],
         post: Callable[[RangeProgressed], None],
         nursery: trio.Nursery,
     ) -> None:
         self._services = services
         self._spec_of = spec_of
         self._on_long_running = on_long_running
+        self._remove_soon = remove_soon
         self._post = post
         self._nursery = nursery
         self._runs: dict[RangeId, _Run] = {}
+        self._last_started: dict[int, int] = {}
+        """The number of containers that each job's last range started here. The most recent job is last."""
 
     @property
     def _workers(self) -> Workers:
         return self._services.runtime.workers
 
     def _journal(self, work: TaskRange) -> RangeJournal:
-        return RangeJournal(work, self._workers, self._services.output, self._services.host)
+        return RangeJournal(work, self._services)
 
     async def recover(self, *, restarted: bool) -> list[RangeProgressed]:
         """Stop the previous agent's ranges and return their progress. Call this before recovering containers.
@@ -129,7 +145,7 @@ class RangeRunner:
 
     def start(self, work: TaskRange) -> None:
         journal = self._journal(work)
-        run = self._runs[work.id] = _Run(journal, len(journal.indices), work.slots)
+        run = self._runs[work.id] = _Run(journal, self._workers, len(journal.indices), work.slots)
         self._nursery.start_soon(self._run, run)
 
     def shorten(self, id_: RangeId, keep: int) -> None:
@@ -159,9 +175,12 @@ class RangeRunner:
             with run.setting_up:
                 common = await self._build_common_spec(run)
             if run.keep:
-                self._fill(run, common)
+                await self._fill(run, common)
                 certain = False
                 await self._run_workers(run, common)
+        except* NeedsIndividualStart as errors:
+            run.cause = str(errors.exceptions[0])
+            log.info("starting a job's tasks individually", job=run.journal.work.id.job, why=run.cause)
         except* EXPECTED_ERRORS as errors:
             run.cause = str(errors.exceptions[0])
             log.warning(
@@ -173,18 +192,20 @@ class RangeRunner:
         finally:
             run.journal.directory.close()
         for worker in run.active:
-            self._leave(run.name(worker), clean=False)
+            self._leave(run, run.name(worker), clean=False)
         for worker in run.journal.worker_limits:  # includes the workers whose setup was interrupted
             self._services.limiter.release_worker(run.name(worker))
         if run.slots:
             _stop_range(run.journal.directory)
             run.journal.close(certain=certain)
-            self._report(run, 0)
+            await self._report(run, 0)
+        if run.containers is not None:
+            run.containers.close()
 
     async def _build_common_spec(self, run: _Run) -> ContainerSpec:
         work, runtime, images = run.journal.work, self._services.runtime, self._services.images
         if self._services.hooks is not None and self._services.hooks.apply_to(work.spec):
-            raise NodeError("this node runs a prolog or an epilog for each task")
+            raise NeedsIndividualStart("this node runs a prolog or an epilog for each task")
         if work.spec.image_digest and "rootfs" in runtime.features:
             run.images = await images.acquire(split_stack(work.spec.image_digest), str(work.id))
         first = work.allocation(run.journal.indices[0])
@@ -194,14 +215,29 @@ class RangeRunner:
             raise UnsupportedError(runtime.name, missing)
         return common_spec(spec, work, first)
 
-    def _fill(self, run: _Run, common: ContainerSpec) -> None:
+    async def _fill(self, run: _Run, common: ContainerSpec) -> None:
         journal = run.journal
-        tasks = [task_fields(journal.work.allocation(index), self._services.host) for index in journal.indices]
-        journal.directory.fill(common, self._workers.files(common), tasks)
+        tasks: list[Iterable[str]]
+        if self._workers.needs_template(common):
+            run.containers = TaskContainers(self._services, journal.work, self._remove_soon)
+            # Preparing a task takes time and an address, so only the tasks that are likely to start are prepared.
+            expected = max(run.slots, 2 * self._last_started.get(journal.work.id.job, run.slots))
+            run.environment, tasks = await run.containers.prepare(common, journal.indices[: min(run.keep, expected)])
+            run.keep = min(run.keep, len(tasks))
+            journal.returns_failed_starts = True
+        else:
+            tasks = [task_fields(journal.work.allocation(index), self._services.host) for index in journal.indices]
+        journal.directory.fill(common, run.environment.files(common), tasks)
+
+    def _remember_started(self, job: int, count: int) -> None:
+        self._last_started.pop(job, None)
+        self._last_started[job] = count
+        if len(self._last_started) > REMEMBERED_JOBS_MAX:
+            del self._last_started[next(iter(self._last_started))]
 
     async def _run_workers(self, run: _Run, common: ContainerSpec) -> None:
         all_workers, task_count = range(run.slots), len(run.journal.indices)
-        batch_size = 1 if self._workers.need_containers else run.slots
+        batch_size = 1 if run.environment.need_containers else run.slots
         run.waiting.update(all_workers)
         async with trio.open_nursery() as nursery:
             for first in all_workers[::batch_size]:
@@ -213,7 +249,7 @@ class RangeRunner:
                     if not task_count:
                         run.expire()
                 await self._poll(run, common)
-                with trio.move_on_after(POLL_S if run.slots else 0):
+                with trio.move_on_after(run.poll_s if run.slots else 0):
                     await run.changed.wait()
                 run.changed = trio.Event()
 
@@ -223,9 +259,9 @@ class RangeRunner:
         try:
             spec = self._services.limiter.dedicate(replace(common, name=name), run.journal.work.spec)
             run.journal.worker_limits[workers.start] = spec.limits
-            directives = await self._workers.enter(spec)
+            directives = await run.environment.enter(spec)
             if run.is_expired:
-                self._leave(name, clean=True)
+                self._leave(run, name, clean=True)
                 return
             run.until_s = min(run.until_s, trio.current_time() + RANGE_S)
             until_ms = int((time.clock_gettime(time.CLOCK_BOOTTIME) + run.until_s - trio.current_time()) * 1000)
@@ -233,7 +269,7 @@ class RangeRunner:
             directives += [("containers", self._workers.containers)]
             spawned = run.journal.directory.start(self._workers.program, workers, directives)
         except EXPECTED_ERRORS as error:
-            self._leave(name, clean=True)
+            self._leave(run, name, clean=True)
             run.cause = str(getattr(error, "reason", error))
             run.expire()
             run.changed.set()
@@ -252,17 +288,18 @@ class RangeRunner:
         if any(each.step is JournalStep.WROTE for each in entries):
             await trio.to_thread.run_sync(journal.store_output, entries)
         journal.apply(entries, common)
+        run.cause = run.cause or journal.start_error
         handed_over = self._follow_workers(run, entries)
         for worker in run.active.intersection(exited):
             run.active.remove(worker)
             journal.worker_exited(worker)
-            self._leave(run.name(worker), clean=False)
+            self._leave(run, run.name(worker), clean=False)
         needed = len(run.active) + (0 if run.is_expired else len(run.waiting))
         if not needed:
             run.expire()
             journal.close()
-        is_batching = needed and run.is_expired and trio.current_time() < run.until_s + POLL_S
-        self._report(run, run.slots - handed_over if is_batching else needed)
+        is_batching = needed and run.is_expired and trio.current_time() < run.until_s + run.poll_s
+        await self._report(run, run.slots - handed_over if is_batching else needed)
 
     def _follow_workers(self, run: _Run, entries: list[JournalEntry]) -> int:
         """Report the workers' activity to the runtime. Return how many left with a long-running task and its slot."""
@@ -270,27 +307,33 @@ class RangeRunner:
         for entry in entries:
             name = run.name(entry.worker)
             if entry.step is JournalStep.LEFT:
-                self._leave(name, clean=True)
+                self._leave(run, name, clean=True)
                 run.expire()
             elif entry.step is JournalStep.LASTS:
                 spec = run.journal.long_running.pop(entry.place)
-                self._workers.hand_over(name, spec.name)
+                run.environment.hand_over(name, spec.name)
                 self._services.limiter.release_worker(name, spec.name)
                 self._on_long_running(spec)
                 long_running += 1
             else:
-                if entry.step is not JournalStep.BEGAN and self._workers.need_containers:
-                    self._workers.record_run(name, entry.exit.ran_s, POLL_S)
+                if entry.step is JournalStep.BEGAN:
+                    run.started += 1
+                elif run.environment.need_containers:
+                    run.environment.record_run(name, entry.exit.ran_s, POLL_S)
                 continue
             run.active.remove(entry.worker)
         return long_running
 
-    def _leave(self, worker: str, *, clean: bool) -> None:
-        self._workers.leave(worker, clean=clean)
+    def _leave(self, run: _Run, worker: str, *, clean: bool) -> None:
+        run.environment.leave(worker, clean=clean)
         self._services.limiter.release_worker(worker)
 
-    def _report(self, run: _Run, slots: int) -> None:
+    async def _report(self, run: _Run, slots: int) -> None:
         progress, previous_slots, run.slots = run.journal.take_progress(slots, run.cause), run.slots, slots
+        if run.containers is not None:
+            await run.containers.release(progress)
+            if not slots:
+                self._remember_started(progress.id.job, run.started)
         if slots != previous_slots or progress.indices():
             self._post(RangeProgressed(run.journal.work.home, progress))
 

@@ -13,13 +13,14 @@ from dataclasses import replace
 import msgspec
 
 from node.base.notation.task_ranges import id_of_element
-from node.containers.allocations.container_spec import labels_of
+from node.containers.allocations.container_spec import hostname_of, labels_of
 from node.containers.allocations.resources.host_grants import HostGrants
+from node.containers.network.interface import NetworkSpec
 from node.containers.runtime.spec import ContainerSpec
 from scheduler.model.task import Allocation
 from scheduler.model.task_range import TaskRange
 
-RANGE, INDEX = "range", "FOFOCA_TASK_INDEX"
+RANGE, INDEX, HOSTNAME = "range", "FOFOCA_TASK_INDEX", "HOSTNAME"
 
 
 def common_spec(first: ContainerSpec, work: TaskRange, allocation: Allocation) -> ContainerSpec:
@@ -28,7 +29,10 @@ def common_spec(first: ContainerSpec, work: TaskRange, allocation: Allocation) -
     A label stores the range for the next agent.
     """
     task_variables = _task_variables(allocation)
-    env = tuple((name, value) for name, value in first.env if name not in task_variables)
+    default_hostname = (HOSTNAME, first.hostname) if _has_own_hostname(first) else None
+    if HOSTNAME in dict(allocation.spec.env):
+        default_hostname = None
+    env = tuple(each for each in first.env if each[0] not in task_variables and each != default_hostname)
     label = b64encode(msgspec.msgpack.encode(work)).decode("ascii")
     return replace(first, name=str(work.id), env=env, labels=((RANGE, label),))
 
@@ -46,11 +50,23 @@ def task_fields(allocation: Allocation, host: HostGrants) -> Iterator[str]:
         yield from (f"i{session.stdin}", f"o{session.stdout}", f"e{session.stderr}", f"l{session.label}")
 
 
-def full_spec(common: ContainerSpec, allocation: Allocation, host: HostGrants, within: str) -> ContainerSpec:
-    """Return the full spec of a long-running task."""
-    env = (*common.env, *_task_variables(allocation).items())
-    session, labels = host.session(allocation), labels_of(allocation)
-    return replace(common, name=str(allocation.id), env=env, session=session, labels=labels, within=within)
+def task_spec(common: ContainerSpec, allocation: Allocation, network: NetworkSpec | None = None) -> ContainerSpec:
+    """Return the common spec with a task's own name, hostname, variables and network."""
+    variables, hostname = _task_variables(allocation), common.hostname
+    if _has_own_hostname(common):
+        hostname = hostname_of(allocation)
+        variables |= {} if HOSTNAME in dict(common.env) else {HOSTNAME: hostname}
+    env = (*common.env, *variables.items())
+    return replace(common, name=str(allocation.id), hostname=hostname, env=env, network=network)
+
+
+def full_spec(spec: ContainerSpec, allocation: Allocation, host: HostGrants, within: str) -> ContainerSpec:
+    """Return the full spec of a long-running task, given the result of `task_spec`."""
+    return replace(spec, session=host.session(allocation), labels=labels_of(allocation), within=within)
+
+
+def _has_own_hostname(spec: ContainerSpec) -> bool:
+    return spec.hostname is not None and not spec.reuse
 
 
 def _task_variables(allocation: Allocation) -> dict[str, str]:

@@ -10,7 +10,7 @@ LXC.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from node.base.host.cgroups import PAYLOAD
 from node.containers.runtime import launcher
@@ -44,6 +44,17 @@ def text(spec: ContainerSpec, paths: LxcPaths, host: HostFacts) -> str:
     return "".join(map(_format_line, lines))
 
 
+def without_task_keys(whole: str) -> str:
+    """Return a configuration without the hostname and the network, which `task_text` adds for each task of a range."""
+    return "\n".join(line for line in whole.split("\n") if not line.startswith(("lxc.uts.name ", "lxc.net.")))
+
+
+def task_text(spec: ContainerSpec, cgroup: str, variables: Iterable[tuple[str, str]]) -> str:
+    """Return the keys that differ between the tasks of a range. `variables` are the task's own variables."""
+    lines = (_hostname(spec), *network.lines(spec.network, cgroup), *map(_variable, variables))
+    return "".join(map(_format_line, lines))
+
+
 def oom_score_line(spec: ContainerSpec) -> str:
     """Return the only configuration line that can change while the container runs."""
     return _format_line(("lxc.proc.oom_score_adj", spec.oom_score))
@@ -71,8 +82,12 @@ def arguments(spec: ContainerSpec) -> list[str]:
     return [*options, "--", *spec.argv]
 
 
+def _hostname(spec: ContainerSpec) -> Line:
+    return "lxc.uts.name", spec.hostname or spec.name.replace(".", "-")
+
+
 def _identity(spec: ContainerSpec, host: HostFacts) -> Iterator[Line]:
-    yield "lxc.uts.name", spec.hostname or spec.name.replace(".", "-")
+    yield _hostname(spec)
     if spec.user_base:
         yield from _id_maps(spec)
     if host.apparmor_profile is not None:
@@ -128,8 +143,12 @@ def _reuse_lines(spec: ContainerSpec) -> Iterator[Line]:
 
 
 def _environment(spec: ContainerSpec) -> Iterator[Line]:
-    """Yield the environment. LXC strips the outermost quotes, so quoting preserves leading and trailing spaces."""
     variables = dict(spec.env) if spec.session is None else {}
     for key, value in {"PATH": DEFAULT_PATH, **variables}.items():
         if "\n" not in key + value:
-            yield "lxc.environment", f'"{key}={value}"'
+            yield _variable((key, value))
+
+
+def _variable(variable: tuple[str, str]) -> Line:
+    """Return a variable's key. LXC strips the outermost quotes, so quoting preserves leading and trailing spaces."""
+    return "lxc.environment", '"{}={}"'.format(*variable)

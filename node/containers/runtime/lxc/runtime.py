@@ -35,7 +35,7 @@ from node.containers.runtime.directory import ContainerDirectory, all_directorie
 from node.containers.runtime.directory_pool import is_untouched, prevent_layer_reuse
 from node.containers.runtime.errors import NO_OTHER_USER, EnterError, FreezeError, SpecError, StartError, UpdateError
 from node.containers.runtime.limits import find_rlimit_mismatch, set_rlimits, update_oom_scores
-from node.containers.runtime.lxc import apparmor, config, exec_failure
+from node.containers.runtime.lxc import apparmor, config, exec_failure, template
 from node.containers.runtime.lxc import cgroup_joiner as joining
 from node.containers.runtime.lxc.cgroup_joiner import CgroupJoiner
 from node.containers.runtime.lxc.filesystems import ContainerFilesystems
@@ -47,7 +47,7 @@ from node.containers.runtime.lxc.shared_network import SharedNetworks
 from node.containers.runtime.lxc.supplementary_groups import groups_prefix, with_groups_launcher
 from node.containers.runtime.lxc.throttling import CgroupThrottler
 from node.containers.runtime.lxc.warm_containers import PREFIX, SOCKET, WarmContainers
-from node.containers.runtime.lxc.workers import WarmContainerWorkers, guest_files
+from node.containers.runtime.lxc.workers import LxcWorkers, guest_files
 from node.containers.runtime.protocol import COPY_HELPER, AttachCommand, AttachUser, Exit, RecoveredContainer, Usage
 from node.containers.runtime.runtime import POLL_INTERVAL_S, Runtime, run_inline, supervisor_options
 from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec, Feature, name_taken_error
@@ -94,7 +94,7 @@ class LxcRuntime(Runtime):
         )
         self._host = host_facts(self._cgroups, apparmor.ensure(self._files.apparmor))
         self._supervisors = self._cgroups.supervisor_group()
-        self.workers = WarmContainerWorkers(self._root, self._program, self._warm, self._directives)
+        self.workers = LxcWorkers(self._root, self._program, self._warm, self)
         self._reserved: set[str] = set()
         self._prewarm_pids: set[int] = set()
         self._lightweight: set[str] = set()
@@ -245,7 +245,7 @@ class LxcRuntime(Runtime):
         if spec.within:
             for name, content in guest_files(spec).items():
                 directory.write_in_place(name, content)
-            directory.write_directives(self._directives(spec))
+            directory.write_directives(self.directives(spec))
             return
         try:
             if self._joiner.creates_groups(spec):
@@ -260,9 +260,31 @@ class LxcRuntime(Runtime):
         with suppress(FileExistsError):  # left by the directory's previous container
             os.mkfifo(paths.ready, 0o600)
         directory.write_in_place("config", config.text(with_groups_launcher(spec), paths, self._host).encode())
-        directory.write_directives(self._directives(spec))
+        directory.write_directives(self.directives(spec))
 
-    def _directives(self, spec: ContainerSpec) -> list[tuple[str, object]]:
+    def template_unsupported_reason(self, spec: ContainerSpec) -> str:
+        if self._cgroups.layout.has_v1 and not self._joiner.has_library:
+            return "cgroup v1 without the preloaded library"  # only the agent can verify what LXC does there
+        if self._cgroups.has_summed_limits(group_limits(spec)):
+            return "a soft memory limit on cgroup v2"
+        return template.unsupported_reason(spec)
+
+    async def make_template(self, spec: ContainerSpec) -> template.LxcTemplate:
+        await self.prepare(spec)
+        directory = self._directory(spec.name)
+        prepared = template.PreparedContainer(
+            spec,
+            directory.path,
+            self._filesystems.staging.directory_of(spec.name),
+            self._locks / f".{spec.name}",
+            self.directives(spec),
+            *self._command(spec, directory),
+            has_groups=not self._joiner.creates_groups(spec),
+        )
+        return template.LxcTemplate(prepared, self._cgroups)
+
+    def directives(self, spec: ContainerSpec) -> list[tuple[str, object]]:
+        """Return the directives for the supervisor of a container, or of a task in a warm container."""
         directives: list[tuple[str, object]] = [
             ("kind", "lxc"),
             ("start_timeout_ms", int(START_TIMEOUT_S * 1000)),

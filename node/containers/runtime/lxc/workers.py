@@ -1,10 +1,11 @@
-"""Give each worker of a range a warm container in which to run its tasks."""
+"""Give each worker of a range a warm container in which to run its tasks, or a template for new containers."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Protocol
 
 from node.containers.runtime import launcher
 from node.containers.runtime.errors import UnsupportedError
@@ -12,7 +13,7 @@ from node.containers.runtime.lxc import exec_failure
 from node.containers.runtime.lxc.warm_containers import WarmContainers
 from node.containers.runtime.protocol import Exit
 from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec
-from node.containers.runtime.workers import Directives, Workers
+from node.containers.runtime.workers import Directives, Template, Workers
 
 
 def guest_files(spec: ContainerSpec) -> Mapping[str, bytes]:
@@ -25,11 +26,16 @@ def guest_files(spec: ContainerSpec) -> Mapping[str, bytes]:
     return {**files, "command": launcher.encode_command(argv, environment)}
 
 
-class WarmContainerWorkers(Workers):
-    """Runs workers in warm containers.
+class ContainerSource(Protocol):
+    """The methods of the runtime that its workers need."""
 
-    `directives` returns the supervisor directives for a task in such a container.
-    """
+    def directives(self, spec: ContainerSpec) -> Directives: ...
+    def template_unsupported_reason(self, spec: ContainerSpec) -> str: ...
+    async def make_template(self, spec: ContainerSpec) -> Template: ...
+
+
+class LxcWorkers(Workers):
+    """Runs workers in warm containers, or with a template if their tasks do not share containers."""
 
     need_containers = True
 
@@ -38,11 +44,17 @@ class WarmContainerWorkers(Workers):
         containers: Path,
         program: Sequence[str],
         warm: WarmContainers,
-        directives: Callable[[ContainerSpec], Directives],
+        runtime: ContainerSource,
     ) -> None:
         super().__init__(containers, program)
         self._warm = warm
-        self._directives = directives
+        self._runtime = runtime
+
+    def template_unsupported_reason(self, spec: ContainerSpec) -> str:
+        return self._runtime.template_unsupported_reason(spec)
+
+    async def make_template(self, spec: ContainerSpec) -> Template:
+        return await self._runtime.make_template(spec)
 
     def files(self, spec: ContainerSpec) -> Mapping[str, bytes]:
         return guest_files(spec)
@@ -50,7 +62,7 @@ class WarmContainerWorkers(Workers):
     async def enter(self, spec: ContainerSpec) -> Directives:
         if not spec.reuse or not await self._warm.enter(spec, short=True):
             raise UnsupportedError("lxc", ("reuse",))
-        return self._directives(replace(spec, within=self._warm.container_of(spec.name)))
+        return self._runtime.directives(replace(spec, within=self._warm.container_of(spec.name)))
 
     def record_run(self, name: str, ran_s: float, next_poll_s: float) -> None:
         self._warm.record_run(name, ran_s, next_poll_s)

@@ -1,0 +1,111 @@
+"""Prepare a range whose tasks each get a new container, and clean up after its tasks.
+
+The runtime builds one template for the range. Each task has its own hostname, and its own addresses and firewall rules,
+exactly as if it had been started individually. These are prepared ahead of time, in one batch.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+
+import trio
+
+from node.base import logs
+from node.base.errors import NodeError
+from node.containers.allocations.faults import EXPECTED_ERRORS
+from node.containers.allocations.ranges.range_tasks import task_spec
+from node.containers.allocations.services import RunnerServices
+from node.containers.network.bridges import PoolExhausted
+from node.containers.network.container_network import ContainerNetwork
+from node.containers.network.pools import QUARANTINE_MIN_S
+from node.containers.runtime.spec import ContainerSpec
+from node.containers.runtime.workers import Template
+from scheduler.model.spec.networking import HOST_NETWORK, SHARED
+from scheduler.model.task import Allocation, AllocationId
+from scheduler.model.task_range import FIRST_ATTEMPT, RangeProgress, TaskRange
+
+log = logs.get("allocations")
+
+ADDRESS_POLL_S = 0.1
+
+
+class NeedsIndividualStart(NodeError):
+    """The agent must start each of the job's tasks itself. This is expected, and only slower."""
+
+
+class TaskContainers:
+    """The containers of one range's tasks. `remove_soon` removes a container and its network in the background."""
+
+    def __init__(self, services: RunnerServices, work: TaskRange, remove_soon: Callable[[str], None]) -> None:
+        self._services, self._work, self._remove_soon = services, work, remove_soon
+        self._network = services.network if work.spec.network not in ("none", HOST_NETWORK) else None
+        self._prepared: set[int] = set()
+        """The indices of the prepared tasks that have not been reported yet."""
+        self._template_name = ""
+
+    async def prepare(self, common: ContainerSpec, indices: Sequence[int]) -> tuple[Template, list[Iterable[str]]]:
+        """Prepare some leading tasks of `indices`, and return the template and the fields of each prepared task.
+
+        The caller must pass the outcome of every task to `release`, and then call `close`, even if this method fails.
+        Raises one of EXPECTED_ERRORS on failure.
+        """
+        workers, job = self._services.runtime.workers, self._work.spec
+        if job.networking.publish or job.networking.mac or job.networking.rate_in or job.network == SHARED:
+            raise NeedsIndividualStart("its network options need a setup for each task")
+        if reason := workers.template_unsupported_reason(common):
+            raise NeedsIndividualStart(f"{reason} needs a setup for each task")
+        if self._network is not None:
+            indices = indices[: await self._wait_for_addresses(self._network)]
+        allocations = [self._work.allocation(index) for index in indices]
+        self._prepared.update(indices)
+        specs = await self._task_specs(common, allocations)
+        self._template_name = f"{common.name}.{secrets.token_hex(8)}"  # cannot occur in a job's command or environment
+        template = await workers.make_template(replace(common, name=self._template_name, network=specs[0].network))
+        return template, [template.task_fields(each) for each in specs]
+
+    async def _task_specs(self, common: ContainerSpec, allocations: list[Allocation]) -> list[ContainerSpec]:
+        if self._network is None:
+            return [task_spec(common, each) for each in allocations]
+        networks = self._network.attach_all(allocations, await self._services.ranges.base(self._work.owner))
+        return [task_spec(common, each, network) for each, network in zip(allocations, networks, strict=True)]
+
+    async def _wait_for_addresses(self, network: ContainerNetwork) -> int:
+        """Return the number of tasks that may get addresses. Half of the free addresses remain for other jobs."""
+        with trio.move_on_after(QUARANTINE_MIN_S + ADDRESS_POLL_S):
+            while not (count := network.free_addresses(self._work.spec.networking) // 2):  # noqa: ASYNC110
+                await trio.sleep(ADDRESS_POLL_S)
+            return count
+        raise PoolExhausted("Too few addresses are free to assign them ahead of time.")
+
+    async def release(self, progress: RangeProgress) -> None:
+        """Release the resources of the reported tasks, except for the long-running ones.
+
+        Call this before the report is sent, because an unstarted task can return to this node under the same name.
+        """
+        self._prepared.difference_update(progress.long_running)
+        indices, unstarted, gone = self._prepared.intersection(progress.indices()), set(progress.untouched), []
+        self._prepared -= indices
+        for index in indices:
+            name = str(AllocationId(self._work.id.job, index, FIRST_ATTEMPT))
+            is_left_over = (self._services.runtime.workers.containers / name).exists()
+            if not is_left_over or (index in unstarted and await self._try_remove(name)):
+                gone.append(name)
+            else:
+                self._remove_soon(name)
+        if self._network is not None:
+            self._network.detach_all(gone)
+
+    async def _try_remove(self, name: str) -> bool:
+        try:
+            await self._services.runtime.remove(name)
+        except EXPECTED_ERRORS as error:
+            log.warning("cannot remove a container that failed to start", container=name, why=str(error))
+            return False
+        return True
+
+    def close(self) -> None:
+        """Remove the template. Long-running tasks hold their own references to its volumes."""
+        if self._template_name:
+            self._remove_soon(self._template_name)
