@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 
 import pytest
@@ -41,6 +42,11 @@ def test_srun_creates_job_with_components_of_different_sizes(ana: User) -> None:
         "srun -Q -J mixed --mem=50M : -n2 --mem=80M printenv SLURM_PROCID | sort; sacct -XnP --name mixed -o alloctres"
     )
     assert output_of(ana, line).split() == ["0", "1", "2", "billing=3,cpu=3,mem=130M,node=2"]
+
+
+def test_nodes_advertise_the_features_that_earlier_releases_lack(ana: User) -> None:
+    for node in json.loads(ana.fofoca.ok("nodes", "--json").out):
+        assert {"element-deps", "ulimits"} <= set(node["labels"]["limits"].split(","))
 
 
 def test_peak_memory_of_element_excludes_files_of_earlier_elements(ana: User) -> None:

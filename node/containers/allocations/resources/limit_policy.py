@@ -31,12 +31,14 @@ from scheduler.placement.requirements import (
     DEVICES,
     DISK,
     DISKS,
+    ELEMENT_DEPENDENCIES,
     FREEZE,
     GUARANTEED,
     LIMITS,
     MAXIMUM,
     MEMORY_NODE,
     TIME,
+    ULIMITS,
 )
 
 log = logs.get("limits")
@@ -125,7 +127,7 @@ class LimitPolicy(msgspec.Struct, frozen=True):
 
 ADVERTISED = frozenset(
     ("swap", "soft", "high", "swappiness", "oom-group", "cpu-period", "cpuset", "disk", "disk-weight", "net-class")
-) | {"rlimits", FREEZE, GUARANTEED, TIME, ACCOUNTING}
+) | {"rlimits", FREEZE, GUARANTEED, TIME, ACCOUNTING, ELEMENT_DEPENDENCIES, ULIMITS}
 """The abilities to advertise. Memory, CPU and process count are omitted, because every node supports them."""
 
 
