@@ -20,7 +20,7 @@ from math import ceil, fsum, inf
 from operator import add, mul, sub
 from typing import IO, NamedTuple
 
-from sim.replay.jobs import Schedule
+from sim.replay.jobs import AGENTS, Schedule
 
 SLOWDOWN_BOUND_S = 10
 
@@ -94,6 +94,7 @@ def summarise(schedule: Schedule) -> Summary:
     waits = list(map(sub, starts, submits))
     slowdowns = list(map(bounded_slowdown, waits, runs))
     span_s = max(map(add, starts, runs)) - min(submits) if ended else 0
+    used_core_s = fsum(map(mul, needs, runs)) - _rounded_up_core_s(schedule)
     users, fairness = _fairness(owners, slowdowns)
     waits_sorted, slowdowns_sorted = sorted(waits), sorted(slowdowns)
     return Summary(
@@ -112,10 +113,23 @@ def summarise(schedule: Schedule) -> Summary:
         max_wait_s=waits_sorted[-1] if waits else 0,
         mean_turnaround_s=mean(list(map(add, waits, runs))),
         makespan_s=span_s,
-        utilisation=fsum(map(mul, needs, runs)) / (schedule.processors * span_s) if span_s else 0,
+        utilisation=used_core_s / (schedule.processors * span_s) if span_s else 0,
         mean_queue=fsum(waits) / span_s if span_s else 0,
         users=users,
         fairness=fairness,
+    )
+
+
+def _rounded_up_core_s(schedule: Schedule) -> float:
+    """Return the excess in the processor counts of finished jobs, if the policy allocated fractions of cores."""
+    work, until_s = schedule.workload, inf if schedule.complete else schedule.until_s
+    if not schedule.policy.startswith(AGENTS):
+        return 0.0
+    jobs = zip(work.details, work.needs, schedule.starts_s, work.run_s, strict=False)
+    return fsum(
+        (need - details.cpu_milli / 1000) * run_s
+        for details, need, start_s, run_s in jobs
+        if details.cpu_milli and start_s is not None and start_s + run_s <= until_s
     )
 
 

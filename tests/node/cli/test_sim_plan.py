@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from itertools import product
 from pathlib import Path
@@ -262,6 +263,7 @@ def test_mapping_without_user_keeps_memory_and_fractional_cores(fofoca: Fofoca) 
     Path("map.toml").write_text(keys + 'memory = {column = "gb", unit = "GiB"}\n')
     words = ("jobs.csv", "--mapping", "map.toml", *TARGET, "--resamples", "0", "--node-type", "n:cpu=2,memory=8G")
     assert json.loads(fofoca("sim", "size", *words, "--json").out)["nodes"] == {"n": 2}
+    assert re.search(r"utilisation +0\.5\b", fofoca("sim", "size", *words).out)
 
 
 def test_slurm_conf_follows_slurm_syntax_and_reports_other_keys() -> None:
