@@ -6,6 +6,7 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Callable, Mapping
 from typing import Any, Generic, TypeVar
 
@@ -43,8 +44,9 @@ def _volume(name: str) -> str:
 class Api(Generic[Response]):
     """One method for each request. `body` is sent as JSON. Query parameters that are None are omitted."""
 
+    @abstractmethod
     def request(self, method: str, path: str, body: Any = None) -> Response:
-        raise NotImplementedError
+        """Send a request. `path` includes the query."""
 
     def get(self, path: str, **query: Any) -> Response:
         return self.request("GET", target(path, query))

@@ -33,17 +33,8 @@ class PreparedAgent(Api[ApiResponse]):
     def get(self, path: str, *, read_timeout_s: float = 0, **query: Any) -> ApiResponse:
         return self._respond("GET", path, {name: value for name, value in query.items() if value is not None})
 
-    def post(self, path: str, body: Any, **query: Any) -> ApiResponse:
-        return self._respond("POST", target(path, query), body)
-
-    def patch(self, path: str, body: Any, **query: Any) -> ApiResponse:
-        return self._respond("PATCH", target(path, query), body)
-
-    def put(self, path: str, body: Any, **query: Any) -> ApiResponse:
-        return self._respond("PUT", target(path, query), body)
-
-    def delete(self, path: str, **query: Any) -> ApiResponse:
-        return self._respond("DELETE", target(path, query), None)
+    def request(self, method: str, path: str, body: Any = None) -> ApiResponse:
+        return self._respond(method, path, body)
 
     def put_stream(self, path: str, chunks: Iterable[bytes], read_timeout_s: float) -> ApiResponse:
         return self._respond("PUT", path, b"".join(chunks))
