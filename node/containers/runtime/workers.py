@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from node.containers.runtime.directory import all_directories, finish_removals
+from node.containers.runtime.errors import StartError
 from node.containers.runtime.protocol import Exit
 from node.containers.runtime.range_directory import RangeDirectory
 from node.containers.runtime.spec import ContainerSpec
@@ -89,7 +90,7 @@ class Workers(WorkerEnvironment):
 
         Raises ContainerError or OSError.
         """
-        raise NotImplementedError
+        raise StartError(spec.name, "this runtime has no container templates")
 
     def explain(self, spec: ContainerSpec, exit_: Exit) -> Exit:
         return exit_
