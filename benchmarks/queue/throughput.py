@@ -218,9 +218,13 @@ def run_separately(client: Client, jobs: int, fields: dict[str, object]) -> floa
     """Run separate jobs with one task each, and return jobs per second."""
     body = job(["/bin/true"], **fields)
     begin = time.monotonic()
-    states = {client.wait(each) for each in reversed([client.submit(body) for _ in range(jobs)])}
-    assert states == {"succeeded"}, states
-    return jobs / (time.monotonic() - begin)
+    unfinished = [client.submit(body) for _ in range(jobs)]
+    while unfinished:  # A request for each job would add a tenth to the agents' work.
+        client.wait(unfinished[-1])
+        unfinished = [each["id"] for each in client.call("GET", "/v1/jobs?name=bench&state=pending,running")]
+    rate = jobs / (time.monotonic() - begin)
+    assert not (failed := client.call("GET", "/v1/jobs?name=bench&state=failed,cancelled,lost")), failed
+    return rate
 
 
 LXC_KINDS = {
