@@ -557,6 +557,9 @@ class Agent:
 
         The keys are sent first, because the node cannot decrypt anything else without them.
         """
+        if base.members.has_local_state(name):
+            await parts.sites.call_handlers.compare(name)
+            return
         if base.key_rotation is not None:
             await base.key_rotation.sync_with(name)
         await base.suspensions.sync(name)

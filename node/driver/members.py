@@ -41,6 +41,7 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
     """The identity that a node gossips during one boot.
 
     `number` is only a claim until `settled` is true. `timelines` are those that the node serves as a home node.
+    `state_digest` is the digest of its replicated data at start-up. Earlier releases announce none.
     """
 
     number: int
@@ -48,6 +49,7 @@ class NodeAnnouncement(msgspec.Struct, frozen=True, array_like=True):
     boot_epoch: int
     api_address: str
     timelines: Timelines = ()
+    state_digest: bytes = b""
 
 
 decode_announcement = msgspec.msgpack.Decoder(NodeAnnouncement).decode
@@ -69,6 +71,7 @@ class Members:
         self._number: int | None = None
         self._boot_epoch = 0
         self._timelines: tuple[Timeline, ...] = ()
+        self._state_digest = b""
         self._claimants: set[str] = set()
         self._discovered = trio.Event()
         self._changed = trio.Event()
@@ -87,6 +90,11 @@ class Members:
 
     def names(self) -> Sequence[str]:
         return [each.name for each in self._gossip.members() if each.name != self._me]
+
+    def has_local_state(self, name: str) -> bool:
+        """Return whether a reachable node already has all of this node's keys and replicated data."""
+        announcement = self._up.get(name)
+        return announcement is not None and announcement.state_digest == self._peers.replicated.current()
 
     def current_name(self, name: str) -> str:
         """Return the current name of a node that may have been renamed.
@@ -178,7 +186,11 @@ class Members:
 
     def publish(self, number: int, boot_epoch: int, *, settled: bool) -> None:
         self._number, self._boot_epoch = number if settled else None, boot_epoch
-        announcement = NodeAnnouncement(number, settled, boot_epoch, self._api_address, self._timelines)
+        if settled and not self._state_digest:
+            self._state_digest = self._peers.replicated.current()
+        announcement = NodeAnnouncement(
+            number, settled, boot_epoch, self._api_address, self._timelines, self._state_digest
+        )
         self._gossip.set_state(ANNOUNCEMENT_KEY, msgspec.msgpack.encode(announcement))
         if settled:
             self._peers.set_local_home(number, self._timelines, boot_epoch)

@@ -13,6 +13,7 @@ Start reading at `control.py`.
 - `network.py`: namespaces, links and partitions.
 - `relay.py`: access to the nodes from this machine's shell and browser.
 - `host_process.py`: the first process of a node.
+- `fork_server.py`: the fast start of a large lab's agents.
 - `blackhole.py`: the silent replacement for a node that is powered off.
 - `configuration.py`: the agents' configuration files and the cluster key.
 - `hosts.py`: creating and starting nodes.

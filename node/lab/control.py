@@ -115,7 +115,7 @@ def start(name: str) -> bool:
             cleanup.stop_processes(cleanup.host_process_pids(node.data))
             if lab.isolated:
                 network.remove_node(node.number)
-                network.make_node(node.number)
+                network.make_node(node.number, len(lab.nodes))
             Path(node.data).mkdir(mode=0o711, exist_ok=True)  # its disk may have been deleted
             node = hosts.switch_on(node)
             state.store(lab.with_node(node))
@@ -180,7 +180,7 @@ def _build(plan: LabPlan, progress: Progress) -> Lab:
     if isolated:
         network.make_fabric()
         for node in lab.nodes:
-            network.make_node(node.number)
+            network.make_node(node.number, len(lab.nodes))
         lab = hosts.start_relay(lab)
         configuration.write_hosts(lab.nodes)
     configuration.create_key()
@@ -188,8 +188,8 @@ def _build(plan: LabPlan, progress: Progress) -> Lab:
     for node, endpoint in zip(lab.nodes, endpoints, strict=True):
         Path(node.data).mkdir(mode=0o711, parents=True)  # unprivileged containers must traverse it
         configuration.write(node, endpoint, endpoints, plan.shape, lab.runtime, layout.key_path())
-        lab = lab.with_node(hosts.switch_on(node))
-        state.store(lab)
+    lab = hosts.switch_on_all(lab)
+    state.store(lab)
     wait_until_joined(lab, JOIN_TIMEOUT_S + plan.nodes, progress)
     if plan.protected:
         progress("enabling high availability")

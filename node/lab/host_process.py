@@ -26,6 +26,7 @@ import select
 import signal
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 CLONE_NEWNS, CLONE_NEWUTS, CLONE_NEWPID, CLONE_NEWNET = 0x00020000, 0x04000000, 0x20000000, 0x40000000
@@ -37,6 +38,9 @@ HOSTS = "hosts"
 """The name of the nodes' shared /etc/hosts, which is stored next to their directories."""
 LOG_BYTES_MAX = 4 * 1024 * 1024  # for each of the two log files
 STOP_GRACE_S = 10.0
+
+Exec = Callable[[list[str]], object]
+"""A function that turns the current process into the given command."""
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -107,6 +111,10 @@ class BoundedLog:
         self._file.write(data)
 
 
+def _exec(command: list[str]) -> None:
+    os.execvp(command[0], command)  # noqa: S606 - a list, no shell
+
+
 class HostProcess:
     def __init__(self, command: list[str], log: Path) -> None:
         self._command = command
@@ -121,8 +129,8 @@ class HostProcess:
         for number in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGCHLD):
             signal.signal(number, lambda *_: None)
 
-    def run(self) -> None:
-        self._start_agent()
+    def run(self, first_exec: Exec) -> None:
+        self._start_agent(first_exec)
         while self._stop_by is None or (self._agent_pid and time.monotonic() < self._stop_by):
             ready, _, _ = select.select([self._output, self._wake], [], [], 1.0)
             if self._output in ready:
@@ -136,7 +144,7 @@ class HostProcess:
 
     def _on_signal(self, number: int) -> None:
         if number == signal.SIGUSR1 and not self._agent_pid and self._stop_by is None:
-            self._start_agent()
+            self._start_agent(_exec)
         elif number == signal.SIGUSR2:
             self._signal_agent(signal.SIGKILL)
         elif number == signal.SIGTERM and self._stop_by is None:
@@ -148,10 +156,10 @@ class HostProcess:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self._agent_pid, number)
 
-    def _start_agent(self) -> None:
+    def _start_agent(self, execute: Exec) -> None:
         pid = os.fork()
         if pid == 0:
-            _exec_agent(self._command, self._agent_output)
+            _exec_agent(self._command, self._agent_output, execute)
         self._agent_pid = pid
 
     def _reap(self) -> None:
@@ -170,7 +178,7 @@ def _describe_exit(status: int) -> str:
     return f"signal {-code}" if code < 0 else f"exit code {code}"
 
 
-def _exec_agent(command: list[str], output: int) -> None:
+def _exec_agent(command: list[str], output: int, execute: Exec) -> None:
     """In the child, start a new session, redirect output, reset signals and execute the agent. Never returns."""
     try:
         os.setsid()
@@ -179,7 +187,7 @@ def _exec_agent(command: list[str], output: int) -> None:
             signal.signal(number, signal.SIG_DFL)
         os.dup2(output, 1)
         os.dup2(output, 2)
-        os.execvp(command[0], command)  # noqa: S606 - a list, no shell
+        execute(command)
     except OSError as error:
         os.write(2, f"Cannot start {command[0]}: {error}\n".encode())
     finally:
@@ -196,7 +204,8 @@ def detach() -> None:
     os.close(null_fd)
 
 
-def main(arguments: list[str]) -> int:
+def main(arguments: list[str], first_exec: Exec = _exec) -> int:
+    """Start a host process. `first_exec` runs the agent for the first time."""
     netns, directory, log, command = arguments[0], Path(arguments[1]), Path(arguments[2]), arguments[3:]
     isolated = netns != "-"
     if isolated:
@@ -227,7 +236,7 @@ def main(arguments: list[str]) -> int:
     os.close(ready)
     os.close(report)
     detach()
-    host_process.run()
+    host_process.run(first_exec)
     return 0
 
 

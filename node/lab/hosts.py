@@ -7,6 +7,7 @@ unresponsive process on its ports (`blackhole.py`).
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import subprocess
 import sys
@@ -21,6 +22,8 @@ from node.lab.state import Lab, LabNode
 
 DETACH_TIMEOUT_S = 90.0
 """The timeout for starting a detached process. This takes about a second unless the machine is very busy."""
+FORK_ABOVE_NODES = 8
+"""The agents of larger labs are forked from one process, which saves most of their start-up time."""
 
 
 @dataclass(frozen=True)
@@ -97,7 +100,27 @@ def start_relay(lab: Lab) -> Lab:
 
 def switch_on(node: LabNode) -> LabNode:
     """Start a node's host process, which starts the agent."""
-    pid = _start_host_process(node, configuration.agent_command(node))
+    return _with_host_process(node, _start_host_process(node, configuration.agent_command(node)))
+
+
+def switch_on_all(lab: Lab) -> Lab:
+    """Start the host processes of all nodes of a new lab."""
+    if len(lab.nodes) <= FORK_ABOVE_NODES:
+        return lab._replace(nodes=tuple(map(switch_on, lab.nodes)))
+    commands = [_host_command(node, configuration.agent_command(node)) for node in lab.nodes]
+    padding = " " * max(len(os.fsencode(" ".join(command))) for command in commands)
+    done = _run_detached(
+        [sys.executable, "-m", "node.lab.fork_server", padding],
+        cgroups.detect().hierarchies if lab.isolated else (),
+        json.dumps(commands),
+        DETACH_TIMEOUT_S + len(commands),
+    )
+    if done.returncode != 0:
+        raise LabFailure(f"Cannot start the nodes: {done.stderr.strip()}")
+    return lab._replace(nodes=tuple(map(_with_host_process, lab.nodes, map(int, done.stdout.split()))))
+
+
+def _with_host_process(node: LabNode, pid: int) -> LabNode:
     return node._replace(keeper_pid=pid, keeper_start_ticks=state.start_ticks(pid))
 
 
@@ -107,30 +130,34 @@ def start_blackhole(node: LabNode) -> None:
     _start_host_process(node, [sys.executable, "-m", "node.lab.blackhole", node.host, *ports])
 
 
+def _host_command(node: LabNode, command: list[str]) -> list[str]:
+    return [sys.executable, "-m", "node.lab.host_process", node.netns or "-", node.data, node.log, *command]
+
+
 def _start_host_process(node: LabNode, command: list[str]) -> int:
-    host_command = [sys.executable, "-m", "node.lab.host_process", node.netns or "-", node.data, node.log]
-    done = _run_detached([*host_command, *command], cgroups.detect().hierarchies if node.netns else ())
+    done = _run_detached(_host_command(node, command), cgroups.detect().hierarchies if node.netns else ())
     if done.returncode != 0 or not done.stdout.strip().isdigit():
         raise LabFailure(f"Cannot start {node.name}: {(done.stderr or done.stdout).strip()}")
     return int(done.stdout)
 
 
-def _run_detached(command: list[str], groups: Iterable[cgroups.Hierarchy]) -> subprocess.CompletedProcess[str]:
+def _run_detached(
+    command: list[str], groups: Iterable[cgroups.Hierarchy], stdin: str = "", timeout_s: float = DETACH_TIMEOUT_S
+) -> subprocess.CompletedProcess[str]:
     """Run a command that leaves a daemon behind, outside the caller's cgroups."""
     try:
         return subprocess.run(
             command,
             capture_output=True,
+            input=stdin,
             text=True,
-            timeout=DETACH_TIMEOUT_S,
+            timeout=timeout_s,
             check=False,
             preexec_fn=lambda: _join_root_cgroups(groups),
         )
     except subprocess.TimeoutExpired:
         program = " ".join(command[1:3])
-        raise LabFailure(
-            f"`{program}` did not start within {DETACH_TIMEOUT_S:g} s. This machine is too busy."
-        ) from None
+        raise LabFailure(f"`{program}` did not start within {timeout_s:g} s. This machine is too busy.") from None
 
 
 def _join_root_cgroups(groups: Iterable[cgroups.Hierarchy]) -> None:

@@ -22,6 +22,12 @@ from node.lab.errors import LabFailure
 
 TABLE = "bridge fofoca"
 COMMAND_TIMEOUT_S = 30
+ARP_NODES_MAX = 16
+"""Larger labs get permanent neighbour entries instead of using ARP.
+
+Each node needs an entry for every other node. Linux limits the learned entries of all namespaces together, by default
+to 1,024, and drops packets when the table is full.
+"""
 
 
 class NetworkFailure(LabFailure):
@@ -34,27 +40,40 @@ def make_fabric() -> None:
     _ip_batch(fabric, ["link set lo up", f"link add {bridge} type bridge", f"link set {bridge} up"])
 
 
-def make_node(number: int) -> None:
+def make_node(number: int, node_count: int) -> None:
     """Create a node's namespace and connect it to the fabric.
 
     The agent adds the routes to other nodes' containers once it has their owners. Any earlier, traffic from containers
     would appear to come from the node itself, which may reach all containers.
     """
     name, port = layout.namespace(layout.node_name(number)), layout.fabric_port(number)
+    address, neighbours = "", []
+    if node_count > ARP_NODES_MAX:
+        address = f"address {_hardware_address(number)} "
+        neighbours = [
+            f"neigh add {layout.underlay_address(other)} lladdr {_hardware_address(other)} dev up0 nud permanent"
+            for other in range(1, node_count + 1)
+            if other != number
+        ]
     _ip("netns", "add", name)
     _ip_batch(
         name,
         [
             "link set lo up",
-            f"link add up0 type veth peer name {port} netns {layout.fabric()}",
+            f"link add up0 {address}type veth peer name {port} netns {layout.fabric()}",
             f"addr add {layout.underlay_address(number)}/24 dev up0",
             "link set up0 up",
+            *neighbours,
             f"link add {layout.CONTAINERS_BRIDGE} type bridge",
             f"addr add {layout.bridge_address(number)}/24 dev {layout.CONTAINERS_BRIDGE}",
             f"link set {layout.CONTAINERS_BRIDGE} up",
         ],
     )
     _ip_batch(layout.fabric(), [f"link set {port} master {layout.FABRIC_BRIDGE}", f"link set {port} up"])
+
+
+def _hardware_address(number: int) -> str:
+    return f"02:00:0a:4e:00:{number:02x}"
 
 
 def unplug(number: int) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterable
+from itertools import cycle, dropwhile, islice
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,8 @@ from node.lab.errors import LabFailure, LabMisuse
 from node.lab.state import Lab, LabNode
 
 POLL_S = 0.1
+POLL_PER_NODE_S = 0.005
+CHECKS_PER_POLL = 4
 REQUEST_TIMEOUT_S = 2.0
 LOG_LINES_SHOWN = 8
 EXITED_AFTER_S = 1.0
@@ -96,19 +99,22 @@ def wait_until_joined(lab: Lab, timeout_s: float, progress: Progress) -> None:
     On timeout, raise LabFailure with the log of a node that does not.
     """
     deadline = time.monotonic() + timeout_s
+    waiting, turns = list(lab.nodes), cycle(lab.nodes)
     while True:
-        waiting = [node for node in lab.nodes if not _sees_all(lab, node)]
+        # Stop at the first node that is not ready. Polling all of them would use the CPU that they need to start.
+        waiting = list(dropwhile(lambda node: _sees_all(lab, node), waiting))
         if not waiting:
             return
-        require_agents(waiting)
+        # Finding an agent scans all processes, so a large lab's agents are checked in turns.
+        require_agents(dict.fromkeys([waiting[0], *islice(turns, CHECKS_PER_POLL)]))
         if time.monotonic() > deadline:
-            names = ", ".join(node.name for node in waiting)
+            names = ", ".join(node.name for node in waiting if node is waiting[0] or not _sees_all(lab, node))
             raise LabFailure(
                 f"After {timeout_s:g} s, {names} still did not see all nodes. The log of {waiting[0].name} ends with:",
                 last_log_lines(waiting[0]),
             )
         progress(f"{len(lab.nodes) - len(waiting)} of {len(lab.nodes)} nodes see all others")
-        time.sleep(POLL_S)
+        time.sleep(max(POLL_S, len(waiting) * POLL_PER_NODE_S))
 
 
 def wait_until_responsive(lab: Lab, node: LabNode, timeout_s: float) -> bool:

@@ -69,6 +69,7 @@ class KeyRotation:
         self._apply_lock = trio.Lock()
         self._subscribers: list[Callable[[], None]] = []
         peers.register(METHOD, self._on_keys)
+        peers.replicated.include(METHOD, lambda: _encode((self._keys.version, _ids(self._keys))))
 
     def subscribe(self, callback: Callable[[], None]) -> None:
         """Call `callback` whenever the keys have changed."""

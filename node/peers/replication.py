@@ -45,6 +45,7 @@ class Replication:
         self._merge = merge
         self._unconfirmed: set[str] = set()
         peers.register(method, self._on_call)
+        peers.replicated.include(method, encode)
 
     async def sync_with(self, node: str) -> bool:
         """Exchange the whole state with a node, and return whether it responded."""

@@ -29,6 +29,7 @@ from cluster.errors import BadPacket
 from node.base import logs
 from node.base.errors import AgentUnreachable, Busy, CallerError, PeerRefused, PeerUnreachable
 from node.peers.connections import ConnectionPool
+from node.peers.state_digest import StateDigest
 from scheduler.model.timeline import HomeIndex, Timeline
 
 BODY_BYTES_MAX = 16 << 20
@@ -109,6 +110,8 @@ class Peers:
         """The number of rejected bodies, by reason."""
         self.unknown_key = trio.Event()
         """Set when a body uses a key that this node lacks. Unauthenticated senders can trigger this."""
+        self.replicated = StateDigest()
+        """The digest of the data that this node exchanges with every node that comes up."""
 
     # --- Address book
 

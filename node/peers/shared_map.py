@@ -136,7 +136,11 @@ class MapExchange(Replication, Generic[E]):
         on_merged: Callable[[E | None, E], Awaitable[None]] = _ignore_merge,
     ) -> None:
         super().__init__(
-            method, peers, alive, lambda: encode(shared.entries()), lambda data: self.apply(shared.decode(data))
+            method,
+            peers,
+            alive,
+            lambda: encode(sorted(shared.entries(), key=shared.key)),
+            lambda data: self.apply(shared.decode(data)),
         )
         self._map = shared
         self._on_merged = on_merged

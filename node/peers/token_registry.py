@@ -54,7 +54,9 @@ class TokenRegistry:
         self._revoked: dict[str, int] = {}
         self._changed = trio.Event()
         self._writing = trio.Lock()
-        self._replication = Replication(METHOD, peers, alive, lambda: _encode(self._revoked), self._on_revoked)
+        self._replication = Replication(
+            METHOD, peers, alive, lambda: _encode(dict(sorted(self._revoked.items()))), self._on_revoked
+        )
         self.sync_with = self._replication.sync_with
         self.retry_forever = self._replication.retry_forever
         self.revision = 0
