@@ -375,7 +375,7 @@ class Scheduler(Queries):
             messages.LeaseGrant: node.leases.on_lease_grant,
             messages.PendingJob: leader.on_pending_job,
             messages.SyncDone: lambda fx, sender, item: leader.on_sync_done(sender, item.epoch),
-            messages.DirectiveProcessed: lambda fx, sender, item: leader.on_directive_processed(sender, item),
+            messages.DirectiveProcessed: leader.on_directive_processed,
             messages.GangMemberEnded: lambda fx, sender, item: leader.on_gang_member_ended(fx, item),
             messages.DirectiveDeclined: lambda fx, sender, item: leader.on_directive_declined(item),
             messages.ServiceVersions: services.definitions.on_versions,

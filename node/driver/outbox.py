@@ -26,7 +26,13 @@ from node.base.errors import Busy, InvalidValue, PeerError
 from node.peers.rpc import Peers
 
 METHOD = "deliver"
-DELIVER_TIMEOUT_S = 5.0
+DELIVER_TIMEOUT_S, DELIVER_TIMEOUT_MAX_S = 5.0, 20.0
+SLOW_FACTOR = 4.0
+"""After a slow call, the next timeout is this multiple of its duration.
+
+An overloaded node still executes the calls that have timed out. Their replies are lost, and the next batch adds to its
+backlog.
+"""
 WAITING_MAX = 10_000
 WAITING_BYTES_MAX = 32 << 20
 BATCH_BYTES_MAX = 4 << 20
@@ -97,6 +103,7 @@ class Outbox:
         self._wait_for_backlog = wait_for_backlog
         self._nursery = nursery
         self._queues: dict[str, _Queue] = {}
+        self._long_timeouts_s: dict[str, float] = {}
         self._local: list[bytes] = []
         peers.register(METHOD, self._deliver)
 
@@ -131,13 +138,20 @@ class Outbox:
     async def _drain(self, to: str, queue: _Queue) -> None:
         while batch := queue.next_batch():
             try:
-                response = await self._peers.call(to, METHOD, msgspec.msgpack.encode(batch), DELIVER_TIMEOUT_S)
-                self._receive(to, response)
+                self._receive(to, await self._call(to, batch))
                 await self._wait_for_backlog()
             except (PeerError, Busy, InvalidValue) as error:
                 log.debug("messages not delivered", to=to, messages=len(batch), why=str(error))
         queue.draining = False
         self._start_sending(to, queue)
+
+    async def _call(self, to: str, batch: Sequence[bytes]) -> bytes:
+        began_s, timeout_s = trio.current_time(), self._long_timeouts_s.pop(to, DELIVER_TIMEOUT_S)
+        try:
+            return await self._peers.call(to, METHOD, msgspec.msgpack.encode(batch), timeout_s)
+        finally:
+            if (timeout_s := SLOW_FACTOR * (trio.current_time() - began_s)) > DELIVER_TIMEOUT_S:
+                self._long_timeouts_s[to] = min(timeout_s, DELIVER_TIMEOUT_MAX_S)
 
     def _receive(self, sender: str, payload: bytes) -> trio.Event | None:
         try:

@@ -19,11 +19,15 @@ from math import inf
 from typing import Generic, TypeVar
 
 from scheduler.core.effects import Effects
+from scheduler.core.response_times import ResponseTimes
 from scheduler.core.timers import Timers
 from scheduler.model.config import SchedulerConfig
 
 TIMEOUT_DECAY = 0.75
 """The factor by which a slow peer's timeout decays with each fast response."""
+
+LOADED_WAIT_FACTOR, LOADED_WAIT_MAX_S = 2.0, 8.0
+"""Under load, the timeout is this multiple of the typical response time, up to this limit."""
 
 K = TypeVar("K", bound=Hashable)
 
@@ -50,6 +54,9 @@ class Retransmitter(Generic[K]):
 
     `wait_s` is the initial timeout. For a slow peer, it grows up to `wait_max_s`. Both default to the configured
     `retry_s`.
+
+    With `follows_load`, the timeout also grows for all peers, and beyond `wait_max_s`, while most responses are slow.
+    This suits messages that are frequent and that the receiver acknowledges at once.
     """
 
     def __init__(
@@ -61,6 +68,8 @@ class Retransmitter(Generic[K]):
         send_items: Callable[[Effects, str, list[K]], None],
         wait_s: float | None = None,
         wait_max_s: float | None = None,
+        *,
+        follows_load: bool = False,
     ) -> None:
         self.kind = kind
         self._wait_s = wait_s if wait_s is not None else config.retry_s
@@ -72,6 +81,8 @@ class Retransmitter(Generic[K]):
         self._peers: dict[str, _Peer[K]] = {}
         self._slow: dict[str, float] = {}
         """The increased initial timeout of each slow peer."""
+        self._follows_load = follows_load
+        self.response_times = ResponseTimes()
         self._touched: dict[str, None] = {}
         timers.handle(**{kind: self.on_timeout})
 
@@ -143,6 +154,7 @@ class Retransmitter(Generic[K]):
             return
         if state.acked_sent_s < inf:
             self._adapt_timeout(peer, fx.now - state.acked_sent_s)
+            self.response_times.add(fx.now, fx.now - state.acked_sent_s)
             state.acked_sent_s = inf
         if not state.unsent and not state.sent:
             self._drop(peer)
@@ -155,7 +167,12 @@ class Retransmitter(Generic[K]):
             state.sent[key] = state.timeouts, fx.now
         if keys:
             self._send_pending(fx, peer, keys)
-        self._timers.set_if_unset((self.kind, peer), fx.now + state.wait_s)
+        self._timers.set_if_unset((self.kind, peer), fx.now + max(state.wait_s, self._loaded_wait_s(fx.now)))
+
+    def _loaded_wait_s(self, now: float) -> float:
+        if not self._follows_load:
+            return 0.0
+        return min(LOADED_WAIT_FACTOR * self.response_times.typical_s(now), LOADED_WAIT_MAX_S)
 
     def _adapt_timeout(self, peer: str, took_s: float) -> None:
         """Adapt a peer's initial timeout to a response time.

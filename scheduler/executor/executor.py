@@ -105,7 +105,7 @@ class Executor(Component):
         self._allocations: dict[AllocationId, LocalAllocation] = {}
         self._current: dict[tuple[int, int], AllocationId] = {}
         self._homes: dict[str, _HomeAllocations] = {}
-        self._results = self._retransmitter("ends", self._send_results)
+        self._results = self._retransmitter("ends", self._send_results, follows_load=True)
         self._homes_to_notify: dict[str, None] = {}
         """Home nodes of tasks that finished during this event. Each gets one report ahead of the results."""
         self.capacity = NodeCapacity(NodeOvercommit(permission_of(shared.config)))

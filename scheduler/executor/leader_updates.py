@@ -37,7 +37,7 @@ class LeaderUpdates(Component):
         """Notifies a queue leader on this node within the same event, because its next pass already sees the
         capacity.
         """
-        self._updates = self._retransmitter("leader_updates", self._send_pending, QUICK_RETRY_S)
+        self._updates = self._retransmitter("leader_updates", self._send_pending, QUICK_RETRY_S, follows_load=True)
 
     def queue_report(self) -> None:
         """Queue this node's latest resource report for the queue leader."""

@@ -61,6 +61,10 @@ class _LocalRange:
     cause: str = ""
     unacknowledged: dict[int, Result | _Outcome] = field(default_factory=dict)
     """The outcomes that the home node has not acknowledged, by task index."""
+    unsent: list[int] = field(default_factory=list)
+    """The tasks whose results wait for the next status, because the home node is slow."""
+    sent_s: float = 0.0
+    """The time at which the range started or last sent results."""
 
 
 class NodeRanges(NodePart):
@@ -77,7 +81,7 @@ class NodeRanges(NodePart):
         self._closed: OrderedDict[RangeId, str] = OrderedDict()
         self.started_s = 0.0
         """The time at which this agent started."""
-        self._progress = self._retransmitter("range_progress", self._send_progress)
+        self._progress = self._retransmitter("range_progress", self._send_progress, follows_load=True)
         self._timers.handle(range_expiry=self._forget)
 
     def on_bind(self, fx: Effects, home: str, bind: BindRange) -> None:
@@ -121,9 +125,15 @@ class NodeRanges(NodePart):
             self._forget(fx, ack.id)
 
     def on_progress(self, fx: Effects, event: RangeProgressed) -> None:
-        """Forward a task range's outcomes to the home node, and release the capacity of its unused slots."""
+        """Forward a task range's outcomes to the home node, and release the capacity of its unused slots.
+
+        A slow home node receives results in fewer and larger messages. They need no timer, because the range's final
+        progress is urgent and follows within about a second.
+        """
         progress = event.progress
         local_range = self._ranges.setdefault(progress.id, _LocalRange(event.home))
+        only_results = len(progress.ended) == len(progress.indices())
+        is_urgent = not (only_results and progress.slots and progress.slots == local_range.slots)
         local_range.cause = progress.cause
         while local_range.slots > progress.slots:
             local_range.slots -= 1
@@ -139,8 +149,11 @@ class NodeRanges(NodePart):
         local_range.unacknowledged.update(dict.fromkeys(progress.long_running, _Outcome.LASTING))
         local_range.unacknowledged.update(dict.fromkeys(progress.untouched, _Outcome.UNTOUCHED))
         local_range.unacknowledged.update(dict.fromkeys(progress.unknown, _Outcome.UNKNOWN))
-        for index in progress.indices():
-            self._progress.send(local_range.home, (progress.id, index))
+        local_range.unsent += progress.indices()
+        if is_urgent or fx.now >= local_range.sent_s + self._progress.response_times.longest_s(fx.now):
+            for index in filter(local_range.unacknowledged.__contains__, local_range.unsent):
+                self._progress.send(local_range.home, (progress.id, index))
+            local_range.unsent, local_range.sent_s = [], fx.now
         if not local_range.slots:
             self._reporter.send_to(fx, local_range.home)
             self._timers.set(
@@ -176,7 +189,7 @@ class NodeRanges(NodePart):
             return
         self._holds.on_started(request.job, 1)
         work = replace(work, slots=slots)
-        self._ranges[bind.id] = _LocalRange(home, work, slots, size(bind.positions))
+        self._ranges[bind.id] = _LocalRange(home, work, slots, size(bind.positions), sent_s=fx.now)
         fx.act(StartRange(work))
 
     def _overlap(self, work: TaskRange) -> Refusal | None:

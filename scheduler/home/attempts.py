@@ -57,7 +57,9 @@ class Attempts(Component):
         self._by_node: dict[str, dict[AllocationId, None]] = {}
         self._overdue: dict[str, frozenset[AllocationId]] = {}
         self._options: dict[AllocationId, AdmitOptions] = {}
-        self._admit_requests = self._retransmitter("admit_requests", self._send_admit_requests, QUICK_RETRY_S)
+        self._admit_requests = self._retransmitter(
+            "admit_requests", self._send_admit_requests, QUICK_RETRY_S, follows_load=True
+        )
         # A lost message is resent after at most two timeouts, before half of the nodes' reservation time has passed.
         waits_s = min(QUICK_RETRY_S, self._config.reserve_s / 10), self._config.reserve_s / 5
         self._gang_admit_requests = self._retransmitter("gang_admit_requests", self._send_admit_requests, *waits_s)

@@ -7,10 +7,14 @@ from math import inf
 
 from scheduler.model.job import JobRecord
 from scheduler.model.messages import BindRange
-from scheduler.model.task_range import RangeId
+from scheduler.model.task_range import LONG_RUNNING_S, RangeId
 
-PER_SLOT_MIN, PER_SLOT_INITIAL = 4, 32
-NEWEST_WEIGHT = 1 / 8
+PER_SLOT_MIN, PER_SLOT_INITIAL = 16, 32
+SHRINK_FACTOR = 0.75
+SHORT_SHARE_MIN = 0.25
+"""A job uses ranges if at least this fraction of its recent tasks finished before they became long-running."""
+SAMPLES_MAX = 128
+"""The number of recent tasks over which that fraction is averaged."""
 
 
 @dataclass(slots=True)
@@ -32,6 +36,7 @@ class BoundRange:
     request: BindRange | None = None
     """The bind request, until the node has responded."""
     last_contact_s: float = -inf
+    check_due_s: float = inf
     started: int = 0
     initial_slots: int = field(init=False)
 
@@ -45,25 +50,44 @@ class BoundRange:
 
 @dataclass(slots=True)
 class RangeSizer:
-    """The recent run time of a job's tasks, which determines the size of its ranges."""
+    """The recent history of a job's tasks, which determines whether it uses ranges and how long they are.
 
-    run_s: float = 0.0
-    """A moving average of the run time. Tasks are assumed to be short until `known` is true."""
-    known: bool = False
+    The two possible mistakes are not equally expensive. A range of long tasks costs little more than sending them
+    individually. Sending short tasks individually costs ten times as much as a range, and that load makes the tasks of
+    a busy cluster look even longer. A few slow tasks or ranges therefore change little.
+    """
+
+    short_share: float = 1.0
+    """A moving average of the fraction of tasks that were short."""
+    samples: int = 0
+    refused: bool = False
+    """Whether a node has refused a range since the last result. Single tasks follow, because their refusals back
+    off."""
     per_slot: int = PER_SLOT_INITIAL
     """The number of tasks per slot in the next range."""
     no_range_nodes: frozenset[str] = frozenset()
     """The nodes that receive this job's tasks individually instead of in ranges."""
 
+    @property
+    def known(self) -> bool:
+        return self.samples > 0
+
+    @property
+    def favours_ranges(self) -> bool:
+        return self.short_share >= SHORT_SHARE_MIN and not self.refused
+
     def add(self, run_s: float) -> None:
-        self.run_s += (run_s - self.run_s) * (NEWEST_WEIGHT if self.known else 1)
-        self.known = True
+        """Record the run time of a task that has finished or has become long-running."""
+        self.samples += 1
+        self.short_share += ((run_s < LONG_RUNNING_S) - self.short_share) / min(self.samples, SAMPLES_MAX)
+        self.refused = False
 
     def learn(self, bound: BoundRange) -> None:
-        """Adjust the size of the job's next batches of tasks (task ranges) after the batch `bound` has finished.
+        """Adjust the size of the job's next ranges after the range `bound` has finished.
 
-        The size per parallel slot grows to twice the number of tasks per slot that `bound` started. A batch that is too
-        long costs little, because the node returns the unstarted tasks.
+        The size per slot grows at once to twice the number of tasks per slot that `bound` started, and shrinks slowly.
+        A range that is too long costs little, because the node returns the unstarted tasks.
         """
         twice = 2 * bound.started // max(1, bound.initial_slots)
-        self.per_slot = max(twice, self.per_slot if bound.started >= bound.keep else PER_SLOT_MIN)
+        shrunk = self.per_slot if bound.started >= bound.keep else int(self.per_slot * SHRINK_FACTOR)
+        self.per_slot = max(twice, shrunk, PER_SLOT_MIN)

@@ -14,6 +14,7 @@ import msgspec
 
 from scheduler.core.effects import Effects
 from scheduler.core.records import META, RANGE, Rows
+from scheduler.core.response_times import LONGEST_FACTOR, ResponseTimes
 from scheduler.home.attempts import AdmitOptions
 from scheduler.home.bound_range import PER_SLOT_MIN, BoundRange
 from scheduler.home.jobs import Job
@@ -46,8 +47,6 @@ from scheduler.placement.image_locality import image_prefixes
 from scheduler.placement.node import Node
 from scheduler.placement.requirements import PLAIN_PROCESSES, RUNTIME
 
-SHORT_S = LONG_RUNNING_S / 2
-"""The maximum average run time for ranges. Longer tasks would mostly leave their ranges."""
 RECLAIM_S = 0.2
 """The tail of a range is reclaimed for idle nodes if its own node would need longer than this for it."""
 CHECK_S = 2.0
@@ -73,7 +72,8 @@ class HomeRanges(HomeComponent):
         self._restarts = restarts
         self._bound: dict[RangeId, BoundRange] = {}
         self._numbers = count(1)
-        self._requests = self._retransmitter("range_requests", self._send_requests, QUICK_RETRY_S)
+        self._requests = self._retransmitter("range_requests", self._send_requests, QUICK_RETRY_S, follows_load=True)
+        self._bind_times = ResponseTimes()
         self._timers.handle(range_check=self.on_check_timer)
 
     def restore(self, fx: Effects, rows: Rows) -> None:
@@ -133,14 +133,14 @@ class HomeRanges(HomeComponent):
             return False
         offered = node.labels.get(RANGES)
         supported = offered == RANGES_FOR_ALL or (offered == RANGES_FOR_REUSE and job.spec.shares_containers)
-        short = job.range_sizer.run_s < SHORT_S and name not in job.range_sizer.no_range_nodes
+        short = job.range_sizer.favours_ranges and name not in job.range_sizer.no_range_nodes
         return supported and short and not job.has_retries and can_use_ranges(job.spec)
 
     def _track(self, fx: Effects, job: Job, bound: BoundRange) -> None:
         self._bound[bound.id] = job.ranges[bound.id] = bound
         bound.last_contact_s = fx.now
         self._requests.send(bound.node, bound.id)
-        self._timers.set(("range_check", bound.id), fx.now + CHECK_S)
+        self._schedule_check(fx.now, bound)
         self._task_actions.start_grace_if_unreachable(fx, bound.node)
         self._task_actions.mark_changed(fx, job)
 
@@ -160,6 +160,8 @@ class HomeRanges(HomeComponent):
             return
         job = self._jobs[progress.id.job]
         self._view.release(("range", bound.id))
+        if bound.request is not None:
+            self._bind_times.add(fx.now, fx.now - bound.bound_s)
         bound.request, bound.last_contact_s, bound.slots = None, fx.now, min(bound.slots, progress.slots)
         if status.keep <= bound.keep:
             self._requests.acknowledge(node, bound.id)
@@ -189,7 +191,7 @@ class HomeRanges(HomeComponent):
                 reason = self._task_actions.describe_restart(node)
             self._on_range_lost(fx, bound, reason)
             return
-        job.range_sizer.run_s = max(job.range_sizer.run_s, SHORT_S)  # Use single tasks next, whose refusals back off.
+        job.range_sizer.refused = True
         self._return_unstarted(fx, job, bound, tuple(bound.left))
         self._settle(fx, job, bound)
 
@@ -208,7 +210,7 @@ class HomeRanges(HomeComponent):
 
     def _promote_task(self, fx: Effects, job: Job, bound: BoundRange, index: int) -> None:
         if _mark_started(bound, index):
-            job.range_sizer.add(2 * LONG_RUNNING_S)
+            job.range_sizer.add(LONG_RUNNING_S)
             self._task_actions.ran_in_range(fx, job, index, bound.node, bound.reason, None)
 
     def _return_unstarted(self, fx: Effects, job: Job, bound: BoundRange, indices: Iterable[int]) -> None:
@@ -275,22 +277,29 @@ class HomeRanges(HomeComponent):
     def on_check_timer(self, fx: Effects, id_: RangeId) -> None:
         """Request a task range's status from its node, and schedule the next check.
 
-        A node that does not respond in time loses the range and gets no more ranges of this job.
+        A node that does not respond in time loses the range and gets no more ranges of this job. The time is
+        extended while all nodes respond slowly or this timer is late, because the response is then probably waiting
+        in this node's backlog.
         """
         bound = self._bound[id_]
+        delay_s = max(self._bind_times.longest_s(fx.now), LONGEST_FACTOR * (fx.now - bound.check_due_s))
         if not self._attempts.owes_response(bound.node, bound.request is not None):
             bound.last_contact_s = fx.now
-        elif fx.now > bound.last_contact_s + self._attempts.response_timeout_s:
+        elif fx.now > bound.last_contact_s + self._attempts.response_timeout_s + delay_s:
             self._jobs[id_.job].range_sizer.no_range_nodes |= {bound.node}
             self._on_range_lost(fx, bound, f"node {bound.node} did not respond")
             return
         self._requests.send(bound.node, id_)
-        self._timers.set(("range_check", id_), fx.now + CHECK_S)
+        self._schedule_check(fx.now, bound)
 
     def flush(self, fx: Effects) -> None:
         self._requests.flush(fx)
 
     # --- Helpers
+
+    def _schedule_check(self, now: float, bound: BoundRange) -> None:
+        bound.check_due_s = now + max(CHECK_S, self._bind_times.longest_s(now))
+        self._timers.set(("range_check", bound.id), bound.check_due_s)
 
     def _shorten(self, bound: BoundRange, keep: int) -> None:
         if keep < bound.keep:

@@ -276,12 +276,13 @@ class QueueLeader(Component):
             self.directives.declined(declined.directive_id, declined.count)
             self._changed = True
 
-    def on_directive_processed(self, node: str, response: DirectiveProcessed) -> None:
+    def on_directive_processed(self, fx: Effects, node: str, response: DirectiveProcessed) -> None:
         """Stop counting placed tasks as in flight, because the node has admitted or refused them.
 
         The node's preceding report includes their resources.
         """
         if self.leading and response.epoch == self.epoch:
+            self.directives.record_response(fx.now, response.directive_id)
             self.directives.on_processed(response.directive_id, node, response.count)
             self._changed = True
 

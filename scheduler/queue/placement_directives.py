@@ -3,20 +3,25 @@
 A directive is numbered, belongs to one job, and places tasks on one node (or on several for a gang). It is
 retransmitted until the home's report shows that it arrived. A node's response follows a report that includes the
 admitted tasks, so the response releases the claim. A directive without any response expires after a timeout.
+The timeout grows while responses are slow, or an overloaded leader would give the same capacity away twice.
 """
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import count
 
 from scheduler.core.effects import Effects
+from scheduler.core.response_times import ResponseTimes
 from scheduler.model.config import QUICK_RETRY_S
 from scheduler.model.messages import PlaceGang, PlaceTasks
 from scheduler.model.resources import Resources
 from scheduler.placement.cluster_view import claim_key
 from scheduler.settings.shared import Component, Shared
+
+UNANSWERED_MAX = 10_000
 
 
 @dataclass(slots=True)
@@ -44,6 +49,9 @@ class PlacementDirectives(Component):
         self._messages = self._retransmitter(
             "directives", self._send_pending, QUICK_RETRY_S, self._config.go_timeout_s / 5
         )
+        self._unanswered: OrderedDict[int, float] = OrderedDict()
+        """The issue time of each directive that no node has responded to, even if it has expired."""
+        self._response_times = ResponseTimes()
         self.numbers = count(1)
         self.epoch = 0
 
@@ -64,8 +72,17 @@ class PlacementDirectives(Component):
         directive = self._directives[number] = Directive(job, units, requests, dict(placements), fx.now + estimate_s)
         for node, tasks in directive.placements.items():
             self._view.claim(self._key(number, node), node, requests[node] * tasks, directive.end_s)
-        self._timers.set(("directive_timeout", number), fx.now + self._config.go_timeout_s)
+        timeout_s = max(self._config.go_timeout_s, self._response_times.longest_s(fx.now))
+        self._timers.set(("directive_timeout", number), fx.now + timeout_s)
+        self._unanswered[number] = fx.now
+        if len(self._unanswered) > UNANSWERED_MAX:
+            self._unanswered.popitem(last=False)
         return number
+
+    def record_response(self, now: float, number: int) -> None:
+        """Measure the time until a node first responds to a directive."""
+        if (issued_s := self._unanswered.pop(number, None)) is not None:
+            self._response_times.add(now, now - issued_s)
 
     def on_processed(self, number: int, node: str, tasks: int) -> None:
         """Stop counting `tasks` tasks of a placement directive as in flight, because the node's report has them."""

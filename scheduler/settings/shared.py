@@ -52,5 +52,16 @@ class Component:
         send_items: Callable[[Effects, str, list[K]], None],
         wait_s: float | None = None,
         wait_max_s: float | None = None,
+        *,
+        follows_load: bool = False,
     ) -> Retransmitter[K]:
-        return Retransmitter(kind, self._config, self._timers, self._view.alive, send_items, wait_s, wait_max_s)
+        return Retransmitter(
+            kind,
+            self._config,
+            self._timers,
+            self._view.alive,
+            send_items,
+            wait_s,
+            wait_max_s,
+            follows_load=follows_load,
+        )

@@ -107,9 +107,12 @@ class World:
         """The node that stores each volume."""
         self.isolated_hosts: list[Host] = []
         """Isolated hosts whose names have been taken by new hosts."""
-        self.members: Members | GossipMembers = GossipMembers(self) if plan.gossip else Members(self)
+        self.members = self._membership()
         self.failovers = Failovers(self)
         self.injector = FaultInjector(self)
+
+    def _membership(self) -> Members | GossipMembers:
+        return GossipMembers(self) if self.plan.gossip else Members(self)
 
     def _host(self, position: int) -> Host:
         plan = self.plan

@@ -365,3 +365,18 @@ async def test_rebooted_node_receives_instances_if_its_digest_arrives_before_it_
         post(event)
     cluster.advance(10)
     assert cluster.serving(rebooted.name) == [1]
+
+
+async def test_replicated_data_is_exchanged_only_if_it_differs_from_the_announced_digest():
+    network, data = FakeGossipNetwork(), {"n1": b"old", "n2": b"old"}
+    for number, name in enumerate(data, start=1):
+        node = network.join(name)
+        node.peers.replicated.include("map", lambda name=name: data[name])
+        node.connect()
+        node.members_.publish(number, 1, settled=True)
+    first, second = (node.members_ for node in network.nodes.values())
+    assert (first.has_local_state("n2"), second.has_local_state("n1")) == (True, True)
+    data["n2"] = b"new"
+    assert (first.has_local_state("n2"), second.has_local_state("n1")) == (True, False), "the newer node sends its data"
+    network.nodes["n1"].receive("n2", ANNOUNCEMENT_KEY, msgspec.msgpack.encode((2, True, 2, "127.0.0.1:1")))
+    assert not first.has_local_state("n2"), "an earlier release announces no digest"

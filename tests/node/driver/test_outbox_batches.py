@@ -185,3 +185,11 @@ async def test_malformed_response_is_dropped(nursery: trio.Nursery, autojump_clo
     outbox.send("n2", b"a")
     await trio.sleep(1)
     assert (delivered, outbox._queues) == ([], {})
+
+
+async def test_timeout_grows_until_slow_node_can_respond(nursery: trio.Nursery, autojump_clock: trio.abc.Clock) -> None:
+    outbox, delivered = pair(Wire(delay_s=8.0), nursery)
+    for message in (b"timed out", b"second", b"third"):
+        outbox.send("n2", message)
+        await trio.sleep(10)
+    assert delivered == [("n1", b"second"), ("n1", b"third")]
