@@ -5,6 +5,7 @@
 # make test-references   verify tests/*/reference against real Slurm and Docker (needs root and the packages listed in the scripts there)
 # make test-guest   run the container tests in a QEMU guest that has only cgroup v2 (takes over an hour)
 # make test-system-container   check a Debian system container in a running lab of two nodes (builds an image)
+# make test-compose-project   compare a project with PostgreSQL, Redis and nginx on Podman and in a running lab of two nodes
 # Each target first creates a virtual environment in .venv. As root on Debian or Ubuntu, it also installs LXC and related packages.
 
 VENV := .venv
@@ -17,7 +18,7 @@ PROCESS_TESTS := tests/end_to_end tests/upgrade tests/node/lab tests/node/agent/
 	tests/node/containers/allocations tests/node/containers/runtime tests/node/contract/test_runtime_contract.py \
 	tests/node/ledger/test_etcd_ledger.py tests/node/ledger/test_record_migration.py
 
-.PHONY: setup demo test test-fast test-references host-for-tests test-guest test-system-container check docs requirements deb check-debian-upgrade clean
+.PHONY: setup demo test test-fast test-references host-for-tests test-guest test-system-container test-compose-project check docs requirements deb check-debian-upgrade clean
 
 setup: $(STAMP)
 	@tools/prepare-host
@@ -48,6 +49,9 @@ test-references: setup
 
 test-system-container: setup
 	@FOFOCA=$(BIN)/fofoca tools/check-system-container
+
+test-compose-project: setup
+	@$(BIN)/python -m tests.end_to_end.docker.shop_scenario
 
 test-guest: setup
 	@tools/guest-v2 ready
