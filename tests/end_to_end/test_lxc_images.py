@@ -373,3 +373,12 @@ async def test_tmp_is_writable_by_every_user_and_a_tmpfs_only_where_needed(
     mode, *mounts = (await run(lxc_runtime, wanted))[1].splitlines()
     assert mode == "1777"
     assert [f"size={tmpfs_kib}k" in each for each in mounts] == ([True] if tmpfs_kib else [])
+
+
+async def test_command_under_init_survives_if_a_hook_has_used_pid_2(
+    lxc_runtime: LxcRuntime, busybox_image: Path
+) -> None:
+    """The supervisor took such a command for a leftover process, and killed it after a second."""
+    wanted = spec("sleep 1.5; echo $$", busybox_image, sysctls=("net.core.somaxconn=500",))
+    exit_status, output = await run(lxc_runtime, wanted)
+    assert (exit_status.exit_code, int(output) > 2) == (0, True)

@@ -8,7 +8,7 @@
  *   LD_PRELOAD=join.so FOFOCA_GROUPS=? lxc-execute
  *       Exits with code 2 if the library can be loaded.
  *
- * lxc-execute starts an init process that forks the command, so the command is PID 2. Process supervisors such as
+ * lxc-execute starts an init process that forks the command, so the command is not PID 1. Process supervisors such as
  * s6-overlay and systemd refuse to run that way. With FOFOCA_FIRST, `fork` returns 0 in this init without forking.
  * `lxc-start` also needs no init, but it does not report the command's exit code.
  *
@@ -161,11 +161,21 @@ int clearenv(void) {
     return 0;
 }
 
+/* Put the command's PID into the name of LXC's init, where the supervisor reads it (supervise_inside.c). The command
+ * is not PID 2 if the setup has used that number, as a mount hook does. */
+static void announce_command(pid_t command) {
+    char name[16];
+    snprintf(name, sizeof name, "lxc-init.%u", (unsigned)command % 1000000);
+    syscall(SYS_prctl, 15 /* PR_SET_NAME */, name, 0, 0, 0);
+}
+
 pid_t fork(void) {
     if (first && is_set_up && getpid() == 1) return 0;
     static pid_t (*real)(void);
     if (!real) real = (pid_t (*)(void))dlsym(RTLD_NEXT, "fork");
-    return real();
+    pid_t child = real();
+    if (is_set_up && getpid() == 1 && child > 2) announce_command(child);
+    return child;
 }
 
 /* Replace LXC's error message for a failed exec, which contains a source location, with a clear one. */

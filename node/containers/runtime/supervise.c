@@ -86,6 +86,7 @@ static struct {
     int64 base_memory, base_peak, largest_process; /* in a warm container: its usage and peak before this task, and the task's largest RSS */
     int64 reaped_cpu_ns, reaped_peak;              /* usage of all reaped children; the fallback without cgroups */
     int64 base_ooms, base_kills, base_cpu_ns; /* usage of earlier tasks in the same warm container */
+    int command_number;                             /* the command's PID in the container, or 0 if it is the usual one */
     int warned, stop_sent, ignores_stop, only_init_left, was_empty, timed_out, lease_expired, shut_down, is_last;
     char error[TEXT_MAX];
     struct stream out, err;
@@ -218,7 +219,8 @@ static void find_command(int64 now) {
     self.find_at = self.command >= 0 || !count_inside() ? 0 : now + (now < self.find_slowly_at ? SIGNAL_RETRY_MS : CHECK_MS);
     if (there || now < self.find_slowly_at) return;
     int rest = signal_payload(0, REST);
-    if (rest > 0 && rest < count_inside()) kill_remaining(now);      /* LXC's init is running, but the command has exited */
+    /* LXC's init is running, but the command has exited. Check again, because it may have been forked just now. */
+    if (rest > 0 && rest < count_inside() && !signal_payload(0, COMMAND)) kill_remaining(now);
 }
 
 static void schedule_timer(void);

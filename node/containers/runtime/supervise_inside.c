@@ -34,7 +34,8 @@ static int is_target(int pid, int number, enum target target) {
         int is_command = (at = strstr(text, "PPid:")) && atoi(at + 5) == config.guest;
         if (is_command || target == COMMAND) return is_command && target == COMMAND;
     }
-    int command = config.first ? 1 : 2;
+    if (!config.first && found == 2 && inside == 1) sscanf(text, "Name:\tlxc-init.%d", &self.command_number);   /* see join.c */
+    int command = config.first ? 1 : self.command_number ? self.command_number : 2;
     if (config.first && inside == 1 && strstr(text, "Name:\tlxc-execute\n")) return 0;    /* it has not executed the command yet */
     if (target == COMMAND) return found == 2 && inside == command;
     if (target == REST) return found != 2 || inside != 1;
