@@ -141,7 +141,8 @@ class Podman(Engine):
         super().__init__(["docker-compose"], directory)
         top = directory.with_name("engine")
         self._podman = ["podman", "--root", f"{top}/root", "--runroot", f"{top}/run"]
-        cleanup.callback(subprocess.run, [PODMAN_SCRIPT, "down", top], check=False)
+        for _ in range(2):  # Podman's exiting processes can keep its storage mounted during the first attempt.
+            cleanup.callback(subprocess.run, [PODMAN_SCRIPT, "down", top], check=False, capture_output=True)
         self.run(str(PODMAN_SCRIPT), "up", str(top))
         self.environment |= {"DOCKER_HOST": f"unix://{top}/podman.sock", "CONTAINERS_CONF": f"{top}/containers.conf"}
         stopped, checker = threading.Event(), cleanup.enter_context(ThreadPoolExecutor(1))
