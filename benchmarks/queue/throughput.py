@@ -65,7 +65,8 @@ RAW_COUNT = 320
 SCRIPTS = 1000
 """The number of tasks for `sbatch`, at which a round of Slurm takes about 20 s."""
 HYPERQUEUE_JOBS_MIN = 10_000
-WARM_UP = 64
+WARM_UP = NODES * CPUS
+"""Enough tasks to reach every node."""
 SETTLE_S = 1.0
 """The time that the agents get to clean up after the last tasks."""
 CPU_COLUMNS = ("agents_cpu_ms_per_job", "cpu_ms_per_job", "host_cpu_ms_per_job")
