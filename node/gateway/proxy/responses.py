@@ -84,6 +84,8 @@ def refusal_response(refusal: Refused, request: Request | None, *, explained: bo
     retry = [f"Retry-After: {refusal.retry_after}"] if refusal.retry_after else []
     line = refusal.detail if explained or refusal.kind == "malformed" else _visitor_message(refusal)
     if request is not None and _accepts_html(request):
+        # A reverse proxy that omits X-Forwarded-For also forwards visitors who have mistyped a host name.
+        line = _visitor_message(refusal) if refusal.kind == "unknown-host" else line
         return _page(refusal, line, retry, refreshes=bool(retry) and request.method == "GET")
     document = {
         "type": TYPE_PREFIX + refusal.kind,

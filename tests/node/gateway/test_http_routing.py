@@ -183,6 +183,7 @@ async def test_unknown_host_returns_404_with_hint() -> None:
             status, headers, body = await fetch(gateway, host)
             assert (status, headers["content-type"]) == (404, "application/problem+json")
             assert "X-Backend" in json.loads(body)["detail"]
+        assert b"X-Backend" not in (await fetch(gateway, "nobody.example", **HTML))[2]
 
 
 async def test_host_matching_ignores_port_and_case() -> None:
