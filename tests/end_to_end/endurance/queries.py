@@ -38,6 +38,7 @@ UNREACHABLE = re.compile(
     r"|it alone knows|can't be reached|no answer|does not answer|unable to contact|is away",
     re.IGNORECASE,
 )
+NO_AGENT = "Cannot reach an agent at"
 UNKNOWN = 999_999_001
 """An ID that no job gets."""
 
@@ -136,6 +137,8 @@ class Queries:
             yield "is answered by an error of the program"
         if DENIAL.search(result.err + result.out) and not (command == "squeue" and self._has_finished(submission)):
             yield "is said not to exist"
+        elif NO_AGENT in result.err:
+            return  # A fault stopped the queried agent after the command had started.
         elif command != "squeue" and result.code == self._denial_code and UNREACHABLE.search(result.err):
             yield "has the exit code of a job that does not exist, because its home is away"
         state = self._state(query, result)
