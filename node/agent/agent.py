@@ -17,7 +17,7 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from math import inf
@@ -69,6 +69,7 @@ from scheduler.home.job_ids import last_sequence
 from scheduler.model.actions import Delete, Put
 from scheduler.model.errors import SchedulerError
 from scheduler.model.events import GossipReceived, HomeHeldUntil
+from scheduler.model.job import JobSpec
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.task import Allocation
 from scheduler.placement.image_locality import GOSSIP_KEY as IMAGES
@@ -450,7 +451,7 @@ class Agent:
             parts.driver.machine.parts.schedules.needs_image, parts.driver.machine.parts.service_requests.needs_image
         )
         nursery.start_soon(base.images.garbage_collector.run)
-        nursery.start_soon(self._assembly.image_replicas(base, parts).run)
+        self._replicate_images(base, parts, nursery)
         if base.images.pulls is not None:
             nursery.start_soon(base.images.pulls.run)
         if base.key_rotation is not None:
@@ -464,6 +465,16 @@ class Agent:
         nursery.start_soon(parts.services.run, base.network)
         nursery.start_soon(self._assembly.containers.install_user_programs)
         nursery.start_soon(self._failover_manager(base).run)
+
+    def _replicate_images(self, base: BaseParts, parts: SchedulerParts, nursery: trio.Nursery) -> None:
+        replicas = self._assembly.image_replicas(base, parts)
+
+        async def on_submitted(specs: Sequence[JobSpec]) -> None:
+            if self._managed_etcd is not None and self._managed_etcd.place.now.etcd:
+                await replicas.copy_for_deferred(specs)
+
+        parts.home.on_submitted = on_submitted
+        nursery.start_soon(replicas.run)
 
     @staticmethod
     def _apply_new_keys(base: BaseParts, nursery: trio.Nursery) -> None:

@@ -75,6 +75,8 @@ class HomeService:
         self.machine = driver.machine
         self.request: Callable[[Event], Awaitable[Any]] = driver.request
         """Passes an event to the scheduler unchanged, and returns its result once that is durable."""
+        self.on_submitted: Callable[[Sequence[JobSpec]], Awaitable[None]] | None = None
+        """Called with the resolved specs of accepted jobs, before their IDs are returned."""
         self._dry_run = driver.dry_run
         self._images = images
         self._secrets = secrets
@@ -101,6 +103,8 @@ class HomeService:
         await self._check_submission_limits([event])
         job_id = await self.request(event)
         assert isinstance(job_id, int)
+        if self.on_submitted is not None:
+            await self.on_submitted([event.spec])
         return job_id
 
     def _require_space_for(self, owner: str, key: str) -> None:
@@ -182,6 +186,8 @@ class HomeService:
         await self._check_submission_limits(jobs)
         ids = await self.request(SubmitJobs(tuple(jobs), unix_s))
         assert isinstance(ids, list)
+        if self.on_submitted is not None:
+            await self.on_submitted([each.spec for each in jobs])
         return ids
 
     async def resubmit(self, owner: str, steps: Sequence[Step], key: str) -> list[int]:
