@@ -31,6 +31,9 @@ MEMBERS_PER_BUCKET: Final = 8
 SYNCS_MAX: Final = 8
 JOIN_SYNCS: Final = 2
 QUIET_S: Final = 1.0  # Tables that are unchanged for this long should be equal.
+FORWARDED_RECORDS_MAX: Final = 16
+"""A node that receives more records than this is catching up, and does not forward state that the others have."""
+CATCH_UP_S: Final = 3.0
 RECORDS_BYTES_MAX: Final = FRAME_BYTES_MAX - 4096
 
 
@@ -58,6 +61,7 @@ class AntiEntropy:
         self._joined: set[str] = set()
         self._backoff_s = core.config.rejoin_min_s
         self._last_hint_s = -QUIET_S
+        self._may_catch_up = True
 
     @property
     def joined(self) -> bool:
@@ -86,6 +90,19 @@ class AntiEntropy:
         for entry in core.table.sample(core.rng, 1):
             self._open(entry.address, entry.name)
 
+    def _catch_up(self, wait_s: float, members: int) -> None:
+        """Synchronize at doubling intervals after joining a large cluster, and restart while the cluster grows.
+
+        Nodes that start together miss some of each other's rumours, and a large cluster's table is never stable enough
+        for a digest hint.
+        """
+        core = self._core
+        for entry in core.table.sample(core.rng, 1):
+            self._open(entry.address, entry.name)
+        wait_s = CATCH_UP_S if len(core.table) > members else 2 * wait_s
+        if wait_s < core.config.sync_interval_s:
+            core.timers.at(core.now_s + wait_s, self._catch_up, wait_s, len(core.table))
+
     def on_digest_hint(self, digest: int, sender: MemberEntry | None) -> None:
         """Synchronize with the sender of a ping if its digest differs although the local table has been stable."""
         core = self._core
@@ -109,6 +126,9 @@ class AntiEntropy:
                 self._open(address, "")
         elif lost:
             self._open(core.rng.choice(lost), "")
+        if self._may_catch_up and self._contacts and len(core.table) > core.config.direct_peers:
+            self._may_catch_up = False
+            core.timers.at(core.now_s + CATCH_UP_S, self._catch_up, CATCH_UP_S, len(core.table))
         if not lost and self.joined:
             self._backoff_s = core.config.rejoin_max_s
         core.timers.at(core.now_s + self._backoff_s * core.rng.uniform(0.75, 1.25), self._rejoin)
@@ -165,7 +185,7 @@ class AntiEntropy:
         if isinstance(frame, wire.Differences):
             self._compare(sync, frame)
         elif isinstance(frame, wire.Records):
-            self._merge(frame.records, sync.name)
+            self._merge(frame.records, sync.name, forward_state=len(frame.records) <= FORWARDED_RECORDS_MAX)
             self._done(sync)
             if frame.more:
                 self._open(sync.address, sync.name)
@@ -230,11 +250,12 @@ class AntiEntropy:
         age_s = max(0, int(core.now_s - entry.since_s))
         return wire.Record(entry.alive, entry.status, age_s, core.store.entries(entry.name))
 
-    def _merge(self, records: Iterable[wire.Record], source: str) -> None:
+    def _merge(self, records: Iterable[wire.Record], source: str, *, forward_state: bool = True) -> None:
         for record in records:
             self._merge_member(record, source)
             if record.entries:
-                self.on_delta(wire.Delta(record.alive.name, record.alive.boot_epoch, record.entries), source)
+                delta = wire.Delta(record.alive.name, record.alive.boot_epoch, record.entries)
+                self.on_delta(delta, source, forward=forward_state)
 
     def _merge_member(self, record: wire.Record, source: str) -> None:
         core = self._core
@@ -266,7 +287,7 @@ class AntiEntropy:
         else:
             self._membership.apply(wire.Suspect(*about, by, False), source)
 
-    def on_delta(self, delta: wire.Delta, source: str) -> None:
+    def on_delta(self, delta: wire.Delta, source: str, *, forward: bool = True) -> None:
         """Merge newer entries of a member's state, and forward them unless the owner sends them to all members
         directly.
         """
@@ -282,7 +303,7 @@ class AntiEntropy:
         core.effects.extend(StateChanged(delta.name, change.key, change.value) for change in changes)
         if changes:
             core.refresh_digest(entry)
-            if not isinstance(delta, wire.Direct):
+            if forward and not isinstance(delta, wire.Direct):
                 core.spread_state(delta.name, delta.boot_epoch, changes, source)
         elif core.deltas:
             for change in delta.entries:

@@ -86,9 +86,9 @@ class GossipConfig:
     # Up to this many peers, a node sends its frequently changing state directly and nobody forwards it. A missed update
     # is replaced by the next or repaired. In larger clusters, rounds that bundle updates cost less.
     direct_peers: int = 31
-    # The state key that changes constantly. A missed update of it is replaced by the next or repaired.
-    brief_key: str = "load"
-    # Other nodes forward that key at most this many times, which reaches 94 of 100 nodes.
+    # The state keys that change constantly. A missed update of one is replaced by the next or repaired.
+    brief_keys: tuple[str, ...] = ("load", "past")
+    # Other nodes forward these keys at most this many times, which reaches 94 of 100 nodes.
     brief_sends: int = 3
     # Maximum delay before a new rumour is forwarded. A small delay bundles rumours and avoids collisions. 0 waits for
     # the next round.
@@ -163,7 +163,7 @@ class GossipConfig:
             forward_again_s=0.2,
             retransmit_extra=1000,
             direct_peers=0,
-            brief_key="",
+            brief_keys=(),
         )
 
     def retransmissions(self, members: int) -> int:

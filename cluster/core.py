@@ -11,6 +11,7 @@ remaining time, and reads the queued packets before it declares a failure.
 from __future__ import annotations
 
 import heapq
+import math
 import random
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
@@ -30,6 +31,10 @@ from cluster.suspicion import LocalHealth
 # The payload size of a datagram: the packet minus the encryption overhead and the array header. The shortest rumour is
 # ten bytes, so a full packet stays below `wire.MESSAGES_MAX`.
 PAYLOAD_BYTES_MAX: Final = PACKET_BYTES_MAX - ENCRYPTION_OVERHEAD_BYTES - 3
+STARVED_INTERVAL_FACTOR: Final = 5
+"""A starved node of a large cluster waits this many times as long between rounds that carry only state."""
+STARVED_SENDS: Final = 5
+"""How many times such a node forwards an update of another node's state."""
 
 
 @dataclass(slots=True)
@@ -138,6 +143,7 @@ class Core:
         self._round_due_s: float | None = None
         self._round = 0
         self._first_fanout = 0
+        self.starved_until_s = -math.inf
         self.alive = self._local_alive()
 
     # -- Local identity
@@ -246,17 +252,25 @@ class Core:
             self.rumours.drop((name, by))
 
     def spread_state(self, name: str, boot_epoch: int, changes: list[wire.Entry], source: str = "") -> None:
-        """Queue changed keys of a node's state. A change of `brief_key` alone waits for the next regular round."""
+        """Queue changed keys of a node's state.
+
+        Keys that change constantly wait for the next regular round, where they share packets. So does all forwarded
+        state while this node is starved.
+        """
         config = self.config
-        brief = [entry.key == config.brief_key for entry in changes]
+        is_forwarded = name != self.identity.name
+        brief = [entry.key in config.brief_keys for entry in changes]
+        saves_cpu = is_forwarded and self._saves_cpu
         for entry, is_brief in zip(changes, brief, strict=True):
             data = wire.encode(wire.Delta(name, boot_epoch, (entry,)))
-            skipped = self._skipped_sends() if is_brief and name != self.identity.name else 0
+            skipped = 0
+            if is_forwarded and (is_brief or saves_cpu):
+                skipped = self._skipped_sends(config.brief_sends if is_brief else STARVED_SENDS)
             self.deltas.add((name, entry.key), data, source, skipped)
-        if not all(brief):
+        if not (all(brief) or saves_cpu):
             self._schedule_early_round(is_local=not source)
         elif changes:
-            self._schedule_round(self.now_s + config.spread_interval_s)
+            self._schedule_round(self.now_s + self._round_interval_s())
 
     def send_directly(self, change: wire.Entry) -> None:
         """Send a changed key of the local state directly to every member.
@@ -270,9 +284,16 @@ class Core:
             self.counters.bytes_out_state += len(part)
             self.emit(entry.address, [part, *self.gather(entry.name, PAYLOAD_BYTES_MAX - len(part))], entry)
 
-    def _skipped_sends(self) -> int:
-        """Return how many fewer times than other rumours an update of `brief_key` is sent."""
-        return max(0, self.config.retransmissions(len(self.table.live) + 1) - self.config.brief_sends)
+    @property
+    def _saves_cpu(self) -> bool:
+        return self.now_s < self.starved_until_s and len(self.table.live) > self.config.direct_peers
+
+    def _round_interval_s(self) -> float:
+        return self.config.spread_interval_s * (STARVED_INTERVAL_FACTOR if self._saves_cpu and not self.rumours else 1)
+
+    def _skipped_sends(self, sends: int) -> int:
+        """Return the send count at which an update must start so that it is sent only `sends` times."""
+        return max(0, self.config.retransmissions(len(self.table.live) + 1) - sends)
 
     def _schedule_early_round(self, is_local: bool) -> None:
         self._round = 0
@@ -303,7 +324,7 @@ class Core:
         if self.rumours or self.deltas:
             self._round += 1
             again = self._round == 1 and self.config.forward_jitter_s > 0
-            self._schedule_round(self.now_s + (self.config.forward_again_s if again else self.config.spread_interval_s))
+            self._schedule_round(self.now_s + (self.config.forward_again_s if again else self._round_interval_s()))
 
     def spread_once(self, fanout: int) -> bool:
         """Send queued rumours to `fanout` random live members, and return whether anything was sent."""

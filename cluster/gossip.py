@@ -30,6 +30,7 @@ from cluster.wire import Status
 
 LEAVE_FANOUT: Final = 8
 # Tolerance for floating-point rounding. Without it, a timer that is due now might never fire.
+STARVED_S: Final = 5.0  # How long a node saves CPU after a timer was late.
 ROUNDING_S: Final = 1e-6
 
 
@@ -309,6 +310,7 @@ class Gossip:
     def _note_lag(self, lag_s: float) -> None:
         core = self._core
         core.counters.loop_lag_s = lag_s
+        core.starved_until_s = core.now_s + STARVED_S
         core.health.change(1 + int(lag_s / core.config.probe_interval_s))
 
     def _decrypt(self, decryptor: Decryptor, data: bytes, bytes_max: int, context: bytes = b"") -> tuple[bytes, bytes]:

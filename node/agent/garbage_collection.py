@@ -43,7 +43,12 @@ def tune_garbage_collector() -> None:
 
     Call this once, after start-up. It takes a few milliseconds.
     """
-    run_full_collection()
+    if gc.get_freeze_count() and _freeze_survivors not in gc.callbacks:
+        # The parent process froze its modules before it forked. Scanning them would copy their memory.
+        gc.collect()
+        gc.freeze()
+    else:
+        run_full_collection()
     gc.set_threshold(*GC_THRESHOLDS)
     if _freeze_survivors not in gc.callbacks:
         gc.callbacks.append(_freeze_survivors)

@@ -1,6 +1,8 @@
 """Write the configuration files of a lab's agents, and the cluster key.
 
-Timeouts are shorter than in a real cluster, so that a failed node's tasks visibly move within seconds.
+Timeouts are shorter than in a real cluster, so that a failed node's tasks visibly move within seconds. A large lab
+detects
+failures more slowly.
 """
 
 from __future__ import annotations
@@ -21,10 +23,15 @@ from node.lab.host_process import HOSTS
 from node.lab.state import LabNode
 
 SEEDS_MAX = 3
+JOINS_PER_SEED = 9
 LOST_GRACE_S = 3.0
 MEMBER_UNREACHABLE_S = 30.0
 PROBE_INTERVAL_S = 0.5
 PROBE_TIMEOUT_S = 0.25
+SUSPICION_MIN_S = 3.0
+QUICK_PROBES_NODES_MAX = 12
+FULL_REPORTS_NODES_MAX = 32
+REPORT_DELIVERIES_PER_S = 600
 OWN_VOLUMES_BYTES = 4 << 30
 
 
@@ -110,15 +117,16 @@ def write(
     key: Path,
 ) -> None:
     """Write one agent's configuration file."""
-    seeds = [f"{other.host}:{other.gossip_port}" for other in all_endpoints if other != endpoint][:SEEDS_MAX]
+    # In a large lab, the first three nodes could not serve all joins with their share of the CPU.
+    candidates = all_endpoints[max(0, node.number - JOINS_PER_SEED) // SEEDS_MAX :]
+    seeds = [f"{other.host}:{other.gossip_port}" for other in candidates if other != endpoint][:SEEDS_MAX]
     sections: dict[str, dict[str, Any]] = {
         "node": {"name": node.name, "number": node.number, "address": endpoint.host, "data_dir": node.data},
         "cluster": {"name": "lab", "key_file": str(key), "seeds": seeds},
         "gossip": {
             "host": endpoint.host,
             "port": endpoint.gossip_port,
-            "probe_interval_s": PROBE_INTERVAL_S,
-            "probe_timeout_s": PROBE_TIMEOUT_S,
+            **_probe_timing(len(all_endpoints)),
         },
         "api": {"host": endpoint.host, "port": endpoint.api_port, "unix_socket": node.api_socket},
         "resources": {
@@ -138,7 +146,7 @@ def write(
             "address_pool6": layout.container_subnet6(node.number),
         },
         "limits": {"dedicated_cores": True},
-        "scheduler": {"lost_grace_s": LOST_GRACE_S},
+        "scheduler": {"lost_grace_s": LOST_GRACE_S, **_report_rate(len(all_endpoints))},
         "ledger": {"member_port": endpoint.member_port, "member_away_s": MEMBER_UNREACHABLE_S},
         "door": {
             "listen": f"{endpoint.host}:{endpoint.gateway_port}",
@@ -157,6 +165,22 @@ def write(
         sections["files.volumes"] = {"homes": f"{homes}:rw,create"}
     first_start(node).touch()
     Path(node.config).write_text("\n".join(_table(name, values) for name, values in sections.items()))
+
+
+def _probe_timing(count: int) -> dict[str, float]:
+    """Return the timings of failure detection.
+
+    In a large lab they grow with its size. All agents share the CPU, so a burst of work delays each one in proportion
+    to their number, and every false suspicion is more work for all of them.
+    """
+    factor = max(1.0, count / QUICK_PROBES_NODES_MAX)
+    timing = {"probe_interval_s": PROBE_INTERVAL_S * factor, "probe_timeout_s": PROBE_TIMEOUT_S * factor}
+    return timing if factor == 1 else {**timing, "suspicion_min_s": max(SUSPICION_MIN_S, 3 * PROBE_INTERVAL_S * factor)}
+
+
+def _report_rate(count: int) -> dict[str, int]:
+    """Limit the gossip of a large lab, because the same machine handles every report once for each node."""
+    return {"reports_per_second": REPORT_DELIVERIES_PER_S // count} if count > FULL_REPORTS_NODES_MAX else {}
 
 
 def _overcommit(shape: NodeShape) -> dict[str, Any]:

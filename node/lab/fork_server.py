@@ -56,17 +56,22 @@ def _exit_with(function: Callable[[], object]) -> NoReturn:
         os._exit(code if isinstance(code, int) else 0)
 
 
-def _run_agent(command: list[str]) -> NoReturn:
-    """Run `python -m MODULE ARGUMENT...` in this process, with the same effect as `exec`."""
+def _run_agent(barrier: int, command: list[str]) -> NoReturn:
+    """Run `python -m MODULE ARGUMENT...` in this process, with the same effect as `exec`.
+
+    The agent starts when the pipe `barrier` closes. Agents that join together share their gossip packets.
+    """
     _set_command_line(command)
+    os.read(barrier, 1)
     os.closerange(3, os.sysconf("SC_OPEN_MAX"))
     sys.argv[1:] = command[INTERPRETER_WORDS:]
     _exit_with(lambda: runpy.run_module(command[INTERPRETER_WORDS - 1], run_name="__main__") and 0)
 
 
-def _start_host(command: list[str]) -> int:
+def _start_host(command: list[str], barrier: tuple[int, int]) -> int:
+    os.close(barrier[1])
     _set_command_line(command)
-    return host_process.main(command[INTERPRETER_WORDS:], first_exec=_run_agent)
+    return host_process.main(command[INTERPRETER_WORDS:], first_exec=partial(_run_agent, barrier[0]))
 
 
 def main() -> int:
@@ -74,9 +79,10 @@ def main() -> int:
     for module in PRELOADED:
         importlib.import_module(module)
     gc.freeze()
+    barrier = os.pipe()
     for command in json.load(sys.stdin):
         if (pid := os.fork()) == 0:
-            _exit_with(partial(_start_host, command))
+            _exit_with(partial(_start_host, command, barrier))
         if os.waitpid(pid, 0)[1]:
             return 1
     return 0

@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterable
-from itertools import cycle, dropwhile, islice
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from itertools import cycle, islice
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +20,7 @@ from node.lab.state import Lab, LabNode
 POLL_S = 0.1
 POLL_PER_NODE_S = 0.005
 CHECKS_PER_POLL = 4
+POLLS_AT_ONCE = 8
 REQUEST_TIMEOUT_S = 2.0
 LOG_LINES_SHOWN = 8
 EXITED_AFTER_S = 1.0
@@ -101,8 +104,11 @@ def wait_until_joined(lab: Lab, timeout_s: float, progress: Progress) -> None:
     deadline = time.monotonic() + timeout_s
     waiting, turns = list(lab.nodes), cycle(lab.nodes)
     while True:
-        # Stop at the first node that is not ready. Polling all of them would use the CPU that they need to start.
-        waiting = list(dropwhile(lambda node: _sees_all(lab, node), waiting))
+        # Poll only one node until it is ready, because polling all would use the CPU that they need to start.
+        if _sees_all(lab, waiting[0]):
+            with ThreadPoolExecutor(POLLS_AT_ONCE) as pool:
+                ready = list(pool.map(partial(_sees_all, lab), waiting[1:]))
+            waiting = [node for node, is_ready in zip(waiting[1:], ready, strict=True) if not is_ready]
         if not waiting:
             return
         # Finding an agent scans all processes, so a large lab's agents are checked in turns.

@@ -36,7 +36,7 @@ class ClockCheck:
 
     def __init__(self, number: int, grace_s: float) -> None:
         self._number = number
-        self._grace_s = grace_s
+        self.grace_s = grace_s
         self._wall: WallClock | None = None
         self._peer_clocks: dict[str, _PeerClock] = {}
         self._skewed_since_s: float | None = None
@@ -82,7 +82,7 @@ class ClockCheck:
             return was_set
         if self._skewed_since_s is None:
             self._skewed_since_s = now
-        if now - self._skewed_since_s >= self._grace_s:
+        if now - self._skewed_since_s >= self.grace_s:
             self.offset_s = offset_s
         return was_set
 

@@ -59,7 +59,7 @@ class InstanceAnnouncer(Component):
         self._unconfirmed: set[AllocationId] = set()
         self._departures: dict[AllocationId, _Departure] = {}
         self._reset_sent = False
-        self._messages = self._retransmitter("instances", self._send_pending)
+        self._messages = self._retransmitter("instances", self._send_pending, follows_load=True)
         self._peers = peers
 
     # --- Notifications from the executor

@@ -19,6 +19,7 @@ from typing import NamedTuple
 import msgspec
 
 from scheduler.core.effects import Effects
+from scheduler.core.report_interval import idle_interval_s
 from scheduler.executor.capacity import NodeCapacity, Release
 from scheduler.executor.clock_check import ClockCheck
 from scheduler.executor.leader_updates import LeaderUpdates
@@ -32,6 +33,8 @@ from scheduler.model.resources import WHOLE, Resources
 from scheduler.placement.affinity import RunningTags
 from scheduler.settings.shared import Component, Shared
 
+CLOCK_GRACE_FACTOR = 1.2
+"""Clock skew counts after this many report intervals."""
 RELEASES_MAX = 16
 """Maximum number of expected releases in a report, which must stay small enough for gossip."""
 SHORTAGE_REPORTED_S = 60.0
@@ -83,7 +86,7 @@ class NodeReporter(Component):
         self.leader_updates = LeaderUpdates(shared, self._send_to_leader, hooks.on_local_member_ended)
         self.running_tags = RunningTags()
         self.measured: ResourcesMeasured | None = None
-        self.clock_check = ClockCheck(shared.number, grace_s=1.2 * shared.config.report_interval_s)
+        self.clock_check = ClockCheck(shared.number, grace_s=CLOCK_GRACE_FACTOR * shared.config.report_interval_s)
         self._recent_shortage = ""
         self.accepting = True
         self.draining = False
@@ -182,6 +185,8 @@ class NodeReporter(Component):
         """
         old, self.measured = self.measured, measured
         had_fault = self._report is not None and bool(self._report.trouble)
+        # In a large cluster, the reports that a new agent receives first can be minutes old.
+        self.clock_check.grace_s = CLOCK_GRACE_FACTOR * idle_interval_s(self._config, self._view.alive_count)
         if self.clock_check.measure(now, measured.unix_s):
             # Other nodes judge this node's clock by its last report.
             self._gossip.force_full_report()

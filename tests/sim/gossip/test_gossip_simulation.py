@@ -74,3 +74,30 @@ def test_partition_heals_within_run() -> None:
 def test_out_of_range_arguments_are_rejected_by_name(wrong: dict[str, object]) -> None:
     with pytest.raises(ValueError, match=r"nodes|rules|starved"):
         run_gossip(seed=1, **wrong)  # type: ignore[arg-type]
+
+
+def test_node_that_joins_large_cluster_does_not_forward_existing_state() -> None:
+    kernel = Kernel(1)
+    world = GossipWorld(kernel, Network(kernel, Link()))
+    nodes = [world.add(f"n{number}") for number in range(34)]
+    for node in nodes:
+        node.boot(())
+        node.set_state("report", bytes(200))
+    converge([node.machine for node in nodes])
+    late = world.add("late")
+    late.boot([nodes[0].address])
+    kernel.run_until(5.0)
+    assert all(late.machine.state_of(node.name) for node in nodes)
+    assert late.machine.counters.bytes_out_state < 200 * len(nodes)
+
+
+def test_nodes_that_start_together_agree_within_seconds_although_their_load_keeps_changing() -> None:
+    kernel = Kernel(2)
+    world = GossipWorld(kernel, Network(kernel, Link(loss=0.3)))
+    nodes = [world.add(f"n{number}") for number in range(40)]
+    for number, node in enumerate(nodes):
+        node.boot([nodes[number // 3].address, nodes[1].address])
+        node.set_state("card", b"ready")
+        kernel.at(number / 2, node.set_state, "load", b"%d" % number)
+    kernel.run_until(15.0)
+    assert all("card" in node.machine.state_of(other.name) for node in nodes for other in nodes)
