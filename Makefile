@@ -6,6 +6,8 @@
 # make test-guest   run the container tests in a QEMU guest that has only cgroup v2 (takes over an hour)
 # make test-system-container   check a Debian system container in a running lab of two nodes (builds an image)
 # make test-compose-project   compare a project with PostgreSQL, Redis and nginx on Podman and in a running lab of two nodes
+# make bench   run the headline comparisons and redraw the chart of docs/reference/benchmarks.md (about 7 minutes; needs root, Slurm and Serf)
+# make test-overload   simulate an overloaded cluster of 1,000 nodes
 # Each target first creates a virtual environment in .venv. As root on Debian or Ubuntu, it also installs LXC and related packages.
 
 VENV := .venv
@@ -14,11 +16,11 @@ STAMP := $(VENV)/.complete
 # Distribute tests by file, because a file's tests share a lab. pytest-xdist's groups have no effect with pytest 9.2.
 PYTEST_ARGUMENTS ?= -n auto --dist loadfile --no-loadscope-reorder
 # These tests start real agents, containers or etcd servers.
-PROCESS_TESTS := tests/end_to_end tests/upgrade tests/node/lab tests/node/agent/test_memory.py \
+PROCESS_TESTS := tests/benchmarks tests/end_to_end tests/upgrade tests/node/lab tests/node/agent/test_memory.py \
 	tests/node/containers/allocations tests/node/containers/runtime tests/node/contract/test_runtime_contract.py \
 	tests/node/ledger/test_etcd_ledger.py tests/node/ledger/test_record_migration.py
 
-.PHONY: setup demo test test-fast test-references host-for-tests test-guest test-system-container test-compose-project check docs requirements deb check-debian-upgrade clean
+.PHONY: setup demo bench test-overload test test-fast test-references host-for-tests test-guest test-system-container test-compose-project check docs requirements deb check-debian-upgrade clean
 
 setup: $(STAMP)
 	@tools/prepare-host
@@ -56,6 +58,18 @@ test-compose-project: setup
 test-guest: setup
 	@tools/guest-v2 ready
 	@FOFOCA_TEST_GUEST=1 $(BIN)/python -m pytest -n0 -m guest
+
+test-overload: setup
+	@FOFOCA_TEST_LARGE=1 $(BIN)/python -m pytest -n0 tests/sim/faults/test_overload.py
+
+bench: setup $(VENV)/hyperqueue/.complete
+	@PATH=$(abspath $(BIN)):$$PATH $(BIN)/python benchmarks/headline.py --hyperqueue $(abspath $(VENV))/hyperqueue/bin/python
+
+# HyperQueue gets its own environment, so that its dependencies do not change Fofoca's.
+$(VENV)/hyperqueue/.complete: | $(STAMP)
+	@$(BIN)/python -m venv $(@D)
+	@$(@D)/bin/python -m pip --disable-pip-version-check --quiet install 'hyperqueue==0.27.*'
+	@touch $@
 
 check: setup
 	@$(BIN)/ruff check .

@@ -2,8 +2,8 @@
 
     python benchmarks/cli/start.py [--runs 20] [--json]
 
-The commands run in rotation. The report shows the minimum wall-clock time and the median CPU time. If a lab is running,
-the commands query it. Otherwise, all commands except `version` and `--help` exit when they fail to connect.
+The commands run in rotation. The report shows the minimum wall-clock time and the median CPU time. The commands query a
+one-node lab, which the script starts and removes.
 """
 
 from __future__ import annotations
@@ -17,6 +17,9 @@ import sys
 import time
 from pathlib import Path
 from statistics import median
+
+sys.path.append(str(Path(__file__).parents[1] / "queue"))
+from lab import lab
 
 FOFOCA = str(Path(sys.executable).with_name("fofoca"))
 SQUEUE_CODE = "import sys; from node.slurm.commands.program import run; sys.exit(run('squeue', []))"
@@ -37,7 +40,7 @@ def run(command: list[str]) -> tuple[float, float]:
     """Run a command once, and return its wall-clock and CPU time in milliseconds."""
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
     before, began_s = resource.getrusage(resource.RUSAGE_CHILDREN), time.perf_counter()
-    subprocess.run(command, env=environment, capture_output=True, check=False)
+    subprocess.run(command, env=environment, stdout=subprocess.DEVNULL, check=True)
     took_s, after = time.perf_counter() - began_s, resource.getrusage(resource.RUSAGE_CHILDREN)
     cpu_s = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
     return took_s * 1000, cpu_s * 1000
@@ -48,12 +51,13 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=20)
     parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     options = parser.parse_args()
-    for command in COMMANDS.values():
-        run(command)  # Warm the bytecode cache.
-    samples: dict[str, list[tuple[float, float]]] = {name: [] for name in COMMANDS}
-    for _ in range(options.runs):
-        for name, command in COMMANDS.items():
-            samples[name].append(run(command))
+    with lab(1, 2, "process"):
+        for command in COMMANDS.values():
+            run(command)  # Warm the bytecode cache.
+        samples: dict[str, list[tuple[float, float]]] = {name: [] for name in COMMANDS}
+        for _ in range(options.runs):
+            for name, command in COMMANDS.items():
+                samples[name].append(run(command))
     rows = {
         name: {"wall_ms": min(wall for wall, _ in times), "cpu_ms": median(cpu for _, cpu in times)}
         for name, times in samples.items()

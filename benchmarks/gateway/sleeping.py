@@ -108,7 +108,7 @@ def define_site(agent: Agent, number: int) -> None:
                                     "domains": [f"site{number}.br"]})  # fmt: skip
 
 
-def measure(count: int, rest_s: float = REST_S) -> tuple[IdleUsage, IdleUsage]:
+def measure(count: int, rest_s: float) -> tuple[IdleUsage, IdleUsage]:
     """Return an idle agent's usage with no sites and with `count` sleeping sites."""
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
@@ -128,13 +128,14 @@ def measure(count: int, rest_s: float = REST_S) -> tuple[IdleUsage, IdleUsage]:
             return without, measure_idle(agent, rest_s)
 
 
-def main(count: int) -> None:
-    without, sleeping = measure(count)
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("count", type=int, nargs="?", default=COUNT, help="Number of sleeping sites.")
+    count = parser.parse_args().count
+    without, sleeping = measure(count, REST_S)
     print(f"without sites: {without}")
     print(f"{count} sites asleep: {sleeping}")
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("count", type=int, nargs="?", default=COUNT, help="Number of sleeping sites.")
-    main(parser.parse_args().count)
+    main()

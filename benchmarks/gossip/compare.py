@@ -1,133 +1,172 @@
-"""Compare Fofoca's gossip with serf and kinship, using the same harness.
+"""Compare failure detection and update propagation of Fofoca's gossip and Serf, with real processes.
 
-    compare.py --harness DIRECTORY [--n 10 30 60]
+    python benchmarks/gossip/compare.py [--agents 60] [--rounds 3] [--systems fofoca serf] [--json]
 
-The harness consists of agentbench.py and run.sh in DIRECTORY or $FOFOCA_BENCH. It starts N agents in a separate network
-namespace and takes all measurements. The systems run in rotation, so that background noise affects them equally.
+Both systems encrypt their traffic and use their default timings. Each row is the median time until the last agent has
+logged an event:
 
-Install serf from Debian. Install kinship from PyPI into its own environment, and pass that environment's Python as
---kinship-python. This Python also runs the harness, which needs msgpack. Requires root. Prints a table, or one line of
-JSON with --json.
+- `tag`: one agent changes a tag.
+- `agent crash`: one agent is killed. Its host refuses packets, which Fofoca uses as evidence and Serf does not.
+- `host failure`: one agent is killed and its packets are dropped, so that both systems must wait for timeouts.
+
+The times come from the agents' output as it is written, without polling. Serf logs an event before it batches it for
+its handlers. The agents run in a private network namespace. Requires root and nft. Serf is skipped unless it is
+installed (Debian's `serf`).
 """
 
 from __future__ import annotations
 
 import argparse
-import compileall
+import base64
 import json
 import os
+import re
+import selectors
+import shutil
+import statistics
 import subprocess
 import sys
-import tempfile
+import time
+from collections.abc import Iterable
+from contextlib import ExitStack
 from pathlib import Path
 
 AGENT = Path(__file__).resolve().with_name("agent.py")
-OTHER_SYSTEMS = ("kinship", "serf")
-# (label, path within a result, decimal places)
-ROWS = (
-    ("formation, last start to all, s", ("form", "last_spawn_to_all"), 2),
-    ("rest, B/s a node", ("rest", "bytes_s_node"), 0),
-    ("rest, packets/s a node", ("rest", "pkts_s_node"), 2),
-    ("CPU, %", ("rest", "cpu_pct_mean"), 2),
-    ("RSS, MB", ("rest", "rss_mb"), 1),
-    ("PSS, MB", ("rest", "pss_mb"), 1),
-    ("tag to last, p50, s", ("tag", "last_node", "p50"), 3),
-    ("tag to last, max, s", ("tag", "last_node", "max"), 3),
-    ("tags missed", ("tag", "missed"), 0),
-    ("kill to first, p50, s", ("kill", "first", "p50"), 2),
-    ("kill to all, p50, s", ("kill", "all", "p50"), 2),
-    ("kill to all, max, s", ("kill", "all", "max"), 2),
-    ("restart to all, p50, s", ("kill", "restart", "p50"), 2),
-    ("false deaths at kills", ("kill", "false_dead"), 0),
-    ("stall: dead reports", ("stall", "dead_total"), 0),
-    ("stall: healthy about healthy", ("stall", "fp_healthy_about_healthy"), 0),
-    ("stall: sick about healthy", ("stall", "sick_about_healthy"), 0),
-    ("machine busy, %", ("machine_busy_pct_run",), 0),
-)
+PORT, RPC_PORT = 7946, 7373
+TIMEOUT_S = 120.0
+SETTLE_S = 2.0
+SERF_EVENT = re.compile(rb"serf: EventMember(Join|Update|Failed): (\S+)")
+SERF_EVENT_NAMES = {b"Join": "join", b"Update": "update", b"Failed": "dead"}
+ISOLATED = "FOFOCA_BENCH_ISOLATED"
 
 
-def parse() -> tuple[argparse.Namespace, list[str]]:
-    """Return the parsed arguments and the remaining arguments for the harness."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--harness", type=Path, default=os.environ.get("FOFOCA_BENCH"))
-    parser.add_argument("--kinship-python", default=sys.executable)
-    parser.add_argument("--n", type=int, nargs="+", default=[10, 30, 60])
-    parser.add_argument("--systems", nargs="+", default=["fofoca", *OTHER_SYSTEMS], choices=["fofoca", *OTHER_SYSTEMS])
-    parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
-    arguments, harness_arguments = parser.parse_known_args()
-    if arguments.harness is None or not (Path(arguments.harness) / "run.sh").exists():
-        parser.error("Set --harness or FOFOCA_BENCH to the directory that contains run.sh and agentbench.py.")
-    return arguments, harness_arguments
+def address(name: str) -> str:
+    return f"127.0.1.{name.removeprefix('n')}"
 
 
-def command_of(system: str, harness: Path, kinship_python: str) -> str:
-    """Return the value of the harness's --sut option for a system."""
-    fields = "{name} {bind} {seed} {key}"
-    if system == "fofoca":
-        return f"stdio:{sys.executable} {AGENT} {fields}"
-    if system == "kinship":
-        return f"stdio:{kinship_python} {harness}/agents/kinship_agent.py {fields} lan"
-    return system
+class Cluster:
+    """The agents of one system, and the time at which each first reported an event about another."""
+
+    def __init__(self, system: str, stack: ExitStack) -> None:
+        self._system, self._stack = system, stack
+        self._key = base64.b64encode(os.urandom(32)).decode()
+        self._selector = stack.enter_context(selectors.DefaultSelector())
+        self._unread: dict[str, bytes] = {}
+        self._seen: dict[tuple[str, str], dict[str, float]] = {}
+        self.agents: dict[str, subprocess.Popen[bytes]] = {}
+
+    def start(self, name: str) -> None:
+        bind, seed = f"{address(name)}:{PORT}", f"{address('n1')}:{PORT}"
+        command = [sys.executable, str(AGENT), name, bind, seed, self._key]
+        if self._system == "serf":
+            command = ["serf", "agent", f"-node={name}", f"-bind={bind}", f"-rpc-addr={address(name)}:{RPC_PORT}"]
+            command += [f"-encrypt={self._key}", f"-retry-join={seed}", "-retry-interval=1s"]
+        agent = self.agents[name] = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
+        self._stack.enter_context(agent)
+        self._stack.callback(agent.kill)
+        assert agent.stdout is not None
+        self._selector.register(agent.stdout, selectors.EVENT_READ, name)
+
+    def wait(self, event: str, about: str) -> float:
+        """Wait until all other agents have reported an event, and return the time of the last report."""
+        reports, others = self._seen.setdefault((event, about), {}), self.agents.keys() - {about}
+        deadline_s = time.monotonic() + TIMEOUT_S
+        while missing := others - reports.keys():
+            if time.monotonic() > deadline_s:
+                raise SystemExit(f"{self._system}: {', '.join(sorted(missing))} did not report '{event}' for {about}.")
+            self._read()
+        return max(map(reports.__getitem__, others))
+
+    def settle(self) -> None:
+        """Let the cluster become quiet, and forget all events."""
+        until_s = time.monotonic() + SETTLE_S
+        while time.monotonic() < until_s:
+            self._read()
+        self._seen.clear()
+
+    def _read(self) -> None:
+        for key, _ in self._selector.select(0.1):
+            data, now_s = os.read(key.fd, 1 << 16), time.monotonic()
+            if not data:
+                self._selector.unregister(key.fileobj)
+            *lines, self._unread[key.data] = (self._unread.get(key.data, b"") + data).split(b"\n")
+            for event in filter(None, map(self._parse, lines)):
+                self._seen.setdefault(event, {}).setdefault(key.data, now_s)
+
+    def _parse(self, line: bytes) -> tuple[str, str] | None:
+        if self._system == "fofoca":
+            event = json.loads(line)
+            return event["ev"], event.get("node", "")
+        found = SERF_EVENT.search(line)
+        return (SERF_EVENT_NAMES[found[1]], found[2].decode()) if found else None
+
+    def change_tag(self, name: str, value: str) -> float:
+        """Return the seconds until all agents have a changed tag."""
+        began_s, stdin = time.monotonic(), self.agents[name].stdin
+        if self._system == "fofoca":
+            assert stdin is not None
+            stdin.write(json.dumps({"op": "tag", "k": "round", "v": value}).encode() + b"\n")
+            return self.wait("update", name) - began_s
+        command = ["serf", "tags", f"-rpc-addr={address(name)}:{RPC_PORT}", "-set", f"round={value}"]
+        with subprocess.Popen(command, stdout=subprocess.DEVNULL):
+            # Count from the agent's own event, so that the start-up of Serf's command is excluded.
+            return self.wait("update", name) - self._seen["update", name].get(name, began_s)
+
+    def kill(self, name: str, *, host: bool) -> float:
+        """Return the seconds until all agents consider an agent dead."""
+        if host:
+            nft([f"add rule ip bench input ip daddr {address(name)} drop"])
+        began_s = time.monotonic()
+        self.agents.pop(name).kill()
+        return self.wait("dead", name) - began_s
 
 
-def compile_sources() -> None:
-    """Compile the bytecode in advance, as an installation would. The other systems are already compiled."""
-    root = AGENT.parents[2]
-    for package in ("cluster", "node", "benchmarks/gossip"):
-        compileall.compile_dir(root / package, quiet=1)
+def nft(lines: Iterable[str]) -> None:
+    subprocess.run(["nft", "-f", "-"], input="\n".join(lines) + "\n", text=True, check=True)
 
 
-def measure(system: str, count: int, arguments: argparse.Namespace, harness_arguments: list[str]) -> dict[str, object]:
-    """Run the harness once for a system. Return an empty result if the run fails."""
-    harness = Path(arguments.harness).resolve()
-    with tempfile.TemporaryDirectory() as directory:
-        out = Path(directory) / "result.json"
-        command = [str(harness / "run.sh"), "--sut", command_of(system, harness, arguments.kinship_python)]
-        command += ["--n", str(count), "--out", str(out), *harness_arguments]
-        environment = {**os.environ, "PYTHON": arguments.kinship_python}
-        done = subprocess.run(command, env=environment, stdout=subprocess.DEVNULL, check=False)
-        if done.returncode or not out.exists():
-            print(f"{system} with {count} agents: the harness failed", file=sys.stderr)
-            return {}
-        result: dict[str, object] = json.loads(out.read_bytes())
-        return result
-
-
-def pick(result: dict[str, object], path: tuple[str, ...]) -> float | None:
-    """Return the number at `path` in a result, or None if it is missing."""
-    value: object = result
-    for name in path:
-        value = value.get(name) if isinstance(value, dict) else None
-    return value if isinstance(value, int | float) else None
-
-
-def table(results: dict[str, dict[str, object]]) -> str:
-    """Format the results as a table with one column per run."""
-    columns = list(results)
-    lines = [f"{'':32s}" + "".join(f"{column:>12s}" for column in columns)]
-    for label, path, digits in ROWS:
-        figures = [pick(results[column], path) for column in columns]
-        if any(figure is not None for figure in figures):
-            cells = ["-" if figure is None else f"{figure:.{digits}f}" for figure in figures]
-            lines.append(f"{label:32s}" + "".join(f"{cell:>12s}" for cell in cells))
-    return "\n".join(lines)
+def measure(system: str, count: int, rounds: int) -> dict[str, float]:
+    nft(["add table ip bench", "add chain ip bench input { type filter hook input priority 0; }"])
+    nft(["flush table ip bench"])
+    times: dict[str, list[float]] = {"tag": [], "agent crash": [], "host failure": []}
+    with ExitStack() as stack:
+        cluster, names = Cluster(system, stack), [f"n{number}" for number in range(1, count + 1)]
+        for name in names:
+            cluster.start(name)
+        for name in names:
+            cluster.wait("join", name)
+        for number in range(rounds):
+            cluster.settle()
+            times["tag"].append(cluster.change_tag(names[number], str(number)))
+        for _ in range(rounds):
+            for row in ("agent crash", "host failure"):
+                cluster.settle()
+                times[row].append(cluster.kill(names.pop(), host=row == "host failure"))
+    return {row: statistics.median(values) for row, values in times.items()}
 
 
 def main() -> None:
-    """Measure every system at every size."""
-    arguments, harness_arguments = parse()
-    compile_sources()
-    results: dict[str, dict[str, object]] = {}
-    for count in arguments.n:
-        for system in arguments.systems:
-            results[f"{system} {count}"] = measure(system, count, arguments, harness_arguments)
-            if not arguments.json:
-                print(f"{system} {count}: done", file=sys.stderr, flush=True)
-    if arguments.json:
-        figures = {column: {label: pick(result, path) for label, path, _ in ROWS} for column, result in results.items()}
-        print(json.dumps(figures))
-    else:
-        print(table(results))
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--agents", type=int, default=60)
+    parser.add_argument("--rounds", type=int, default=3, help="Each round kills two agents.")
+    parser.add_argument("--systems", nargs="+", default=["fofoca", "serf"], choices=["fofoca", "serf"])
+    parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
+    options = parser.parse_args()
+    if not 0 < 2 * options.rounds < options.agents < 255:
+        parser.error("--agents must be more than twice --rounds, and at most 254")
+    if ISOLATED not in os.environ:
+        os.execvpe("unshare", ["unshare", "--net", sys.executable, *sys.argv], {**os.environ, ISOLATED: "1"})
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    if "serf" in options.systems and shutil.which("serf") is None:
+        print("skipping Serf: it is not installed", file=sys.stderr)
+        options.systems.remove("serf")
+    results = {system: measure(system, options.agents, options.rounds) for system in options.systems}
+    if options.json:
+        print(json.dumps(results))
+        return
+    print(f"{options.agents} agents, seconds until the last one has logged the event")
+    for system, row in results.items():
+        print(f"{system:8}" + "   ".join(f"{name} {seconds:.2f}" for name, seconds in row.items()))
 
 
 if __name__ == "__main__":

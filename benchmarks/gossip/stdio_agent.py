@@ -1,17 +1,14 @@
-"""Run the gossip component as a program that a benchmark harness controls through stdin and stdout.
+"""Run the gossip component as a program that `compare.py` controls through stdin and stdout.
 
 `agent.py` is the entry point. Events are written to stdout as one JSON object per line:
 
     {"ev": "ready"}
     {"ev": "join"|"suspect"|"recovered"|"dead"|"left", "node": NAME}
     {"ev": "update", "node": NAME, "tags": {...}}
-    {"ev": "user", "node": NAME, "data": TEXT}
 
 Commands are read from stdin:
 
     {"op": "tag", "k": KEY, "v": VALUE}
-    {"op": "user", "data": TEXT}
-    {"op": "stats"}
 
 The KEY argument is 32 base64-encoded bytes, or `none`. Both a down agent (its host refused three nodes) and a failed
 one are reported as dead. A down agent that later fails is reported only once.
@@ -31,7 +28,6 @@ from node.agent.garbage_collection import tune_garbage_collector
 from node.peers.gossip import GossipService, GossipSettings
 
 LIVE = (Status.ALIVE, Status.SUSPECT)
-USER_KEY = "user"
 
 
 def emit(**event: object) -> None:
@@ -53,14 +49,11 @@ def on_member(change: MemberChanged) -> None:
 
 
 def on_state(change: StateChanged) -> None:
-    """Emit an event for a state change. The key `user` carries messages, and all other keys are tags."""
+    """Emit an event for a state change."""
     if change.value is None:
         return
     text = change.value.decode("utf-8", "replace")
-    if change.key == USER_KEY:
-        emit(ev="user", node=change.name, data=text)
-    else:
-        emit(ev="update", node=change.name, tags={change.key: text})
+    emit(ev="update", node=change.name, tags={change.key: text})
 
 
 def execute(service: GossipService, line: bytes) -> None:
@@ -68,10 +61,6 @@ def execute(service: GossipService, line: bytes) -> None:
     command = msgspec.json.decode(line)
     if command["op"] == "tag":
         service.set_state(command["k"], command["v"].encode())
-    elif command["op"] == "user":
-        service.set_state(USER_KEY, command["data"].encode())
-    elif command["op"] == "stats":
-        emit(ev="stats", stats=dict(service.counters))
 
 
 async def run(name: str, bind: str, seed: str, key: str, **overrides: float) -> None:

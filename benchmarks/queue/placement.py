@@ -29,6 +29,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Iterator
+from itertools import islice
 from math import log2
 from pathlib import Path
 from typing import Any
@@ -51,6 +52,11 @@ EXACT = 1_000_000
 LABELS = 8
 DECISIONS = 5000
 RUNNING = 300
+SPEED_NODES = ((1523, False), (10_000, True))
+"""The cluster sizes for decision rates, and whether some tasks have constraints."""
+GROWTH_NODES = (1000, 10_000, 50_000)
+ROWS_MAX = None
+"""The number of rows to read from each file, or None for all."""
 
 Row = dict[str, Any]
 
@@ -58,7 +64,9 @@ Row = dict[str, Any]
 def read(name: str) -> list[Resources]:
     """Return the CPU and memory (MiB) of each row of an openb file."""
     with (OPENB / name).open() as file:
-        return [Resources(int(row["cpu_milli"]), int(row["memory_mib"])) for row in csv.DictReader(file)]
+        return [
+            Resources(int(row["cpu_milli"]), int(row["memory_mib"])) for row in islice(csv.DictReader(file), ROWS_MAX)
+        ]
 
 
 def node_of(number: int, size: Resources) -> Node:
@@ -259,7 +267,7 @@ def view_per_s(policy: str, nodes: int, some_constrained: bool, batch: int) -> f
 def speed() -> Iterator[Row]:
     """Yield the decision rates for each policy and cluster size."""
     for policy in ("best-fit", "spread", "residue"):
-        for nodes, constrained in ((1523, False), (10_000, True)):
+        for nodes, constrained in SPEED_NODES:
             row: Row = {"policy": policy, "nodes": nodes, "constraints": "on a fifth" if constrained else "none"}
             row["engine_per_s"] = round(engine_per_s(policy, nodes, constrained))
             row["engine_array_per_s"] = round(array_per_s(policy, nodes, constrained, 20))
@@ -271,7 +279,7 @@ def speed() -> Iterator[Row]:
 def growth() -> Iterator[Row]:
     """Yield the cost of a decision by cluster size, compared with logarithmic growth."""
     first: float | None = None
-    for nodes in (1000, 10_000, 50_000):
+    for nodes in GROWTH_NODES:
         cost_us = min(steady_us(nodes) for _ in range(3))
         first = first or cost_us
         yield {
@@ -355,7 +363,7 @@ def baselines(python: str, seeds: int) -> Iterator[Row]:
 
 def goals(parts: dict[str, list[Row]]) -> list[Goal]:
     """Require 100,000 decisions per second, more speed than NumPy, sublogarithmic growth and the tightest packing."""
-    large = next(row for row in parts["speed"] if row["policy"] == "best-fit" and row["nodes"] == 10_000)
+    large = next(row for row in parts["speed"] if row["policy"] == "best-fit" and row["nodes"] == SPEED_NODES[-1][0])
     best, goals = {row["policy"]: row for row in parts["packing"]}, []
     for metric in ("engine_per_s", "engine_array_per_s", "view_per_s", "view_array_per_s"):
         goals.append(Goal(f"10,000 nodes, {metric}", large[metric], 100_000, "the target", True))

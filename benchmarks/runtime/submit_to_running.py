@@ -15,9 +15,9 @@ import argparse
 import http.client
 import json
 import os
-import shutil
 import socket
 import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -31,6 +31,9 @@ from other_runtimes import Run, Timing, make_stamp_image
 from start_overhead import percentile
 
 from node.lab import state
+
+sys.path.append(str(Path(__file__).parents[1] / "queue"))
+from lab import command, lab
 
 REST_S = 10.0
 WARM_UP = 2
@@ -55,12 +58,8 @@ def main() -> None:
 @contextmanager
 def agents(image: Path, network: str = "none") -> Iterator[Run]:
     """Start a three-node lab, and yield a function that submits a job to one node and runs it on another."""
-    command = Path(shutil.which("fofoca") or ".venv/bin/fofoca")
-    subprocess.run(
-        [command, "lab", "up", "--nodes", "3", "--cpu", "4", "--no-ha"], check=True, stdout=subprocess.DEVNULL
-    )
-    try:
-        subprocess.run([command, "image", "import", "stamp", image], check=True, stdout=subprocess.DEVNULL)
+    with lab(3, 4, "lxc"):
+        subprocess.run([command(), "image", "import", "stamp", image], check=True, stdout=subprocess.DEVNULL)
         clients = threading.local()
 
         def run(number: int) -> Timing:
@@ -69,20 +68,18 @@ def agents(image: Path, network: str = "none") -> Iterator[Run]:
             return through_agents(clients.agent, network)
 
         yield run
-    finally:
-        subprocess.run([command, "lab", "down"], check=True, stdout=subprocess.DEVNULL)
 
 
 class Agent:
     """A client for n1's API with one keep-alive connection."""
 
     def __init__(self) -> None:
-        lab = state.load()
-        assert lab is not None
-        self._token = lab.token
+        running = state.load()
+        assert running is not None
+        self._token = running.token
         self._connection = http.client.HTTPConnection("agent")
         self._connection.sock = socket.socket(socket.AF_UNIX)
-        self._connection.sock.connect(lab.nodes[0].api_socket)
+        self._connection.sock.connect(running.nodes[0].api_socket)
 
     def call(self, method: str, path: str, body: Any = None) -> Any:
         headers = {"Authorization": f"Bearer {self._token}", "Content-Type": "application/json"}
@@ -134,9 +131,9 @@ def jobs_per_s(count: int) -> float:
 def measure_idle() -> dict[str, float]:
     """Return the mean CPU usage (percent of one core) and resident memory of the idle agents."""
     time.sleep(2)
-    lab = state.load()
-    assert lab is not None
-    configs = {node.config for node in lab.nodes}
+    running = state.load()
+    assert running is not None
+    configs = {node.config for node in running.nodes}
     agents = [each for each in psutil.process_iter(["cmdline"]) if _runs_agent(each.info["cmdline"] or [], configs)]
     before = [sum(process.cpu_times()[:2]) for process in agents]
     time.sleep(REST_S)

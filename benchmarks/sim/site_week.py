@@ -98,6 +98,7 @@ def write_site(directory: Path, count: int, load: float, span_s: int = WEEK_S, c
     stretch = {
         name: load * processors * span_s / sum(job.run_s * job.cpus for job in jobs if job.partition == name)
         for name, processors in PROCESSORS.items()
+        if any(job.partition == name for job in jobs)
     }
     lines = ["JobIDRaw|User|Account|Partition|Submit|Start|ElapsedRaw|TimelimitRaw|AllocCPUS|AllocTRES"]
     for number, job in enumerate(jobs, 1000):

@@ -1,0 +1,95 @@
+"""Run the headline comparisons, print their figures, and redraw the chart of the manual's benchmark page.
+
+    python benchmarks/headline.py [--hyperqueue PYTHON] [--chart FILE]
+
+`make bench` runs this script. It takes about seven minutes on two cores, and needs root and an otherwise idle machine.
+A comparison is left out if the other system is not installed. The script then fails at the end, and does not replace
+the manual's chart with an incomplete one.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import platform
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import psutil
+from chart import Comparison, draw
+
+HERE = Path(__file__).resolve().parent
+CHART = HERE.parent / "docs/reference/benchmarks.svg"
+THROUGHPUT = "queue/throughput.py --rounds 3 --kinds array --containers 500"
+LATENCY = "queue/single.py --rounds 50"
+GOSSIP = "gossip/compare.py --agents 60 --rounds 3"
+# The title, the keys of Fofoca's and the other system's figures, and the other system's name.
+RATES = (
+    ("Short array tasks as plain processes", "fofoca, process", "hyperqueue", "HyperQueue"),
+    ("The same, against only starting the processes", "fofoca, process", "posix_spawn limit", "posix_spawn"),
+    ("Short array tasks in one container each", "fofoca, lxc", "raw lxc-execute", "lxc-execute"),
+    ("Elements of sbatch --array", "fofoca, sbatch", "slurm", "Slurm"),
+)
+LATENCIES = (
+    ("Submission to a running process", "fofoca, process", "srun", "srun"),
+    ("Submission to a running container", "fofoca, lxc", "raw lxc-execute", "lxc-execute"),
+)
+GOSSIP_TIMES = (
+    ("60 agents detect an agent crash", "agent crash"),
+    ("60 agents detect a host failure", "host failure"),
+    ("60 agents receive a changed tag", "tag"),
+)
+
+
+def run(command: str, *more: str) -> dict[str, Any]:
+    """Run a benchmark script and return its results."""
+    script, *arguments = command.split()
+    print(f"running {command}", file=sys.stderr, flush=True)
+    words = [sys.executable, str(HERE / script), *arguments, *more, "--json"]
+    done = subprocess.run(words, stdout=subprocess.PIPE, text=True, check=False)
+    if done.returncode:
+        raise SystemExit(f"{command} failed with exit code {done.returncode}.")
+    results: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
+    return results
+
+
+def comparisons(hyperqueue: str | None) -> Iterator[Comparison]:
+    rates = run(THROUGHPUT, *(["--hyperqueue", hyperqueue] if hyperqueue else []))
+    for title, ours, theirs, rival in RATES:
+        if (figure := rates.get(f"{theirs}: jobs_per_s")) is not None:
+            yield Comparison(title, rates[f"{ours}: jobs_per_s"], rival, figure, "tasks/s", True)
+    times = run(LATENCY)
+    for title, ours, theirs, rival in LATENCIES:
+        if theirs in times:
+            yield Comparison(title, times[ours]["p50_ms"], rival, times[theirs]["p50_ms"], "ms", False)
+    gossip = run(GOSSIP)
+    for title, key in GOSSIP_TIMES if "serf" in gossip else ():
+        yield Comparison(title, gossip["fofoca"][key], "Serf", gossip["serf"][key], "s", False)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--hyperqueue", metavar="PYTHON", help="Python interpreter with the hyperqueue package.")
+    parser.add_argument("--chart", type=Path, help="Write the chart to this file, even if it is incomplete.")
+    options = parser.parse_args()
+    memory_gib = psutil.virtual_memory().total / 2**30
+    hardware = f"{os.cpu_count()} {platform.machine()} cores, {memory_gib:.0f} GiB of memory"
+    print(f"{hardware}, load average {os.getloadavg()[0]:.1f}", flush=True)
+    began_s, measured = time.monotonic(), []
+    for each in comparisons(options.hyperqueue):
+        print(f"{each.title:48}{each.ratio:6.2f} x   {each.figures}", flush=True)
+        measured.append(each)
+    if not options.chart and len(measured) < len(RATES) + len(LATENCIES) + len(GOSSIP_TIMES):
+        raise SystemExit("The chart was not redrawn, because it needs HyperQueue, Slurm and Serf. Use --chart FILE.")
+    chart = options.chart or CHART
+    chart.write_text(draw(measured, hardware))
+    print(f"wrote {chart} after {time.monotonic() - began_s:.0f} s")
+
+
+if __name__ == "__main__":
+    main()
