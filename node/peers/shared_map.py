@@ -70,6 +70,10 @@ class SharedMap(ReplicatedMap[E]):
         except ValueError as error:
             raise HostError(f"{path} is damaged ({error}). Delete it; the other nodes have a copy.") from None
 
+    def sorted_entries(self) -> list[E]:
+        """Return all entries in order of their keys, so that equal maps have equal encodings."""
+        return [self._entries[key] for key in sorted(self._entries)]
+
     def merge(self, entries: Iterable[E]) -> list[E]:
         """Apply the entries that are newer than the stored ones, and return the newest of each key."""
         newer = {self.key(entry): entry for entry in self.store_newer(entries)}
@@ -139,7 +143,7 @@ class MapExchange(Replication, Generic[E]):
             method,
             peers,
             alive,
-            lambda: encode(sorted(shared.entries(), key=shared.key)),
+            lambda: encode(shared.sorted_entries()),
             lambda data: self.apply(shared.decode(data)),
         )
         self._map = shared
