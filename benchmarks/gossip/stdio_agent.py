@@ -17,6 +17,7 @@ one are reported as dead. A down agent that later fails is reported only once.
 from __future__ import annotations
 
 import base64
+import logging
 import os
 from collections.abc import Sequence
 
@@ -95,4 +96,5 @@ async def run(name: str, bind: str, seed: str, key: str, **overrides: float) -> 
 
 def main(arguments: Sequence[str]) -> None:
     """Run the agent with the arguments NAME, HOST:PORT, SEED and KEY."""
+    logging.disable(logging.WARNING)  # The events replace the log of membership changes.
     trio.run(run, *arguments)
