@@ -154,6 +154,7 @@ class Executor(concurrent.futures.Executor):
         parallelism: int | None = None,
         **options: Unpack[JobOptions],
     ) -> None:
+        _check_arguments(client, options)
         for name in options.keys() & RESERVED_OPTIONS:
             raise InvalidArgument("option", name, "The Executor sets this option itself. Use Client.submit instead.")
         if parallelism is not None and parallelism < 1:
@@ -293,6 +294,16 @@ class Executor(concurrent.futures.Executor):
     def _forget(self, future: Any) -> None:
         with self._lock:
             del self._unfinished[future]
+
+
+def _check_arguments(client: object, options: Mapping[str, object]) -> None:
+    """Reject an AsyncClient, and the worker count that the standard executors take."""
+    if client is not None and not isinstance(client, Client):
+        expected = "Pass a fofoca.Client, also in asynchronous code. To limit the tasks of `map`, use parallelism=."
+        raise InvalidArgument("client", client, expected)
+    if "max_workers" in options:
+        expected = "Use parallelism= to limit the tasks of `map`. The cluster's capacity limits `submit`."
+        raise InvalidArgument("option", "max_workers", expected)
 
 
 def _name_of(function: Callable[..., Any]) -> str:

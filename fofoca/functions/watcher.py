@@ -151,6 +151,10 @@ class Watcher:
             read = partial(files.read_artifacts, digest=task.artifacts)
             if (data := (yield from self._operations.cluster.transfer(read)).get(worker.RESULT)) is not None:
                 outcomes, is_complete = decode_results(data)
+                if is_complete and task.state == "failed" and task.exit_code == 0:
+                    # The calls returned, but the node failed the task, for example because an artifact is missing.
+                    failure = JobFailed(job.id, task.state, f"The function returned, but {task.reason}.")
+                    return [each._replace(error=each.error or failure) for each in outcomes]
                 return outcomes if is_complete else [*outcomes, Outcome([], crash)]
         if task.exit_code == worker.VERSION_MISMATCH:
             advice = (

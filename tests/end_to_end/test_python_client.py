@@ -115,6 +115,15 @@ def test_crash_and_unpicklable_result_are_errors(pool: library.Executor) -> None
     assert "cannot pickle" in str(lock.exception(TIMEOUT_S))
 
 
+def test_call_without_required_artifact_fails(client: library.Client) -> None:
+    with library.Executor(client, cpu=0.1, artifacts=["model.bin"]) as pool:
+        call, results = pool.submit(abs, -1), pool.map(abs, [-2], timeout=TIMEOUT_S)
+        with pytest.raises(library.JobFailed, match=r"returned, but .* did not create the artifact model\.bin"):
+            call.result(TIMEOUT_S)
+        with pytest.raises(library.JobFailed, match=r"model\.bin"):
+            list(results)
+
+
 def test_map_yields_values_before_exception(pool: library.Executor) -> None:
     results = pool.map(divmod, [1, 1, 1, 1], [2, 3, 0, 5], chunksize=4, timeout=TIMEOUT_S)
     assert [next(results), next(results)] == [(0, 1), (0, 1)]

@@ -119,6 +119,12 @@ def test_public_names_exist_and_are_documented() -> None:
     assert not [name for name in {*methods[0], *vars(fofoca.Job)} if name[0] != "_" and f"`{name}" not in reference]
 
 
+@pytest.mark.parametrize("keywords", [{"client": 4}, {"max_workers": 4}])
+def test_executor_rejects_worker_count_and_suggests_parallelism(keywords: dict[str, Any]) -> None:
+    with pytest.raises(fofoca.InvalidArgument, match="parallelism="):
+        fofoca.Executor(**keywords)
+
+
 def test_errors_can_be_pickled() -> None:
     error = pickle.loads(pickle.dumps(fofoca.JobFailed(1001, "failed", "exit code 1")))
     assert (error.job_id, str(error)) == (1001, "Job 1001 did not succeed (state: failed). exit code 1")
