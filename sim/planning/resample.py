@@ -46,7 +46,8 @@ def _blocks(times: Sequence[float], seed: int) -> Iterator[tuple[int, int, float
         return
     first, span_s = times[0], times[-1] - times[0]
     block_s = DAY_S if span_s >= BLOCKS_MIN * DAY_S else (span_s / BLOCKS_MIN or 1.0)
-    count = max(1, ceil(span_s / block_s))
+    # A job that is submitted a whole number of days after the first one starts a day of its own.
+    count = int(span_s // DAY_S) + 1 if block_s == DAY_S else max(1, ceil(span_s / block_s))
     cuts = [bisect_left(times, first + index * block_s) for index in range(count)] + [len(times)]
     rng = random.Random(f"resample {seed}")
     for index in range(count):

@@ -37,7 +37,8 @@ def grow(work: Workload, growth: Mapping[str, float], share: float = 1.0) -> Wor
         for copy in range(1, copies):
             rng = Random(copy * len(work) + job)
             moved_s = offset_s % DAY_S + rng.randrange(days) * DAY_S
-            moved_s -= DAY_S * (moved_s > span_s)
+            if moved_s > span_s:  # The last day is incomplete. Draw again, so that no day receives a double share.
+                moved_s = offset_s % DAY_S + rng.randrange(days - 1) * DAY_S
             jobs.append((first_s + (moved_s if days > 1 else rng.uniform(0, span_s)), job))
     jobs.sort()
     grown = work.select([job for _, job in jobs])
