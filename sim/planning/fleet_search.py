@@ -103,6 +103,11 @@ class FleetSearch:
         goal = self.scores[best]
         return self._shrink(best, lambda score: not goal.improves_on(score))
 
+    def trim(self, fleet: Fleet) -> Fleet:
+        """Return the fleet without the nodes that it does not need to meet the targets. It must meet them."""
+        self._try([fleet])
+        return self._shrink(fleet)
+
     # --- Steps
 
     def _grow(self, fleet: Fleet) -> Fleet | None:

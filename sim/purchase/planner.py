@@ -174,9 +174,9 @@ class _Planner:
             ]
             unrunnable = max(0, rejected[0] - rejected[1])
         values = tuple(each.measure(work, waits) for each in self._metrics)
-        pairs = [(each.target, value) for each, value in zip(self._metrics, values, strict=True)]
-        met = not unrunnable and all(target.met({target.figure: value}) for target, value in pairs)
-        excess = max(value / max(1.0, target.bound) for target, value in pairs)
+        pairs = list(zip(self._metrics, values, strict=True))
+        met = not unrunnable and all(each.is_met(value) for each, value in pairs)
+        excess = max(value / max(1.0, each.target.bound) for each, value in pairs)
         return Forecast(values, Score(unrunnable, excess, mean(list(waits.values())), met))
 
     def _forecast_all(self, model: WaitModel, scenarios: Sequence[Scenario]) -> list[Forecast]:
@@ -217,7 +217,26 @@ class _Planner:
                 return fleet, search.exhaustive
         assert request.budget is not None
         search = FleetSearch(self._costs, lambda fleets: self._evaluate(model, fleets), self._replays, spares)
-        return search.best_within(request.budget), search.exhaustive
+        best = search.best_within(request.budget)
+        return self._trim(model, best) if request.targets else best, search.exhaustive
+
+    def _trim(self, model: WaitModel, fleet: Fleet) -> Fleet:
+        """Remove the nodes that improve no metric, or that only improve a metric beyond its target."""
+        goal = self._forecasts[model.name, fleet]
+
+        def score(smaller: Fleet) -> Score:
+            forecast = self._forecasts[model.name, smaller]
+            as_good = forecast.score.unrunnable <= goal.score.unrunnable and all(
+                value <= best or each.is_met(value)
+                for each, value, best in zip(self._metrics, forecast.waits_s, goal.waits_s, strict=True)
+            )
+            return forecast.score._replace(met=as_good)
+
+        def evaluate(fleets: Sequence[Fleet]) -> list[Score]:
+            self._evaluate(model, fleets)
+            return [score(each) for each in fleets]
+
+        return FleetSearch(self._costs, evaluate, self._replays).trim(fleet)
 
     def _purchase(self, model: WaitModel, fleet: Fleet) -> Purchase:
         self._evaluate(model, [fleet])

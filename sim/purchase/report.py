@@ -84,9 +84,7 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
     if best.cost > best.price:
         lines.append(f"With {request.years:g} years of running costs, the total is {_money(best.cost)}.")
     lines.append(f"With {_load(plan)}, {_waits(plan, best.forecast)}.")
-    if request.targets:
-        goals = " and a ".join(each.describe() for each in request.targets)
-        lines.append(f"This {'meets' if plan.meets_targets else 'misses'} the target of a {goals}.")
+    lines += _verdicts(plan)
     low, high = plan.cost_range
     if low < high and plan.meets_targets:
         lines.append(f"Depending on the model of waiting, meeting the targets costs {_money(low)} to {_money(high)}.")
@@ -94,10 +92,38 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
         lines.append(f"In {len(unsolved)} of the {len(plan.models)} models of waiting, no purchase meets the targets.")
     if request.budget is not None and not (request.targets and plan.meets_targets):
         lines.append(f"It is the best result that was found within the budget of {_money(request.budget)}.")
+        lines += _other_budget(plan)
     elif not plan.meets_targets:
         closest = min(plan.tried, key=lambda each: (each.forecast.score, each.cost))
         lines.append(f"Even after adding {_nodes(closest)}, {_waits(plan, closest.forecast)}.")
     return [*lines, *_cautions(plan)]
+
+
+def _verdicts(plan: PurchasePlan) -> list[str]:
+    """Return one sentence for the targets that the recommendation meets, and one for those that it misses."""
+    forecast = plan.recommendation.forecast
+    goals: dict[str, list[str]] = {"meets": [], "misses": []}
+    for each, value in zip(plan.request.targets, forecast.waits_s, strict=False):
+        met = each.is_met(value) and not forecast.score.unrunnable
+        goals["meets" if met else "misses"].append(each.describe())
+    return [f"This {verb} the target of a {' and a '.join(texts)}." for verb, texts in goals.items() if texts]
+
+
+def _other_budget(plan: PurchasePlan) -> list[str]:
+    """Describe the budget that meets the targets or, without targets, a cheaper purchase with the same metric."""
+    best = plan.recommendation
+    if plan.request.targets:
+        needed = min((each for each in plan.tried if each.forecast.score.met), key=lambda each: each.cost, default=None)
+        return [f"A budget of {_money(needed.cost)} would meet all targets, with {_nodes(needed)}."] if needed else []
+    equal = (each for each in plan.frontier if each.forecast.waits_s <= best.forecast.waits_s)
+    cheaper = next(equal, best)
+    if cheaper.cost >= best.cost:
+        return []
+    before, after = (format_wait(each.forecast.score.mean_wait_s) for each in (cheaper, best))
+    return [
+        f"Buying {_nodes(cheaper)} gives the same {plan.metrics[0].label} at a cost of {_money(cheaper.cost)}. "
+        f"The additional nodes lower the mean wait from {before} to {after}."
+    ]
 
 
 def _cautions(plan: PurchasePlan) -> list[str]:

@@ -36,6 +36,9 @@ class WaitTarget(NamedTuple):
     def label(self) -> str:
         return METRICS[self.target.figure] + (f" in partition {self.partition}" if self.partition else "")
 
+    def is_met(self, wait_s: float) -> bool:
+        return self.target.met({self.target.figure: wait_s})
+
     def describe(self) -> str:
         return f"{self.label} below {format_wait(self.target.bound)}"
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections import Counter
 from collections.abc import Callable
 from itertools import product
 from pathlib import Path
@@ -15,6 +16,7 @@ import pytest
 import sim
 from node.base.errors import InvalidValue
 from node.slurm.slurm_conf import read_slurm_conf
+from sim.purchase.growth import grow
 from sim.purchase.report import summary
 from sim.traces.batch import read_batch
 
@@ -343,3 +345,40 @@ def test_slurm_conf_reports_stray_text_and_values_that_it_cannot_import() -> Non
     assert site.settings[-1] == {"kind": "licence", "name": "foo", "count": 4}
     with pytest.raises(InvalidValue, match="Define each node only once"):
         read_slurm_conf("NodeName=a[1-2]\nNodeName=a2\n")
+
+
+def test_small_budget_buys_only_nodes_that_help_a_target(fofoca: Fofoca) -> None:
+    targets = ("--target", "batch:max_wait<90m", "--target", "gpu:max_wait<1m")
+    out = " ".join(fofoca(*PLAN, *targets, "--budget", "50").out.split())
+    assert "Buy 1 cpu node for 9." in out
+    assert "meets the target of a longest wait in partition batch below 90 min." in out
+    assert "misses the target of a longest wait in partition gpu below" in out
+    assert "A budget of 69 would meet all targets, with 1 cpu node and 1 gpu node." in out
+
+
+def test_budget_without_target_mentions_a_cheaper_purchase_with_the_same_p95_wait(fofoca: Fofoca) -> None:
+    out = " ".join(fofoca(*PLAN, "--budget", "20").out.split())
+    assert "Buying 1 cpu node gives the same 95th percentile wait at a cost of 9." in out
+    assert "lower the mean wait from 30 min to 22 min." in out
+
+
+def daily_bursts(jobs_per_day: int, *hours: int) -> sim.Workload:
+    """Return 15 equal days with bursts at the given hours. The last day has only its first burst."""
+    times = [BEGIN + day * 86_400 + hour * 3600 for day in range(15) for hour in hours[: 1 if day == 14 else None]]
+    rows = (
+        f"{index}|ana|lab|batch|{at}|{at}|{at}|60|1|cpu=1,node=1\n"
+        for index, at in enumerate(times * jobs_per_day, start=1)
+    )
+    Path("dump").write_text(HEADER + "".join(rows))
+    return read_batch("dump", 100_000).workload
+
+
+def test_resampling_equal_days_does_not_change_the_workload() -> None:
+    work = daily_bursts(2, 0)
+    for seed in range(10):
+        assert sim.resample_jobs(work, seed).submit_s == work.submit_s
+
+
+def test_growth_is_spread_evenly_if_the_last_day_is_incomplete() -> None:
+    bursts = Counter(grow(daily_bursts(100, 0, 12), {"": 1.0}).submit_s)
+    assert max(bursts.values()) < 250
