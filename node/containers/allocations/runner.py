@@ -99,6 +99,8 @@ class AllocationRunner:
 
         A start that was decided before the exit was reported must not run them again.
         """
+        self._releasing: set[AllocationId] = set()
+        """The exited containers whose results are reported as soon as their resources have been released."""
         self._containers: Sequence[RecoveredContainer] | None = None
         self._recovered: dict[AllocationId, RecoveredContainer] = {}
         self._images: dict[str, tuple[str, ...]] = {}
@@ -225,6 +227,8 @@ class AllocationRunner:
         """Stop a container. ContainerEnded follows, immediately if the container does not exist."""
         live = self._live.get(id)
         log.info("stopping", allocation=str(id), why=reason)
+        if id in self._releasing:
+            return
         if live is None:
             self._report_exit(id, Result(error="the node has no container for this allocation"))
             return
@@ -264,6 +268,7 @@ class AllocationRunner:
             live.started = False  # there is no container left to stop
             await hooks.epilog(live.allocation, self._services.devices.gpu_numbers(str(id)), ended)
         self._exited.add(id)
+        self._releasing.add(id)
         del self._live[id]
         self.logs.forget(id)
         self.conditions.forget(id)
@@ -274,6 +279,7 @@ class AllocationRunner:
         await self._services.devices.release(str(id))
         if ended.error:
             log.warning("cannot run a task's container", allocation=str(id), why=ended.error)
+        self._releasing.discard(id)
         self._post(ContainerEnded(id, ended))
 
     async def _collect_artifacts(self, live: _LiveContainer, ended: Result) -> Result:

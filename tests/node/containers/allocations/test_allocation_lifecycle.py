@@ -214,6 +214,21 @@ async def test_stop_at_any_time_reports_exactly_one_exit(
     )
 
 
+async def test_stop_while_resources_are_released_keeps_the_real_result(
+    disk: Disk, nursery: trio.Nursery, autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    runner = disk.create_runner(nursery)
+
+    async def stop_during_release(_devices: object, _name: str) -> None:
+        runner.stop(ALLOCATION_ID, 1.0, "cancelled")
+        await trio.sleep(1)
+
+    monkeypatch.setattr(type(runner._services.devices), "release", stop_during_release)
+    runner.start(disk.allocation("exit", "7"))
+    await trio.sleep(20)
+    assert [event.result.exit_code for event in disk.events if isinstance(event, ContainerEnded)] == [7]
+
+
 async def test_stopping_unknown_container_reports_exit_immediately(disk: Disk, nursery: trio.Nursery) -> None:
     disk.create_runner(nursery).stop(ALLOCATION_ID, 1.0, "outdated")
     assert "no container" in (disk.ended().result.error or "")
