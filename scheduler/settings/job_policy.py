@@ -191,10 +191,7 @@ class JobPolicy:
 
     def _apply_partition(self, owner: str, account: str, spec: JobSpec, name: str, partition: Partition) -> JobSpec:
         account = charged_account(self.settings, owner, account)
-        accounts = (account, *account_path(self.settings, account)) if partition.accounts else (account,)
-        if (partition.users or partition.accounts) and not any(
-            _is_listed(owner, each, partition.users, partition.accounts) for each in accounts
-        ):
+        if (partition.users or partition.accounts) and not self._admits(partition, owner, account):
             raise InvalidSpec("queueing.partition", name, "Neither you nor your account may use this partition.")
         limit_s = spec.time_limit_s
         if limit_s is None and spec.kind is JobKind.BATCH:
@@ -240,12 +237,19 @@ class JobPolicy:
             return spec
         value = self.settings.get(Reservation, name)
         account = charged_account(self.settings, owner, account)
-        allowed = value is not None and _is_listed(owner, account, value.users, value.accounts)
-        if value is None or not allowed or value.end_unix_s <= unix_s:
+        if value is None or not self._admits(value, owner, account) or value.end_unix_s <= unix_s:
             expected = "Use a reservation that is for you or your account and has not expired."
             raise InvalidSpec("queueing.reservation", name, expected)
         return msgspec.structs.replace(
             spec, constraints=(*spec.constraints, Constraint(NODE, Operator.IN, value.nodes))
+        )
+
+    def _admits(self, setting: Partition | Reservation, owner: str, account: str) -> bool:
+        """Return whether a setting lists the user, the account or one of the account's ancestors."""
+        if owner in setting.users:
+            return True
+        return bool(account) and any(
+            each in setting.accounts for each in (account, *account_path(self.settings, account))
         )
 
     def tier(self, spec: JobSpec) -> int:
@@ -355,10 +359,6 @@ class JobPolicy:
 def describe_window(name: str, value: Reservation) -> str:
     """Describe a reservation by its name and time window."""
     return f"{name} from {format_time(value.start_unix_s)} to {format_time(value.end_unix_s)}"
-
-
-def _is_listed(owner: str, account: str, users: tuple[str, ...], accounts: tuple[str, ...]) -> bool:
-    return owner in users or (bool(account) and account in accounts)
 
 
 def _check_time_limit(limit_s: float | None, name: str, partition: Partition) -> None:

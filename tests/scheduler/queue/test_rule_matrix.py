@@ -141,6 +141,13 @@ def test_job_avoids_reserved_nodes(shape: JobSpec) -> None:
     assert "n1" not in cluster.world.checks.started.values()
 
 
+def test_reservation_admits_sub_accounts_of_its_accounts() -> None:
+    cluster = RuleCluster(LIMITS["parent account"])
+    now = cluster.world.hosts["n1"].unix()
+    cluster.set({"reservation/r": Reservation(("n1",), now, now + 1e4, accounts=("top",))})
+    cluster.await_start(cluster.submit("n2", queued(TASK, reservation="r")), 5)
+
+
 @each_shape
 def test_job_waits_for_its_dependency(shape: JobSpec) -> None:
     cluster = RuleCluster({})
