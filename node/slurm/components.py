@@ -2,16 +2,41 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from node.base.errors import InvalidValue
 from node.base.notation.job_components import GPUS_VARIABLE, VARIABLE, JobComponent, format_components
 from node.slurm.sizes import GPU, sizes
+from node.slurm.syntax import parse_time
 
 INHERITED = ("mem",)
 """The size options of the first component that also apply to the following ones."""
-MUST_MATCH = ("partition", "constraint", "nodelist", "exclude", "reservation", "account", "qos", "exclusive")
+MUST_MATCH = (
+    "partition", "constraint", "nodelist", "exclude", "reservation", "account", "qos", "exclusive", "time", "begin",
+    "dependency", "hold", "licenses", "image",
+)  # fmt: skip
+SIZE_OPTIONS = frozenset({
+    "nodes", "ntasks", "ntasks-per-node", "ntasks-per-gpu", "cpus-per-task", "cpus-per-gpu", "mincpus", "overcommit",
+    "mem", "mem-per-cpu", "mem-per-gpu", "gres", "gpus", "gpus-per-node", "gpus-per-socket", "gpus-per-task",
+    "tres-per-task",
+})  # fmt: skip
+"""The options that each component sets for itself."""
+
+
+def ignored_in_later_components(first: Mapping[str, str], others: Sequence[Mapping[str, str]]) -> Iterator[str]:
+    """Yield a warning for each option of a later component that the first component's value overrides."""
+    for options in others:
+        for name, value in options.items():
+            if name not in SIZE_OPTIONS and name not in MUST_MATCH and value != first.get(name):
+                yield f"--{name} is ignored after the first component: set it there for the whole job"
+
+
+def _differs(name: str, options: Mapping[str, str], first: Mapping[str, str]) -> bool:
+    """Return whether a component sets an option to another value than the first component does."""
+    if name == "time" and name in options and name in first:
+        return parse_time(options[name]) != parse_time(first[name])
+    return options.get(name, first.get(name)) != first.get(name)
 
 
 def combine_components(components: Sequence[Mapping[str, str]]) -> tuple[dict[str, Any], int, dict[str, str]]:
@@ -24,7 +49,7 @@ def combine_components(components: Sequence[Mapping[str, str]]) -> tuple[dict[st
     layouts, inherited = [], {name: first[name] for name in INHERITED if name in first}
     for options in components:
         for name in MUST_MATCH:
-            if options.get(name, first.get(name)) != first.get(name):
+            if _differs(name, options, first):
                 expected = (
                     f"All components must use the same value ({first.get(name, 'none')}), because they form one job. "
                     "Only their sizes can differ."

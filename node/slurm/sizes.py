@@ -75,11 +75,23 @@ def nodes_for(options: Mapping[str, str], nodes: Iterable[Mapping[str, Any]]) ->
 
     Returns 0 if more nodes would not help or the options do not allow them.
     """
+    counts, allowed = _node_counts(options, nodes)
+    return counts[0] if counts and counts[0] in allowed else 0
+
+
+def larger_node_counts(options: Mapping[str, str], nodes: Iterable[Mapping[str, Any]]) -> list[int]:
+    """Return the allowed node counts above the minimum that the tasks need on each size of node, in ascending order."""
+    counts, allowed = _node_counts(options, nodes)
+    return [count for count in counts if count in allowed]
+
+
+def _node_counts(options: Mapping[str, str], nodes: Iterable[Mapping[str, Any]]) -> tuple[list[int], range]:
+    """Return the sorted node counts that the tasks need on each size of node, and the allowed larger counts."""
     if "nodes" in options and "-" not in options["nodes"]:
-        return 0
+        return [], range(0)
     minimum, maximum = node_range(options.get("nodes", NODES_ANY))
     size, tasks = sizes({**options, "nodes": "1"} if "nodes" in options else options)
-    extra, count = size["extra"].get(GPU, 0), 0
+    extra, counts = size["extra"].get(GPU, 0), set[int]()
     memory_bytes = 0 if "mem" in options else size["memory_bytes"]
     for node in nodes:
         allocatable = node.get("allocatable", {})
@@ -91,8 +103,8 @@ def nodes_for(options: Mapping[str, str], nodes: Iterable[Mapping[str, Any]]) ->
             -(-extra // gpus) if extra else 1,
             -(-memory_bytes // allocatable.get("memory_bytes", memory_bytes or 1)),
         )
-        count = min(count or needed, needed)
-    return count if minimum < count <= min(max(tasks, extra), maximum) else 0
+        counts.add(needed)
+    return sorted(counts), range(minimum + 1, min(max(tasks, extra), maximum) + 1)
 
 
 def describe_node_need(options: Mapping[str, str], nodes: int) -> str:

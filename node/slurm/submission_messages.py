@@ -73,6 +73,10 @@ class SubmissionRejected(NodeError):
     """A submission failed. The message has one or two lines and is printed after `error: `."""
 
 
+class NoSuitableNodes(SubmissionRejected):
+    """The available nodes cannot run a job, but drained or unreachable nodes might. The job was not submitted."""
+
+
 def rejection_for(problem: ApiProblem, failed: str = BATCH_FAILED) -> SubmissionRejected:
     """Convert an API problem to a `SubmissionRejected` with Slurm's message."""
     if reason := limit_reason(str(problem)):
@@ -139,7 +143,7 @@ def unschedulable_message(
         return f"{'; '.join(never)}\n{failed}: {NEVER_MET}"
     if licences := [each for each, code in coded if code == "beyond-limit" and "but the cluster has" in each]:
         return f"{licences[0]}\n{failed}: {MESSAGES_BY_FIELD['queueing.licences']}"
-    no_node_warnings = [each for each, code in coded if code == "no-such-node"]
+    no_node_warnings = node_shortages(warnings, codes)
     nodes = list(nodes)
     if no_node_warnings and (sentence := _unknown_resource_message(body, nodes)):
         return (
@@ -148,6 +152,12 @@ def unschedulable_message(
     if no_node_warnings and all(node["state"] == "alive" and node["accepting"] for node in nodes):
         return f"{no_node_warnings[0].partition(': ')[2]}\n{failed}: {IMPOSSIBLE}"
     return ""
+
+
+def node_shortages(warnings: Sequence[str], codes: Sequence[str]) -> list[str]:
+    """Return the warnings that no available node can run the job."""
+    coded = zip(warnings, codes or map(_code_of_text, warnings), strict=True)
+    return [each for each, code in coded if code == "no-such-node"]
 
 
 def _unknown_resource_message(body: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]]) -> str:

@@ -60,10 +60,12 @@ class AllocationRequest(NamedTuple):
     others: Sequence[Mapping[str, str]] = ()
     """The options of the further components of a heterogeneous job."""
 
-    def submit_with(self, send_request: SendRequest, send: Callable[[dict[str, Any]], int]) -> int:
+    def submit_with(self, send_request: SendRequest, send: Callable[[dict[str, Any], bool], int]) -> int:
         """Submit the job with as many nodes as its tasks need. Raises SubmissionRejected or InvalidValue."""
         return on_enough_nodes(
-            send_request, self.options, lambda options: send(job_body(options, self.submission, self.others))
+            send_request,
+            self.options,
+            lambda options, may_wait: send(job_body(options, self.submission, self.others), may_wait),
         )
 
 
@@ -95,7 +97,7 @@ def print_expected_start(agents: Agents, nodes: AllocationRequest) -> int:
     """Print when and where the job would start, in Slurm's `--test-only` format."""
     send_request = make_requester(agents)
 
-    def print_forecast(body: dict[str, Any]) -> int:
+    def print_forecast(body: dict[str, Any], _may_wait: bool) -> int:
         print(f"{nodes.program}: {dry_run(send_request, body)}", file=sys.stderr)
         return 0
 
@@ -138,7 +140,9 @@ class NewAllocation:
         self.revoked = threading.Event()
         """Set if the nodes are lost before they are released."""
         send_request, program = make_requester(agents), nodes.program
-        self.job = nodes.submit_with(send_request, lambda body: submit(send_request, body, FAILED[program]))
+        self.job = nodes.submit_with(
+            send_request, lambda body, may_wait: submit(send_request, body, FAILED[program], may_wait)
+        )
         before = {number: signal.signal(number, signal.default_int_handler) for number in ABORT_SIGNALS}
         try:
             self._wait(program, quiet, within_s)

@@ -69,9 +69,15 @@ def main(arguments: Sequence[str]) -> int:
     if not has_own_ports and (warning := port_warning(text)):
         print(f"sbatch: {warning}", file=sys.stderr)
     if others:
+        from node.slurm.components import ignored_in_later_components
+
         options = supported_by_nodes(AgentClient().request, options)
-        return _submit(job_body(options, submission, others), options)
-    return on_enough_nodes(AgentClient().request, options, lambda chosen: _submit(job_body(chosen, submission), chosen))
+        body = job_body(options, submission, others)
+        print_warnings("sbatch", ignored_in_later_components(options, others), options)
+        return _submit(body, options)
+    return on_enough_nodes(
+        AgentClient().request, options, lambda chosen, may_wait: _submit(job_body(chosen, submission), chosen, may_wait)
+    )
 
 
 def _components(arguments: Sequence[str]) -> list[ParsedOptions]:
@@ -80,6 +86,9 @@ def _components(arguments: Sequence[str]) -> list[ParsedOptions]:
     while components[-1].words[:1] == [":"]:
         components.append(SBATCH.parse(components[-1].words[1:]))
     components[0].words = components[-1].words
+    for each in components[1:]:
+        if "wrap" in each:
+            components[0].values.setdefault("wrap", each.get("wrap"))
     return components
 
 
@@ -121,7 +130,7 @@ def _submission(text: str, words: Sequence[str], options: Mapping[str, str]) -> 
     )
 
 
-def _submit(body: dict[str, Any], options: Mapping[str, str]) -> int:
+def _submit(body: dict[str, Any], options: Mapping[str, str], may_wait_for_nodes: bool = True) -> int:
     agent = AgentClient()
     if body.get("image") == "host" and (runtime := agent.lab_runtime()):
         from node.command_support.lab_scripts import adapt_script
@@ -130,7 +139,7 @@ def _submit(body: dict[str, Any], options: Mapping[str, str]) -> int:
     if "test-only" in options:
         print(f"sbatch: {dry_run(agent.request, body)}", file=sys.stderr)
         return 0
-    job = submit(agent.request, body, BATCH_FAILED)
+    job = submit(agent.request, body, BATCH_FAILED, may_wait_for_nodes)
     if "parsable" in options:
         print(job)
     elif "quiet" not in options:

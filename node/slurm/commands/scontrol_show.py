@@ -62,13 +62,32 @@ def _config(_: str) -> str:
     return "\n".join(f"{name:<23} = {text}" for name, text in sorted(values.items()))
 
 
+def _topology(wanted: str) -> str:
+    """Describe the switches in the nodes' labels, or only those that have the name `wanted` or contain that node."""
+    members: dict[tuple[int, str], list[str]] = {}
+    children: dict[tuple[int, str], set[str]] = {}
+    for node in AgentClient().list_nodes():
+        level, below = 0, ""
+        while name := node["labels"].get(f"switch{level + 1}" if level else "switch"):
+            members.setdefault((level, name), []).append(node["name"])
+            children.setdefault((level, name), set()).add(below)
+            level, below = level + 1, name
+    shown = [
+        f"SwitchName={name} Level={level} LinkSpeed=1 Nodes={compress_hosts(nodes)}"
+        + (f" Switches={compress_hosts(sorted(children[level, name]))}" if level else "")
+        for (level, name), nodes in sorted(members.items())
+        if wanted in ("", name, *nodes)
+    ]
+    return "\n".join(shown) or "No topology information available"
+
+
 _PLAIN: Mapping[str, Callable[[str], str]] = {
     "hostnames": lambda value: "\n".join(expand_hosts(value or os.environ.get("SLURM_JOB_NODELIST", ""))),
     "hostlist": lambda value: hosts_in_order(expand_hosts(value)),
     "hostlistsorted": lambda value: compress_hosts(expand_hosts(value)),
     "config": _config,
     "daemons": lambda _: "slurmctld slurmd ",
-    "topology": lambda _: "No topology information available",
+    "topology": _topology,
 }
 
 

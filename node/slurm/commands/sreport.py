@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import calendar
 import sys
 import time
 from collections import Counter
@@ -13,7 +14,6 @@ from node.base.notation.timestamps import parse_timestamp
 from node.slurm.associations import AccountTree
 from node.slurm.columns import Column, by_widths, normalize_name, record_table
 from node.slurm.commands.agent_client import AgentClient
-from node.slurm.job_columns import format_timestamp
 from node.slurm.limit_words import resource_name, tres_name
 from node.slurm.option_parser import OptionError, table_of
 
@@ -88,9 +88,10 @@ def main(arguments: Sequence[str]) -> int:
     report = _report([word.lower() for word in parsed.words if "=" not in word])
     now_s = time.time()
     today = parse_timestamp("today", "end", now_s, past=True)
+    yesterday = parse_timestamp("today", "start", today - 1, past=True)
     start_s, end_s = (
-        parse_timestamp(given[name], name, now_s, past=True) if name in given else default
-        for name, default in (("start", today - DAY_S), ("end", today))
+        _day_boundary(parse_timestamp(given[name], name, now_s, past=True) if name in given else default, name, now_s)
+        for name, default in (("start", yesterday), ("end", today))
     )
     unit = next((unit for unit in UNITS if unit.startswith(parsed.get("time", "minutes").lower())), "")
     if not unit:
@@ -104,7 +105,7 @@ def main(arguments: Sequence[str]) -> int:
     default_format = report.columns.replace("used,energy", "tresname,used") if "tres" in parsed else report.columns
     if "noheader" not in parsed:
         line = "-" * 80
-        span = f"{format_timestamp(start_s)} - {format_timestamp(end_s - 1)} ({end_s - start_s:.0f} secs)"
+        span = f"{_day(start_s)}T00:00:00 - {_day(end_s - 1)}T23:59:59 ({end_s - start_s:.0f} secs)"
         print(
             f"{line}\n{report.title} {span}\nUsage reported in {'TRES' if 'tres' in parsed else 'CPU'} "
             f"{unit.capitalize()}\n{line}"
@@ -121,6 +122,22 @@ def _report(words: Sequence[str]) -> ReportDefinition:
         if len(words) == 2 and all(map(str.startswith, names.split(), words)):
             return report
     raise OptionError(f"error: Not valid report {' '.join(words)!r}. Available reports: {', '.join(REPORTS)}")
+
+
+def _day_boundary(unix_s: float, name: str, now_s: float) -> float:
+    """Return the UTC midnight that replaces the `start` or `end` of a period, because usage is recorded by UTC day.
+
+    A local midnight stands for its date, so that consecutive reports do not overlap in any time zone. Other times widen
+    the period, with a warning.
+    """
+    local = time.localtime(unix_s)
+    if local[3:6] == (0, 0, 0):
+        return calendar.timegm(local)
+    boundary_s = unix_s - unix_s % DAY_S if name == "start" else unix_s + -unix_s % DAY_S
+    if boundary_s != unix_s and (name == "start" or unix_s < now_s - 1):
+        warning = f"{name} is rounded to {_day(boundary_s)}T00:00:00 UTC, because usage is recorded by whole days"
+        print(f"sreport: warning: {warning}", file=sys.stderr)
+    return boundary_s
 
 
 def _day(unix_s: float) -> str:

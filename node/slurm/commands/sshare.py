@@ -40,6 +40,8 @@ class Share(NamedTuple):
     """The factor by which the queue leader ranks the user's jobs."""
     budget: str
     spent: str
+    is_visible: bool
+    """False if the queue leader withheld the usage, because only operators see other users and accounts."""
 
     @property
     def level(self) -> str:
@@ -47,16 +49,20 @@ class Share(NamedTuple):
         return f"{self.norm / self.part:.6f}" if self.part else "inf"
 
 
+def _if_visible(value: Callable[[Share], str]) -> Callable[[Share], str]:
+    return lambda row: value(row) if row.is_visible else ""
+
+
 _TABLE: tuple[tuple[str, int, Callable[[Share], str]], ...] = (
     ("Account", 20, lambda row: f"{' ' * row.depth}{row.account or 'root'}"),
     ("User", 10, lambda row: row.user),
     ("RawShares", 10, lambda row: str(row.shares)),
     ("NormShares", 11, lambda row: f"{row.norm:.6f}"),
-    ("RawUsage", 11, lambda row: str(round(row.used_s))),
-    ("NormUsage", 11, lambda row: f"{row.part_of_cluster:.6f}"),
-    ("EffectvUsage", 13, lambda row: f"{row.part:.6f}"),
+    ("RawUsage", 11, _if_visible(lambda row: str(round(row.used_s)))),
+    ("NormUsage", 11, _if_visible(lambda row: f"{row.part_of_cluster:.6f}")),
+    ("EffectvUsage", 13, _if_visible(lambda row: f"{row.part:.6f}")),
     ("FairShare", 10, lambda row: "" if row.factor is None else f"{row.factor:.6f}"),
-    ("LevelFS", 10, lambda row: row.level),
+    ("LevelFS", 10, _if_visible(lambda row: row.level)),
     ("GrpTRESMins", 30, lambda row: row.budget),
     ("GrpTRESRaw", 30, lambda row: row.spent),
     ("TRESRunMins", 30, lambda _: ""),
@@ -97,6 +103,7 @@ def _rows(tree: AccountTree, view: Mapping[str, Any]) -> Iterator[Share]:
     siblings: Counter[str] = Counter()
     for pair, parent in parents.items():
         siblings[parent] += shares[pair]
+    hidden = _hidden(parents, used)
     spent: dict[str, dict[str, float]] = {}
     for each in view["quotas"]:
         if each["dimension"].endswith("-minutes"):
@@ -117,7 +124,20 @@ def _rows(tree: AccountTree, view: Mapping[str, Any]) -> Iterator[Share]:
             format_tres(
                 spent.get(f"association/{account}:{user}" if user else f"account/{account}", {}), memory_unit=False
             ),
+            pair not in hidden,
         )
+
+
+def _hidden(parents: Mapping[tuple[str, str], str], used: Mapping[tuple[str, str], float]) -> set[tuple[str, str]]:
+    """Return the rows without reported usage whose parent account has usage that the reported rows do not explain."""
+    unexplained = {account: used_s for (account, user), used_s in used.items() if not user}
+    for pair, parent in parents.items():
+        unexplained[parent] = unexplained.get(parent, 0) - used.get(pair, 0)
+    hidden: set[tuple[str, str]] = set()
+    for pair, parent in parents.items():  # parents come before their children
+        if pair not in used and ((parent, "") in hidden or unexplained[parent] >= 1):
+            hidden.add(pair)
+    return hidden
 
 
 def _passes_filters(parsed: ParsedOptions, row: Share) -> bool:

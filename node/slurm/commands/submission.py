@@ -5,18 +5,22 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from typing import Any
 
 from fofoca.api import FunctionApi
 from node.base.errors import ApiProblem
 from node.slurm.option_warnings import NEED_NODE_SUPPORT, node_warnings
-from node.slurm.sizes import describe_node_need, nodes_for
+from node.slurm.sizes import describe_node_need, larger_node_counts, nodes_for
 from node.slurm.submission_messages import (
+    IMPOSSIBLE,
     NEVER_MET,
     WOULD_WAIT,
+    NoSuitableNodes,
     SubmissionRejected,
     expected_start,
     lasting_cause,
+    node_shortages,
     rejection_for,
     unschedulable_message,
 )
@@ -48,22 +52,30 @@ def supported_by_nodes(send_request: SendRequest, options: Mapping[str, str]) ->
 
 
 def on_enough_nodes(
-    send_request: SendRequest, options: Mapping[str, str], send: Callable[[Mapping[str, str]], int]
+    send_request: SendRequest, options: Mapping[str, str], send: Callable[[Mapping[str, str], bool], int]
 ) -> int:
     """Submit a job, retrying with more nodes if it does not fit on its minimum node count.
 
-    Raises SubmissionRejected.
+    The second argument of `send` is `may_wait_for_nodes` of `submit`. Raises SubmissionRejected.
     """
     options = supported_by_nodes(send_request, options)
     try:
-        return send(options)
-    except SubmissionRejected:
+        return send(options, False)
+    except SubmissionRejected as rejected:
         cluster_nodes = FunctionApi(send_request).list_nodes()
+        can_wait = isinstance(rejected, NoSuitableNodes)
+        if can_wait or str(rejected).endswith(IMPOSSIBLE):
+            # The job's partition or constraints may exclude the largest nodes.
+            for count in larger_node_counts(options, cluster_nodes):
+                with suppress(SubmissionRejected):  # the last attempt below reports the cause
+                    return send({**options, "nodes": str(count)}, False)
         nodes = nodes_for(options, cluster_nodes)
+        if not nodes and can_wait:
+            return send(options, True)
         if not nodes:
             raise
     try:
-        return send({**options, "nodes": str(nodes)})
+        return send({**options, "nodes": str(nodes)}, True)
     except SubmissionRejected as refused:
         if nodes <= len(cluster_nodes) or "ntasks" not in options:
             raise
@@ -73,11 +85,11 @@ def on_enough_nodes(
         ) from None
 
 
-def submit(send_request: SendRequest, body: Mapping[str, Any], failed: str) -> int:
+def submit(send_request: SendRequest, body: Mapping[str, Any], failed: str, may_wait_for_nodes: bool = True) -> int:
     """Submit a job and return its ID.
 
     Raises SubmissionRejected if the job is rejected or no node could ever run it. `failed` is the prefix of Slurm's
-    message.
+    message. Without `may_wait_for_nodes`, raises NoSuitableNodes if only unavailable nodes might run the job.
     """
     try:
         for can_retry in (True, False):
@@ -89,6 +101,8 @@ def submit(send_request: SendRequest, body: Mapping[str, Any], failed: str) -> i
                 warnings, codes = problem.document["warnings"], problem.document.get("warning_codes", ())
                 nodes = FunctionApi(send_request).list_nodes()
                 reason = unschedulable_message(warnings, nodes, failed, codes, body)
+            if not reason and not may_wait_for_nodes and (causes := node_shortages(warnings, codes)):
+                raise NoSuitableNodes(f"{causes[0]}\n{failed}: {IMPOSSIBLE}")
             if not reason:
                 break
             if not can_retry:  # retry once: a node may have returned between the two requests

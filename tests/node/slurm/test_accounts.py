@@ -106,3 +106,46 @@ def test_scontrol_updates_pending_job(told: list[tuple[str, str, Any]]) -> None:
     (_, path, first), (_, _, second) = told
     assert (path, first["priority"], second) == ("/v1/jobs/1001", -5, {"priority": 7})
     assert 0 <= first["queueing"]["begin_unix_s"] - now_unix_s < 60
+
+
+@pytest.mark.parametrize(
+    ("zone", "start", "end", "warns"),
+    [("UTC0", "01T10:00", "01T11:00", True), ("CET-1", "01", "02", False), ("PST8", "01", "02", False)],
+)
+def test_sreport_header_shows_the_days_that_it_covers(
+    zone: str, start: str, end: str, warns: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    queries: dict[str, object] = {}
+    monkeypatch.setattr(AgentClient, "get", lambda self, path, **query: queries.update(query) or [])
+    try:
+        with monkeypatch.context() as patch:
+            patch.setenv("TZ", zone)
+            time.tzset()
+            assert sreport.main(["user", "top", f"start=2020-12-{start}", f"end=2020-12-{end}"]) == 0
+    finally:
+        time.tzset()
+    output = capsys.readouterr()
+    assert queries == {"first": "2020-12-01", "last": "2020-12-01"}
+    assert "2020-12-01T00:00:00 - 2020-12-01T23:59:59 (86400 secs)" in output.out
+    assert ("is rounded" in output.err) == warns
+
+
+def test_sshare_leaves_usage_blank_if_it_is_not_visible(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(AgentClient, "shares", lambda self: {**SHARES, "shares": SHARES["shares"][::2]})
+    assert sshare.main(["-a", "-h", "-P", "-o", "user,rawusage"]) == 0
+    assert {"ana|", "eva|20"} <= set(capsys.readouterr().out.splitlines())
+
+
+def test_scontrol_shows_topology_from_switch_labels(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    nodes = [{"name": f"n{n}", "labels": {"switch": f"s{n // 2}", "switch2": "top"}} for n in range(3)]
+    monkeypatch.setattr(AgentClient, "list_nodes", lambda self: nodes)
+    assert scontrol.main(["show", "topology"]) == 0
+    assert capsys.readouterr().out.splitlines() == [
+        "SwitchName=s0 Level=0 LinkSpeed=1 Nodes=n[0-1]",
+        "SwitchName=s1 Level=0 LinkSpeed=1 Nodes=n2",
+        "SwitchName=top Level=1 LinkSpeed=1 Nodes=n[0-2] Switches=s[0-1]",
+    ]

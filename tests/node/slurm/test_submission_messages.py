@@ -183,3 +183,53 @@ def test_partition_time_limit_is_shown_in_slurms_format() -> None:
 def test_dry_run_accepts_a_job_that_would_wait(kind: str) -> None:
     forecast = {"places": {}, "start_in_s": None, "summary": "the cause", "reasons": [{"kind": kind}]}
     assert expected_start({}, forecast) == "Job 0 would be accepted, but its start time is unknown: the cause"
+
+
+def fake_cluster(
+    monkeypatch: pytest.MonkeyPatch, nodes: list[dict[str, Any]], usable: list[dict[str, Any]]
+) -> list[dict[str, Any]]:
+    """Accept a strict submission only if it fits on the `usable` nodes. Return the list of accepted jobs."""
+    accepted: list[dict[str, Any]] = []
+
+    def respond(_: AgentClient, method: str, path: str, body: Any = None) -> Any:
+        if method == "GET":
+            return nodes
+        if path.endswith("test_only=1"):
+            return {}
+        large_enough = sum(each["allocatable"]["cpu_milli"] >= body["cpu_milli"] for each in usable)
+        if path.endswith("strict=1") and large_enough < body.get("gang", {"nodes": 1})["nodes"]:
+            raise ApiProblem(409, {"type": WOULD_WAIT, "warnings": ["waits: cpu"], "warning_codes": ["no-such-node"]})
+        accepted.append(body)
+        return {"id": 1001}
+
+    monkeypatch.setattr(AgentClient, "request", respond)
+    monkeypatch.setattr(AgentClient, "lab_runtime", lambda _: "")
+    return accepted
+
+
+@pytest.mark.parametrize(("words", "count"), [("-n6", 2), ("-n9", 3), ("-N3", 3), ("-c6", 1), ("-N1 -n6", 1)])
+def test_tasks_are_spread_over_nodes_during_a_drain(words: str, count: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes = [node(allocatable={"cpu_milli": 4000}, accepting=accepting) for accepting in (True, True, False)]
+    accepted = fake_cluster(monkeypatch, nodes, nodes[:2])
+    assert program.run("sbatch", [*words.split(), "--wrap", "true"]) == 0
+    assert [each.get("gang", {"nodes": 1})["nodes"] for each in accepted] == [count]
+
+
+def test_tasks_are_spread_over_small_nodes_if_large_ones_are_excluded(monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes = [node(allocatable={"cpu_milli": cores * 1000}) for cores in (4, 4, 16)]
+    accepted = fake_cluster(monkeypatch, nodes, nodes[:2])
+    assert program.run("sbatch", ["-p", "small", "-n8", "--wrap", "true"]) == 0
+    assert [each["gang"]["nodes"] for each in accepted] == [2]
+
+
+def test_options_of_later_components_take_effect_or_are_reported(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    nodes = [node(allocatable={"cpu_milli": 4000})] * 2
+    accepted = fake_cluster(monkeypatch, nodes, nodes)
+    assert program.run("sbatch", ["-t5", ":", "-t", "5:00", "-n2", "--nice=3", "--wrap", "hostname"]) == 0
+    assert "hostname" in accepted[0]["script"]["text"]
+    warnings = [line.split()[1] for line in capsys.readouterr().err.splitlines() if "first component" in line]
+    assert warnings == ["--nice"]
+    assert program.run("sbatch", ["--wrap", "true", "-t5", ":", "-t50"]) != 0
+    assert "All components must use the same value (5)" in capsys.readouterr().err
