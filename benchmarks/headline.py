@@ -31,7 +31,7 @@ GOSSIP = "gossip/compare.py --agents 60 --rounds 3"
 # The title, the keys of Fofoca's and the other system's figures, and the other system's name.
 RATES = (
     ("Short array tasks as plain processes", "fofoca, process", "hyperqueue", "HyperQueue"),
-    ("The same, against only starting the processes", "fofoca, process", "posix_spawn limit", "posix_spawn"),
+    ("Plain processes, against only starting them", "fofoca, process", "posix_spawn limit", "posix_spawn"),
     ("Short array tasks in one container each", "fofoca, lxc", "raw lxc-execute", "lxc-execute"),
     ("Elements of sbatch --array", "fofoca, sbatch", "slurm", "Slurm"),
 )
