@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -18,6 +19,7 @@ from node.backup.merge import REPLICATED_TABLES
 from node.base import logs
 from node.base.config.agent import AgentConfig
 from node.base.errors import Conflict, LedgerUnreachable, NodeError, PeerRefused
+from node.driver.members import HOMES_METHOD
 from node.ledger.backups import LedgerBackups
 from node.ledger.home_record import RecordLocator
 from node.ledger.protocol import Content, LedgerError
@@ -27,6 +29,7 @@ from scheduler.core.records import SITES
 
 METHOD = "ledger.backup"
 FIRST, NEXT = b"first", b"next"
+PROBE_TIMEOUT_S = 15.0
 CALL_TIMEOUT_S = 120.0
 ETCD_TIMEOUT_S = 300.0
 PARALLEL_MAX = 8
@@ -135,6 +138,10 @@ class BackupCollector:
 
     async def _download(self, home: str, download: Download) -> bytes:
         pieces: list[bytes] = []
+        if home != self._config.node_name:
+            # A connection to a host that has just lost power stays open, so the long timeout would apply.
+            with suppress(PeerRefused):
+                await self._peers.call(home, HOMES_METHOD, b"", PROBE_TIMEOUT_S)
         try:
             while piece := await self._next_piece(home, NEXT if pieces else FIRST):
                 pieces.append(piece)
